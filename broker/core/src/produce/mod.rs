@@ -242,7 +242,8 @@ fn produced<M: Memory>(
 fn check_target<M: Memory>(cx: &Context<M>, id: QueueId) -> Result<&TopicSettings, Refuse> {
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
     let settings = &topic.settings;
-    if cx.state.registry.is_drained() {
+    // The keys of a table must stay in their queues.
+    if cx.state.registry.is_drained() && !settings.latest_per_key {
         let text = format!(
             "broker {} is being drained: it takes no messages, `ringmq cluster undrain` ends that",
             cx.config.broker

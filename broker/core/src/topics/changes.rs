@@ -454,9 +454,9 @@ pub(crate) fn registry_whole<M: Memory>(
     cx.waiting.push(end, true, Then::WholeRegistry(whole));
 }
 
-/// Settings as clients see them: nothing may be sent to a drained broker.
+/// Settings as clients see them: a drained broker takes only messages for tables.
 fn shown<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> TopicSettings {
-    let is_drained = cx.state.registry.is_drained();
+    let is_drained = cx.state.registry.is_drained() && !settings.latest_per_key;
     let permission = if is_drained { settings.permission & !WRITE } else { settings.permission };
     TopicSettings { permission, ..settings.clone() }
 }
