@@ -72,6 +72,23 @@ const scenarios = {
     return [consumer, sending];
   },
 
+  async 'simple-tag'() {
+    const sending = await producer('simple-tag');
+    for (const tag of ['open', 'paid']) {
+      await sending.send({ topic: 'simple-tag', tag, body: Buffer.from(tag) });
+    }
+    const subscriptions = new Map([['simple-tag', 'paid']]);
+    const consumer = new SimpleConsumer({ ...shared, consumerGroup: 'simple-tag', subscriptions, awaitDuration: 5_000 });
+    await consumer.startup();
+    let received = [];
+    while (received.length === 0) {
+      received = await consumer.receive(8, 15_000);
+    }
+    assert.deepEqual(received.map(message => message.body.toString()), ['paid']);
+    await consumer.ack(received[0]);
+    return [consumer, sending];
+  },
+
   /** Messages of a group come one after the other. */
   async fifo() {
     const sending = await producer('fifo');

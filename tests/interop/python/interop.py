@@ -98,6 +98,20 @@ def simple():
     return consumer, sending
 
 
+def simple_tag():
+    sending = producer("simple-tag")
+    for tag in ("open", "paid"):
+        sending.send(message("simple-tag", tag, tag))
+    consumer = SimpleConsumer(configuration(), "simple-tag", {"simple-tag": FilterExpression("paid")}, await_duration=5)
+    consumer.startup()
+    received = []
+    while not received:
+        received = consumer.receive(8, 15)
+    assert [one.body for one in received] == [b"paid"], received
+    consumer.ack(received[0])
+    return consumer, sending
+
+
 def fifo():
     """Messages of a group come one after the other."""
     sending = producer("fifo")
@@ -180,7 +194,7 @@ def run(scenario, failed):
 
 def main():
     failed = []
-    usual = (push, simple, fifo, dead_letter, delayed, transaction)
+    usual = (push, simple, simple_tag, fifo, dead_letter, delayed, transaction)
     named = [scenario for scenario in (*usual, restart) if scenario.__name__ in sys.argv[2:]]
     threads = [threading.Thread(target=run, args=(scenario, failed)) for scenario in named or usual]
     for thread in threads:

@@ -83,6 +83,17 @@ async fn simple() {
     sending.shutdown().await.expect("it ends");
 }
 
+async fn simple_tag() {
+    let (sending, consumer) = (producer("simple-tag").await, consumer("simple-tag").await);
+    for tag in ["open", "paid"] {
+        let message = MessageBuilder::builder().set_topic("simple-tag").set_tag(tag);
+        let message = message.set_body(tag.into()).build().expect("a valid message");
+        sending.send(message).await.expect("it is stored");
+    }
+    let filter = FilterExpression::new(FilterType::Tag, "paid");
+    assert_eq!(receive(&consumer, "simple-tag", filter, 1).await[0].body(), b"paid");
+}
+
 async fn fifo() {
     let (sending, consumer) = (producer("fifo").await, consumer("fifo").await);
     for number in 0..10 {
@@ -187,6 +198,7 @@ async fn main() {
     }
     let scenarios = [
         ("simple", tokio::spawn(simple())),
+        ("simple-tag", tokio::spawn(simple_tag())),
         ("fifo", tokio::spawn(fifo())),
         ("dead-letter", tokio::spawn(dead_letter())),
         ("delayed", tokio::spawn(delayed())),
@@ -196,5 +208,5 @@ async fn main() {
         scenario.await.unwrap_or_else(|error| panic!("{name}: {error}"));
         println!("{name} passed");
     }
-    println!("5 scenarios passed");
+    println!("6 scenarios passed");
 }

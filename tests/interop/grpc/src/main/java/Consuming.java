@@ -62,6 +62,21 @@ final class Consuming {
         Rig.same(Map.of("150", 2, "250", 1), attempts);
     }
 
+    /** Single messages, with a tag. */
+    static void simpleTag(Rig rig) throws Exception {
+        Producer producer = rig.producer(null);
+        for (String tag : List.of("open", "paid")) {
+            producer.send(rig.message(tag).setTag(tag).build());
+        }
+        SimpleConsumer consumer = rig.simple(new FilterExpression("paid"));
+        List<MessageView> received = List.of();
+        while (received.isEmpty()) {
+            received = consumer.receive(16, Duration.ofSeconds(30));
+        }
+        Rig.same(List.of("paid"), received.stream().map(Rig::body).collect(Collectors.toList()));
+        consumer.ack(received.get(0));
+    }
+
     /** Messages of a group come one after the other, also when one has to be tried again. */
     static void fifo(Rig rig) throws Exception {
         List<MessageView> received = Rig.list();
