@@ -27,7 +27,7 @@ pub const SERVER_TOPICS: [&str; 5] =
 pub const MQTT_SESSION_TOPIC: &str = "RMQ_SYS_MQTT_SESSION";
 /// Retained messages of MQTT, by MQTT topic.
 pub const MQTT_RETAINED_TOPIC: &str = "RMQ_SYS_MQTT_RETAINED";
-/// Rules that all gateways have, by protocol.
+/// Gateways that run, and the MQTT clients at each of them.
 pub const GATEWAY_TOPIC: &str = "RMQ_SYS_GATEWAY";
 /// Messages for temporary queues of AMQP clients.
 pub const AMQP_REPLY_TOPIC: &str = "RMQ_SYS_AMQP_REPLY";

@@ -13,7 +13,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 /// Starts a gateway on free ports.
 pub fn gateway(namesrv: &str, more: &[&str]) -> Process {
     let ports = ["--broker-port=0", "--grpc-port=any", "--mqtt-port=any", "--amqp-port=any"];
-    let own = [&ports[..], &["--listen=127.0.0.1:0", "--namesrv", namesrv]].concat();
+    let tls_ports = ["--mqtt-tls-port=any", "--amqp-tls-port=any"];
+    let own = [&ports[..], &tls_ports, &["--listen=127.0.0.1:0", "--namesrv", namesrv]].concat();
     let args: Vec<String> = own.iter().chain(more).map(|arg| (*arg).to_owned()).collect();
     Process::start("gateway", "ringmq-gateway", &args)
 }

@@ -145,7 +145,7 @@ fn jms_uses_tls() {
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);
     keytool.arg(made.path("ca.pem")).arg("-keystore").arg(&store);
     assert!(keytool.status().unwrap().success());
-    let port = gateway.value("amqp").rsplit(':').next().unwrap();
+    let port = gateway.value("amqps").rsplit(':').next().unwrap();
     let trust = "transport.trustStorePassword=changeit&transport.trustStoreLocation";
     run(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
     Rig { site, gateway, folder }.end();

@@ -38,6 +38,7 @@ mod mixed_groups;
 mod monitors;
 mod moves;
 mod mqtt;
+mod mqtt_gateways;
 mod mqtt_retained;
 mod mqtt_sessions;
 mod name_servers;

@@ -1,7 +1,7 @@
 //! `docs/guarantees.md`, "MQTT": sessions that outlive connections, gateways and brokers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
+use ringmq_tests::mqtt::packet::Packet;
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::{Process, eventually};
@@ -10,18 +10,18 @@ use std::net::SocketAddr;
 
 const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
 
-fn site(folder: &tempfile::TempDir) -> Site {
+pub(crate) fn site(folder: &tempfile::TempDir) -> Site {
     let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
     site.run(async |_| {});
     site
 }
 
-fn address(gateway: &Process) -> SocketAddr {
+pub(crate) fn address(gateway: &Process) -> SocketAddr {
     gateway.value("mqtt").parse().unwrap()
 }
 
 /// A client whose session lasts. `is_known`: the gateway must have it already.
-fn resumed(gateway: &Process, version: Version, client: &str, is_known: bool) -> Mqtt {
+pub(crate) fn resumed(gateway: &Process, version: Version, client: &str, is_known: bool) -> Mqtt {
     let mut mqtt = Mqtt::open(address(gateway), version);
     assert_eq!(mqtt.resume(client, false), Some(is_known), "{client}");
     mqtt
@@ -105,37 +105,6 @@ fn a_session_moves_to_the_gateway_that_its_client_connects_to() {
         assert_eq!(bodies(&mut next, 5), expected);
         device = next;
     }
-    for gateway in gateways {
-        assert_eq!(gateway.terminate(), Some(0));
-    }
-    site.end();
-}
-
-#[test]
-fn a_will_waits_and_is_taken_back_when_its_client_returns() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = site(&folder);
-    let gateways = [gateway(&site.namesrv(), &[]), gateway(&site.namesrv(), &[])];
-    let mut watcher = Mqtt::connect(address(&gateways[0]), Version::V5_0, "watcher");
-    assert_eq!(watcher.subscribe("gone/+", 1), 1);
-    let lose = |client: &str, delay: u32| {
-        let mut device = Mqtt::open(address(&gateways[0]), Version::V5_0);
-        let connect = v5_0::Connect::builder().client_id(client).unwrap();
-        let will = connect.will_message(format!("gone/{client}"), b"", Qos::AtLeastOnce, false);
-        let will = will.unwrap().will_props(vec![WillDelayInterval::new(delay).unwrap().into()]);
-        let lasting = will.props(vec![SessionExpiryInterval::new(3_600).unwrap().into()]);
-        device.send(lasting.build().unwrap());
-        assert!(matches!(device.read(), Some(Packet::V5_0Connack(_))));
-    };
-    let waiting =
-        || site.run(async |client| client.admin().pending_messages(None, 10).await.unwrap().total);
-    lose("back", 3_600);
-    eventually("the will waits", || waiting() == 1);
-    // At any gateway.
-    resumed(&gateways[1], Version::V5_0, "back", true).leave();
-    assert_eq!(waiting(), 0);
-    lose("lost", 1);
-    assert_eq!(watcher.arrived().unwrap().name, "gone/lost");
     for gateway in gateways {
         assert_eq!(gateway.terminate(), Some(0));
     }

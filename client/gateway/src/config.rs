@@ -38,6 +38,11 @@ pub struct Config {
     pub mqtt_port: Option<u16>,
     /// Port for clients with AMQP 1.0, as JMS uses it: `None` switches it off, and 0 picks a free one.
     pub amqp_port: Option<u16>,
+    /// Port for clients with MQTT that takes only TLS. It is open if `mqtt_port` is, and the gateway has a
+    /// `tls_certificate`.
+    pub mqtt_tls_port: Option<u16>,
+    /// The same for AMQP.
+    pub amqp_tls_port: Option<u16>,
     /// Address of metrics and health checks. `None` switches them off, and port 0 picks one.
     pub http_listen: Option<SocketAddr>,
     /// File with the certificate that clients see, and those that vouch for it. Empty: the gateway makes
@@ -53,6 +58,8 @@ pub struct Config {
     pub register: bool,
     /// Most connections.
     pub connections_max: usize,
+    /// Most clients with MQTT and AMQP that operators see.
+    pub listed_max: usize,
     /// Longest frame.
     pub frame_bytes_max: usize,
     /// Longest header of a frame.
@@ -119,6 +126,10 @@ pub struct Config {
     pub mqtt_send_timeout: Duration,
     /// Longest time for which a session of an MQTT client outlives its connection.
     pub mqtt_session_expiry_max: Duration,
+    /// How often the gateway tells the others that it lives, and where its sessions are.
+    pub mqtt_checkpoint_interval: Duration,
+    /// A gateway that stops disconnects its MQTT clients within this time.
+    pub mqtt_drain_time: Duration,
     /// Most topics of MQTT of which a message is kept for later subscribers.
     pub mqtt_retained_max: usize,
     /// Longest message that is kept.
@@ -162,6 +173,8 @@ impl Default for Config {
             grpc_port: Some(8081),
             mqtt_port: Some(1883),
             amqp_port: Some(5672),
+            mqtt_tls_port: Some(8883),
+            amqp_tls_port: Some(5671),
             http_listen: None,
             tls_certificate: String::new(),
             tls_key: String::new(),
@@ -169,6 +182,7 @@ impl Default for Config {
             insecure: false,
             register: true,
             connections_max: 10_000,
+            listed_max: 1_000,
             frame_bytes_max: 16 << 20,
             header_bytes_max: 256 << 10,
             requests_max: 16_384,
@@ -202,6 +216,8 @@ impl Default for Config {
             mqtt_catching_up_max: 64,
             mqtt_connect_timeout: Duration::from_secs(5),
             mqtt_send_timeout: Duration::from_secs(30),
+            mqtt_checkpoint_interval: Duration::from_secs(5),
+            mqtt_drain_time: Duration::from_secs(10),
             mqtt_retained_max: 1_000_000,
             mqtt_retained_bytes_max: 1 << 20,
             // As long as brokers keep messages.
@@ -254,6 +270,8 @@ keys! {
     grpc_port: Option<u16>, "Port for clients with gRPC; 0 switches it off, and any picks a free one";
     mqtt_port: Option<u16>, "Port for clients with MQTT; 0 switches it off, and any picks a free one";
     amqp_port: Option<u16>, "Port for clients with AMQP 1.0 (JMS); 0 switches it off, and any picks a free one";
+    mqtt_tls_port: Option<u16>, "With a tls_certificate: port for clients with MQTT that takes only TLS; 0 switches it off";
+    amqp_tls_port: Option<u16>, "With a tls_certificate: port for clients with AMQP 1.0 that takes only TLS; 0 switches it off";
     http_listen: Option<SocketAddr>, "Address of metrics and health checks, or off; port 0 picks one";
     tls_certificate: String, "File with the certificate that clients with TLS see (PEM); none: the gateway makes one";
     tls_key: String, "File with the private key of the certificate (PEM)";
@@ -261,6 +279,7 @@ keys! {
     insecure: bool, "Allow other addresses than loopback, although clients need no password";
     register: bool, "Let the name servers pass RocketMQ's clients on to this gateway";
     connections_max: usize, "Most connections";
+    listed_max: usize, "Most clients with MQTT and AMQP that are shown in lists of clients";
     frame_bytes_max: Bytes, "Longest frame that is accepted";
     header_bytes_max: Bytes, "Longest header of a frame";
     requests_max: usize, "Most requests of one connection at a time";
@@ -294,6 +313,8 @@ keys! {
     mqtt_connect_timeout: Duration, "An MQTT client must say who it is within this time";
     mqtt_send_timeout: Duration, "Longest time for storing a message of an MQTT or AMQP client";
     mqtt_session_expiry_max: Duration, "Longest time for which a session of an MQTT client outlives its connection";
+    mqtt_checkpoint_interval: Duration, "How often the gateway tells the others that it lives, and where its MQTT sessions are; the same for all gateways";
+    mqtt_drain_time: Duration, "A gateway that stops disconnects its MQTT clients within this time";
     mqtt_retained_max: usize, "Most topics of MQTT of which a message is kept for later subscribers";
     mqtt_retained_bytes_max: Bytes, "Longest message that is kept";
     mqtt_forget_retained: bool, "Deliver messages with the retain flag of MQTT, and keep none for later subscribers";

@@ -8,6 +8,7 @@ use crate::amqp;
 use crate::clients::{Clients, PULL_CONSUMER};
 use crate::config::Config;
 use crate::grpc::Held;
+use crate::listing::Listing;
 use crate::locks::Locks;
 use crate::metrics::Figures;
 use crate::mqtt::Hub;
@@ -28,7 +29,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 
 /// Ports from one broker to the next. Between them are those that clients use with
@@ -53,9 +54,9 @@ pub(crate) enum Port {
     /// Clients with gRPC.
     Grpc,
     /// Clients with MQTT.
-    Mqtt,
+    Mqtt { needs_tls: bool },
     /// Clients with AMQP.
-    Amqp,
+    Amqp { needs_tls: bool },
 }
 
 /// A listener, and whose port it is.
@@ -92,7 +93,10 @@ pub(crate) struct Gateway {
     pub(crate) mqtt: Hub,
     /// What clients with AMQP share.
     pub(crate) amqp: amqp::Hub,
+    pub(crate) listing: Listing,
     pub(crate) figures: Arc<Figures>,
+    /// The gateway takes no new clients.
+    pub(crate) stopping: watch::Sender<bool>,
     /// If connections to the cluster are encrypted.
     pub(crate) connector: Option<Connector>,
     brokers: tokio::sync::Mutex<BTreeMap<Arc<str>, Reached>>,
@@ -131,7 +135,9 @@ impl Gateway {
             tls: tls::acceptor(&config)?,
             mqtt: Hub::new(&config, Arc::clone(&figures))?,
             amqp: amqp::Hub::default(),
+            listing: Listing::new(client.clone(), config.listed_max),
             figures,
+            stopping: watch::Sender::new(false),
             connector,
             brokers: Default::default(),
             fenced: Default::default(),
@@ -333,6 +339,17 @@ impl Gateway {
     pub(crate) async fn stored_id(&self, broker: &str, number: u64) -> Result<StoredMessageId> {
         let shards = self.broker(broker).await?.map_or(1, |reached| reached.shards);
         Ok(StoredMessageId::from_number(broker, number, shards))
+    }
+
+    /// Whether the gateway takes no new clients.
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Waits until the gateway takes no new clients.
+    pub(crate) async fn stops(&self) {
+        // The sender is here.
+        let _ = self.stopping.subscribe().wait_for(|stops| *stops).await;
     }
 
     /// Finishes what clients sent.

@@ -15,6 +15,7 @@
 //! | `amqp/` | AMQP 1.0, for JMS |
 //! | `sockets.rs` | how connections of both are read and written |
 //! | `clients.rs`, `locks.rs` | who is connected, and who has locked which queue |
+//! | `listing.rs` | what operators see of clients with MQTT and JMS |
 //! | `sharing.rs` | groups that have members, too: who gets which queue |
 //! | `senders.rs`, `agents.rs` | who signed a request, and how it gets to brokers with the rights of that user |
 //! | `mirror/` | copies topics from a RocketMQ cluster |
@@ -33,6 +34,7 @@ mod connection;
 pub mod fuzzing;
 mod gateway;
 mod grpc;
+mod listing;
 mod locks;
 mod metrics;
 pub mod mirror;

@@ -73,6 +73,8 @@ fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             ("grpc", gateway.grpc_address()),
             ("mqtt", gateway.mqtt_address()),
             ("amqp", gateway.amqp_address()),
+            ("mqtts", gateway.mqtt_tls_address()),
+            ("amqps", gateway.amqp_tls_address()),
             ("http", gateway.http_address()),
         ];
         for (name, address) in addresses {

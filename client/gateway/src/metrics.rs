@@ -2,7 +2,7 @@
 
 use crate::gateway::Port;
 use axum::Router;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::get;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 /// What is counted since the gateway started.
 #[derive(Debug, Default)]
@@ -61,8 +62,8 @@ impl Figures {
         let of: fn(&Figures) -> &AtomicU64 = match port {
             Port::Names | Port::Broker(_) => |figures| &figures.remoting,
             Port::Grpc => |figures| &figures.grpc,
-            Port::Mqtt => |figures| &figures.mqtt,
-            Port::Amqp => |figures| &figures.amqp,
+            Port::Mqtt { .. } => |figures| &figures.mqtt,
+            Port::Amqp { .. } => |figures| &figures.amqp,
         };
         of(self).fetch_add(1, Relaxed);
         Counted(Arc::clone(self), of)
@@ -189,13 +190,25 @@ fn scrape(figures: &Arc<Figures>) -> String {
 }
 
 /// Serves `/metrics`, `/healthz` and `/readyz` until the task is ended.
-pub(crate) async fn serve(listener: TcpListener, figures: Arc<Figures>) {
+pub(crate) async fn serve(
+    listener: TcpListener,
+    figures: Arc<Figures>,
+    stopping: watch::Receiver<bool>,
+) {
+    let ready = async move || {
+        let stops = *stopping.borrow();
+        if stops {
+            (StatusCode::SERVICE_UNAVAILABLE, "stopping\n")
+        } else {
+            (StatusCode::OK, "ready\n")
+        }
+    };
     let metrics =
         async move |headers: HeaderMap| ringmq_service::respond(&headers, scrape(&figures));
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(async || "ready\n"));
+        .route("/readyz", get(ready));
     if let Err(error) = axum::serve(Bounded::new(listener, None), router).await {
         tracing::error!(%error, "metrics and health are no longer served");
     }

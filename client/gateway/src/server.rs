@@ -23,6 +23,8 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 const FINISH_LIMIT: Duration = Duration::from_secs(5);
 /// How long clients with MQTT and AMQP may take to hear that the gateway stops, and sessions to be handed over.
 const FAREWELL_LIMIT: Duration = Duration::from_secs(5);
+/// With a shorter interval, gateways would take each other for dead all the time.
+const CHECKPOINT_MIN: Duration = Duration::from_millis(100);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -32,6 +34,7 @@ pub struct Running {
     grpc_address: Option<SocketAddr>,
     mqtt_address: Option<SocketAddr>,
     amqp_address: Option<SocketAddr>,
+    tls_addresses: [Option<SocketAddr>; 2],
     http_address: Option<SocketAddr>,
     gateway: Arc<Gateway>,
     tasks: JoinSet<()>,
@@ -59,6 +62,16 @@ impl Running {
         self.amqp_address
     }
 
+    /// The address for clients with MQTT that takes only TLS; `None` also without a certificate.
+    pub fn mqtt_tls_address(&self) -> Option<SocketAddr> {
+        self.tls_addresses[0]
+    }
+
+    /// The same for AMQP.
+    pub fn amqp_tls_address(&self) -> Option<SocketAddr> {
+        self.tls_addresses[1]
+    }
+
     /// The address of metrics and health checks; `None` if they are switched off.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.http_address
@@ -66,8 +79,12 @@ impl Running {
 
     /// Closes all connections. Messages that clients sent before are stored.
     pub async fn stop(mut self) -> ringmq::Result<()> {
-        let Gateway { mqtt, amqp, .. } = &*self.gateway;
-        tokio::join!(mqtt.close(FAREWELL_LIMIT), amqp.close(FAREWELL_LIMIT));
+        let Gateway { mqtt, amqp, config, stopping, .. } = &*self.gateway;
+        stopping.send_replace(true);
+        tokio::join!(
+            mqtt.close(config.mqtt_drain_time, FAREWELL_LIMIT),
+            amqp.close(FAREWELL_LIMIT)
+        );
         self.tasks.shutdown().await;
         self.gateway.close(CLOSE_LIMIT).await
     }
@@ -88,6 +105,10 @@ pub async fn start(config: Config) -> anyhow::Result<Running> {
         "everybody on the network could read what clients send to {listen}, and use it if access is off: \
          listen on 127.0.0.1, or add --insecure if the network is trusted"
     );
+    ensure!(
+        config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
+        "mqtt_checkpoint_interval is at least {CHECKPOINT_MIN:?}"
+    );
     let listener = TcpListener::bind(listen)
         .await
         .with_context(|| format!("cannot listen on {listen}: choose another port, or 0 for any"))?;
@@ -102,14 +123,23 @@ pub async fn start(config: Config) -> anyhow::Result<Running> {
     let gateway = Gateway::connect(config, open.clone()).await?;
     // The receiver is below.
     let _ = open.send((listener, Port::Names));
-    let Config { grpc_port, mqtt_port, amqp_port, .. } = gateway.config;
+    let Config { grpc_port, mqtt_port, amqp_port, mqtt_tls_port, amqp_tls_port, .. } =
+        gateway.config;
     if amqp_port.is_some() {
         // Before clients see a part of what was decided.
         finish_transactions(&gateway).await;
     }
-    let mut addresses = [None; 3];
-    let ports = [(grpc_port, Port::Grpc), (mqtt_port, Port::Mqtt), (amqp_port, Port::Amqp)];
-    for (found, (number, port)) in addresses.iter_mut().zip(ports) {
+    let has_certificate = !gateway.config.tls_certificate.is_empty();
+    let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
+    let mut addresses = [None; 5];
+    let ports = [
+        ("grpc_port", grpc_port, Port::Grpc),
+        ("mqtt_port", mqtt_port, Port::Mqtt { needs_tls: false }),
+        ("amqp_port", amqp_port, Port::Amqp { needs_tls: false }),
+        ("mqtt_tls_port", with_tls(mqtt_port, mqtt_tls_port), Port::Mqtt { needs_tls: true }),
+        ("amqp_tls_port", with_tls(amqp_port, amqp_tls_port), Port::Amqp { needs_tls: true }),
+    ];
+    for (found, (setting, number, port)) in addresses.iter_mut().zip(ports) {
         let Some(number) = number else { continue };
         let at = SocketAddr::new(listen.ip(), number);
         match listen_on(at).await {
@@ -118,27 +148,49 @@ pub async fn start(config: Config) -> anyhow::Result<Running> {
                 let _ = open.send((listener, port));
             }
             // The others do not need it.
-            Err(error) => tracing::warn!(%error, %at, "clients with {port:?} cannot connect"),
+            Err(error) => {
+                tracing::warn!(%error, %at, "clients cannot connect: choose another {setting}")
+            }
         }
     }
-    let [grpc_address, mqtt_address, amqp_address] = addresses;
+    let [grpc_address, mqtt_address, amqp_address, tls_addresses @ ..] = addresses;
     let mut tasks = JoinSet::new();
     tasks.spawn(accept_all(Arc::clone(&gateway), opened));
     tasks.spawn(look_after(Arc::clone(&gateway)));
     tasks.spawn(sharing::keep(Arc::clone(&gateway)));
-    if mqtt_address.is_some() {
+    if mqtt_port.is_some() {
+        tasks.spawn(mqtt::watch_gateways(Arc::clone(&gateway)));
         tasks.spawn(mqtt::look_after(Arc::clone(&gateway)));
     }
     let holding = Arc::clone(&gateway);
     tasks.spawn(async move { holding.held.look_after(&holding).await });
     if gateway.config.register {
-        tasks.spawn(register::keep(Arc::clone(&gateway), address));
+        let gateway = Arc::clone(&gateway);
+        tasks.spawn(async move {
+            tokio::select! {
+                () = register::keep(Arc::clone(&gateway), address) => {}
+                () = gateway.stops() => {}
+            }
+        });
     }
     let http_address = http.as_ref().map(|(_, address)| *address);
     if let Some((listener, _)) = http {
-        tasks.spawn(metrics::serve(listener, Arc::clone(&gateway.figures)));
+        tasks.spawn(metrics::serve(
+            listener,
+            Arc::clone(&gateway.figures),
+            gateway.stopping.subscribe(),
+        ));
     }
-    Ok(Running { address, grpc_address, mqtt_address, amqp_address, http_address, gateway, tasks })
+    Ok(Running {
+        address,
+        grpc_address,
+        mqtt_address,
+        amqp_address,
+        tls_addresses,
+        http_address,
+        gateway,
+        tasks,
+    })
 }
 
 async fn listen_on(at: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
@@ -161,6 +213,7 @@ async fn accept(gateway: Arc<Gateway>, (listener, port): Listening, room: Arc<Se
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
+            () = gateway.stops() => break,
         };
         match (accepted, Arc::clone(&room).try_acquire_owned()) {
             (Ok((stream, _)), Ok(place)) => {
@@ -177,6 +230,9 @@ async fn accept(gateway: Arc<Gateway>, (listener, port): Listening, room: Arc<Se
             }
         }
     }
+    // Clients that connect again must reach another gateway.
+    drop(listener);
+    while connections.join_next().await.is_some() {}
 }
 
 async fn serve(gateway: Arc<Gateway>, stream: TcpStream, port: Port, _place: OwnedSemaphorePermit) {
@@ -187,8 +243,8 @@ async fn serve(gateway: Arc<Gateway>, stream: TcpStream, port: Port, _place: Own
         Port::Names => connection::serve(gateway, stream, None).boxed(),
         Port::Broker(broker) => connection::serve(gateway, stream, Some(broker)).boxed(),
         Port::Grpc => grpc::serve(gateway, stream).boxed(),
-        Port::Mqtt => mqtt::serve(gateway, stream).boxed(),
-        Port::Amqp => amqp::serve(gateway, stream).boxed(),
+        Port::Mqtt { needs_tls } => mqtt::serve(gateway, stream, needs_tls).boxed(),
+        Port::Amqp { needs_tls } => amqp::serve(gateway, stream, needs_tls).boxed(),
     };
     match served.await {
         Ok(()) => tracing::debug!(?peer, "connection closed"),

@@ -6,8 +6,8 @@
 //! - a change returns when it is durable and this gateway has read it. So the gateway then knows everything
 //!   that others wrote to the key before.
 //!
-//! A table has its queues on the brokers that were there when it was created: with more queues, keys would
-//! move. While a broker is away, its keys stay as they were, and changes of them wait.
+//! A table is on one broker, so that its keys stay in their queues when other brokers come and go. While that
+//! broker is away, the keys stay as they were, and changes wait.
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
@@ -15,14 +15,15 @@ use ringmq::{
     Admin, Client, ConsumeFrom, ErrorKind, Filter, Flush, Message, Producer, PullConsumer, Queue,
     Record, Result, SeekTo, TopicSpec,
 };
-use std::collections::BTreeMap;
+use ringmq_schema::error::Status;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
-/// Queues on each broker.
+/// Queues of a table.
 const QUEUES: u32 = 8;
 /// Name under which tables are written.
 const PRODUCER: &str = "ringmq-gateway";
@@ -93,6 +94,9 @@ struct State<T> {
     queues: Vec<(Queue, u64)>,
 }
 
+/// Is called with a key, its value so far, and its new value.
+type Observer<T> = Box<dyn Fn(&str, Option<&T>, Option<&T>) + Send + Sync>;
+
 /// See the module.
 pub struct Table<T = Bytes> {
     topic: Arc<str>,
@@ -102,6 +106,7 @@ pub struct Table<T = Bytes> {
     /// Tells that more was read.
     read: watch::Sender<()>,
     changes: broadcast::Sender<Change<T>>,
+    observer: OnceLock<Observer<T>>,
     follower: OnceLock<AbortHandle>,
     /// When the last refresh began that has ended.
     refreshed: tokio::sync::Mutex<Option<Instant>>,
@@ -134,6 +139,7 @@ impl<T: Value> Table<T> {
             state: Mutex::new(State { entries: BTreeMap::new(), queues: Vec::new() }),
             read: watch::Sender::new(()),
             changes: broadcast::Sender::new(CHANGES),
+            observer: OnceLock::new(),
             follower: OnceLock::new(),
             refreshed: tokio::sync::Mutex::default(),
         });
@@ -208,6 +214,17 @@ impl<T: Value> Table<T> {
         self.write(key, Message::new(Arc::clone(&self.topic), value)).await
     }
 
+    /// Like `put`, for a key that is always written into the queue of another one.
+    pub async fn put_beside(
+        self: &Arc<Self>,
+        other: &str,
+        key: &str,
+        value: impl Into<Bytes>,
+    ) -> Result<Position> {
+        let message = Message::new(Arc::clone(&self.topic), value);
+        self.enqueue(message.key(key).group(other)).await?.await
+    }
+
     /// Deletes a key.
     pub async fn delete(self: &Arc<Self>, key: &str) -> Result<Position> {
         self.put(key, Bytes::new()).await
@@ -225,8 +242,14 @@ impl<T: Value> Table<T> {
         key: &str,
         message: Message,
     ) -> Result<BoxFuture<'static, Result<Position>>> {
-        let message = message.key(key).group(key).flush(Flush::Sync);
-        let stored = self.producer.enqueue(message).await?;
+        self.enqueue(message.key(key).group(key)).await
+    }
+
+    async fn enqueue(
+        self: &Arc<Self>,
+        message: Message,
+    ) -> Result<BoxFuture<'static, Result<Position>>> {
+        let stored = self.producer.enqueue(message.flush(Flush::Sync)).await?;
         let table = Arc::clone(self);
         let written = async move {
             let receipt = stored.await?;
@@ -267,6 +290,12 @@ impl<T: Value> Table<T> {
         self.changes.subscribe()
     }
 
+    /// Calls a function with each record from now on, before anybody else learns of it. The function must not
+    /// use the table. A table has one observer.
+    pub fn observe(&self, observer: impl Fn(&str, Option<&T>, Option<&T>) + Send + Sync + 'static) {
+        let _ = self.observer.set(Box::new(observer));
+    }
+
     /// Takes what came. `next`: the offsets after that, since the last records of a queue may be gone.
     fn take(&self, records: &[Record], next: Vec<(Queue, u64)>) {
         let mut state = self.state();
@@ -276,6 +305,9 @@ impl<T: Value> Table<T> {
                 continue;
             };
             let value = Some(record).filter(|record| !record.body().is_empty()).map(T::read);
+            if let Some(observer) = self.observer.get() {
+                observer(&key, state.entries.get(&key).map(|entry| &entry.value), value.as_ref());
+            }
             let entry = |value| Entry { value, queue, offset, stored_at: record.stored_at() };
             let is_followed = self.changes.receiver_count() > 0;
             let told = value.clone().filter(|_| is_followed);
@@ -341,14 +373,18 @@ async fn create(client: &Client, topic: &str) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         known => return known.map(drop),
     }
-    let mut spec = TopicSpec::new(topic).queues(QUEUES).latest_per_key();
-    for broker in admin.brokers().await?.into_iter().filter(|broker| broker.broker_id == 0) {
-        spec = spec.on_broker(broker.broker);
-    }
-    match admin.create_topic(spec).await {
-        // Another gateway was quicker.
-        Err(error) if error.kind() == ErrorKind::Exists => Ok(()),
-        created => created,
+    // All gateways choose the same broker: the first one that is not drained.
+    let masters = admin.brokers().await?.into_iter().filter(|broker| broker.broker_id == 0);
+    let mut masters = masters.map(|broker| broker.broker).collect::<BTreeSet<_>>().into_iter();
+    loop {
+        let spec = TopicSpec::new(topic).queues(QUEUES).latest_per_key();
+        let spec = masters.next().into_iter().fold(spec, TopicSpec::on_broker);
+        match admin.create_topic(spec).await {
+            // Another gateway was quicker.
+            Err(error) if error.kind() == ErrorKind::Exists => return Ok(()),
+            Err(error) if error.status() == Some(Status::NotWritable) && masters.len() > 0 => {}
+            created => return created,
+        }
     }
 }
 

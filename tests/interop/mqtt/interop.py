@@ -1,9 +1,10 @@
-"""Runs scenarios with Eclipse Paho: python3 interop.py PORT [SCENARIO...].
+"""Runs scenarios with Eclipse Paho: python3 interop.py PORT,OTHER_PORT [SCENARIO...].
 
-Each runs with both versions of MQTT. The Rust half is in tests/tests/interop.rs.
+Each runs with both versions of MQTT. The Rust half is in tests/tests/devices.rs.
 """
 
 import queue
+import socket
 import sys
 
 import paho.mqtt.client as mqtt
@@ -12,15 +13,18 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 PATIENCE = 60
+# Of two gateways.
+PORTS = [int(port) for port in sys.argv[1].split(",")]
 VERSIONS = {"3.1.1": mqtt.MQTTv311, "5": mqtt.MQTTv5}
 
 
 class Device:
     """A client with a thread of its own."""
 
-    def __init__(self, version, name, will=None, lasting=False):
+    def __init__(self, version, name, will=None, lasting=False, port=PORTS[0]):
         self.version = version
         self.messages, self.connected, self.subscribed = queue.Queue(), queue.Queue(), queue.Queue()
+        self.disconnected = queue.Queue()
         clean = None if version == "5" else not lasting
         name = f"{name}-{version}"
         self.client = mqtt.Client(CallbackAPIVersion.VERSION2, name, clean, protocol=VERSIONS[version])
@@ -31,11 +35,13 @@ class Device:
         self.client.on_connect = lambda client, data, flags, reason, properties: self.connected.put((flags, reason))
         self.client.on_subscribe = lambda client, data, mid, reasons, properties: self.subscribed.put(reasons)
         self.client.on_message = lambda client, data, message: self.messages.put(message)
-        more = {}
+        self.client.on_disconnect = lambda client, data, flags, reason, properties: self.disconnected.put(reason)
+        self.client.reconnect_delay_set(0.1, 1)
+        self.more = more = {}
         if lasting and version == "5":
-            more = {"clean_start": False, "properties": Properties(PacketTypes.CONNECT)}
+            more.update(clean_start=False, properties=Properties(PacketTypes.CONNECT))
             more["properties"].SessionExpiryInterval = 600
-        self.client.connect("127.0.0.1", int(sys.argv[1]), **more)
+        self.client.connect("127.0.0.1", port, **more)
         self.client.loop_start()
         flags, reason = self.connected.get(timeout=PATIENCE)
         assert not reason.is_failure, reason
@@ -51,7 +57,12 @@ class Device:
     def next(self):
         return self.messages.get(timeout=PATIENCE)
 
+    def move_when_lost(self):
+        """It connects to the other gateway then, as it would behind a load balancer."""
+        self.client.on_disconnect = lambda *_: self.client.connect_async("127.0.0.1", PORTS[1], **self.more)
+
     def leave(self):
+        self.client.on_disconnect = None
         self.client.disconnect()
         self.client.loop_stop()
 
@@ -110,12 +121,12 @@ def will(version):
 def retained(version):
     device = Device(version, "device")
     for name, body in (("a", "old"), ("a", "new"), ("b", "gone"), ("b", "")):
-        message = device.client.publish(f"retained/{version}/{name}", body, 1, retain=True)
+        message = device.client.publish(f"retained/{version}/{name}", body, 2, retain=True)
         message.wait_for_publish(PATIENCE)
     late = Device(version, "late")
-    assert late.subscribe(f"retained/{version}/+") == [1]
+    assert late.subscribe(f"retained/{version}/+", 2) == [2]
     came = late.next()
-    assert (came.topic, came.payload, came.retain) == (f"retained/{version}/a", b"new", True), came
+    assert (came.topic, came.payload, came.retain, came.qos) == (f"retained/{version}/a", b"new", True, 1), came
     device.publish(f"retained/{version}/b", "now")
     came = late.next()
     assert (came.payload, came.retain) == (b"now", False), came
@@ -143,6 +154,106 @@ def sessions(version):
     device.leave()
 
 
+def shared(version):
+    """Workers at two gateways share the messages. The group keeps its position without them."""
+    topic = f"jobs/{version}"
+    workers = [Device(version, f"worker-{port}", port=port) for port in PORTS]
+    workers[1].messages = workers[0].messages
+    for worker in workers:
+        assert worker.subscribe(f"$share/workers/{topic}", 2) == [1]
+    service = Device(version, "service")
+    for number in range(100):
+        service.publish(topic, str(number))
+    assert sorted(int(workers[0].next().payload) for _ in range(100)) == list(range(100))
+    for worker in workers:
+        worker.leave()
+    service.publish(topic, "later").wait_for_publish(PATIENCE)
+    worker = Device(version, "worker")
+    worker.subscribe(f"$share/workers/{topic}")
+    # The last acknowledgement of a worker may have been lost when it left.
+    while worker.next().payload != b"later":
+        pass
+    worker.leave()
+    service.leave()
+
+
+def same_id(version):
+    """A connection at another gateway ends the older one."""
+    older = Device(version, "twin")
+    older.client.reconnect_delay_set(PATIENCE, PATIENCE)
+    newer = Device(version, "twin", port=PORTS[1])
+    older.disconnected.get(timeout=PATIENCE)
+    older.leave()
+    newer.publish("twin", "x").wait_for_publish(PATIENCE)
+    assert newer.disconnected.empty()
+    newer.leave()
+
+
+def reserved(version):
+    """Nothing is published to names that begin with $."""
+    watcher, device = Device(version, "watcher"), Device(version, "device")
+    watcher.subscribe("$SYS/#")
+    assert watcher.subscribe("#") == [1]
+    device.publish("$SYS/x", "refused", 0)
+    device.publish("reserved", "taken")
+    came = watcher.next()
+    while came.retain:
+        came = watcher.next()
+    assert came.payload == b"taken", came.topic
+    watcher.leave()
+    device.leave()
+
+
+def unsupported(version):
+    """MQTT 3.1, enhanced authentication and WebSocket are refused at once."""
+    if version != "5":
+        return
+    method = Properties(PacketTypes.CONNECT)
+    method.AuthenticationMethod = "SCRAM-SHA-256"
+    for protocol, more, expected in ((mqtt.MQTTv31, {}, 0x84), (mqtt.MQTTv5, {"properties": method}, 0x8C)):
+        reasons = queue.Queue()
+        client = mqtt.Client(CallbackAPIVersion.VERSION2, "old", protocol=protocol)
+        client.on_connect = lambda client, data, flags, reason, properties: reasons.put(reason.value)
+        client.connect("127.0.0.1", PORTS[0], **more)
+        client.loop_start()
+        assert reasons.get(timeout=PATIENCE) == expected, protocol
+        client.loop_stop()
+    try:
+        mqtt.Client(CallbackAPIVersion.VERSION2, transport="websockets").connect("127.0.0.1", PORTS[0])
+    except (mqtt.WebsocketConnectionError, socket.error):
+        return
+    raise AssertionError("a connection with WebSocket is taken")
+
+
+def take_over(version):
+    """The first gateway is killed after the line `half`. Sessions go on at the other one."""
+    count = 1000
+    watcher, device = (Device(version, name, lasting=True) for name in ("watcher", "device"))
+    assert watcher.subscribe("numbers/+", 2) == [2]
+    for client in (watcher, device):
+        client.move_when_lost()
+    sent, came = [], {1: [], 2: []}
+    for number in range(count):
+        sent += [device.publish(f"numbers/{qos}", str(number), qos) for qos in (1, 2)]
+        if number == count // 2:
+            # Many others are on their way.
+            sent[count // 2].wait_for_publish(PATIENCE)
+            print("half", flush=True)
+    for client in (watcher, device):
+        flags, _ = client.connected.get(timeout=PATIENCE)
+        assert flags.session_present
+    for qos in (1, 2):
+        device.publish(f"numbers/{qos}", str(count), qos)
+    while not all(count in numbers[-1:] for numbers in came.values()):
+        message = watcher.next()
+        came[message.qos].append(int(message.payload))
+    assert set(came[1]) == set(range(count + 1)), set(range(count + 1)) - set(came[1])
+    assert came[2] == list(range(count + 1)), came[2]
+    print(f"{count + 1} sent with each quality; {len(came[1])} came with 1, and {len(came[2])} with 2", flush=True)
+    watcher.leave()
+    device.leave()
+
+
 def restart(version):
     """The broker is killed, and started again, after the line `half`."""
     watcher, device = Device(version, "watcher"), Device(version, "device")
@@ -162,9 +273,12 @@ def restart(version):
 
 
 def main():
-    known = {scenario.__name__: scenario for scenario in (order, sizes, properties, will, retained, sessions, restart)}
-    for name in sys.argv[2:] or [name for name in known if name != "restart"]:
-        for version in VERSIONS:
+    usual = (order, sizes, properties, will, retained, sessions, shared, same_id, reserved, unsupported)
+    known = {scenario.__name__: scenario for scenario in (*usual, restart, take_over)}
+    # NAME:VERSION runs with one version.
+    for word in sys.argv[2:] or [scenario.__name__ for scenario in usual]:
+        name, _, only = word.partition(":")
+        for version in [only] if only else VERSIONS:
             known[name](version)
             print(f"passed {name} {version}", flush=True)
 

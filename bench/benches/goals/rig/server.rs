@@ -90,7 +90,7 @@ pub fn gateway(namesrv: SocketAddr) -> anyhow::Result<Server> {
 pub fn gateway_with(namesrv: SocketAddr, flags: &[String]) -> anyhow::Result<Server> {
     let ports = ["--listen=127.0.0.1:0", "--broker-port=0", "--grpc-port=any", "--mqtt-port=any"];
     let mut args = ports.map(str::to_owned).to_vec();
-    args.push(format!("--namesrv={namesrv}"));
+    args.extend(["--amqp-port=any".to_owned(), format!("--namesrv={namesrv}")]);
     args.extend_from_slice(flags);
     Server::start(GATEWAY, &args)
 }

@@ -12,6 +12,7 @@ use super::state::State;
 use super::transactions::{self, Transactions};
 use crate::connection::within;
 use crate::gateway::Gateway;
+use crate::listing::Listed;
 use crate::mqtt::Identity;
 use crate::sockets::{self, SMALL_BYTES, read, write};
 use crate::tls;
@@ -33,11 +34,15 @@ use tokio::sync::{mpsc, watch};
 /// Messages for a client between those who receive them and its connection.
 const FED_MAX: usize = 64;
 
-/// Serves a connection until it ends.
-pub(crate) async fn serve(gateway: Arc<Gateway>, stream: TcpStream) -> io::Result<()> {
+/// Serves a connection until it ends. `needs_tls`: its port takes no others.
+pub(crate) async fn serve(
+    gateway: Arc<Gateway>,
+    stream: TcpStream,
+    needs_tls: bool,
+) -> io::Result<()> {
     let (address, limit) = (stream.peer_addr()?.ip(), gateway.config.amqp_connect_timeout);
     let Some(first) = sockets::first(&stream, limit).await? else { return Ok(()) };
-    if first == tls::FIRST {
+    if first == tls::FIRST || needs_tls {
         let stream = within(limit, gateway.tls.accept(stream)).await?;
         return run(gateway, address, stream).await;
     }
@@ -86,6 +91,7 @@ struct Client {
     identity: Option<Identity>,
     owner: Option<Owner>,
     claim: Option<Claim>,
+    listed: Option<Box<Listed>>,
     answers: FuturesUnordered<BoxFuture<'static, Answered>>,
     links: BTreeMap<LinkId, Resource>,
     /// Links that are being tidied up.
@@ -116,6 +122,7 @@ async fn run(
         identity: None,
         owner: None,
         claim: None,
+        listed: None,
         answers: FuturesUnordered::new(),
         links: BTreeMap::new(),
         leaving: BTreeSet::new(),
@@ -250,6 +257,10 @@ impl Client {
                     true => gateway.amqp.claim(&identity.user, &open.container).map(Some),
                     false => Ok(None),
                 };
+                if claimed.is_ok() {
+                    let protocol = ("amqp", "1.0");
+                    self.listed = gateway.listing.add(&open.container, self.address, protocol);
+                }
                 let (container, temporaries) = (open.container.into(), Arc::default());
                 self.owner = Some(Owner { identity, container, temporaries });
                 self.peer.opened(claimed.map(|claim| self.claim = claim));
@@ -286,11 +297,19 @@ impl Client {
 
     fn end_link(&mut self, id: LinkId, resource: Option<Resource>, is_closed: bool) {
         self.leaving.insert(id);
+        self.list();
         let ending = async move {
             let ended = OptionFuture::from(resource.map(|resource| resource.end(is_closed))).await;
             Answered::Detached(id, ended.unwrap_or(Ok(())))
         };
         self.answers.push(ending.boxed());
+    }
+
+    /// Shows operators what the client consumes.
+    fn list(&mut self) {
+        if let Some(listed) = &mut self.listed {
+            listed.show(|info| self.links.values().fold(info, |info, link| link.describe(info)));
+        }
     }
 
     /// Ends sessions whose links have left.
@@ -442,6 +461,7 @@ impl Client {
             Answered::Attached(id, Ok((terminals, resource))) => {
                 // First, because the client may want messages already.
                 self.links.insert(id, resource);
+                self.list();
                 if !self.peer.attached(id, Ok(terminals)) {
                     let resource = self.links.remove(&id);
                     self.end_link(id, resource, false);

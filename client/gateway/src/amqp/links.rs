@@ -16,7 +16,7 @@ use super::terminus::{Kind, Target, Terminus, with_address};
 use crate::gateway::{Gateway, NAME};
 use crate::mqtt::Identity;
 use crate::sockets::now_ms;
-use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumer};
+use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumer};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -66,9 +66,18 @@ pub(super) struct Outlet {
     demand: watch::Sender<Demand>,
     task: JoinHandle<()>,
     subscribed: Option<(Arc<Gateway>, Subscribed)>,
+    /// The group, the topic and the filter, for operators.
+    shown: Option<(String, String, Filter)>,
 }
 
 impl Resource {
+    /// Adds what the link consumes to what operators see of its client.
+    pub(super) fn describe(&self, info: ClientInfo) -> ClientInfo {
+        let Resource::Outlet(outlet) = self else { return info };
+        let Some((group, topic, filter)) = &outlet.shown else { return info };
+        info.subscribe(group, topic, filter)
+    }
+
     /// The client takes more messages, or fewer.
     pub(super) fn demand(&self, demand: Demand) {
         if let Resource::Outlet(outlet) = self {
@@ -82,7 +91,7 @@ impl Resource {
         match self {
             Resource::Inlet(_) | Resource::Coordinator => Ok(()),
             Resource::Outlet(outlet) => {
-                let Outlet { demand, task, subscribed } = *outlet;
+                let Outlet { demand, task, subscribed, .. } = *outlet;
                 drop(demand);
                 // A task that was ended from outside has nothing to tidy up.
                 let _ = task.await;
@@ -129,8 +138,15 @@ pub(super) async fn attach(
         let (demand, demanded) = watch::channel(Demand::default());
         let feeder = Feeder { id, tap, held, demand: demanded, out, has_polled: false, dry: None };
         let task = tokio::spawn(feeder.run());
+        let (topic, group) = match (&subscribed, source.kind) {
+            (Some(subscribed), _) => (source.topic().ok(), subscribed.group.clone()),
+            (None, Kind::Queue) => source.queue().map(|(topic, group)| (Some(topic), group))?,
+            (None, Kind::Topic) => (source.topic().ok(), String::new()),
+            (None, _) => (None, String::new()),
+        };
+        let shown = topic.map(|topic| (group, topic, subscriptions::filter(&owner, &source)));
         let subscribed = subscribed.map(|subscribed| (gateway, subscribed));
-        let outlet = Outlet { demand, task, subscribed };
+        let outlet = Outlet { demand, task, subscribed, shown };
         return Ok((terminals(Vec::new()), Resource::Outlet(Box::new(outlet))));
     }
     match Target::read(attach.target.clone())? {

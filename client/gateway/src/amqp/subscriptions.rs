@@ -172,7 +172,8 @@ pub(super) async fn find(
 pub(super) async fn end_volatile(gateway: &Gateway, group: &str) -> Result<(), Refusal> {
     let clients = gateway.admin.clients().await?;
     let is_elsewhere = |client: &ConnectedClient| {
-        client.id.as_deref() != Some(gateway.client.id()) && client.belongs_to(group)
+        let own = Some(gateway.client.id());
+        client.id.as_deref() != own && client.through.as_deref() != own && client.belongs_to(group)
     };
     if clients.iter().any(is_elsewhere) { Ok(()) } else { end(gateway, group).await }
 }

@@ -4,17 +4,22 @@
 
 use super::logins::Identity;
 use super::mailbox::Mailbox;
-use super::packet::{Connect, Refusal};
-use super::sessions::{Opened, Sessions, unique};
+use super::packet::{Connect, Reason, Refusal};
+use super::presence::Presence;
+use super::sessions::{Opened, Sessions, longest, unique};
 use super::wire::Welcome;
 use crate::gateway::Gateway;
+use crate::listing::Listed;
 use std::net::IpAddr;
 use std::sync::Arc;
+use tokio::runtime::Handle;
 
 /// A client that was let in.
 pub(crate) struct Admitted {
     pub(crate) identity: Identity,
     pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) presence: Arc<Presence>,
+    pub(crate) listed: Option<Box<Listed>>,
     pub(crate) opened: Opened,
     pub(crate) welcome: Welcome,
 }
@@ -24,13 +29,19 @@ struct Guest {
     gateway: Arc<Gateway>,
     identity: Identity,
     mailbox: Arc<Mailbox>,
+    presence: Arc<Presence>,
     is_served: bool,
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        if !self.is_served {
-            self.gateway.mqtt.leave(&self.identity.user, &self.mailbox);
+        if self.is_served {
+            return;
+        }
+        self.gateway.mqtt.leave(&self.identity.user, &self.mailbox);
+        // Without a runtime, the process ends.
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(Arc::clone(&self.presence).leave(Arc::clone(&self.gateway), None));
         }
     }
 }
@@ -39,7 +50,7 @@ impl Drop for Guest {
 pub(crate) async fn admit(
     gateway: Arc<Gateway>,
     address: IpAddr,
-    connect: Box<Connect>,
+    mut connect: Box<Connect>,
 ) -> Result<Admitted, Refusal> {
     let (user, password) = (connect.user.as_deref(), connect.password.as_deref());
     let identity = gateway.mqtt.logins.admit(&gateway, address, user, password).await?;
@@ -47,13 +58,26 @@ pub(crate) async fn admit(
         "" => Some(format!("ringmq-{}", unique()?)),
         _ => None,
     };
+    if gateway.is_stopping() {
+        return Err(Refusal::new(Reason::Unavailable, "the gateway stops: connect to another one"));
+    }
+    // A will waits no longer than its session.
+    let delay = connect.will_delay.min(connect.expiry).min(longest(&gateway.config));
+    let will = connect.will.take().map(|will| (will, delay));
     let client = assigned.as_ref().unwrap_or(&connect.client);
     let mailbox = gateway.mqtt.join(&identity.user, client, address);
-    let mut guest = Guest { gateway, identity, mailbox, is_served: false };
-    let Guest { gateway, identity, mailbox, .. } = &guest;
-    let opened = Sessions::open(gateway, identity, mailbox, &connect).await?;
-    let (is_present, expiry) = (opened.is_present, opened.expiry);
+    let presence = gateway.mqtt.presences.join(&identity, &mailbox, will);
+    let mut guest = Guest { gateway, identity, mailbox, presence, is_served: false };
+    let Guest { gateway, identity, mailbox, presence, .. } = &guest;
+    // Together, because each may wait for a gateway that died.
+    let opening = Sessions::open(gateway, identity, mailbox, &connect);
+    let (opened, ()) = tokio::join!(opening, presence.claim(gateway, connect.is_clean));
+    let opened = opened?;
+    let version = if connect.is_told { "5" } else { "3.1.1" };
+    let listed = gateway.listing.add(client, address, ("mqtt", version));
+    let (identity, mailbox, presence) =
+        (identity.clone(), Arc::clone(mailbox), Arc::clone(presence));
+    let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };
     guest.is_served = true;
-    let (identity, mailbox) = (guest.identity.clone(), Arc::clone(&guest.mailbox));
-    Ok(Admitted { identity, mailbox, opened, welcome: Welcome { assigned, is_present, expiry } })
+    Ok(Admitted { identity, mailbox, presence, listed, opened, welcome })
 }

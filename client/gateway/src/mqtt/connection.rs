@@ -5,8 +5,9 @@ use super::hub::Hub;
 use super::keeper::Keeper;
 use super::logins::{self, Identity};
 use super::mailbox::{Mailbox, Waiting};
-use super::messages;
-use super::packet::{Publish, Reason, Refusal, Wanted};
+use super::packet::{Reason, Refusal, Wanted};
+use super::presence::Presence;
+use super::publishing::{self, Storing};
 use super::retained;
 use super::session::{Asked, Limits, Session, Step};
 use super::sessions;
@@ -14,13 +15,13 @@ use super::shared;
 use super::wire::{Outgoing, TooLarge};
 use crate::connection::within;
 use crate::gateway::Gateway;
+use crate::listing::Listed;
 use crate::sockets::{self, INPUT_BYTES, SMALL_BYTES, now_ms, read, write};
 use crate::tls;
 use bytes::BytesMut;
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, FutureExt, OptionFuture, ready};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
-use ringmq::{ErrorKind, Message};
 use std::cell::Cell;
 use std::io;
 use std::net::IpAddr;
@@ -36,20 +37,21 @@ const LAST_WORDS: Duration = Duration::from_millis(20);
 /// Pause before the log is read again after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Serves a connection until it ends.
-pub(crate) async fn serve(gateway: Arc<Gateway>, stream: TcpStream) -> io::Result<()> {
+/// Serves a connection until it ends. `needs_tls`: its port takes no others.
+pub(crate) async fn serve(
+    gateway: Arc<Gateway>,
+    stream: TcpStream,
+    needs_tls: bool,
+) -> io::Result<()> {
     let (address, limit) = (stream.peer_addr()?.ip(), gateway.config.mqtt_connect_timeout);
     let Some(first) = sockets::first(&stream, limit).await? else { return Ok(()) };
-    if first == tls::FIRST {
+    if first == tls::FIRST || needs_tls {
         let stream = within(limit, gateway.tls.accept(stream)).await?;
         // Boxed, so that other connections have no room for it.
         return run(gateway, address, stream).boxed().await;
     }
     run(gateway, address, stream).await
 }
-
-/// Ends when a message is stored.
-type Storing = BoxFuture<'static, Result<(), Refusal>>;
 
 /// What became of a record of the session, and the step that waits for it.
 type Noted = (Option<Step>, Result<(), Refusal>);
@@ -91,6 +93,8 @@ struct Client {
     joined: Option<(Identity, Arc<Mailbox>)>,
     /// If the session outlives the connection.
     keeper: Option<Arc<Keeper>>,
+    presence: Option<Arc<Presence>>,
+    listed: Option<Box<Listed>>,
 }
 
 async fn run(
@@ -110,10 +114,13 @@ async fn run(
         catching_up: None,
         joined: None,
         keeper: None,
+        presence: None,
+        listed: None,
     };
     let served = client.exchange(&mut reader, &mut writer).await;
     let ended = client.session.ended().cloned();
-    client.leave().await;
+    // Boxed, so that open connections have no room for it.
+    client.leave().boxed().await;
     match ended {
         Some(refusal) => Err(io::Error::other(refusal.to_string())),
         None => served,
@@ -323,8 +330,12 @@ impl Client {
             Asked::Store(number, publish) => {
                 let Some((identity, mailbox)) = &self.joined else { return };
                 let (mailbox, keeper) = (Arc::clone(mailbox), self.keeper.clone());
-                let taking = take(gateway, identity.clone(), mailbox, keeper, publish);
-                let taking = taking.map(move |taken| Answered::Taken(number, taken));
+                let identity = identity.clone();
+                let taking = async move {
+                    let client = mailbox.client();
+                    let taken = publishing::take(&gateway, &identity, client, keeper, publish);
+                    Answered::Taken(number, taken.await)
+                };
                 self.asking = Some(taking.boxed());
             }
             Asked::Subscribe(filters) => {
@@ -336,6 +347,7 @@ impl Client {
             Asked::Unsubscribe(filters) => {
                 let Some((_, mailbox)) = &self.joined else { return };
                 let had = gateway.mqtt.unsubscribe(mailbox, &filters);
+                self.list();
                 let Some(keeper) = self.keeper.clone() else {
                     return self.session.unsubscribed(&had);
                 };
@@ -356,9 +368,10 @@ impl Client {
     fn answered(&mut self, answered: Answered) {
         match answered {
             Answered::Admitted(Ok(admitted)) => {
-                let Admitted { identity, mailbox, opened, welcome } = *admitted;
+                let Admitted { identity, mailbox, presence, listed, opened, welcome } = *admitted;
                 self.joined = Some((identity, mailbox));
-                self.keeper = opened.keeper;
+                (self.keeper, self.presence, self.listed) = (opened.keeper, Some(presence), listed);
+                self.list();
                 self.session.admitted(Ok((&welcome, opened.numbers)));
             }
             Answered::Admitted(Err(refusal)) => self.session.admitted(Err(refusal)),
@@ -366,9 +379,19 @@ impl Client {
                 self.storing.push(storing.map(move |stored| (number, stored)).boxed());
             }
             Answered::Taken(number, Err(refusal)) => self.stored(number, Err(refusal)),
-            Answered::Subscribed(results) => self.session.subscribed(&results),
+            Answered::Subscribed(results) => {
+                self.list();
+                self.session.subscribed(&results);
+            }
             Answered::Unsubscribed(had, Ok(())) => self.session.unsubscribed(&had),
             Answered::Unsubscribed(_, Err(refusal)) => self.session.end(refusal),
+        }
+    }
+
+    /// Shows operators what the client subscribes to.
+    fn list(&mut self) {
+        if let (Some(listed), Some((_, mailbox))) = (&mut self.listed, &self.joined) {
+            listed.show(|info| self.gateway.mqtt.describe(mailbox, info));
         }
     }
 
@@ -398,129 +421,16 @@ impl Client {
         while let Some((number, stored)) = self.storing.next().await {
             self.stored(number, stored);
         }
-        let ended = self.session.ended().map(|refusal| refusal.reason);
-        let mut will = self.session.into_will();
+        let delay = |delay| keeper.as_ref().map_or(0, |keeper| keeper.will_delay(delay));
+        if let Some(presence) = self.presence {
+            // A will may wait for days, and holds no place of a connection meanwhile.
+            let delay = self.session.will_delay().map(delay);
+            tokio::spawn(presence.leave(Arc::clone(&gateway), delay));
+        }
         if let Some(keeper) = &keeper {
-            // A client that is there again has no will, if that was to wait.
-            let waits = |(_, delay): &(Publish, u32)| keeper.will_delay(*delay) > 0;
-            if let Some((publish, delay)) = will.take_if(|will| waits(will))
-                && ended != Some(Reason::TakenOver)
-            {
-                let message = message(&gateway, mailbox.client(), publish.clone());
-                match send_later(&gateway, &identity, message, keeper.will_delay(delay)).await {
-                    Ok(handle) => keeper.will_waits(handle),
-                    // Its topic takes none with a delivery time.
-                    Err(_) => will = Some((publish, 0)),
-                }
-            }
             hub.sessions.leave(hub, keeper).await;
         }
-        let Some((will, _)) = will else { return };
-        let published = async {
-            let gateway = Arc::clone(&gateway);
-            take(gateway, identity, Arc::clone(&mailbox), None, will).await?.await
-        };
-        let (published, figures) = (published.await, &hub.figures);
-        let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
-        count.fetch_add(1, Relaxed);
-        if let Err(refusal) = published {
-            tracing::warn!(client = mailbox.client(), %refusal, "the will of an MQTT client is lost");
-        }
     }
-}
-
-/// Why the cluster does not store a message.
-fn refused(error: ringmq::Error) -> Refusal {
-    let reason = match error.kind() {
-        ErrorKind::Denied => Reason::NotAuthorized,
-        ErrorKind::Invalid => Reason::BadFormat,
-        ErrorKind::NotFound => Reason::BadName,
-        _ if error.is_retryable() => Reason::QuotaExceeded,
-        _ => Reason::Unspecified,
-    };
-    Refusal::new(reason, error.to_string())
-}
-
-/// The message for the cluster.
-fn message(gateway: &Gateway, client: &str, publish: Publish) -> Result<Message, Refusal> {
-    let name = publish.name.clone();
-    let place = gateway.mqtt.rules.place(&name).ok_or_else(|| {
-        let text = format!("no rule leads from {name} to a topic: see mqtt_topics");
-        Refusal::new(Reason::BadName, text)
-    })?;
-    messages::stored(publish, &place, client, now_ms())
-}
-
-/// Gives a message to the producer, and keeps it if its publisher wants that. The order of these calls is that
-/// of the messages.
-async fn take(
-    gateway: Arc<Gateway>,
-    identity: Identity,
-    mailbox: Arc<Mailbox>,
-    keeper: Option<Arc<Keeper>>,
-    publish: Publish,
-) -> Result<Storing, Refusal> {
-    let once = keeper.zip(publish.id.filter(|_| publish.qos > 1));
-    let is_repeat = publish.is_repeat;
-    let keeping = retained::check(&gateway, &identity, mailbox.client(), &publish).await?;
-    let mut message = message(&gateway, mailbox.client(), publish)?;
-    let mut was_stored = false;
-    if let Some((keeper, id)) = &once {
-        was_stored = is_repeat && is_stored(&gateway, keeper, message.topic(), *id).await?;
-        if !was_stored {
-            message = message.id(keeper.message_id(*id, is_repeat).to_string());
-        }
-    }
-    let stored = if was_stored {
-        ready(Ok(())).boxed()
-    } else {
-        let producer = identity.agent.patient(gateway.config.mqtt_send_timeout).await;
-        let stored = producer.map_err(refused)?.enqueue(message).await.map_err(refused)?;
-        stored.map(|stored| stored.map(drop).map_err(refused)).boxed()
-    };
-    let Some(keeping) = keeping else { return Ok(stored) };
-    let kept = keeping.begin().await.map_err(refused)?;
-    Ok(async { stored.await.and(kept.await.map_err(refused)) }.boxed())
-}
-
-/// Stores a will that is published after some seconds. Returns what takes it back.
-async fn send_later(
-    gateway: &Gateway,
-    identity: &Identity,
-    message: Result<Message, Refusal>,
-    delay: u32,
-) -> Result<String, Refusal> {
-    let message = message?.deliver_after(Duration::from_secs(delay.into()));
-    let producer = identity.agent.patient(gateway.config.mqtt_send_timeout).await;
-    let receipt = producer.map_err(refused)?.send(message).await.map_err(refused)?;
-    let handle = receipt.recall_handle().map(|handle| handle.to_string());
-    handle.ok_or_else(|| Refusal::new(Reason::Unspecified, "the will does not wait"))
-}
-
-/// Whether a message with quality of service 2, which its client sends again, was stored on an earlier
-/// connection. Waits while the broker is away that may have it.
-async fn is_stored(
-    gateway: &Gateway,
-    keeper: &Keeper,
-    topic: &str,
-    id: u16,
-) -> Result<bool, Refusal> {
-    let begun = Instant::now();
-    let mut candidates = keeper.candidates(id).into_iter().peekable();
-    while let Some((number, message)) = candidates.peek() {
-        match gateway.admin.message(Some(topic), *message).await {
-            Ok(_) => {
-                keeper.found(id, *number);
-                return Ok(true);
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => drop(candidates.next()),
-            Err(error) if begun.elapsed() > gateway.config.mqtt_send_timeout => {
-                return Err(refused(error));
-            }
-            Err(_) => tokio::time::sleep(PAUSE).await,
-        }
-    }
-    Ok(false)
 }
 
 async fn subscribe(

@@ -5,16 +5,17 @@ use super::mailbox::{Mailbox, Room};
 use super::messages::Delivery;
 use super::names::Tree;
 use super::packet::{Reason, Refusal, Wanted};
+use super::presence::Presences;
 use super::readers::Reader;
 use super::record::{Place, Places};
 use super::retained::Store;
 use super::rules::{NAME, Rules};
-use super::sessions::Sessions;
+use super::sessions::{Sessions, unique};
 use super::shared;
 use crate::config::Config;
 use crate::gateway::Gateway;
 use crate::metrics::Figures;
-use ringmq::{ErrorKind, Queue, Record, SeekTo};
+use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -27,6 +28,9 @@ use tokio::sync::Semaphore;
 /// How often it is looked whether all clients have left.
 const CLOSING_STEP: Duration = Duration::from_millis(10);
 
+/// A gateway that stops ends connections in steps of this length, and of at least this many clients.
+const DRAIN_STEP: (Duration, usize) = (Duration::from_millis(100), 100);
+
 /// A user and the id of its client: users cannot end each other's connections.
 type Client = (Arc<str>, String);
 /// By RingMQ topic, with the number of subscriptions that need each.
@@ -38,6 +42,7 @@ pub(crate) struct Hub {
     pub(crate) logins: Logins,
     pub(crate) retained: Store,
     pub(crate) sessions: Sessions,
+    pub(crate) presences: Presences,
     pub(crate) figures: Arc<Figures>,
     /// Clients that catch up at a time.
     pub(crate) catching_up: Semaphore,
@@ -51,11 +56,13 @@ pub(crate) struct Hub {
 impl Hub {
     pub(crate) fn new(config: &Config, figures: Arc<Figures>) -> anyhow::Result<Hub> {
         let rules = Rules::read(&config.mqtt_topics);
+        let gateway = unique().map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
         Ok(Hub {
             rules: rules.map_err(|error| anyhow::anyhow!("mqtt_topics: {error}"))?,
             logins: Logins::new()?,
             retained: Store::default(),
-            sessions: Sessions::new()?,
+            sessions: Sessions::new(gateway.clone()),
+            presences: Presences::new(gateway),
             figures,
             catching_up: Semaphore::new(config.mqtt_catching_up_max),
             room: Room {
@@ -109,12 +116,25 @@ impl Hub {
         }
     }
 
-    /// Ends all connections, and waits until the clients know.
-    pub(crate) async fn close(&self, limit: Duration) {
-        let text = "the gateway stops";
-        self.end_if(|_, _| Some(Refusal::new(Reason::ShuttingDown, text)));
+    /// Ends all connections within `spread`, so that their clients do not all connect elsewhere at once. Then
+    /// waits until the clients know.
+    pub(crate) async fn close(&self, spread: Duration, limit: Duration) {
+        let refusal = Refusal::new(Reason::ShuttingDown, "the gateway stops");
+        let all: Vec<_> = self.clients().values().cloned().collect();
+        let (pause, least) = DRAIN_STEP;
+        let steps = (spread.div_duration_f64(pause) as usize).max(1);
+        for (number, step) in all.chunks(all.len().div_ceil(steps).max(least)).enumerate() {
+            if number > 0 {
+                tokio::time::sleep(pause).await;
+            }
+            step.iter().for_each(|mailbox| mailbox.end(refusal.clone()));
+        }
+        self.end_if(|_, _| Some(refusal.clone()));
         let begun = Instant::now();
-        let is_done = || self.clients().is_empty() && self.sessions.are_handed_over();
+        let is_done = || {
+            let has_left = self.clients().is_empty();
+            has_left && self.sessions.are_handed_over() && self.presences.are_settled()
+        };
         while !is_done() && begun.elapsed() < limit {
             tokio::time::sleep(CLOSING_STEP).await;
         }
@@ -198,6 +218,22 @@ impl Hub {
         topics.sort();
         topics.dedup();
         topics
+    }
+
+    /// Adds the subscriptions of a client to what operators see of it.
+    pub(crate) fn describe(&self, mailbox: &Mailbox, mut info: ClientInfo) -> ClientInfo {
+        for filter in mailbox.filters() {
+            let (group, shown) = match shared::parts(&filter) {
+                Some((name, plain)) => {
+                    (shared::group(name, plain), shared::selected(&self.rules, plain))
+                }
+                None => (String::new(), Filter::tag(&filter)),
+            };
+            for topic in self.rules.topics(shared::plain(&filter)) {
+                info = info.subscribe(&group, &*topic, &shown);
+            }
+        }
+        info
     }
 
     /// Where a client is in all queues that it reads.

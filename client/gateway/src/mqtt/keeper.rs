@@ -42,8 +42,6 @@ struct State {
     earlier: Option<Arc<Keeper>>,
     /// The offset of the first record that this connection wrote.
     claimed: Option<u64>,
-    /// Takes the client's will back.
-    will: Option<String>,
     lost: Option<Lost>,
     has_left: bool,
 }
@@ -157,7 +155,6 @@ impl Keeper {
             subscriptions,
             places,
             once: state.once.begin(),
-            will: state.will.clone(),
         }
     }
 
@@ -244,11 +241,6 @@ impl Keeper {
     /// How many seconds the will of the client may wait: not longer than the session.
     pub(crate) fn will_delay(&self, delay: u32) -> u32 {
         delay.min(self.state().expiry)
-    }
-
-    /// The will waits. This takes it back when the client returns.
-    pub(crate) fn will_waits(&self, handle: String) {
-        self.state().will = Some(handle);
     }
 
     /// The client has gone before it was let in. Returns whether the session has to be handed over.

@@ -37,6 +37,22 @@ pub(crate) struct Identity {
     pub(crate) address: IpAddr,
 }
 
+impl Identity {
+    /// That of a user who has proved who it is. An empty name stands for the gateway itself.
+    pub(crate) async fn of(
+        gateway: &Gateway,
+        user: &str,
+        address: IpAddr,
+    ) -> Result<Identity, Refusal> {
+        let agent = match user {
+            "" => Ok(Arc::clone(&gateway.own)),
+            user => gateway.agents.get(&gateway.client, user, address, &gateway.config).await,
+        };
+        let agent = agent.map_err(|error| Refusal::new(Reason::Unavailable, error.to_string()))?;
+        Ok(Identity { agent, user: user.into(), address })
+    }
+}
+
 /// The last answer of a broker, and when it came. Locked while one is asked.
 type Slot = Arc<tokio::sync::Mutex<Option<(Instant, bool)>>>;
 
@@ -69,7 +85,7 @@ impl Logins {
         password: Option<&[u8]>,
     ) -> Result<Identity, Refusal> {
         if !gateway.config.access {
-            return Ok(Identity { agent: Arc::clone(&gateway.own), user: "".into(), address });
+            return Identity::of(gateway, "", address).await;
         }
         let anonymous = &gateway.config.anonymous_user;
         let user = match (user, password) {
@@ -84,9 +100,7 @@ impl Logins {
                 return Err(Refusal::new(Reason::NotAuthorized, text));
             }
         };
-        let agent = gateway.agents.get(&gateway.client, user, address, &gateway.config).await;
-        let agent = agent.map_err(|error| Refusal::new(Reason::Unavailable, error.to_string()))?;
-        Ok(Identity { agent, user: user.into(), address })
+        Identity::of(gateway, user, address).await
     }
 
     /// Fails unless this is the password of the user.

@@ -8,8 +8,9 @@
 //! | `names.rs`, `rules.rs` | names of topics and filters, and which RingMQ topic they belong to |
 //! | `admission.rs`, `logins.rs` | who a client is, and which session it has |
 //! | `sessions.rs`, `keeper.rs`, `record.rs` | sessions that outlive the connection, and the gateway |
+//! | `presence/` | which connection has a client id, among all gateways, and wills |
 //! | `once.rs` | quality of service 2 over several connections |
-//! | `messages.rs` | messages in both directions |
+//! | `messages.rs`, `publishing.rs` | messages in both directions, and how they are stored |
 //! | `hub.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
 //! | `shared.rs` | subscriptions that several clients share |
 //! | `retained.rs` | messages that are kept for later subscribers |
@@ -26,6 +27,8 @@ mod messages;
 mod names;
 mod once;
 mod packet;
+mod presence;
+mod publishing;
 mod readers;
 mod record;
 mod retained;
@@ -41,6 +44,7 @@ pub(crate) use connection::serve;
 pub(crate) use hub::Hub;
 pub(crate) use logins::{Identity, recheck};
 pub(crate) use packet::Refusal;
+pub(crate) use presence::watch_gateways;
 pub(crate) use session::{Asked, Limits, Numbers, Session};
 pub(crate) use sessions::look_after;
 pub(crate) use wire::Welcome;

@@ -117,7 +117,8 @@ pub(crate) struct Publish {
 }
 
 /// What version 5 knows of a message beside its body.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Properties {
     /// For how many seconds somebody may want it.
     pub(crate) expiry: Option<u32>,

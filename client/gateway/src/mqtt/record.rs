@@ -75,9 +75,6 @@ pub(crate) struct Stored {
     pub(crate) subscriptions: Vec<Wanted>,
     pub(crate) places: Places,
     pub(crate) once: Once,
-    /// Takes the client's will back, which waits for its time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) will: Option<String>,
 }
 
 impl Stored {

@@ -132,8 +132,8 @@ pub(crate) struct Session {
     /// By packet id, the messages that the client has not acknowledged: their bytes, and who waits for it.
     unacknowledged: HashMap<u16, (usize, Option<Done>)>,
     unacknowledged_bytes: usize,
-    will: Option<Publish>,
-    will_delay: u32,
+    /// The client has a will, which waits for this many seconds.
+    will: Option<u32>,
     /// For how many seconds its session lasts, if the client changed that when it left.
     expiry: Option<u32>,
     /// Why the gateway ended the connection.
@@ -154,7 +154,6 @@ impl Session {
             unacknowledged: HashMap::new(),
             unacknowledged_bytes: 0,
             will: None,
-            will_delay: 0,
             expiry: None,
             ended: None,
         }
@@ -259,12 +258,12 @@ impl Session {
         None
     }
 
-    fn connect(&mut self, mut connect: Box<Connect>) -> Option<Asked> {
+    fn connect(&mut self, connect: Box<Connect>) -> Option<Asked> {
         if let Err(refusal) = self.check_connect(&connect) {
             self.refuse(refusal);
             return None;
         }
-        (self.will, self.will_delay) = (connect.will.take(), connect.will_delay);
+        self.will = connect.will.as_ref().map(|_| connect.will_delay);
         self.stage = Stage::Deciding(0);
         Some(Asked::Admit(connect))
     }
@@ -494,8 +493,8 @@ impl Session {
         self.expiry
     }
 
-    /// What to publish now that the connection has ended, and after how many seconds.
-    pub(crate) fn into_will(self) -> Option<(Publish, u32)> {
-        self.will.map(|will| (will, self.will_delay))
+    /// After how many seconds the will is published, if the connection ends now. `None`: it is not.
+    pub(crate) fn will_delay(&self) -> Option<u32> {
+        self.will
     }
 }

@@ -20,7 +20,6 @@ use crate::sockets::now_ms;
 use crate::tables::{Change, Found, Table};
 use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
-use ringmq::RecallHandle;
 use ringmq_schema::names::MQTT_SESSION_TOPIC;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
@@ -35,8 +34,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// How long the earlier connection of a client may take to hand its session over.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often it is written where the sessions are.
-const CHECKPOINT: Duration = Duration::from_secs(5);
 /// Sessions and checkpoints that ended this long ago are deleted. Clocks may differ.
 const FORGET: Duration = Duration::from_secs(3_600);
 /// Records that are looked at in one step to find them.
@@ -97,10 +94,9 @@ impl Stored {
 }
 
 impl Sessions {
-    pub(crate) fn new() -> anyhow::Result<Sessions> {
-        let gateway = unique().map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
+    pub(crate) fn new(gateway: String) -> Sessions {
         let (next, table, opened, held, checkpoint) = Default::default();
-        Ok(Sessions { gateway, next, table, opened, held, checkpoint })
+        Sessions { gateway, next, table, opened, held, checkpoint }
     }
 
     fn held(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<Keeper>>> {
@@ -317,14 +313,6 @@ fn next(changes: &mut Receiver<Change>) -> Option<Change> {
     }
 }
 
-/// The client has returned before its will was published.
-async fn take_back(gateway: &Gateway, will: &str) {
-    let Ok(handle) = will.parse::<RecallHandle>() else { return };
-    if let Err(error) = gateway.admin.recall(&handle).await {
-        tracing::debug!(%error, "the will of an MQTT client was published before it returned");
-    }
-}
-
 /// Continues a session that was claimed.
 async fn resume(
     gateway: &Arc<Gateway>,
@@ -346,7 +334,7 @@ async fn resume(
     };
     keeper.begin(&stored, expiry);
     let (incoming, releasing) = stored.once.ids();
-    let Stored { subscriptions, places, at_ms, will, .. } = stored;
+    let Stored { subscriptions, places, at_ms, .. } = stored;
     let mut allowed = Vec::new();
     for wanted in subscriptions {
         match logins::check_filter(gateway, identity, &wanted.filter).await {
@@ -362,9 +350,6 @@ async fn resume(
     keeper.run();
     keeper.save(&gateway.mqtt).await?;
     if is_present {
-        if let Some(will) = will {
-            take_back(gateway, &will).await;
-        }
         gateway.figures.mqtt_resumed.fetch_add(1, Relaxed);
     }
     let numbers = Numbers { incoming, releasing };
@@ -373,11 +358,11 @@ async fn resume(
 
 /// Follows what other gateways say of sessions, and writes where those are whose clients are here.
 pub(crate) async fn look_after(gateway: Arc<Gateway>) {
-    let sessions = &gateway.mqtt.sessions;
+    let (sessions, interval) = (&gateway.mqtt.sessions, gateway.config.mqtt_checkpoint_interval);
     // The first client that needs the table creates it, perhaps at another gateway.
     let exists = async {
         while gateway.admin.route(MQTT_SESSION_TOPIC).await.is_err() {
-            tokio::time::sleep(CHECKPOINT).await;
+            tokio::time::sleep(interval).await;
         }
     };
     tokio::select! {
@@ -389,7 +374,7 @@ pub(crate) async fn look_after(gateway: Arc<Gateway>) {
             Ok(table) => break table,
             Err(refusal) => tracing::warn!(%refusal, "MQTT sessions are not known"),
         }
-        tokio::time::sleep(CHECKPOINT).await;
+        tokio::time::sleep(interval).await;
     };
     let (mut changes, mut due) = (table.changes(), Instant::now());
     follow_all(&gateway, table);
@@ -402,7 +387,7 @@ pub(crate) async fn look_after(gateway: Arc<Gateway>) {
                 Err(RecvError::Closed) => return,
             },
             () = sleep_until(due) => {
-                due = Instant::now() + CHECKPOINT;
+                due = Instant::now() + interval;
                 write_checkpoint(&gateway, table, &mut read);
                 looked = forget(&gateway, table, looked);
             }

@@ -11,6 +11,7 @@ use super::mailbox::{Mailbox, Waiting};
 use super::messages::Delivery;
 use super::names;
 use super::packet::{Reason, Refusal, Wanted};
+use super::rules::Rules;
 use crate::gateway::{Gateway, NAME};
 use crate::metrics::Figures;
 use futures_util::future::join_all;
@@ -71,6 +72,12 @@ pub(crate) fn group(name: &str, filter: &str) -> String {
     }
 }
 
+/// What brokers select for the group: they know only whole tags.
+pub(crate) fn selected(rules: &Rules, filter: &str) -> Filter {
+    let place = rules.place(filter).filter(|_| names::is_exact(filter));
+    place.and_then(|place| place.tag).map_or_else(Filter::all, Filter::tag)
+}
+
 /// Takes messages from the group for as long as it exists.
 #[derive(Debug)]
 pub(crate) struct Feeder(AbortHandle);
@@ -118,10 +125,7 @@ pub(crate) async fn subscribe(
         _ => {}
     }
     let rules = &gateway.mqtt.rules;
-    // Brokers select by whole tags.
-    let place = rules.place(filter).filter(|_| names::is_exact(filter));
-    let selected = place.and_then(|place| place.tag);
-    let selected = selected.map_or_else(Filter::all, Filter::tag);
+    let selected = selected(rules, filter);
     let mut consumer = gateway.client.simple_consumer(&*group).invisible_for(INVISIBLE);
     for topic in rules.topics(filter) {
         // Creates the topic if the brokers want that.

@@ -317,22 +317,21 @@ fn a_will_is_published_unless_the_client_takes_leave() {
         pair.read();
         pair
     };
-    let (will, _) = connected().session.into_will().unwrap();
-    assert_eq!((&*will.name, &*will.body, will.qos), ("gone", &b"c"[..], 1));
+    assert_eq!(connected().session.will_delay(), Some(0));
     let mut pair = connected();
     pair.send(v3_1_1::Disconnect::builder().build());
-    assert!(pair.session.is_over() && pair.session.into_will().is_none());
+    assert!(pair.session.is_over() && pair.session.will_delay().is_none());
     // The client connects again, and is not gone.
     let mut pair = connected();
     pair.session.end(Refusal::new(Reason::ShuttingDown, "the gateway stops"));
-    assert!(pair.session.into_will().is_none());
+    assert!(pair.session.will_delay().is_none());
     // Nobody was let in.
     let mut pair = Pair::new(Version::V3_1_1, &Config::default());
     pair.send(connect());
     pair.session.admitted(Err(Refusal::new(Reason::BadPassword, "wrong")));
     let [Packet::V3_1_1Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
     assert_eq!(connack.return_code(), ConnectReturnCode::BadUserNameOrPassword);
-    assert!(pair.session.into_will().is_none());
+    assert!(pair.session.will_delay().is_none());
 }
 
 #[test]

@@ -89,6 +89,23 @@ final class Connections {
         return "1 refused, 2 accepted";
     }
 
+    /** Clients of other protocols are sent away at once, and XA is not offered. */
+    static String unsupported(Rig rig) throws Exception {
+        java.net.URI at = java.net.URI.create(rig.address);
+        List<String> greetings = List.of("AMQP\0\0\11\1", "\0\0\1\0\1ActiveMQ", "CONNECT\naccept-version:1.2\n\n\0");
+        for (String greeting : greetings) {
+            try (java.net.Socket socket = new java.net.Socket(at.getHost(), at.getPort())) {
+                socket.setSoTimeout((int) Rig.PATIENCE_MS);
+                socket.getOutputStream().write(greeting.getBytes());
+                // The standard wants that the server names the protocol that it has.
+                String answer = new String(socket.getInputStream().readAllBytes());
+                Rig.same("the answer names AMQP 1.0", true, answer.startsWith("AMQP"));
+            }
+        }
+        Rig.same("XA", false, rig.connect() instanceof jakarta.jms.XAConnection);
+        return greetings.size() + " protocols refused";
+    }
+
     static String manySessions(Rig rig) throws Exception {
         Connection connection = rig.connect("jms.prefetchPolicy.all=1");
         List<String> received = Rig.list();

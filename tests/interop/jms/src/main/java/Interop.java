@@ -68,6 +68,7 @@ public class Interop {
         ALL.put("client-id", Connections::clientId);
         ALL.put("many-sessions", Connections::manySessions);
         ALL.put("anonymous-producer", Connections::anonymousProducer);
+        ALL.put("unsupported", Connections::unsupported);
         ALL.put("idle", Connections::idle);
     }
 

@@ -1,0 +1,111 @@
+//! Stores what clients publish.
+
+use super::keeper::Keeper;
+use super::logins::Identity;
+use super::messages;
+use super::packet::{Publish, Reason, Refusal};
+use super::retained;
+use crate::gateway::Gateway;
+use crate::sockets::now_ms;
+use futures_util::future::{BoxFuture, FutureExt, ready};
+use ringmq::{ErrorKind, Message};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+/// Pause before a broker is asked again for a message.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Ends when a message is stored.
+pub(crate) type Storing = BoxFuture<'static, Result<(), Refusal>>;
+
+/// Why the cluster does not store a message.
+fn refused(error: ringmq::Error) -> Refusal {
+    let reason = match error.kind() {
+        ErrorKind::Denied => Reason::NotAuthorized,
+        ErrorKind::Invalid => Reason::BadFormat,
+        ErrorKind::NotFound => Reason::BadName,
+        _ if error.is_retryable() => Reason::QuotaExceeded,
+        _ => Reason::Unspecified,
+    };
+    Refusal::new(reason, error.to_string())
+}
+
+/// The message for the cluster.
+fn message(gateway: &Gateway, client: &str, publish: Publish) -> Result<Message, Refusal> {
+    let name = publish.name.clone();
+    let place = gateway.mqtt.rules.place(&name).ok_or_else(|| {
+        let text = format!("no rule leads from {name} to a topic: see mqtt_topics");
+        Refusal::new(Reason::BadName, text)
+    })?;
+    messages::stored(publish, &place, client, now_ms())
+}
+
+/// Gives a message to the producer, and keeps it if its publisher wants that. The order of these
+/// calls is that of the messages.
+pub(crate) async fn take(
+    gateway: &Gateway,
+    identity: &Identity,
+    client: &str,
+    keeper: Option<Arc<Keeper>>,
+    publish: Publish,
+) -> Result<Storing, Refusal> {
+    let once = keeper.zip(publish.id.filter(|_| publish.qos > 1));
+    let is_repeat = publish.is_repeat;
+    let keeping = retained::check(gateway, identity, client, &publish).await?;
+    let mut message = message(gateway, client, publish)?;
+    let mut was_stored = false;
+    if let Some((keeper, id)) = &once {
+        was_stored = is_repeat && is_stored(gateway, keeper, message.topic(), *id).await?;
+        if !was_stored {
+            message = message.id(keeper.message_id(*id, is_repeat).to_string());
+        }
+    }
+    let stored = if was_stored {
+        ready(Ok(())).boxed()
+    } else {
+        let producer = identity.agent.patient(gateway.config.mqtt_send_timeout).await;
+        let stored = producer.map_err(refused)?.enqueue(message).await.map_err(refused)?;
+        stored.map(|stored| stored.map(drop).map_err(refused)).boxed()
+    };
+    let Some(keeping) = keeping else { return Ok(stored) };
+    let kept = keeping.begin().await.map_err(refused)?;
+    Ok(async { stored.await.and(kept.await.map_err(refused)) }.boxed())
+}
+
+/// Publishes the will of a client.
+pub(crate) async fn will(gateway: &Gateway, identity: &Identity, client: &str, will: Publish) {
+    let published = async { take(gateway, identity, client, None, will).await?.await }.await;
+    let figures = &gateway.figures;
+    let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
+    count.fetch_add(1, Relaxed);
+    if let Err(refusal) = published {
+        tracing::warn!(client, %refusal, "the will of an MQTT client is lost");
+    }
+}
+
+/// Whether a message with quality of service 2, which its client sends again, was stored on an
+/// earlier connection. Waits while the broker is away that may have it.
+async fn is_stored(
+    gateway: &Gateway,
+    keeper: &Keeper,
+    topic: &str,
+    id: u16,
+) -> Result<bool, Refusal> {
+    let begun = Instant::now();
+    let mut candidates = keeper.candidates(id).into_iter().peekable();
+    while let Some((number, message)) = candidates.peek() {
+        match gateway.admin.message(Some(topic), *message).await {
+            Ok(_) => {
+                keeper.found(id, *number);
+                return Ok(true);
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => drop(candidates.next()),
+            Err(error) if begun.elapsed() > gateway.config.mqtt_send_timeout => {
+                return Err(refused(error));
+            }
+            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    }
+    Ok(false)
+}

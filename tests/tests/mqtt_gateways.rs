@@ -1,0 +1,250 @@
+//! `docs/guarantees.md`, "MQTT": client ids and wills among several gateways, and what operators do.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use crate::mqtt_sessions::{address, resumed, site};
+use ringmq::{Client, ConnectedClient};
+use ringmq_tests::amqp::Amqp;
+use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
+use ringmq_tests::mqtt::{Mqtt, Version};
+use ringmq_tests::remoting::gateway;
+use ringmq_tests::server::{BrokerOptions, Process, eventually, namesrv};
+use ringmq_tests::site::{Site, wait_for_brokers};
+use std::collections::BTreeSet;
+use std::net::TcpStream;
+
+/// Gateways find a dead one within two seconds.
+const QUICK: &str = "--mqtt-checkpoint-interval=400ms";
+
+fn gateways<const N: usize>(site: &Site, flags: &[&str]) -> [Process; N] {
+    std::array::from_fn(|_| gateway(&site.namesrv(), flags))
+}
+
+/// A client with a retained will. With a delay, its session lasts.
+fn device(gateway: &Process, client: &str, delay: u32) -> Mqtt {
+    let mut device = Mqtt::open(address(gateway), Version::V5_0);
+    let connect = v5_0::Connect::builder().client_id(client).unwrap();
+    let will = connect.will_message(format!("state/{client}"), b"gone", Qos::AtLeastOnce, true);
+    let will = will.unwrap().will_props(vec![WillDelayInterval::new(delay).unwrap().into()]);
+    let expiry = SessionExpiryInterval::new(if delay > 0 { 3_600 } else { 0 }).unwrap();
+    device.send(will.props(vec![expiry.into()]).build().unwrap());
+    assert!(matches!(device.read(), Some(Packet::V5_0Connack(_))));
+    device
+}
+
+fn watcher(gateway: &Process) -> Mqtt {
+    let mut watcher = Mqtt::connect(address(gateway), Version::V5_0, "watcher");
+    assert_eq!(watcher.subscribe("state/+", 1), 1);
+    watcher
+}
+
+/// The next message, as in `a gone`.
+fn next(watcher: &mut Mqtt) -> String {
+    let one = watcher.arrived().unwrap();
+    format!("{} {}", &one.name["state/".len()..], String::from_utf8(one.body).unwrap())
+}
+
+/// No will of this client came: it would be before a message with the same name.
+fn expect_no_will(watcher: &mut Mqtt, client: &str) {
+    watcher.publish(&format!("state/{client}"), b"mark");
+    assert_eq!(next(watcher), format!("{client} mark"));
+}
+
+fn reason(mut mqtt: Mqtt) -> u8 {
+    let Some(Packet::V5_0Disconnect(end)) = mqtt.read() else { panic!("a DISCONNECT") };
+    end.reason_code().unwrap() as u8
+}
+
+fn end(gateways: impl IntoIterator<Item = Process>, site: Site) {
+    gateways.into_iter().for_each(|gateway| assert_eq!(gateway.terminate(), Some(0)));
+    site.end();
+}
+
+#[test]
+fn a_client_id_has_one_connection_among_all_gateways() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let all: [_; 2] = gateways(&site, &[]);
+    let mut watcher = watcher(&all[0]);
+    let mut older = device(&all[1], "a", 0);
+    for round in 0..12 {
+        let mut newer = device(&all[usize::from(round % 3 == 0)], "a", 0);
+        newer.publish("state/a", b"here");
+        assert_eq!(reason(older), 0x8e);
+        // In this order, or a device that is connected would seem to be gone.
+        assert_eq!([next(&mut watcher), next(&mut watcher)], ["a gone", "a here"]);
+        older = newer;
+    }
+    // Nobody hears of a client that takes leave and returns at once.
+    for round in 0..12 {
+        older.send(v5_0::Disconnect::builder().build().unwrap());
+        older = device(&all[round % 2], "a", 0);
+    }
+    expect_no_will(&mut watcher, "a");
+    end(all, site);
+}
+
+#[test]
+fn a_will_waits_and_is_taken_back_when_its_client_returns() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let all: [_; 2] = gateways(&site, &[]);
+    let mut watcher = watcher(&all[0]);
+    for gateway in &all {
+        drop(device(&all[0], "back", 3_600));
+        resumed(gateway, Version::V5_0, "back", true).leave();
+        // The will would be published when the session ends.
+        Mqtt::connect(address(gateway), Version::V5_0, "back").leave();
+        expect_no_will(&mut watcher, "back");
+        drop(device(&all[0], "anew", 3_600));
+        Mqtt::connect(address(gateway), Version::V5_0, "anew").leave();
+        assert_eq!(next(&mut watcher), "anew gone");
+    }
+    drop(device(&all[1], "lost", 1));
+    assert_eq!(next(&mut watcher), "lost gone");
+    // It is kept, as its client wanted.
+    let mut late = Mqtt::connect(address(&all[1]), Version::V5_0, "late");
+    assert_eq!(late.subscribe("state/lost", 1), 1);
+    assert_eq!(next(&mut late), "lost gone");
+    end(all, site);
+}
+
+#[test]
+fn other_gateways_publish_the_wills_of_one_that_was_killed() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [killed, stopped, left] = gateways(&site, &[QUICK]);
+    let mut watcher = watcher(&left);
+    device(&killed, "polite", 0).leave();
+    let told = device(&stopped, "told", 0);
+    assert_eq!(stopped.terminate(), Some(0));
+    assert_eq!(reason(told), 0x8b);
+    let lost = [("back", 0), ("lost", 0), ("patient", 1)];
+    let _lost = lost.map(|(client, delay)| device(&killed, client, delay));
+    killed.kill();
+    let mut back = device(&left, "back", 0);
+    back.publish("state/back", b"here");
+    let came: Vec<_> = (0..4).map(|_| next(&mut watcher)).collect();
+    let of = |client| came.iter().filter(|one| one.starts_with(client)).collect::<Vec<_>>();
+    assert_eq!(of("back"), ["back gone", "back here"]);
+    assert_eq!([of("lost"), of("patient")], [["lost gone"], ["patient gone"]]);
+    for client in ["back", "polite", "told"] {
+        expect_no_will(&mut watcher, client);
+    }
+    // A single gateway does it when it starts again.
+    left.kill();
+    let [again] = gateways(&site, &[QUICK, "--http-listen=127.0.0.1:0"]);
+    eventually("the will is published", || {
+        again.metric("ringmq_gateway_mqtt_messages_in_total") == 1.0
+    });
+    end([again], site);
+}
+
+#[test]
+fn a_gateway_that_was_frozen_publishes_no_will_of_a_client_that_has_moved() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [frozen, other] = gateways(&site, &["--http-listen=127.0.0.1:0"]);
+    let mut watcher = watcher(&other);
+    let older = device(&frozen, "a", 0);
+    frozen.freeze();
+    drop(older);
+    let mut newer = device(&other, "a", 0);
+    newer.publish("state/a", b"here");
+    assert_eq!([next(&mut watcher), next(&mut watcher)], ["a gone", "a here"]);
+    frozen.thaw();
+    eventually("it notices", || frozen.metric("ringmq_gateway_connections") == 0.0);
+    assert_eq!(frozen.terminate(), Some(0));
+    expect_no_will(&mut watcher, "a");
+    newer.publish("state/a", b"still here");
+    end([other], site);
+}
+
+#[test]
+fn a_gateway_that_stops_takes_no_new_clients_and_sends_the_others_away() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [mut one] = gateways(&site, &[]);
+    let at = address(&one);
+    let connect = |number| Mqtt::connect(at, Version::V5_0, &format!("device-{number}"));
+    let mut devices: Vec<_> = (0..250).map(connect).collect();
+    one.ask_to_stop();
+    assert_eq!(reason(devices.remove(0)), 0x8b);
+    eventually("the port is closed", || TcpStream::connect(at).is_err());
+    devices.into_iter().for_each(|device| assert_eq!(reason(device), 0x8b));
+    eventually("it has stopped", || one.has_left());
+    site.end();
+}
+
+#[test]
+fn operators_see_clients_of_mqtt_and_jms() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [one] = gateways(&site, &["--listed-max=2"]);
+    let expect = |wanted: &[&str]| {
+        let line = |client: ConnectedClient| {
+            let filters = client.subscriptions.into_iter();
+            let filters =
+                filters.map(|one| format!(" {:?} {} {}", one.group, one.topic, one.filter));
+            let (id, language) = (client.id.unwrap(), client.language.unwrap());
+            format!("{id} {language} {}{}", client.version.unwrap(), filters.collect::<String>())
+        };
+        eventually(&format!("{wanted:?}"), || {
+            let all = site.run(async |client| client.admin().clients().await.unwrap());
+            let foreign = all.into_iter().filter(|client| client.through.is_some());
+            foreign.map(line).collect::<Vec<_>>() == wanted
+        });
+    };
+    let mut lamp = Mqtt::connect(address(&one), Version::V3_1_1, "lamp");
+    assert_eq!(lamp.subscribe("lamps/#", 1), 1);
+    let mut shop = Amqp::connect(one.value("amqp").parse().unwrap(), "shop");
+    shop.consumer("orders", 1);
+    // It is served, and not listed.
+    Mqtt::connect(address(&one), Version::V5_0, "third").publish("a", b"");
+    let of_shop = "shop@127.0.0.1 amqp 1.0 Some(\"orders\") orders *";
+    expect(&["lamp@127.0.0.1 mqtt 3.1.1 None mqtt lamps/#", of_shop]);
+    lamp.leave();
+    expect(&[of_shop]);
+    shop.close();
+    end([one], site);
+}
+
+#[test]
+fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
+    let folder = tempfile::tempdir().unwrap();
+    let names = namesrv("names");
+    let _brokers = ["a", "b"].map(|name| {
+        let mut options = BrokerOptions::new(name, &folder.path().join(name));
+        options.namesrv = vec![names.address()];
+        options.with("--auto-create-topics", "true").start()
+    });
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
+    runtime.block_on(wait_for_brokers(&client, 2));
+    let first = gateway(&names.address().to_string(), &[]);
+    let mut device = resumed(&first, Version::V5_0, "device", false);
+    (0..20).for_each(|number| device.retain(&format!("lamp/{number}"), b"on"));
+    for (broker, deleted) in [("a", 0..9), ("b", 9..19)] {
+        runtime.block_on(client.admin().drain(broker)).unwrap();
+        device.leave();
+        device = resumed(&first, Version::V5_0, "device", true);
+        for number in deleted {
+            // The gateway may not know yet that the other broker takes messages again.
+            eventually("it is deleted", || {
+                device.begin_retained(&format!("lamp/{number}"), b"", Vec::new());
+                device.acknowledged() == Some(0)
+            });
+        }
+        runtime.block_on(client.admin().undrain(broker)).unwrap();
+    }
+    assert_eq!(first.terminate(), Some(0));
+    for table in ["RMQ_SYS_MQTT_RETAINED", "RMQ_SYS_MQTT_SESSION", "RMQ_SYS_GATEWAY"] {
+        let queues = runtime.block_on(client.admin().topic_stats(table)).unwrap();
+        let brokers: BTreeSet<_> = queues.iter().map(|of| &*of.queue.broker).collect();
+        assert_eq!(brokers, BTreeSet::from(["a"]), "{table}");
+    }
+    let second = gateway(&names.address().to_string(), &[]);
+    let mut device = resumed(&second, Version::V5_0, "device", true);
+    assert_eq!(device.subscribe("lamp/+", 1), 1);
+    assert_eq!(device.arrived().unwrap().name, "lamp/19");
+    assert_eq!(second.terminate(), Some(0));
+}
