@@ -51,4 +51,5 @@ pub fn converse(bytes: &[u8]) {
 pub fn converse_amqp(bytes: &[u8]) {
     amqp::converse(b"AMQP\0\x01\0\0", bytes);
     amqp::converse(b"", bytes);
+    amqp::recode(bytes);
 }

@@ -1,5 +1,6 @@
 //! A cluster that answers at once: for the fuzz target, and for tests of the state machine.
 
+use super::codec;
 use super::messages::{self, Origin};
 use super::outgoing::Outgoing;
 use super::peer::{Asked, Limits, Peer, Terminals};
@@ -8,6 +9,7 @@ use super::sections::Sections;
 use super::session::Answer;
 use super::state::State;
 use super::terminus::{Target, Terminus};
+use super::value::{Value, ValueExt};
 use crate::config::Config;
 use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
@@ -29,6 +31,13 @@ pub(crate) fn converse(first: &[u8], bytes: &[u8]) {
     }
 }
 
+/// Reads these bytes as a value and as a message, and writes them again, as the gateway does with
+/// what it stores.
+pub(crate) fn recode(bytes: &[u8]) {
+    let _ = codec::read::<Value>(bytes).map(|value| value.bytes());
+    let _ = Sections::read(Bytes::copy_from_slice(bytes)).map(Sections::bytes);
+}
+
 /// Answers what a connection asks for.
 pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
     let refusal = || Refusal::new(Condition::NotAllowed, "a bit says so");
@@ -38,9 +47,9 @@ pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
         Asked::Open(_) => peer.opened(done()),
         Asked::Attach(id, attach) => {
             // Both are read as they are for the cluster.
-            let source = Terminus::source(attach.source.clone()).map(drop);
-            let read = source.and_then(|()| Target::read(attach.target.clone()).map(drop));
-            let terminals = read.map_err(Refusal::from).and_then(|()| done()).map(|()| Terminals {
+            let _ = attach.source.as_deref().map(Terminus::source);
+            let _ = attach.target.as_deref().map(Target::of);
+            let terminals = done().map(|()| Terminals {
                 source: attach.source,
                 target: attach.target,
                 offered: Vec::new(),

@@ -1,8 +1,9 @@
 //! What clients ask the coordinator of transactions.
 
-use super::frame::Fields;
-use super::value::{Malformed, Value};
+use super::codec::{self, Malformed};
 use bytes::Bytes;
+use fe2o3_amqp_types::messaging::AmqpValue;
+use fe2o3_amqp_types::transaction::{Declare, Discharge};
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Request {
@@ -13,39 +14,30 @@ pub(super) enum Request {
 
 impl Request {
     /// Reads the message of a request.
-    pub(super) fn read(mut payload: Bytes) -> Result<Request, Malformed> {
-        let unknown = Malformed("the coordinator does not know this request");
-        let Value::Described(section, request) = Value::take(&mut payload)? else {
-            return Err(unknown);
-        };
-        if section.number() != Some(0x77) {
-            return Err(unknown);
+    pub(super) fn read(payload: Bytes) -> Result<Request, Malformed> {
+        if let Ok(AmqpValue(Discharge { txn_id, fail })) = codec::read(&payload) {
+            return Ok(Request::Discharge(txn_id.into_vec().into(), fail == Some(true)));
         }
-        match Fields::of(*request)? {
-            (0x31, _) => Ok(Request::Declare),
-            (0x32, mut fields) => {
-                let id = fields.bytes()?.ok_or(Malformed("a transaction has no id"))?;
-                Ok(Request::Discharge(id, fields.flag()?))
-            }
-            _ => Err(unknown),
-        }
+        let declare = codec::read::<AmqpValue<Declare>>(&payload).map(|_| Request::Declare);
+        declare.map_err(|_| Malformed::new("the coordinator does not know this request"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::amqp::value::{Value, ValueExt, described};
 
     #[test]
     fn requests_are_read_as_clients_write_them() {
         let read = |code, fields| {
             let request = Value::composite(code, fields);
-            let section = Value::Described(Box::new(Value::Ulong(0x77)), Box::new(request));
+            let section = Value::from(described(0x77, request));
             Request::read(section.bytes())
         };
         let id = Bytes::from_static(b"1");
         assert_eq!(read(0x31, Vec::new()), Ok(Request::Declare));
-        let fields = vec![Value::Binary(id.clone()), Value::Bool(true)];
+        let fields = vec![Value::Binary(id.to_vec().into()), Value::Bool(true)];
         assert_eq!(read(0x32, fields), Ok(Request::Discharge(id, true)));
         assert!(read(0x32, Vec::new()).is_err() && read(0x33, Vec::new()).is_err());
     }

@@ -2,9 +2,10 @@
 
 use super::outgoing::Outgoing;
 use super::peer::Demand;
-use super::performative::{Attach, LinkFlow};
+use super::performative::Attach;
 use super::refusal::Refusal;
 use bytes::{Bytes, BytesMut};
+use fe2o3_amqp_types::performatives::Flow;
 use std::collections::VecDeque;
 
 /// Names a link. Its number is never used again on the connection, but its handle is.
@@ -132,10 +133,10 @@ impl Outlet {
     }
 
     /// Takes over how many messages the client wants.
-    pub(super) fn allow(&mut self, flow: &LinkFlow) {
-        if let Some(credit) = flow.credit {
+    pub(super) fn allow(&mut self, flow: &Flow) {
+        if let Some(credit) = flow.link_credit {
             // The client may not know yet what was sent meanwhile.
-            let known = flow.count.unwrap_or(0);
+            let known = flow.delivery_count.unwrap_or(0);
             let behind = (self.sent as u32).wrapping_sub(known);
             self.limit = (self.sent + u64::from(credit)).saturating_sub(behind.into());
         }

@@ -127,7 +127,7 @@ pub(super) async fn attach(
         Terminals { source, target, offered }
     };
     if attach.is_receiver {
-        let Some(source) = Terminus::source(attach.source.clone())? else {
+        let Some(source) = attach.source.as_deref().map(Terminus::source) else {
             // This is how a client ends a subscription.
             let (group, source) = subscriptions::find(&gateway, &owner, &attach.name).await?;
             let terminals = Terminals { source, ..terminals(Vec::new()) };
@@ -149,7 +149,7 @@ pub(super) async fn attach(
         let outlet = Outlet { demand, task, subscribed, shown };
         return Ok((terminals(Vec::new()), Resource::Outlet(Box::new(outlet))));
     }
-    match Target::read(attach.target.clone())? {
+    match attach.target.as_deref().map(Target::of) {
         Some(Target::Place(target)) if target.is_dynamic => {
             let temporary = Temporary::new(&gateway, target.kind).await?;
             owner.temporaries.add(&temporary);

@@ -4,14 +4,17 @@
 //! application are properties here too, and those that JMS itself has are called as in selectors. What only
 //! AMQP knows has a name that begins with `amqp.`.
 
+use super::codec;
 use super::properties;
 use super::refusal::{Condition, Refusal};
 use super::sections::{Body, Pairs, Sections};
 use super::temporary::TOPIC;
-use super::value::Value;
+use super::value::{Value, ValueExt};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use fe2o3_amqp_types::messaging::{Header, Priority, Properties};
+use fe2o3_amqp_types::primitives::{Symbol, Timestamp};
 use ringmq::{Flush, Message, Record};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -77,32 +80,25 @@ pub(super) struct Origin<'a> {
     pub(super) tag: Option<&'a str>,
 }
 
-/// Fields of the properties section.
-#[derive(Default)]
-struct Fields<'a>(&'a [Value]);
-
-impl Fields<'_> {
-    fn at(&self, at: usize) -> &Value {
-        self.0.get(at).unwrap_or(&Value::Null)
-    }
-
-    fn text(&self, at: usize) -> Option<String> {
-        self.at(at).text().map(str::to_owned)
-    }
-}
-
 /// The address that a message names: its producer has no destination of its own.
 pub(super) fn address(sections: &Sections) -> Option<&str> {
-    sections.properties.get(2)?.text()
+    sections.properties.to.as_deref()
 }
 
-fn annotation<'a>(annotations: &'a Pairs, name: &str) -> Option<&'a Value> {
-    annotations.iter().find(|(key, _)| key.text() == Some(name)).map(|(_, value)| value)
+/// An annotation that is a number, and not negative.
+fn annotation(annotations: &Pairs, name: &str) -> Option<u64> {
+    let (_, value) = annotations.iter().find(|(key, _)| key.text() == Some(name))?;
+    u64::try_from(value.integer()?).ok()
 }
 
 fn place(annotations: &Pairs, name: &str) -> Option<&'static str> {
-    let number = annotation(annotations, name)?.number()?;
+    let number = annotation(annotations, name)?;
     PLACES.get(usize::try_from(number).ok()?).copied()
+}
+
+/// A time in ms since 1970. Clients write 0 for none.
+fn given_ms(time: Option<Timestamp>) -> Option<u64> {
+    u64::try_from(time?.milliseconds()).ok().filter(|ms| *ms > 0)
 }
 
 fn time(ms: u64) -> SystemTime {
@@ -116,9 +112,9 @@ pub(super) fn stored(
     origin: &Origin<'_>,
     now_ms: u64,
 ) -> Result<Message, Refusal> {
-    let (header, fields) = (Fields(&sections.header), Fields(&sections.properties));
+    let (header, fields) = (sections.header, sections.properties);
     let annotations = &sections.annotations;
-    let kind = annotation(annotations, MESSAGE_TYPE).and_then(Value::number);
+    let kind = annotation(annotations, MESSAGE_TYPE);
     let kind = kind.and_then(|kind| TYPE_NAMES.get(usize::try_from(kind).ok()?).copied());
     let (body, form, usual) = match sections.body {
         Body::None => (Bytes::new(), "none", "message"),
@@ -132,26 +128,26 @@ pub(super) fn stored(
     own.push((TYPE, kind.filter(|kind| *kind != usual).map(str::to_owned)));
     own.push((CONTAINER, Some(origin.container.to_owned())));
 
-    let is_lasting = header.at(0) == &Value::Bool(true);
+    let is_lasting = header.durable;
     if !is_lasting {
         message = message.flush(Flush::Async);
     }
     let mode = if is_lasting { "PERSISTENT" } else { "NON_PERSISTENT" };
     own.push((DELIVERY_MODE, Some(mode.to_owned())));
-    own.push((PRIORITY, Some(header.at(1).number().unwrap_or(4).to_string())));
+    own.push((PRIORITY, Some(header.priority.0.to_string())));
 
-    if let Some((id, kind)) = properties::written_id(fields.at(0)) {
+    if let Some((id, kind)) = fields.message_id.map(properties::written_id) {
         message = message.id(id);
         own.push((ID, kind.map(str::to_owned)));
     }
     // Whoever proved who he is cannot say that he is somebody else.
-    let user = match fields.at(1) {
-        Value::Binary(user) if origin.user.is_empty() => String::from_utf8(user.to_vec()).ok(),
-        Value::Binary(_) => Some(origin.user.to_owned()),
-        _ => None,
+    let user = match fields.user_id {
+        Some(user) if origin.user.is_empty() => String::from_utf8(user.into_vec()).ok(),
+        Some(_) => Some(origin.user.to_owned()),
+        None => None,
     };
     own.push((USER, user));
-    if let Some(subject) = fields.text(3) {
+    if let Some(subject) = fields.subject {
         match origin.tag {
             None => message = message.tag(subject),
             Some(_) => own.push((SUBJECT, Some(subject))),
@@ -160,34 +156,35 @@ pub(super) fn stored(
     if let Some(tag) = origin.tag {
         message = message.tag(tag);
     }
-    own.push((REPLY_TO, fields.text(4)));
+    own.push((REPLY_TO, fields.reply_to));
     let reply = place(annotations, REPLY_DESTINATION).filter(|place| *place != PLACES[0]);
     own.push((REPLY_TYPE, reply.map(str::to_owned)));
-    if let Some((id, kind)) = properties::written_id(fields.at(5)) {
+    if let Some((id, kind)) = fields.correlation_id.map(properties::written_id) {
         own.push((CORRELATION, Some(id)));
         own.push((CORRELATION_TYPE, kind.map(str::to_owned)));
     }
-    own.push((CONTENT_TYPE, fields.text(6)));
-    own.push((CONTENT_ENCODING, fields.text(7)));
-    let lives_for = header.at(2).number().filter(|ms| *ms > 0);
-    let expires = fields.at(8).number().filter(|ms| *ms > 0);
+    own.push((CONTENT_TYPE, fields.content_type.map(Symbol::into_inner)));
+    own.push((CONTENT_ENCODING, fields.content_encoding.map(Symbol::into_inner)));
+    let lives_for = header.ttl.map(u64::from).filter(|ms| *ms > 0);
+    let expires = given_ms(fields.absolute_expiry_time);
     let expires = expires.or_else(|| lives_for.map(|ms| now_ms.saturating_add(ms)));
     own.push((EXPIRES, expires.map(|ms| ms.to_string())));
-    let born_ms = fields.at(9).number().filter(|ms| *ms > 0).unwrap_or(now_ms);
+    let born_ms = given_ms(fields.creation_time).unwrap_or(now_ms);
     message = message.born(time(born_ms));
     own.push((TIMESTAMP, Some(born_ms.to_string())));
-    let group = fields.text(10);
+    let group = fields.group_id;
     message = message.group(group.as_deref().unwrap_or(origin.group));
     own.push((GROUP, group));
-    own.push((GROUP_SEQUENCE, fields.at(11).number().map(|number| number.to_string())));
-    if let Some(at) = annotation(annotations, DELIVERY_TIME).and_then(Value::number)
+    own.push((GROUP_SEQUENCE, fields.group_sequence.map(|number| number.to_string())));
+    if let Some(at) = annotation(annotations, DELIVERY_TIME)
         && at > now_ms
     {
         message = message.deliver_at(time(at));
     }
     let known = [MESSAGE_TYPE, DESTINATION, REPLY_DESTINATION, DELIVERY_TIME];
     let is_known = |key: &Value| key.text().is_some_and(|key| known.contains(&key));
-    let others: Pairs = annotations.iter().filter(|(key, _)| !is_known(key)).cloned().collect();
+    let others: Pairs =
+        sections.annotations.into_iter().filter(|(key, _)| !is_known(key)).collect();
     let others = Some(others).filter(|others| !others.is_empty());
     own.push((ANNOTATIONS, others.map(|o| URL_SAFE_NO_PAD.encode(Value::Map(o).bytes()))));
     for (key, value) in own {
@@ -226,22 +223,21 @@ pub(super) fn expires_ms(record: &Record) -> Option<u64> {
 pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<Bytes> {
     let all: Vec<(&str, &str)> = record.properties();
     let own: HashMap<&str, &str> = all.iter().copied().collect();
-    let text = |key: &str| own.get(key).map_or(Value::Null, |text| Value::string(text));
-    let symbol = |key: &str| own.get(key).map_or(Value::Null, |text| Value::symbol(text));
+    let text = |key: &str| own.get(key).map(|text| (*text).to_owned());
+    let symbol = |key: &str| own.get(key).map(|text| Symbol::from(*text));
     let number = |key: &str| own.get(key).and_then(|text| text.parse::<u64>().ok());
     let expires = number(EXPIRES);
     let left = match expires {
         Some(expires) => Some(expires.checked_sub(now_ms).filter(|left| *left > 0)?),
         None => None,
     };
-    let left = left.map_or(Value::Null, |ms| Value::Uint(u32::try_from(ms).unwrap_or(u32::MAX)));
-    let header = vec![
-        Value::Bool(own.get(DELIVERY_MODE) != Some(&"NON_PERSISTENT")),
-        Value::Ubyte(number(PRIORITY).and_then(|it| u8::try_from(it).ok()).unwrap_or(4)),
-        left,
-        Value::Null,
-        Value::Uint(attempts),
-    ];
+    let header = Header {
+        durable: own.get(DELIVERY_MODE) != Some(&"NON_PERSISTENT"),
+        priority: Priority(number(PRIORITY).and_then(|it| u8::try_from(it).ok()).unwrap_or(4)),
+        ttl: left.map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)),
+        first_acquirer: false,
+        delivery_count: attempts,
+    };
     let (body, usual) = body(record, own.get(BODY).copied());
     let of = |names: &[&str], name: &str| names.iter().position(|known| *known == name);
     let kind = of(&TYPE_NAMES, own.get(TYPE).copied().unwrap_or(usual));
@@ -254,34 +250,30 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
         |(key, at): (&str, Option<usize>)| Some((Value::symbol(key), Value::Byte(at? as i8)));
     let mut annotations: Pairs = annotations.into_iter().filter_map(byte).collect();
     if let Some(at) = record.deliver_at() {
-        annotations.push((Value::symbol(DELIVERY_TIME), Value::Long(unix_ms(at))));
+        annotations.insert(Value::symbol(DELIVERY_TIME), Value::Long(unix_ms(at)));
     }
     let others = own.get(ANNOTATIONS).and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-    if let Some(Ok(Value::Map(others))) = others.map(|it| Value::take(&mut it.into())) {
-        annotations.extend(others);
+    if let Some(Ok(others)) = others.map(|bytes| codec::read::<Pairs>(&bytes)) {
+        annotations.as_inner_mut().extend(others);
     }
-    let correlation = own
-        .get(CORRELATION)
-        .map_or(Value::Null, |id| properties::read_id(id, own.get(CORRELATION_TYPE).copied()));
-    let user = own.get(USER).map(|user| Bytes::copy_from_slice(user.as_bytes()));
-    let properties = vec![
-        properties::read_id(&record.id(), own.get(ID).copied()),
-        user.map_or(Value::Null, Value::Binary),
-        Value::Null,
-        // In this topic, the tag is the destination.
-        match record.tag().filter(|_| record.topic() != TOPIC) {
-            Some(tag) => Value::string(tag),
-            None => text(SUBJECT),
-        },
-        text(REPLY_TO),
-        correlation,
-        symbol(CONTENT_TYPE),
-        symbol(CONTENT_ENCODING),
-        expires.map_or(Value::Null, |ms| Value::Timestamp(ms.try_into().unwrap_or(i64::MAX))),
-        Value::Timestamp(unix_ms(record.born_at())),
-        text(GROUP),
-        number(GROUP_SEQUENCE).map_or(Value::Null, |number| Value::Uint(number as u32)),
-    ];
+    let correlation = own.get(CORRELATION_TYPE).copied();
+    // In this topic, the tag is the destination.
+    let tag = record.tag().filter(|_| record.topic() != TOPIC);
+    let properties = Properties {
+        message_id: Some(properties::read_id(&record.id(), own.get(ID).copied())),
+        user_id: text(USER).map(|user| user.into_bytes().into()),
+        to: None,
+        subject: tag.map(str::to_owned).or_else(|| text(SUBJECT)),
+        reply_to: text(REPLY_TO),
+        correlation_id: own.get(CORRELATION).map(|id| properties::read_id(id, correlation)),
+        content_type: symbol(CONTENT_TYPE),
+        content_encoding: symbol(CONTENT_ENCODING),
+        absolute_expiry_time: expires.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).into()),
+        creation_time: Some(unix_ms(record.born_at()).into()),
+        group_id: text(GROUP),
+        group_sequence: number(GROUP_SEQUENCE).map(|number| number as u32),
+        reply_to_group_id: None,
+    };
     let types = own.get(TYPES).copied().unwrap_or_default();
     let is_own = |key: &str| key.starts_with(OWN) || key.starts_with(SYSTEM) || JMS.contains(&key);
     let application = all.iter().filter(|(key, _)| !is_own(key)).map(|(key, text)| {

@@ -2,7 +2,9 @@
 //!
 //! | | |
 //! |---|---|
-//! | `value.rs`, `frame.rs`, `performative.rs`, `state.rs` | bytes, and what they say |
+//! | `frame.rs` | where frames begin and end |
+//! | `codec.rs`, `guard.rs` | bytes and values: the guard checks, `serde_amqp` translates |
+//! | `value.rs`, `performative.rs`, `state.rs` | what the gateway needs of the crates' types |
 //! | `peer.rs`, `session.rs`, `link.rs` | one client as a state machine, without I/O |
 //! | `client.rs` | its sockets, and what it asks of the cluster |
 //! | `terminus.rs`, `links.rs` | names of queues and topics, and what they lead to |
@@ -16,11 +18,13 @@
 //! `docs/jms.md` says what works.
 
 mod client;
+mod codec;
 mod conversation;
 mod coordinator;
 mod decisions;
 mod feeder;
 mod frame;
+mod guard;
 mod held;
 mod hub;
 mod link;
@@ -44,6 +48,6 @@ mod transactions;
 mod value;
 
 pub(crate) use client::serve;
-pub(crate) use conversation::converse;
+pub(crate) use conversation::{converse, recode};
 pub(crate) use hub::Hub;
 pub(crate) use transactions::take_over;

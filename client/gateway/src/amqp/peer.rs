@@ -4,15 +4,22 @@
 //! - the client is served after it was let in, and not before;
 //! - nothing is read while more of its messages are being stored than its limits allow.
 
-use super::frame::{self, FRAME_BYTES_MIN, Fields, PLAIN, SASL};
+use super::codec;
+use super::frame::{self, FRAME_BYTES_MIN, PLAIN, SASL};
 use super::link::LinkId;
 use super::outgoing::{Done, Ending, Outgoing};
-use super::performative::{Attach, Open, Performative};
+use super::performative::{Attach, Open};
 use super::refusal::{Condition, Refusal};
 use super::session::{Answer, Incoming, Session};
-use super::value::Value;
+use super::value::{Value, ValueExt};
 use crate::config::Config;
 use bytes::{Buf, Bytes, BytesMut};
+use fe2o3_amqp_types::definitions::Fields;
+use fe2o3_amqp_types::messaging::{Source, TargetArchetype};
+use fe2o3_amqp_types::performatives::{self, Close, End, Performative};
+use fe2o3_amqp_types::primitives::{Array, Symbol};
+use fe2o3_amqp_types::sasl::{SaslCode, SaslInit, SaslMechanisms, SaslOutcome};
+use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -90,17 +97,16 @@ pub(crate) struct Demand {
 }
 
 /// What a link leads to, as the client hears it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Terminals {
-    pub(crate) source: Value,
-    pub(crate) target: Value,
+    pub(crate) source: Option<Box<Source>>,
+    pub(crate) target: Option<Box<TargetArchetype>>,
     pub(crate) offered: Vec<&'static str>,
 }
 
-impl Default for Terminals {
-    fn default() -> Terminals {
-        Terminals { source: Value::Null, target: Value::Null, offered: Vec::new() }
-    }
+/// Names for a frame. `None` if there are none, because the crate writes an empty array wrongly.
+pub(super) fn symbols(names: &[&str]) -> Option<Array<Symbol>> {
+    (!names.is_empty()).then(|| names.iter().copied().map(Symbol::from).collect())
 }
 
 /// What the sessions of a connection share.
@@ -120,8 +126,8 @@ pub(super) struct Common {
 }
 
 impl Common {
-    pub(super) fn put(&mut self, channel: u16, code: u64, fields: Vec<Value>) {
-        frame::put(&mut self.output, 0, channel, &Value::composite(code, fields), &[]);
+    pub(super) fn put(&mut self, channel: u16, said: &impl Serialize) {
+        frame::put(&mut self.output, 0, channel, said, &[]);
     }
 
     pub(super) fn has_output_room(&self) -> bool {
@@ -243,9 +249,10 @@ impl Peer {
             return Ok(false);
         };
         if is_sasl {
-            self.choose(Value::take(&mut body)?)?;
+            self.choose(codec::read(&body)?)?;
         } else if !body.is_empty() {
-            self.hear(channel, Performative::read(body)?)?;
+            let said = codec::take(&mut body)?;
+            self.hear(channel, said, body)?;
         }
         Ok(true)
     }
@@ -257,8 +264,8 @@ impl Peer {
         match (header, self.stage) {
             (SASL, Stage::Start) => {
                 self.common.output.extend_from_slice(&SASL);
-                let known = ["PLAIN", "ANONYMOUS"].map(Value::symbol).to_vec();
-                let mechanisms = Value::composite(0x40, vec![Value::Array(known)]);
+                let known = ["PLAIN", "ANONYMOUS"].into_iter().map(Symbol::from).collect();
+                let mechanisms = SaslMechanisms { sasl_server_mechanisms: known };
                 frame::put(&mut self.common.output, 1, 0, &mechanisms, &[]);
                 self.stage = Stage::Sasl;
             }
@@ -283,13 +290,11 @@ impl Peer {
     }
 
     /// Reads how the client says who it is.
-    fn choose(&mut self, init: Value) -> Result<(), Refusal> {
-        let (code, mut fields) = Fields::of(init)?;
-        let mechanism = fields.text()?.unwrap_or_default();
-        let response = fields.bytes()?.unwrap_or_default();
-        let credentials = match (code, &*mechanism) {
-            (0x41, "ANONYMOUS") => None,
-            (0x41, "PLAIN") => {
+    fn choose(&mut self, init: SaslInit) -> Result<(), Refusal> {
+        let response = init.initial_response.unwrap_or_default();
+        let credentials = match init.mechanism.as_str() {
+            "ANONYMOUS" => None,
+            "PLAIN" => {
                 // A name to act for, which is not supported, then name and password.
                 let mut parts = response.splitn(3, |byte| *byte == 0).skip(1);
                 let name = parts.next().and_then(|name| std::str::from_utf8(name).ok());
@@ -299,7 +304,7 @@ impl Peer {
                 };
                 Some((name.to_owned(), Bytes::copy_from_slice(password)))
             }
-            _ => {
+            mechanism => {
                 let text = format!("{mechanism} is not supported: PLAIN and ANONYMOUS are");
                 return Err(Refusal::new(Condition::NotImplemented, text));
             }
@@ -312,9 +317,9 @@ impl Peer {
     /// The client is let in, or not.
     pub(crate) fn admitted(&mut self, admitted: Result<(), Refusal>) {
         let Stage::Admitting(is_sasl) = self.stage else { return };
-        let code = if admitted.is_ok() { 0 } else { 1 };
+        let code = if admitted.is_ok() { SaslCode::Ok } else { SaslCode::Auth };
         if is_sasl {
-            let outcome = Value::composite(0x44, vec![Value::Ubyte(code)]);
+            let outcome = SaslOutcome { code, additional_data: None };
             frame::put(&mut self.common.output, 1, 0, &outcome, &[]);
         }
         match admitted {
@@ -330,12 +335,14 @@ impl Peer {
         }
     }
 
-    fn hear(&mut self, channel: u16, said: Performative) -> Result<(), Refusal> {
+    /// Acts on a frame. `payload` follows its first value.
+    fn hear(&mut self, channel: u16, said: Performative, payload: Bytes) -> Result<(), Refusal> {
         if self.stage == Stage::Opening {
             let Performative::Open(open) = said else {
                 let text = "the first frame of a connection opens it";
                 return Err(Refusal::new(Condition::NotAllowed, text));
             };
+            let open = Open::from(open);
             let most = self.common.limits.frame_bytes;
             self.common.frame_bytes = (open.frame_bytes as usize).clamp(FRAME_BYTES_MIN, most);
             // A frame that is late must not end the connection.
@@ -354,7 +361,7 @@ impl Peer {
             self.sessions.insert(channel, Session::new(channel, begin, common));
             return Ok(());
         }
-        if let Performative::Close = said {
+        if let Performative::Close(_) = said {
             self.stage = Stage::Closing;
             for session in self.sessions.values_mut() {
                 session.end(common);
@@ -368,20 +375,20 @@ impl Peer {
             return Err(Refusal::new(Condition::NotAllowed, text));
         };
         match said {
-            Performative::Attach(attach) => session.attach(*attach, common),
+            Performative::Attach(attach) => session.attach(attach.into(), common),
             Performative::Flow(flow) => session.flow(&flow, common),
-            Performative::Transfer(transfer) => session.transfer(*transfer, common),
+            Performative::Transfer(transfer) => session.transfer(transfer, payload, common),
             Performative::Disposition(disposition) => {
                 session.settle(disposition, common);
                 Ok(())
             }
             Performative::Detach(detach) => session.detach(&detach, common),
-            Performative::End => {
+            Performative::End(_) => {
                 session.end(common);
                 common.asked.push_back(Asked::End(channel));
                 Ok(())
             }
-            Performative::Open(_) | Performative::Begin(_) | Performative::Close => {
+            Performative::Open(_) | Performative::Begin(_) | Performative::Close(_) => {
                 Err(Refusal::new(Condition::NotAllowed, "the connection is open already"))
             }
         }
@@ -401,31 +408,28 @@ impl Peer {
 
     fn put_open(&mut self, is_refused: bool) {
         let limits = self.common.limits;
-        let offered = OFFERED.map(Value::symbol).to_vec();
-        let mut properties = vec![
-            (Value::symbol("product"), Value::string("RingMQ")),
-            (Value::symbol("version"), Value::string(env!("CARGO_PKG_VERSION"))),
-        ];
+        let mut properties = Fields::new();
+        properties.insert("product".into(), Value::string("RingMQ"));
+        properties.insert("version".into(), Value::string(env!("CARGO_PKG_VERSION")));
         if is_refused {
             // The client need not wait for an error: it comes.
-            let failed = Value::symbol("amqp:connection-establishment-failed");
-            properties.push((failed, Value::Bool(true)));
+            properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
         }
         let idle = u32::try_from(limits.idle.as_millis()).unwrap_or(u32::MAX);
-        let fields = vec![
-            Value::string("ringmq-gateway"),
-            Value::Null,
-            Value::Uint(limits.frame_bytes as u32),
-            Value::Ushort((limits.sessions_max - 1) as u16),
+        let open = performatives::Open {
+            container_id: "ringmq-gateway".to_owned(),
+            hostname: None,
+            max_frame_size: (limits.frame_bytes as u32).into(),
+            channel_max: ((limits.sessions_max - 1) as u16).into(),
             // The client sends something twice in this time.
-            Value::Uint(idle / 2),
-            Value::Null,
-            Value::Null,
-            Value::Array(offered),
-            Value::Null,
-            Value::Map(properties),
-        ];
-        self.common.put(0, 0x10, fields);
+            idle_time_out: Some(idle / 2),
+            outgoing_locales: None,
+            incoming_locales: None,
+            offered_capabilities: symbols(&OFFERED),
+            desired_capabilities: None,
+            properties: Some(properties),
+        };
+        self.common.put(0, &open);
     }
 
     fn session(&mut self, id: LinkId) -> Option<(&mut Session, &mut Common)> {
@@ -473,7 +477,7 @@ impl Peer {
         if self.sessions.get(&channel).is_some_and(|session| session.is_ending) {
             self.sessions.remove(&channel);
             if !self.is_over() {
-                self.common.put(channel, 0x17, Vec::new());
+                self.common.put(channel, &End { error: None });
             }
         }
     }
@@ -481,7 +485,7 @@ impl Peer {
     /// Everything is tidied up, and the client may go.
     pub(crate) fn closed(&mut self) {
         if self.stage == Stage::Closing {
-            self.common.put(0, 0x18, Vec::new());
+            self.common.put(0, &Close { error: None });
             self.stage = Stage::Over;
         }
     }
@@ -503,7 +507,7 @@ impl Peer {
             self.stage = Stage::Open;
         }
         if matches!(self.stage, Stage::Open | Stage::Closing) {
-            self.common.put(0, 0x18, vec![refusal.value()]);
+            self.common.put(0, &Close { error: Some(refusal.error()) });
         }
         self.stage = Stage::Over;
         self.ended = Some(refusal);

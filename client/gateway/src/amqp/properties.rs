@@ -1,8 +1,9 @@
 //! Typed properties of AMQP as the texts that RingMQ keeps, and back.
 
-use super::value::Value;
+use super::value::{Value, ValueExt};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use fe2o3_amqp_types::messaging::MessageId;
 
 /// Text of a value, and the letter of its type; `None` for texts.
 pub(super) fn written(value: &Value) -> (String, Option<char>) {
@@ -12,15 +13,15 @@ pub(super) fn written(value: &Value) -> (String, Option<char>) {
         Value::Byte(value) => (value.to_string(), Some('b')),
         Value::Short(value) => (value.to_string(), Some('h')),
         Value::Int(value) => (value.to_string(), Some('i')),
-        Value::Float(value) => (value.to_string(), Some('f')),
-        Value::Double(value) => (value.to_string(), Some('d')),
+        Value::Float(value) => (value.0.to_string(), Some('f')),
+        Value::Double(value) => (value.0.to_string(), Some('d')),
         Value::Binary(bytes) => (URL_SAFE_NO_PAD.encode(bytes), Some('x')),
-        Value::Uuid(bytes) => (uuid(bytes), None),
+        Value::Uuid(bytes) => (uuid(bytes.as_inner()), None),
+        Value::Ulong(value) if i64::try_from(*value).is_err() => (value.to_string(), None),
         // JMS has no other numbers.
-        value => match (value.text(), value.integer(), value.number()) {
-            (Some(text), ..) => (text.to_owned(), None),
-            (_, Some(number), _) => (number.to_string(), Some('l')),
-            (.., Some(number)) => (number.to_string(), None),
+        value => match (value.text(), value.integer()) {
+            (Some(text), _) => (text.to_owned(), None),
+            (_, Some(number)) => (number.to_string(), Some('l')),
             _ => (URL_SAFE_NO_PAD.encode(value.bytes()), Some('x')),
         },
     }
@@ -35,8 +36,8 @@ pub(super) fn read(text: &str, kind: Option<char>) -> Value {
         Some('h') => text.parse().ok().map(Value::Short),
         Some('i') => text.parse().ok().map(Value::Int),
         Some('l') => text.parse().ok().map(Value::Long),
-        Some('f') => text.parse().ok().map(Value::Float),
-        Some('d') => text.parse().ok().map(Value::Double),
+        Some('f') => text.parse::<f32>().ok().map(Value::from),
+        Some('d') => text.parse::<f64>().ok().map(Value::from),
         Some('x') => URL_SAFE_NO_PAD.decode(text).ok().map(|bytes| Value::Binary(bytes.into())),
         _ => None,
     };
@@ -54,28 +55,23 @@ pub(super) fn type_of(types: &str, name: &str) -> Option<char> {
 }
 
 /// Text of an id, and its type unless it is a text.
-pub(super) fn written_id(id: &Value) -> Option<(String, Option<&'static str>)> {
-    Some(match id {
-        Value::Null => return None,
-        Value::Binary(bytes) => (URL_SAFE_NO_PAD.encode(bytes), Some("binary")),
-        Value::Uuid(bytes) => (uuid(bytes), Some("uuid")),
-        id => match (id.text(), id.number()) {
-            (Some(text), _) => (text.to_owned(), None),
-            (None, number) => (number?.to_string(), Some("ulong")),
-        },
-    })
+pub(super) fn written_id(id: MessageId) -> (String, Option<&'static str>) {
+    match id {
+        MessageId::Binary(bytes) => (URL_SAFE_NO_PAD.encode(bytes), Some("binary")),
+        MessageId::Uuid(bytes) => (uuid(bytes.as_inner()), Some("uuid")),
+        MessageId::Ulong(number) => (number.to_string(), Some("ulong")),
+        MessageId::String(text) => (text, None),
+    }
 }
 
-pub(super) fn read_id(text: &str, kind: Option<&str>) -> Value {
-    let value = match kind {
-        Some("binary") => {
-            URL_SAFE_NO_PAD.decode(text).ok().map(|bytes| Value::Binary(bytes.into()))
-        }
-        Some("uuid") => read_uuid(text).map(Value::Uuid),
-        Some("ulong") => text.parse().ok().map(Value::Ulong),
+pub(super) fn read_id(text: &str, kind: Option<&str>) -> MessageId {
+    let id = match kind {
+        Some("binary") => URL_SAFE_NO_PAD.decode(text).ok().map(|it| MessageId::Binary(it.into())),
+        Some("uuid") => read_uuid(text).map(|bytes| MessageId::Uuid(bytes.into())),
+        Some("ulong") => text.parse().ok().map(MessageId::Ulong),
         _ => None,
     };
-    value.unwrap_or_else(|| Value::string(text))
+    id.unwrap_or_else(|| MessageId::String(text.to_owned()))
 }
 
 fn uuid(bytes: &[u8; 16]) -> String {
@@ -101,8 +97,8 @@ mod tests {
             Value::Short(2),
             Value::Int(3),
             Value::Long(i64::MIN),
-            Value::Float(0.1),
-            Value::Double(f64::INFINITY),
+            Value::from(0.1_f32),
+            Value::from(f64::INFINITY),
             Value::string("ü: 1"),
             Value::Binary(vec![0, 255].into()),
         ];
@@ -119,9 +115,10 @@ mod tests {
 
     #[test]
     fn ids_keep_their_types() {
-        let binary = Value::Binary(vec![1, 2].into());
-        for id in [binary, Value::Uuid([9; 16]), Value::Ulong(7), Value::string("ID:1")] {
-            let (text, kind) = written_id(&id).unwrap();
+        let (binary, uuid) =
+            (MessageId::Binary(vec![1, 2].into()), MessageId::Uuid([9; 16].into()));
+        for id in [binary, uuid, MessageId::Ulong(7), MessageId::String("ID:1".to_owned())] {
+            let (text, kind) = written_id(id.clone());
             assert_eq!(read_id(&text, kind), id);
         }
     }

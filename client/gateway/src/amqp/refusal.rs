@@ -1,6 +1,8 @@
 //! Why something is refused or ended, as AMQP names it.
 
-use super::value::{Malformed, Value};
+use super::codec::Malformed;
+use super::value::{Value, ValueExt};
+use fe2o3_amqp_types::definitions::{self, ErrorCondition};
 use ringmq::{Error, ErrorKind};
 use std::fmt;
 
@@ -67,13 +69,13 @@ impl Refusal {
     }
 
     /// The error as AMQP writes it.
-    pub(crate) fn value(&self) -> Value {
-        let mut fields = vec![Value::symbol(self.condition.name()), Value::string(&self.text)];
-        if let Some(field) = self.field {
-            let named = (Value::symbol("invalid-field"), Value::symbol(field));
-            fields.push(Value::Map(vec![named]));
+    pub(crate) fn error(&self) -> definitions::Error {
+        let info = |field| [("invalid-field".into(), Value::symbol(field))].into_iter().collect();
+        definitions::Error {
+            condition: ErrorCondition::Custom(self.condition.name().into()),
+            description: Some(self.text.clone()),
+            info: self.field.map(|field| Box::new(info(field))),
         }
-        Value::composite(0x1d, fields)
     }
 }
 

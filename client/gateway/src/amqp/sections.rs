@@ -1,23 +1,29 @@
 //! The parts of a message as AMQP orders them.
+//!
+//! The crate's own type for messages would decode and copy the body. Here the body stays a slice of
+//! the bytes that arrived.
 
-use super::frame::code_of;
-use super::value::{Malformed, Value};
+use super::codec::{self, Foreign, Malformed};
+use super::guard;
+use super::value::{Value, described};
 use bytes::{Bytes, BytesMut};
+use fe2o3_amqp_types::messaging::{Header, Properties};
+use serde_amqp::primitives::{BinaryRef, OrderedMap};
 
 /// Names and values of a map.
-pub(super) type Pairs = Vec<(Value, Value)>;
+pub(super) type Pairs = OrderedMap<Value, Value>;
 
-/// A message in its parts. Lists have their fields in the order of the standard.
-#[derive(Debug, Default, PartialEq)]
+/// A message in its parts.
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Sections {
-    pub(super) header: Vec<Value>,
+    pub(super) header: Header,
     pub(super) annotations: Pairs,
-    pub(super) properties: Vec<Value>,
+    pub(super) properties: Properties,
     pub(super) application: Pairs,
     pub(super) body: Body,
 }
 
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) enum Body {
     #[default]
     None,
@@ -36,135 +42,147 @@ const APPLICATION: u64 = 0x74;
 const DATA: u64 = 0x75;
 const SEQUENCE: u64 = 0x76;
 const VALUE: u64 = 0x77;
+/// Names of all sections, in the order of their numbers.
+const NAMES: [&str; 9] = [
+    "amqp:header:list",
+    "amqp:delivery-annotations:map",
+    "amqp:message-annotations:map",
+    "amqp:properties:list",
+    "amqp:application-properties:map",
+    "amqp:data:binary",
+    "amqp:amqp-sequence:list",
+    "amqp:amqp-value:*",
+    "amqp:footer:map",
+];
 
 impl Sections {
-    pub(super) fn read(mut payload: Bytes) -> Result<Sections, Malformed> {
+    pub(super) fn read(payload: Bytes) -> Result<Sections, Malformed> {
         let mut found = Sections::default();
-        let (mut body, mut body_bytes, mut parts) = (Bytes::new(), 0, 0);
-        while !payload.is_empty() {
-            let whole = payload.clone();
-            let code = take_code(&mut payload)?;
+        let (mut rest, mut body_start) = (&payload[..], None);
+        let map = |bytes| codec::read::<Option<Pairs>>(bytes).map(Option::unwrap_or_default);
+        while !rest.is_empty() {
+            let section = rest;
+            let code = take_code(&mut rest)?;
+            let inside = rest;
+            guard::skip(&mut rest)?;
             match code {
-                HEADER => found.header = list(&mut payload)?,
-                ANNOTATIONS => found.annotations = map(&mut payload)?,
-                PROPERTIES => found.properties = list(&mut payload)?,
-                APPLICATION => found.application = map(&mut payload)?,
+                HEADER => found.header = codec::read(section)?,
+                ANNOTATIONS => found.annotations = map(inside)?,
+                PROPERTIES => found.properties = codec::read(section)?,
+                APPLICATION => found.application = map(inside)?,
                 DATA | SEQUENCE | VALUE => {
-                    Value::skip(&mut payload)?;
-                    if parts == 0 {
-                        body = whole.clone();
-                    }
-                    parts += 1;
+                    let one =
+                        if body_start.is_none() { plain(&payload, code, inside)? } else { None };
                     // What belongs to the body stands together.
-                    body_bytes = body.len() - payload.len();
+                    let start = *body_start.get_or_insert(payload.len() - section.len());
+                    let all = || Body::Other(payload.slice(start..payload.len() - rest.len()));
+                    found.body = one.unwrap_or_else(all);
                 }
-                _ => Value::skip(&mut payload)?,
+                _ => {}
             }
         }
-        body.truncate(body_bytes);
-        found.body = if parts == 0 { Body::None } else { plain(body, parts)? };
         Ok(found)
     }
 
-    pub(super) fn bytes(&self) -> Bytes {
+    pub(super) fn bytes(self) -> Bytes {
         let mut out = BytesMut::new();
-        let (header, properties) = (self.header.clone(), self.properties.clone());
-        Value::composite(HEADER, header).put(&mut out);
-        if !self.annotations.is_empty() {
-            put(&mut out, ANNOTATIONS, Value::Map(self.annotations.clone()));
-        }
-        Value::composite(PROPERTIES, properties).put(&mut out);
-        if !self.application.is_empty() {
-            put(&mut out, APPLICATION, Value::Map(self.application.clone()));
-        }
+        codec::put(&mut out, &self.header);
+        put_map(&mut out, ANNOTATIONS, self.annotations);
+        codec::put(&mut out, &self.properties);
+        put_map(&mut out, APPLICATION, self.application);
         match &self.body {
-            Body::None => put(&mut out, VALUE, Value::Null),
-            Body::Text(text) => match std::str::from_utf8(text) {
-                Ok(text) => put(&mut out, VALUE, Value::string(text)),
-                Err(_) => put(&mut out, DATA, Value::Binary(text.clone())),
+            Body::None => codec::put(&mut out, &described(VALUE, ())),
+            Body::Text(bytes) => match std::str::from_utf8(bytes) {
+                Ok(text) => codec::put(&mut out, &described(VALUE, text)),
+                Err(_) => codec::put(&mut out, &described(DATA, BinaryRef(bytes))),
             },
-            Body::Data(bytes) => put(&mut out, DATA, Value::Binary(bytes.clone())),
+            Body::Data(bytes) => codec::put(&mut out, &described(DATA, BinaryRef(bytes))),
             Body::Other(bytes) => out.extend_from_slice(bytes),
         }
         out.freeze()
     }
 }
 
-fn put(out: &mut BytesMut, code: u64, value: Value) {
-    Value::Described(Box::new(Value::Ulong(code)), Box::new(value)).put(out);
+fn put_map(out: &mut BytesMut, code: u64, pairs: Pairs) {
+    if !pairs.is_empty() {
+        codec::put(out, &described(code, Foreign(&Value::Map(pairs))));
+    }
 }
 
-fn take_code(input: &mut Bytes) -> Result<u64, Malformed> {
-    let wrong = Malformed("a message has something between its sections");
-    if input.is_empty() || input.split_to(1)[..] != [0] {
+/// Takes the descriptor of a section, which is a number or a name.
+fn take_code(input: &mut &[u8]) -> Result<u64, Malformed> {
+    let wrong = Malformed::new("a message has something between its sections");
+    if input.split_off_first() != Some(&0) {
         return Err(wrong);
     }
-    let descriptor = Value::take(input)?;
-    descriptor.number().or_else(|| code_of(descriptor.text()?)).ok_or(wrong)
-}
-
-fn list(input: &mut Bytes) -> Result<Vec<Value>, Malformed> {
-    match Value::take(input)? {
-        Value::List(values) => Ok(values),
-        _ => Err(Malformed("a section of the message is no list")),
-    }
-}
-
-fn map(input: &mut Bytes) -> Result<Pairs, Malformed> {
-    match Value::take(input)? {
-        Value::Map(pairs) => Ok(pairs),
-        Value::Null => Ok(Vec::new()),
-        _ => Err(Malformed("a section of the message is no map")),
+    let descriptor = codec::read(input)?;
+    guard::skip(input)?;
+    match descriptor {
+        Value::Ulong(code) => Ok(code),
+        Value::Symbol(name) => {
+            let at = NAMES.iter().position(|known| *known == name.as_str());
+            at.map(|at| HEADER + at as u64).ok_or(wrong)
+        }
+        _ => Err(wrong),
     }
 }
 
 /// A body of one text or one piece of bytes is what other clients understand.
-fn plain(body: Bytes, parts: usize) -> Result<Body, Malformed> {
-    let mut inside = body.clone();
-    let code = take_code(&mut inside)?;
-    if (parts, code, inside.first()) == (1, VALUE, Some(&0x40)) {
-        return Ok(Body::None);
-    }
-    let is_short = parts == 1 && matches!(inside.first(), Some(0xa0 | 0xb0 | 0xa1 | 0xb1));
-    if !is_short {
-        return Ok(Body::Other(body));
-    }
-    Ok(match (code, Value::take(&mut inside)?) {
-        (VALUE, Value::String(text)) => Body::Text(text.into()),
-        (DATA, Value::Binary(bytes)) => Body::Data(bytes),
-        _ => Body::Other(body),
+fn plain(payload: &Bytes, code: u64, inside: &[u8]) -> Result<Option<Body>, Malformed> {
+    Ok(match (code, inside.first()) {
+        (VALUE, Some(0x40)) => Some(Body::None),
+        (VALUE, Some(0xa1 | 0xb1)) => {
+            let text: &str = codec::borrow(inside)?;
+            Some(Body::Text(payload.slice_ref(text.as_bytes())))
+        }
+        (DATA, Some(0xa0 | 0xb0)) => Some(Body::Data(payload.slice_ref(codec::borrow(inside)?))),
+        _ => None,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::amqp::value::ValueExt;
 
     #[test]
     fn messages_are_read_as_they_are_written() {
-        let sequence = Value::Described(
-            Box::new(Value::Ulong(SEQUENCE)),
-            Box::new(Value::List(vec![Value::Int(1)])),
-        );
-        let mut two = BytesMut::from(&sequence.bytes()[..]);
-        sequence.put(&mut two);
+        let sequence = Value::composite(SEQUENCE, vec![Value::Int(1)]);
+        let two = sequence.bytes().repeat(2);
         let bodies = [
             Body::Text("ü".into()),
             Body::Data(Bytes::from_static(b"\xff")),
             Body::Other(sequence.bytes()),
-            Body::Other(two.freeze()),
+            Body::Other(two.into()),
         ];
         for body in bodies {
             let sections = Sections {
-                header: vec![Value::Bool(true), Value::Ubyte(4)],
-                annotations: vec![(Value::symbol("a"), Value::Byte(1))],
-                properties: vec![Value::string("ID:1")],
-                application: vec![(Value::string("k"), Value::Int(7))],
+                header: Header { durable: true, ..Header::default() },
+                annotations: [(Value::symbol("a"), Value::Byte(1))].into_iter().collect(),
+                properties: Properties { subject: Some("s".to_owned()), ..Properties::default() },
+                application: [(Value::string("k"), Value::Int(7))].into_iter().collect(),
                 body,
             };
-            assert_eq!(Sections::read(sections.bytes()), Ok(sections));
+            assert_eq!(Sections::read(sections.clone().bytes()), Ok(sections));
         }
         assert!(Sections::read(Bytes::from_static(b"text")).is_err());
         assert_eq!(Sections::read(Bytes::new()), Ok(Sections::default()));
+    }
+
+    #[test]
+    fn bodies_are_neither_copied_nor_decoded() {
+        let long = "x".repeat(2 * guard::BYTES_MAX);
+        let deep = (0..100).fold(Value::string(&long), |inside, _| Value::List(vec![inside]));
+        let named = [&b"\0\xa3\x10amqp:data:binary"[..], b"\xa0\x01x"].concat().into();
+        let section = |code, value: Value| Value::from(described(code, value)).bytes();
+        let data = section(DATA, Value::Binary(long.clone().into_bytes().into()));
+        for payload in [section(VALUE, long.into()), section(VALUE, deep), data, named] {
+            let (Body::Text(body) | Body::Data(body) | Body::Other(body)) =
+                Sections::read(payload.clone()).unwrap().body
+            else {
+                panic!("the message has no body");
+            };
+            assert_eq!(body.as_ptr_range().end, payload.as_ptr_range().end);
+        }
     }
 }

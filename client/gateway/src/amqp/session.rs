@@ -7,11 +7,13 @@
 use super::frame;
 use super::link::{Inlet, Link, LinkId, Partial, Payload, Stage, Way};
 use super::outgoing::{Ending, Outgoing};
-use super::peer::{Asked, Common, Terminals};
-use super::performative::{Attach, Begin, Detach, Disposition, Flow, Transfer};
+use super::peer::{Asked, Common, Terminals, symbols};
+use super::performative::Attach;
 use super::refusal::{Condition, Refusal};
 use super::state::State;
-use super::value::Value;
+use bytes::Bytes;
+use fe2o3_amqp_types::definitions::{Handle, ReceiverSettleMode, Role, SenderSettleMode};
+use fe2o3_amqp_types::performatives::{self, Begin, Detach, Disposition, Flow, Transfer};
 use std::collections::BTreeMap;
 
 /// Frames with messages that a client may send before the gateway says that it takes more.
@@ -47,7 +49,7 @@ impl Session {
     pub(super) fn new(channel: u16, begin: &Begin, common: &mut Common) -> Session {
         let session = Session {
             channel,
-            next_incoming: begin.next_outgoing,
+            next_incoming: begin.next_outgoing_id,
             incoming_window: WINDOW,
             next_outgoing: 0,
             outgoing_window: begin.incoming_window,
@@ -58,15 +60,17 @@ impl Session {
             is_ending: false,
         };
         let handles = common.limits.links_max.saturating_sub(1) as u32;
-        let window = Value::Uint(WINDOW);
-        let fields = vec![
-            Value::Ushort(channel),
-            Value::Uint(0),
-            window,
-            Value::Uint(u32::MAX),
-            Value::Uint(handles),
-        ];
-        common.put(channel, 0x11, fields);
+        let answer = Begin {
+            remote_channel: Some(channel),
+            next_outgoing_id: 0,
+            incoming_window: WINDOW,
+            outgoing_window: u32::MAX,
+            handle_max: Handle(handles),
+            offered_capabilities: None,
+            desired_capabilities: None,
+            properties: None,
+        };
+        common.put(channel, &answer);
         session
     }
 
@@ -107,23 +111,28 @@ impl Session {
             Ok(terminals) => (terminals, None),
             Err(refusal) => (Terminals::default(), Some(refusal)),
         };
-        let settled = matches!(&link.way, Way::Out(outlet) if outlet.is_settled);
-        let fields = vec![
-            Value::string(&link.name),
-            Value::Uint(id.handle),
-            Value::Bool(!is_sender),
-            Value::Ubyte(if settled { 1 } else { 0 }),
-            Value::Ubyte(0),
-            terminals.source,
-            terminals.target,
-            Value::Null,
-            Value::Null,
-            if is_sender { Value::Uint(0) } else { Value::Null },
-            Value::Ulong(common.limits.message_bytes as u64),
-            Value::Array(terminals.offered.into_iter().map(Value::symbol).collect()),
-        ];
+        let mode = match &link.way {
+            Way::Out(outlet) if outlet.is_settled => SenderSettleMode::Settled,
+            _ => SenderSettleMode::Unsettled,
+        };
+        let answer = performatives::Attach {
+            name: link.name.clone(),
+            handle: Handle(id.handle),
+            role: if is_sender { Role::Sender } else { Role::Receiver },
+            snd_settle_mode: mode,
+            rcv_settle_mode: ReceiverSettleMode::First,
+            source: terminals.source,
+            target: terminals.target,
+            unsettled: None,
+            incomplete_unsettled: false,
+            initial_delivery_count: is_sender.then_some(0),
+            max_message_size: Some(common.limits.message_bytes as u64),
+            offered_capabilities: symbols(&terminals.offered),
+            desired_capabilities: None,
+            properties: None,
+        };
         link.stage = Stage::Open;
-        common.put(self.channel, 0x12, fields);
+        common.put(self.channel, &answer);
         if let Some(refusal) = refusal {
             self.expel(id, &refusal, common);
             return false;
@@ -146,8 +155,8 @@ impl Session {
             return;
         }
         link.stage = Stage::Expelled;
-        let fields = vec![Value::Uint(id.handle), Value::Bool(true), refusal.value()];
-        common.put(self.channel, 0x16, fields);
+        let error = Some(refusal.error());
+        common.put(self.channel, &Detach { handle: Handle(id.handle), closed: true, error });
         self.forget(id, common);
         common.asked.push_back(Asked::Detach(id, false));
     }
@@ -171,16 +180,16 @@ impl Session {
     }
 
     pub(super) fn detach(&mut self, detach: &Detach, common: &mut Common) -> Result<(), Refusal> {
-        let Some(link) = self.links.get_mut(&detach.handle) else { return Err(unattached()) };
+        let Some(link) = self.links.get_mut(&detach.handle.0) else { return Err(unattached()) };
         let (id, stage) = (link.id, link.stage);
         if stage == Stage::Expelled {
-            self.links.remove(&detach.handle);
+            self.links.remove(&detach.handle.0);
             common.links -= 1;
             return Ok(());
         }
-        link.stage = Stage::Detaching(detach.is_closed);
+        link.stage = Stage::Detaching(detach.closed);
         self.forget(id, common);
-        common.asked.push_back(Asked::Detach(id, detach.is_closed));
+        common.asked.push_back(Asked::Detach(id, detach.closed));
         Ok(())
     }
 
@@ -201,11 +210,11 @@ impl Session {
         if matches!(way, Way::In(inlet) if inlet.storing > 0) {
             return;
         }
-        let error = done.as_ref().err().map_or(Value::Null, Refusal::value);
-        let fields = vec![Value::Uint(id.handle), Value::Bool(*is_closed), error];
+        let error = done.as_ref().err().map(Refusal::error);
+        let answer = Detach { handle: Handle(id.handle), closed: *is_closed, error };
         self.links.remove(&id.handle);
         common.links -= 1;
-        common.put(self.channel, 0x16, fields);
+        common.put(self.channel, &answer);
     }
 
     /// Ends all links at once.
@@ -222,51 +231,51 @@ impl Session {
 
     pub(super) fn flow(&mut self, flow: &Flow, common: &mut Common) -> Result<(), Refusal> {
         // The client may not have seen the newest frames.
-        let seen = flow.next_incoming.unwrap_or(0);
+        let seen = flow.next_incoming_id.unwrap_or(0);
         let on_the_way = self.next_outgoing.wrapping_sub(seen);
         self.outgoing_window = flow.incoming_window.saturating_sub(on_the_way);
-        let Some(of) = &flow.link else {
+        let Some(Handle(handle)) = flow.handle else {
             if flow.echo {
                 self.put_flow(None, common);
             }
             return Ok(());
         };
-        let Some(link) = self.links.get_mut(&of.handle) else { return Err(unattached()) };
+        let Some(link) = self.links.get_mut(&handle) else { return Err(unattached()) };
         let (id, stage) = (link.id, link.stage);
         if let Way::Out(outlet) = &mut link.way {
-            outlet.allow(of);
+            outlet.allow(flow);
             if stage == Stage::Open {
                 let demand = outlet.demand();
                 common.asked.push_back(Asked::Demand(id, demand));
             }
         }
         if flow.echo {
-            self.put_flow(Some(of.handle), common);
+            self.put_flow(Some(handle), common);
         }
         Ok(())
     }
 
     /// Says how many frames and messages are expected, or were sent.
     fn put_flow(&self, handle: Option<u32>, common: &mut Common) {
-        let mut fields = vec![
-            Value::Uint(self.next_incoming),
-            Value::Uint(self.incoming_window),
-            Value::Uint(self.next_outgoing),
-            Value::Uint(u32::MAX),
-        ];
-        let way = handle.and_then(|handle| Some((handle, &self.links.get(&handle)?.way)));
-        if let Some((handle, way)) = way {
-            let (count, credit, available, drain) = match way {
-                Way::In(inlet) => (inlet.count, inlet.credit, 0, false),
-                Way::Out(outlet) => {
-                    let waiting = outlet.waiting.len() as u32;
-                    (outlet.sent as u32, outlet.credit(), waiting, outlet.drain)
-                }
-            };
-            fields.extend([handle, count, credit, available].map(Value::Uint));
-            fields.push(Value::Bool(drain));
-        }
-        common.put(self.channel, 0x13, fields);
+        let link = handle.and_then(|handle| self.links.get(&handle));
+        let counts = link.map(|link| match &link.way {
+            Way::In(inlet) => (inlet.count, inlet.credit, 0),
+            Way::Out(outlet) => (outlet.sent as u32, outlet.credit(), outlet.waiting.len() as u32),
+        });
+        let flow = Flow {
+            next_incoming_id: Some(self.next_incoming),
+            incoming_window: self.incoming_window,
+            next_outgoing_id: self.next_outgoing,
+            outgoing_window: u32::MAX,
+            handle: link.map(|link| Handle(link.id.handle)),
+            delivery_count: counts.map(|(count, ..)| count),
+            link_credit: counts.map(|(_, credit, _)| credit),
+            available: counts.map(|(.., available)| available),
+            drain: matches!(link, Some(Link { way: Way::Out(outlet), .. }) if outlet.drain),
+            echo: false,
+            properties: None,
+        };
+        common.put(self.channel, &flow);
     }
 
     /// Lets the client send more messages, if it may send few.
@@ -285,6 +294,7 @@ impl Session {
     pub(super) fn transfer(
         &mut self,
         transfer: Transfer,
+        payload: Bytes,
         common: &mut Common,
     ) -> Result<(), Refusal> {
         if self.incoming_window == 0 {
@@ -297,7 +307,7 @@ impl Session {
             self.incoming_window = WINDOW;
             self.put_flow(None, common);
         }
-        let Some(link) = self.links.get_mut(&transfer.handle) else { return Err(unattached()) };
+        let Some(link) = self.links.get_mut(&transfer.handle.0) else { return Err(unattached()) };
         let (id, stage) = (link.id, link.stage);
         let Way::In(inlet) = &mut link.way else {
             let text = "the client sends messages on a link that is for its own ones";
@@ -307,7 +317,7 @@ impl Session {
             // It may not know yet that the link has ended.
             return Ok(());
         }
-        match receive(inlet, transfer, common) {
+        match receive(inlet, transfer, payload, common) {
             Ok(Some(partial)) => {
                 let Partial { delivery, is_settled, transaction, payload } = partial;
                 let payload = payload.whole();
@@ -329,15 +339,8 @@ impl Session {
             inlet.storing = inlet.storing.saturating_sub(1);
         }
         if !answer.is_settled {
-            let number = Value::Uint(answer.delivery);
-            let fields = vec![
-                Value::Bool(true),
-                number.clone(),
-                number,
-                Value::Bool(true),
-                answer.state.value(),
-            ];
-            common.put(self.channel, 0x15, fields);
+            let number = answer.delivery;
+            common.put(self.channel, &settled(Role::Receiver, number, number, &answer.state));
         }
         self.replenish(id, common);
         self.say_detached(id, common);
@@ -345,8 +348,9 @@ impl Session {
 
     /// The client says what became of messages that it got.
     pub(super) fn settle(&mut self, disposition: Disposition, common: &mut Common) {
-        let Disposition { is_receiver, first, last, is_settled, state } = disposition;
-        if !is_receiver {
+        let Disposition { role, first, last, settled: is_settled, state, .. } = disposition;
+        let (last, state) = (last.unwrap_or(first), State::of(state));
+        if role != Role::Receiver {
             return;
         }
         // Numbers begin anew after the highest one.
@@ -373,10 +377,7 @@ impl Session {
                 Some(id) => State::Transactional(id, Box::new(state)),
                 None => state,
             };
-            let numbers = [first, last].map(Value::Uint);
-            let fields = [vec![Value::Bool(false)], numbers.to_vec()].concat();
-            let fields = [fields, vec![Value::Bool(true), state.value()]].concat();
-            common.put(self.channel, 0x15, fields);
+            common.put(self.channel, &settled(Role::Sender, first, last, &state));
         }
     }
 
@@ -442,17 +443,23 @@ impl Session {
         let room = common.frame_bytes - OVERHEAD_BYTES;
         let end = outgoing.len().min(begin + room);
         let more = end < outgoing.len();
-        let mut fields = vec![Value::Uint(handle)];
         if is_first {
             self.next_delivery = self.next_delivery.wrapping_add(1);
             outlet.sent += 1;
-            let tag = delivery.to_be_bytes().to_vec().into();
-            fields.extend([Value::Uint(delivery), Value::Binary(tag), Value::Uint(0)]);
-        } else {
-            fields.extend([Value::Null, Value::Null, Value::Null]);
         }
-        fields.extend([Value::Bool(outlet.is_settled), Value::Bool(more)]);
-        let performative = Value::composite(0x14, fields);
+        let performative = Transfer {
+            handle: Handle(handle),
+            delivery_id: is_first.then_some(delivery),
+            delivery_tag: is_first.then(|| delivery.to_be_bytes().to_vec().into()),
+            message_format: is_first.then_some(0),
+            settled: Some(outlet.is_settled),
+            more,
+            rcv_settle_mode: None,
+            state: None,
+            resume: false,
+            aborted: false,
+            batchable: false,
+        };
         let payload = &outgoing.payload[begin..end];
         frame::put(&mut common.output, 0, self.channel, &performative, payload);
         self.next_outgoing = self.next_outgoing.wrapping_add(1);
@@ -476,6 +483,12 @@ impl Session {
     }
 }
 
+/// The frame that settles these deliveries.
+fn settled(role: Role, first: u32, last: u32, state: &State) -> Disposition {
+    let (last, state) = (Some(last), state.written());
+    Disposition { role, first, last, settled: true, state, batchable: false }
+}
+
 fn unattached() -> Refusal {
     Refusal::new(Condition::UnattachedHandle, "a frame names a link that does not exist")
 }
@@ -484,6 +497,7 @@ fn unattached() -> Refusal {
 fn receive(
     inlet: &mut Inlet,
     transfer: Transfer,
+    payload: Bytes,
     common: &mut Common,
 ) -> Result<Option<Partial>, Refusal> {
     let mut partial = match inlet.partial.take() {
@@ -498,24 +512,23 @@ fn receive(
             }
             inlet.credit -= 1;
             inlet.count = inlet.count.wrapping_add(1);
-            let delivery = transfer.delivery.ok_or_else(|| {
+            let delivery = transfer.delivery_id.ok_or_else(|| {
                 Refusal::new(Condition::InvalidField, "the first frame of a message has no number")
             })?;
-            let (transaction, _) = transfer.state.split();
+            let (transaction, _) = State::of(transfer.state).split();
             Partial { delivery, is_settled: false, transaction, payload: Payload::Empty }
         }
     };
-    if transfer.is_aborted {
+    if transfer.aborted {
         return Ok(None);
     }
-    partial.is_settled |= transfer.is_settled;
-    let (bytes, most) =
-        (partial.payload.len() + transfer.payload.len(), common.limits.message_bytes);
+    partial.is_settled |= transfer.settled == Some(true);
+    let (bytes, most) = (partial.payload.len() + payload.len(), common.limits.message_bytes);
     if bytes > most {
         let text = format!("a message has more than {most} bytes, which is the limit");
         return Err(Refusal::new(Condition::MessageSize, text));
     }
-    partial.payload.push(transfer.payload);
+    partial.payload.push(payload);
     if !transfer.more {
         return Ok(Some(partial));
     }
@@ -534,8 +547,8 @@ pub(crate) struct Incoming {
     pub(crate) delivery: u32,
     /// The client wants no answer.
     pub(crate) is_settled: bool,
-    pub(crate) transaction: Option<bytes::Bytes>,
-    pub(crate) payload: bytes::Bytes,
+    pub(crate) transaction: Option<Bytes>,
+    pub(crate) payload: Bytes,
 }
 
 /// What became of a message of a client.

@@ -1,9 +1,9 @@
 //! States of deliveries: what became of a message.
 
-use super::frame::Fields;
 use super::refusal::Refusal;
-use super::value::{Malformed, Value};
 use bytes::Bytes;
+use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Modified, Outcome, Rejected, Released};
+use fe2o3_amqp_types::transaction::{Declared, TransactionalState};
 
 /// What became of a message, as one peer tells the other.
 #[derive(Debug, Clone, PartialEq)]
@@ -26,47 +26,49 @@ pub(crate) enum State {
 }
 
 impl State {
-    pub(super) fn read(value: Value) -> Result<State, Malformed> {
-        State::read_inside(value, true)
-    }
-
-    fn read_inside(value: Value, may_be_transactional: bool) -> Result<State, Malformed> {
-        if value == Value::Null {
-            return Ok(State::Open);
-        }
-        let (code, mut fields) = Fields::of(value)?;
-        Ok(match code {
-            0x23 => State::Open,
-            0x24 => State::Accepted,
-            0x25 => State::Rejected(None),
-            0x26 => State::Released,
-            0x27 => State::Modified { failed: fields.flag()?, undeliverable: fields.flag()? },
-            0x34 if may_be_transactional => {
-                let id = fields.bytes()?.ok_or(Malformed("a transaction has no id"))?;
-                let inside = State::read_inside(fields.next(), false)?;
-                State::Transactional(id, Box::new(inside))
+    /// What a frame says.
+    pub(super) fn of(state: Option<DeliveryState>) -> State {
+        match state {
+            None | Some(DeliveryState::Received(_)) => State::Open,
+            Some(DeliveryState::Accepted(_)) => State::Accepted,
+            Some(DeliveryState::Rejected(_)) => State::Rejected(None),
+            Some(DeliveryState::Released(_)) => State::Released,
+            Some(DeliveryState::Modified(modified)) => State::Modified {
+                failed: modified.delivery_failed == Some(true),
+                undeliverable: modified.undeliverable_here == Some(true),
+            },
+            Some(DeliveryState::Declared(it)) => State::Declared(it.txn_id.into_vec().into()),
+            Some(DeliveryState::TransactionalState(it)) => {
+                let inside = State::of(it.outcome.map(DeliveryState::from));
+                State::Transactional(it.txn_id.into_vec().into(), Box::new(inside))
             }
-            _ => return Err(Malformed("a delivery has an unknown state")),
-        })
+        }
     }
 
-    pub(super) fn value(&self) -> Value {
-        match self {
-            State::Open => Value::Null,
-            State::Accepted => Value::composite(0x24, Vec::new()),
+    /// The state for a frame.
+    pub(super) fn written(&self) -> Option<DeliveryState> {
+        let State::Transactional(id, state) = self else {
+            return self.outcome().map(DeliveryState::from);
+        };
+        let state = TransactionalState { txn_id: id.to_vec().into(), outcome: state.outcome() };
+        Some(DeliveryState::TransactionalState(state))
+    }
+
+    fn outcome(&self) -> Option<Outcome> {
+        Some(match self {
+            State::Open | State::Transactional(..) => return None,
+            State::Accepted => Outcome::Accepted(Accepted {}),
             State::Rejected(refusal) => {
-                let error = refusal.as_ref().map_or(Value::Null, Refusal::value);
-                Value::composite(0x25, vec![error])
+                Outcome::Rejected(Rejected { error: refusal.as_ref().map(Refusal::error) })
             }
-            State::Released => Value::composite(0x26, Vec::new()),
-            State::Modified { failed, undeliverable } => {
-                Value::composite(0x27, vec![Value::Bool(*failed), Value::Bool(*undeliverable)])
-            }
-            State::Declared(id) => Value::composite(0x33, vec![Value::Binary(id.clone())]),
-            State::Transactional(id, state) => {
-                Value::composite(0x34, vec![Value::Binary(id.clone()), state.value()])
-            }
-        }
+            State::Released => Outcome::Released(Released {}),
+            State::Modified { failed, undeliverable } => Outcome::Modified(Modified {
+                delivery_failed: Some(*failed),
+                undeliverable_here: Some(*undeliverable),
+                message_annotations: None,
+            }),
+            State::Declared(id) => Outcome::Declared(Declared { txn_id: id.to_vec().into() }),
+        })
     }
 
     /// The transaction to which it belongs, and what it is afterwards.
@@ -81,6 +83,8 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::amqp::codec;
+    use crate::amqp::value::{Value, ValueExt};
 
     #[test]
     fn states_are_read_as_they_are_written() {
@@ -89,10 +93,12 @@ mod tests {
         let transactional = State::Transactional(id, Box::new(State::Accepted));
         for state in [State::Open, State::Rejected(None), State::Released, modified, transactional]
         {
-            assert_eq!(State::read(state.value()), Ok(state));
+            let mut bytes = bytes::BytesMut::new();
+            codec::put(&mut bytes, &state.written());
+            assert_eq!(codec::read(&bytes).map(State::of), Ok(state));
         }
-        let inside = State::Transactional(Bytes::new(), Box::new(State::Accepted));
-        let nested = State::Transactional(Bytes::new(), Box::new(inside));
-        assert!(State::read(nested.value()).is_err());
+        let within = |state| Value::composite(0x34, vec![Value::Binary(vec![1].into()), state]);
+        assert!(within(Value::Null).typed::<DeliveryState>().is_ok());
+        assert!(within(within(Value::Null)).typed::<DeliveryState>().is_err());
     }
 }

@@ -5,7 +5,7 @@
 use super::links::Owner;
 use super::refusal::{Condition, Refusal};
 use super::terminus::{Terminus, group_of};
-use super::value::Value;
+use super::value::{Value, ValueExt};
 use crate::gateway::Gateway;
 use ringmq::{ConnectedClient, ErrorKind, Filter, GroupSpec};
 use std::collections::HashMap;
@@ -144,7 +144,7 @@ pub(super) async fn find(
     gateway: &Gateway,
     owner: &Owner,
     link: &str,
-) -> Result<(String, Value), Refusal> {
+) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), Refusal> {
     let (group, _) = named(owner, link)?;
     may_consume(gateway, owner, &group).await?;
     if gateway.amqp.consumers.count(&group) > 0 {
@@ -165,7 +165,7 @@ pub(super) async fn find(
         Value::Null,
         Value::symbol("copy"),
     ];
-    Ok((group, Value::composite(0x28, source)))
+    Ok((group, Value::composite(0x28, source).typed()?))
 }
 
 /// Ends a subscription without a consumer here, unless it has some at other gateways.

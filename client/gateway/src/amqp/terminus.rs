@@ -1,12 +1,21 @@
 //! What a link leads to, as clients write it: names of queues and topics, and what a consumer wants of them.
 
-use super::frame::Fields;
 use super::refusal::{Condition, Refusal};
-use super::value::{Malformed, Value};
+use super::value::{Value, ValueExt};
+use fe2o3_amqp_types::messaging::{
+    DistributionMode, Source, TargetArchetype, TerminusExpiryPolicy,
+};
+use fe2o3_amqp_types::primitives::{Array, Symbol};
 use ringmq_schema::names::{self, NameError};
 
 /// Separates the name of a queue's topic from that of a group.
 const GROUP: &str = "::";
+/// Names of filters.
+const SELECTOR: &str = "jms-selector";
+const NO_LOCAL: &str = "no-local";
+/// Capabilities of a source, besides its kind.
+const SHARED: &str = "shared";
+const GLOBAL: &str = "global";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Kind {
@@ -58,48 +67,30 @@ pub(super) enum Target {
 }
 
 impl Terminus {
-    /// Reads a source. `None`: there is none.
-    pub(super) fn source(value: Value) -> Result<Option<Terminus>, Malformed> {
-        let Some(mut fields) = fields_of(value, 0x28)? else { return Ok(None) };
-        let mut found = Terminus::read(&mut fields)?;
-        found.is_copy = fields.text()?.as_deref() == Some("copy");
-        if let Value::Map(filters) = fields.next() {
-            for (name, filter) in filters {
-                let filter = match filter {
-                    Value::Described(_, value) => *value,
-                    value => value,
-                };
-                match name.text() {
-                    Some("jms-selector") => found.selector = filter.text().map(str::to_owned),
-                    Some("no-local") => found.no_local = true,
-                    _ => {}
-                }
-            }
+    /// What a source says.
+    pub(super) fn source(source: &Source) -> Terminus {
+        let filter = |name| source.filter.as_ref()?.get(&Symbol::from(name));
+        Terminus {
+            address: source.address.clone(),
+            is_dynamic: source.dynamic,
+            is_lasting: source.expiry_policy == TerminusExpiryPolicy::Never,
+            is_copy: source.distribution_mode == Some(DistributionMode::Copy),
+            selector: filter(SELECTOR).and_then(|it| bare(it).text()).map(str::to_owned),
+            no_local: filter(NO_LOCAL).is_some(),
+            ..Terminus::capable(source.capabilities.as_ref())
         }
-        fields.skip(2);
-        found.read_capabilities(fields.next());
-        Ok(Some(found))
     }
 
-    fn read(fields: &mut Fields) -> Result<Terminus, Malformed> {
-        let address = fields.text()?;
-        fields.skip(1);
-        let is_lasting = fields.text()?.as_deref() == Some("never");
-        fields.skip(1);
-        let is_dynamic = fields.flag()?;
-        fields.skip(1);
-        Ok(Terminus { address, is_lasting, is_dynamic, ..Terminus::default() })
-    }
-
-    fn read_capabilities(&mut self, value: Value) {
-        for capability in value.many() {
-            match capability.text() {
-                Some("shared") => self.is_shared = true,
-                Some("global") => self.is_global = true,
-                Some(name) => self.kind = Kind::named(name).unwrap_or(self.kind),
-                None => {}
+    fn capable(capabilities: Option<&Array<Symbol>>) -> Terminus {
+        let mut found = Terminus::default();
+        for capability in capabilities.into_iter().flatten() {
+            match capability.as_str() {
+                SHARED => found.is_shared = true,
+                GLOBAL => found.is_global = true,
+                name => found.kind = Kind::named(name).unwrap_or(found.kind),
             }
         }
+        found
     }
 
     /// The name of the topic, and of the group that consumes it as a queue.
@@ -145,72 +136,99 @@ fn escaped(name: &str) -> String {
 }
 
 impl Target {
-    /// Reads a target. `None`: there is none.
-    pub(super) fn read(value: Value) -> Result<Option<Target>, Malformed> {
-        if let Value::Described(descriptor, _) = &value
-            && (descriptor.number() == Some(0x30)
-                || descriptor.text() == Some("amqp:coordinator:list"))
-        {
-            return Ok(Some(Target::Coordinator));
-        }
-        let Some(mut fields) = fields_of(value, 0x29)? else { return Ok(None) };
-        let mut found = Terminus::read(&mut fields)?;
-        found.read_capabilities(fields.next());
-        Ok(Some(Target::Place(found)))
+    /// What a target says.
+    pub(super) fn of(target: &TargetArchetype) -> Target {
+        let TargetArchetype::Target(target) = target else { return Target::Coordinator };
+        Target::Place(Terminus {
+            address: target.address.clone(),
+            is_dynamic: target.dynamic,
+            is_lasting: target.expiry_policy == TerminusExpiryPolicy::Never,
+            ..Terminus::capable(target.capabilities.as_ref())
+        })
     }
 }
 
-fn fields_of(value: Value, expected: u64) -> Result<Option<Fields>, Malformed> {
-    if value == Value::Null {
-        return Ok(None);
-    }
-    match Fields::of(value)? {
-        (code, fields) if code == expected => Ok(Some(fields)),
-        _ => Err(Malformed("a link leads to something unknown")),
+/// A filter without its descriptor.
+fn bare(filter: &Value) -> &Value {
+    if let Value::Described(described) = filter { &described.value } else { filter }
+}
+
+/// Keeps of a source what the gateway knows. The answer repeats the source, and must neither claim
+/// a filter that is not applied nor give the encoder a list or map that a client has filled.
+pub(super) fn known_source(source: Source) -> Source {
+    let known = |(name, filter): (Symbol, Value)| match name.as_str() {
+        SELECTOR | NO_LOCAL if bare(&filter).text().is_some() => Some((name, filter)),
+        // Its value has no meaning.
+        NO_LOCAL => Some((name, Value::Null)),
+        _ => None,
+    };
+    Source {
+        filter: source.filter.map(|all| all.into_iter().filter_map(known).collect()),
+        capabilities: known_capabilities(source.capabilities),
+        dynamic_node_properties: None,
+        default_outcome: None,
+        outcomes: None,
+        ..source
     }
 }
 
-/// Sets the address of a source or target.
-pub(super) fn with_address(value: Value, address: &str) -> Value {
-    match value {
-        Value::Described(descriptor, list) => match *list {
-            Value::List(mut fields) if !fields.is_empty() => {
-                fields[0] = Value::string(address);
-                Value::Described(descriptor, Box::new(Value::List(fields)))
-            }
-            other => Value::Described(descriptor, Box::new(other)),
-        },
-        other => other,
+/// Keeps of a target what the gateway knows, as [`known_source`] does.
+pub(super) fn known_target(mut target: TargetArchetype) -> TargetArchetype {
+    if let TargetArchetype::Target(place) = &mut target {
+        place.capabilities = known_capabilities(place.capabilities.take());
+        place.dynamic_node_properties = None;
     }
+    target
+}
+
+fn known_capabilities(all: Option<Array<Symbol>>) -> Option<Array<Symbol>> {
+    let mut all = all?;
+    all.retain(|it| matches!(it.as_str(), SHARED | GLOBAL) || Kind::named(it.as_str()).is_some());
+    // The crate writes an empty array wrongly.
+    (!all.is_empty()).then_some(all)
+}
+
+/// Sets the address of a target.
+pub(super) fn with_address(
+    mut target: Option<Box<TargetArchetype>>,
+    address: &str,
+) -> Option<Box<TargetArchetype>> {
+    if let Some(TargetArchetype::Target(place)) = target.as_deref_mut() {
+        place.address = Some(address.to_owned());
+    }
+    target
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::amqp::value::described;
 
     #[test]
     fn a_source_says_what_its_consumer_wants() {
-        let selector = Value::Described(
-            Box::new(Value::symbol("apache.org:selector-filter:string")),
-            Box::new(Value::string("a > 1")),
-        );
+        let selector = Value::from(described(0x468c_0000_0004, "a > 1"));
+        let filters =
+            [(Value::symbol("jms-selector"), selector), (Value::symbol("x"), Value::Null)];
         let source = Value::composite(
             0x28,
             vec![
-                Value::string("orders::billing"),
+                Value::string("news::mine"),
                 Value::Uint(2),
                 Value::symbol("never"),
                 Value::Null,
                 Value::Null,
                 Value::Null,
                 Value::symbol("copy"),
-                Value::Map(vec![(Value::symbol("jms-selector"), selector)]),
+                Value::Map(filters.into_iter().collect()),
                 Value::Null,
                 Value::Null,
-                Value::Array(vec![Value::symbol("topic"), Value::symbol("shared")]),
+                Value::Array(["topic", "other", "shared"].into_iter().map(Value::symbol).collect()),
             ],
         );
-        let read = Terminus::source(with_address(source, "news::mine")).unwrap().unwrap();
+        let source = known_source(source.typed().unwrap());
+        assert_eq!(source.filter.as_ref().unwrap().len(), 1);
+        assert_eq!(source.capabilities.as_ref().unwrap().len(), 2);
+        let read = Terminus::source(&source);
         let expected = Terminus {
             address: Some("news::mine".to_owned()),
             kind: Kind::Topic,
@@ -226,9 +244,11 @@ mod tests {
         let dotted = Terminus { address: Some("a.b/ü".to_owned()), ..Terminus::default() };
         assert_eq!(dotted.topic().as_deref(), Ok("a%2Eb%2F%C3%BC"));
         assert!(Terminus::default().queue().unwrap_err().text.contains("empty"));
-        assert_eq!(Terminus::source(Value::Null), Ok(None));
-        assert!(Target::read(Value::composite(0x28, Vec::new())).is_err());
-        let coordinator = Value::composite(0x30, Vec::new());
-        assert_eq!(Target::read(coordinator), Ok(Some(Target::Coordinator)));
+        let target = |code| Value::composite(code, Vec::new()).typed::<TargetArchetype>();
+        assert!(target(0x28).is_err());
+        assert_eq!(Target::of(&target(0x30).unwrap()), Target::Coordinator);
+        let named = with_address(target(0x29).ok().map(Box::new), "news").unwrap();
+        let expected = Terminus { address: Some("news".to_owned()), ..Terminus::default() };
+        assert_eq!(Target::of(&named), Target::Place(expected));
     }
 }

@@ -1,12 +1,15 @@
-//! One client's connection, frame by frame.
+//! One client's connection, frame by frame. The tests put fields by their place in the standard, so
+//! they check the types of the crate too.
 
+use super::codec;
 use super::conversation::{answer, converse};
-use super::frame::{self, Fields, PLAIN, SASL};
+use super::frame::{self, PLAIN, SASL};
 use super::peer::{Asked, Limits, Peer};
 use super::session::Incoming;
-use super::value::Value;
+use super::value::{Value, ValueExt, described};
 use crate::config::Config;
 use bytes::{Buf, BytesMut};
+use serde_amqp::descriptor::Descriptor;
 
 /// A client, and what the gateway says to it.
 struct Client {
@@ -59,9 +62,9 @@ impl Client {
     fn heard(&mut self) -> Vec<(u64, Vec<Value>)> {
         let mut frames = Vec::new();
         while let Some(mut frame) = frame::take(self.peer.output(), 1 << 20).unwrap() {
-            let (code, mut fields) = Fields::of(Value::take(&mut frame.body).unwrap()).unwrap();
-            let mut fields: Vec<Value> = (0..12).map(|_| fields.next()).collect();
-            fields.push(Value::Binary(frame.body));
+            let (code, mut fields) = fields_of(codec::take(&mut frame.body).unwrap());
+            fields.resize(12, NULL);
+            fields.push(Value::Binary(frame.body.to_vec().into()));
             frames.push((code, fields));
         }
         frames
@@ -96,15 +99,52 @@ impl Client {
     }
 }
 
+/// Numbers that are the same in every run.
+pub(super) struct Random(u64);
+
+impl Random {
+    pub(super) fn new() -> Random {
+        Random(0x9e37_79b9_7f4a_7c15)
+    }
+
+    pub(super) fn below(&mut self, limit: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        (self.0 >> 33) as usize % limit
+    }
+
+    /// These bytes with one to four changes.
+    pub(super) fn changed(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let mut changed = bytes.to_vec();
+        for _ in 0..=self.below(4).min(bytes.len() - 1) {
+            let at = self.below(changed.len());
+            match self.below(3) {
+                0 => changed[at] = self.below(256) as u8,
+                1 => changed[at] ^= 1 << self.below(8),
+                _ => drop(changed.remove(at)),
+            }
+        }
+        changed
+    }
+}
+
+/// The kind and the fields of a described list.
+fn fields_of(value: Value) -> (u64, Vec<Value>) {
+    let Value::Described(list) = value else { panic!("{value:?} has no kind") };
+    match (list.descriptor, list.value) {
+        (Descriptor::Code(code), Value::List(fields)) => (code, fields),
+        other => panic!("{other:?} is no list of the standard"),
+    }
+}
+
 /// The text of an error in a frame.
 fn error(value: &Value) -> String {
-    let (_, mut fields) = Fields::of(value.clone()).unwrap();
-    fields.skip(1);
-    fields.text().unwrap().unwrap()
+    fields_of(value.clone()).1[1].text().unwrap().to_owned()
 }
 
 fn text(text: &str) -> Vec<u8> {
-    let value = Value::Described(Box::new(Value::Ulong(0x77)), Box::new(Value::string(text)));
+    let value = Value::from(described(0x77, text));
     value.bytes().to_vec()
 }
 
@@ -116,7 +156,7 @@ fn a_client_says_who_it_is_before_it_is_served() {
     assert_eq!(client.peer.output()[..8], SASL);
     client.peer.output().advance(8);
     let (code, mechanisms) = client.heard().remove(0);
-    let expected = Value::Array(["PLAIN", "ANONYMOUS"].map(Value::symbol).to_vec());
+    let expected = Value::Array(["PLAIN", "ANONYMOUS"].map(Value::symbol).to_vec().into());
     assert_eq!((code, &mechanisms[0]), (0x40, &expected));
     let init = |mechanism: &str| {
         let response = Value::Binary(b"\0ann\0secret".to_vec().into());
@@ -176,7 +216,7 @@ fn messages_are_split_and_sent_as_far_as_the_client_allows() {
     // The window of the flow allows more.
     let frames = client.heard();
     let more: Vec<_> = frames.iter().map(|(_, fields)| fields[5].clone()).collect();
-    assert_eq!(more, [Value::Bool(true), Value::Bool(true), Value::Bool(false)]);
+    assert_eq!(more, [Value::Bool(true), Value::Bool(true), NULL]);
     let bytes = frames.iter().map(|(_, fields)| match &fields[12] {
         Value::Binary(part) => part.len(),
         _ => 0,
@@ -268,24 +308,8 @@ fn changed_frames_never_panic() {
     say(0x17, Vec::new(), b"");
     say(0x18, Vec::new(), b"");
     client.go_on();
-    // Numbers that are the same in every run.
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut next = |below: usize| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 33) as usize % below
-    };
+    let mut random = Random::new();
     for _ in 0..50_000 {
-        let mut changed = bytes.to_vec();
-        for _ in 0..=next(4) {
-            let at = next(changed.len());
-            match next(3) {
-                0 => changed[at] = next(256) as u8,
-                1 => changed[at] ^= 1 << next(8),
-                _ => drop(changed.remove(at)),
-            }
-        }
-        converse(&PLAIN, &changed);
+        converse(&PLAIN, &random.changed(&bytes));
     }
 }
