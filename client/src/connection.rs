@@ -540,6 +540,11 @@ impl Line {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_CREATE_TOPICS != 0
     }
 
+    /// Whether the broker ends long polls for single messages when it is asked to.
+    pub(crate) fn ends_pops(&self) -> bool {
+        self.features.load(Ordering::Relaxed) & frame::FEATURE_END_POPS != 0
+    }
+
     /// Whether the broker can leave messages to other filters of a group.
     pub(crate) fn keeps_unwanted(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_KEEP_UNWANTED != 0

@@ -39,6 +39,8 @@ pub const FEATURE_ACCESS: u64 = 4;
 pub const FEATURE_ACT_FOR: u64 = 8;
 /// Feature in `HelloAnswer`: the broker knows `keep_unwanted` of a `Pop`.
 pub const FEATURE_KEEP_UNWANTED: u64 = 16;
+/// Feature in `HelloAnswer`: the broker knows `end_waiting` of a `Pop`.
+pub const FEATURE_END_POPS: u64 = 32;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

@@ -463,3 +463,36 @@ fn a_message_whose_attempts_are_used_up_goes_to_the_dead_letters() {
     });
     site.end();
 }
+
+#[test]
+fn a_member_that_closes_or_rests_keeps_no_message_that_its_polls_bring() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &["--shards=2"]);
+    site.run(async |client| {
+        topic(&client, 4).await;
+        let producer = client.producer("sender").build().await.unwrap();
+        let mut resting = Vec::new();
+        for round in 0..40 {
+            let first = consumer(&client, "g").await;
+            // Its polls stay at the broker.
+            let waiting = first.receive(32, PATIENCE);
+            assert!(tokio::time::timeout(Duration::from_millis(10), waiting).await.is_err());
+            let sent = producer.enqueue(Message::new("orders", round.to_string())).await.unwrap();
+            // The answer of a poll is on its way in some rounds.
+            std::thread::sleep(Duration::from_micros(round * 50));
+            if round % 4 == 0 {
+                first.rest().await;
+                resting.push(first);
+            } else {
+                first.close(CLOSING).await.unwrap();
+            }
+            let _ = sent.await.unwrap();
+            let next = consumer(&client, "g").await;
+            let message = receive(&next, 32).await.remove(0);
+            assert_eq!((u64::from(number(&message)), message.delivery_attempt()), (round, 1));
+            message.ack().await.unwrap();
+            next.close(CLOSING).await.unwrap();
+        }
+    });
+    site.end();
+}

@@ -89,6 +89,15 @@ impl SimpleConsumer {
         let given = self.runtime.wait(async { Ok(self.inner.give_back(messages).await) });
         given.unwrap_or_else(|error| vec![Err(error); count])
     }
+
+    /// Lets other members have the messages that this one received in advance. See
+    /// [`ringmq::SimpleConsumer::rest`](crate::SimpleConsumer::rest).
+    pub fn rest(&self) -> Result<()> {
+        self.runtime.wait(async {
+            self.inner.rest().await;
+            Ok(())
+        })
+    }
 }
 
 waiting! { SimpleConsumer {

@@ -128,6 +128,11 @@ impl Connection {
         self.line.wants_topics()
     }
 
+    /// Whether the broker ends long polls for single messages when it is asked to.
+    pub(crate) fn ends_pops(&self) -> bool {
+        self.line.ends_pops()
+    }
+
     /// Whether the broker can leave messages to other filters of a group.
     pub(crate) fn keeps_unwanted(&self) -> bool {
         self.line.keeps_unwanted()

@@ -1098,6 +1098,7 @@ impl<'a> Pop<'a> {
   pub const VT_INVISIBLE_MS: ::flatbuffers::VOffsetT = 20;
   pub const VT_WAIT_MS: ::flatbuffers::VOffsetT = 22;
   pub const VT_KEEP_UNWANTED: ::flatbuffers::VOffsetT = 24;
+  pub const VT_END_WAITING: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1119,6 +1120,7 @@ impl<'a> Pop<'a> {
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_topic(args.topic);
     builder.add_group(args.group);
+    builder.add_end_waiting(args.end_waiting);
     builder.add_keep_unwanted(args.keep_unwanted);
     builder.finish()
   }
@@ -1208,6 +1210,15 @@ impl<'a> Pop<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Pop::VT_KEEP_UNWANTED, Some(false)).unwrap()}
   }
+  /// The pops that wait on this connection for this group are answered at once. Servers that know this say so
+  /// (`FEATURE_END_POPS`).
+  #[inline]
+  pub fn end_waiting(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Pop::VT_END_WAITING, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Pop<'_> {
@@ -1227,6 +1238,7 @@ impl ::flatbuffers::Verifiable for Pop<'_> {
      .visit_field::<u32>("invisible_ms", Self::VT_INVISIBLE_MS, false)?
      .visit_field::<u32>("wait_ms", Self::VT_WAIT_MS, false)?
      .visit_field::<bool>("keep_unwanted", Self::VT_KEEP_UNWANTED, false)?
+     .visit_field::<bool>("end_waiting", Self::VT_END_WAITING, false)?
      .finish();
     Ok(())
   }
@@ -1243,6 +1255,7 @@ pub struct PopArgs<'a> {
     pub invisible_ms: u32,
     pub wait_ms: u32,
     pub keep_unwanted: bool,
+    pub end_waiting: bool,
 }
 impl<'a> Default for PopArgs<'a> {
   #[inline]
@@ -1259,6 +1272,7 @@ impl<'a> Default for PopArgs<'a> {
       invisible_ms: 30000,
       wait_ms: 0,
       keep_unwanted: false,
+      end_waiting: false,
     }
   }
 }
@@ -1313,6 +1327,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PopBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Pop::VT_KEEP_UNWANTED, keep_unwanted, false);
   }
   #[inline]
+  pub fn add_end_waiting(&mut self, end_waiting: bool) {
+    self.fbb_.push_slot::<bool>(Pop::VT_END_WAITING, end_waiting, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PopBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PopBuilder {
@@ -1341,6 +1359,7 @@ impl ::core::fmt::Debug for Pop<'_> {
       ds.field("invisible_ms", &self.invisible_ms());
       ds.field("wait_ms", &self.wait_ms());
       ds.field("keep_unwanted", &self.keep_unwanted());
+      ds.field("end_waiting", &self.end_waiting());
       ds.finish()
   }
 }

@@ -100,6 +100,9 @@ impl<B: Block> Poppers<B> {
         let request = read::<Pop<'_>>(table)?;
         let (group, topic) = (request.group(), request.topic());
         cx.check_group(group)?;
+        if request.end_waiting() {
+            self.hurry(cx, asker.connection, group, out);
+        }
         cx.check_writing()?;
         // Fetches have a limit of their own, so that push consumers keep nobody from popping.
         if self.len() >= cx.config.waiting_fetches {

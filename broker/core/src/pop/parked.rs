@@ -224,6 +224,28 @@ impl<B: Block> Poppers<B> {
         }
     }
 
+    /// Ends the wait of a connection's pops for a group. Those that wait for the disk are answered
+    /// after their read.
+    pub(super) fn hurry<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut Context<M>,
+        connection: ConnectionId,
+        group: u32,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let is_meant = |parked: &Parked<B>| {
+            !parked.is_burial && parked.asker.connection == connection && parked.group == group
+        };
+        let meant = self.parked.iter().filter(|(_, parked)| is_meant(parked));
+        for pop in meant.map(|(pop, _)| *pop).collect::<Vec<_>>() {
+            if let Some(parked) = self.parked.get_mut(&pop) {
+                self.due.remove(&(parked.due_us, pop));
+                parked.due_us = cx.now.mono_us;
+            }
+            self.serve_parked(cx, pop, out);
+        }
+    }
+
     /// Answers pops whose time is over, and serves those for which a message is available again.
     pub(crate) fn tick<M: Memory<Block = B>>(
         &mut self,

@@ -299,6 +299,19 @@ impl Engine {
         wait: Duration,
     ) -> Result<Answer> {
         let connection = self.connection(place).await?;
+        self.ask_on(&connection, place, begun, queues, max_records, wait).await
+    }
+
+    /// A request for no messages ends the long polls on its connection.
+    async fn ask_on(
+        &self,
+        connection: &Connection,
+        place: &Place,
+        begun: Begun,
+        queues: &[PopQueue],
+        max_records: u32,
+        wait: Duration,
+    ) -> Result<Answer> {
         let keep_unwanted = self.settings.keep_unwanted && !place.filter.is_all();
         if keep_unwanted && !connection.keeps_unwanted() {
             let text = "the broker is too old to keep messages for other filters: update it";
@@ -326,6 +339,7 @@ impl Engine {
                 invisible_ms: self.settings.invisible.as_millis() as u32,
                 wait_ms: wait.as_millis() as u32,
                 keep_unwanted,
+                end_waiting: max_records == 0,
             };
             Pop::create(fbb, &args)
         });
@@ -658,17 +672,45 @@ impl Engine {
         ready.into()
     }
 
-    /// Waits until all requests have ended that are answered at once.
+    /// Ends the long polls, and waits until all requests are answered. Polls at older brokers stay.
     async fn answered(&self) {
         loop {
+            let places = self.places();
+            let ending = places.iter().map(|place| self.end_polls(place));
+            let ended = futures_util::future::join_all(ending).await;
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if self.lock().brief == 0 {
-                return;
+            {
+                let state = self.lock();
+                let waits = |key: &PlaceKey| state.parked.contains_key(key);
+                if state.brief == 0 && !ended.iter().flatten().any(waits) {
+                    return;
+                }
             }
-            changed.await;
+            // A poll may have been sent after the request that ends it.
+            let _ = tokio::time::timeout(BEGIN_PAUSE, changed).await;
         }
+    }
+
+    /// Asks a broker to answer the long polls at a place. Returns the place if it does so.
+    async fn end_polls(&self, place: &Place) -> Option<PlaceKey> {
+        let (begun, slot) = {
+            let state = self.lock();
+            state.parked.get(&place.key())?;
+            let slot = state.connections.get(&(Arc::clone(&place.broker), place.shard))?;
+            (*state.begun.get(&place.key())?, Arc::clone(slot))
+        };
+        let connection = slot.try_lock().ok()?.clone().filter(|open| open.ends_pops())?;
+        self.ask_on(&connection, place, begun, &[], 0, Duration::ZERO).await.ok()?;
+        Some(place.key())
+    }
+
+    /// Ends the long polls, and gives back what was received in advance.
+    pub(super) async fn rest(self: &Arc<Self>) {
+        let _ = tokio::time::timeout(ANSWERS, self.answered()).await;
+        let ready = std::mem::take(&mut self.lock().ready);
+        self.give_back_later(ready.into());
     }
 
     /// Ends all requests.

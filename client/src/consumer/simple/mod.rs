@@ -182,6 +182,13 @@ impl SimpleConsumer {
         received::give_back_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
     }
 
+    /// Lets other members have the messages that this one received in advance, and takes no more
+    /// until the next `receive`. Call it when you are busy for a while: the long polls of an earlier
+    /// `receive` may still bring messages.
+    pub async fn rest(&self) {
+        self.shared.engine.rest().await;
+    }
+
     /// Stops receiving. Messages that were received in advance and not returned to you go to other
     /// members at once. You can still acknowledge the messages that you have.
     pub async fn close(self, limit: Duration) -> Result<()> {
