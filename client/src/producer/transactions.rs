@@ -1,7 +1,7 @@
 //! Producers begin transactions.
 
 use super::Producer;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, unix_ms};
 use crate::telemetry::Sending;
 use crate::transaction::{Place, Transaction};
@@ -69,7 +69,13 @@ impl Producer {
         let receipt = sent.map_err(|error| error.during(BEGIN))?;
         let route = engine.routes.get(topic).await?;
         let (broker, queue) = (&receipt.queue.broker, &receipt.queue);
-        let (Some(master), Some((_, position))) = (route.master(broker), receipt.waits) else {
+        // A broker that has just returned may answer before the route names it again.
+        let mut known = route.brokers.iter().chain(&route.away);
+        let Some(master) = known.find(|known| known.broker == *broker) else {
+            let text = "the topic's route does not name the broker at the moment";
+            return Err(Error::new(ErrorKind::Unreachable, BEGIN, text).on(&**broker));
+        };
+        let Some((_, position)) = receipt.waits else {
             return Err(Error::protocol(BEGIN, "the broker delivered the message at once"));
         };
         let shard = shard_of_queue(master.topic_id, queue.id, master.shards);
