@@ -220,6 +220,53 @@ fn offsets_are_those_of_the_group_for_all_clients() {
 }
 
 #[test]
+fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
+    let rig = Rig::new(&[]);
+    let mut broker = rig.topic("t", 1);
+    rig.site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        let _ = producer.send_batch((0..10).map(|_| Message::new("t", "x"))).await.unwrap();
+    });
+    broker.call(BEAT, &[], &beat("c", "g", "t"));
+    let of = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
+    let commit = [&of[..], &[("commitOffset", "7")]].concat();
+    for moved in [9, 2] {
+        rig.site.run(async |client| {
+            let (admin, queue) = (client.admin(), [Queue::new("t", "broker-a", 0)]);
+            admin.reset_queues("g", &queue, ringmq::ResetTo::Offset(7)).await.ok();
+            broker.call(COMMITTED, &of, b"");
+            assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
+            admin.reset_queues("g", &queue, ringmq::ResetTo::Offset(moved)).await.unwrap();
+        });
+        // The consumer commits what it had, as it does every few seconds.
+        assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
+        let told = pull(&mut broker, "t", 0, 7, 0);
+        assert_eq!((told.code, told.number("nextBeginOffset")), (21, moved));
+        assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), moved);
+    }
+    rig.end();
+}
+
+#[test]
+fn expressions_select_by_the_keys_and_the_id_of_a_message() {
+    let rig = Rig::new(&[]);
+    let mut broker = rig.topic("t", 1);
+    rig.site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        let all = [Message::new("t", "plain"), Message::new("t", "keyed").key("a").key("b")];
+        let _ = producer.send_batch(all).await.unwrap();
+        let _ = producer.send(Message::new("t", "named").id("7F01")).await.unwrap();
+    });
+    for (expression, body) in [("KEYS = 'a b'", b"keyed"), ("UNIQ_KEY = '7F01'", b"named")] {
+        let filter = [("sysFlag", "4"), ("expressionType", "SQL92"), ("subscription", expression)];
+        let pulled = broker.call(PULL, &[&pull_fields()[..5], &filter].concat(), b"");
+        let bodies: Vec<_> = stored(&pulled.body).into_iter().map(|one| one.body).collect();
+        assert_eq!(bodies, [body], "{expression}");
+    }
+    rig.end();
+}
+
+#[test]
 fn a_returned_message_is_delivered_again_and_becomes_a_dead_letter_at_last() {
     let rig = Rig::new(&[]);
     let mut broker = rig.topic("t", 1);

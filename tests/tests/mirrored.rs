@@ -72,11 +72,17 @@ impl RocketMq {
 
     /// Stores messages with these numbers, each in the queue of its number.
     fn fill(&self, numbers: std::ops::Range<u64>) {
+        self.fill_with(numbers, "");
+    }
+
+    /// The same with more keys.
+    fn fill_with(&self, numbers: std::ops::Range<u64>, keys: &str) {
         let mut broker = Remoting::connect(self.broker);
         for number in numbers {
             let (queue, text) = ((number % QUEUES).to_string(), number.to_string());
-            let properties =
-                format!("KEYS\u{1}k{number}\u{2}region\u{1}eu\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}");
+            let properties = format!(
+                "KEYS\u{1}k{number}{keys}\u{2}region\u{1}eu\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}"
+            );
             let fields = [
                 ("a", "p"),
                 ("b", TOPIC),
@@ -124,7 +130,10 @@ fn a_mirror_copies_each_message_once_however_often_it_is_killed() {
             running.wait().unwrap();
         }
     });
-    assert!(mirror(&["--until-end"]).wait().unwrap().success());
+    old.fill_with(5000..5001, &" k".repeat(40));
+    old.fill(3000..3010);
+    assert!(!mirror(&["--until-end"]).wait().unwrap().success(), "a message has too many keys");
+    assert!(mirror(&["--until-end", "--skip-invalid"]).wait().unwrap().success());
     let copies = copies();
     let mut all = Vec::new();
     for records in copies.values() {
@@ -140,5 +149,5 @@ fn a_mirror_copies_each_message_once_however_often_it_is_killed() {
         all.extend(numbers);
     }
     all.sort_unstable();
-    assert_eq!(all, (0..3000).collect::<Vec<_>>());
+    assert_eq!(all, (0..3010).collect::<Vec<_>>());
 }

@@ -5,7 +5,7 @@
 //!   the limits of messages, goes to the consumer, which sets it aside;
 //! - everything that a filter examines costs work, and a fetch has a limited amount of it (promise:
 //!   isolation);
-//! - no memory is allocated for a record.
+//! - no memory is allocated for a record, unless an expression names its keys.
 
 use crate::fetch::WORK_MAX;
 use crate::index::Entry;
@@ -15,13 +15,13 @@ use crate::reads::cut::is_record;
 use crate::reads::windows::Windows;
 use crate::request::{Refuse, refuse};
 use crate::seam::Block;
-use ringmq_filter::{Error, Expression, Properties, TAGS, evaluate};
+use ringmq_filter::{Error, Expression, KEYS, Properties, TAGS, evaluate};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{ForwardsUOffset, Vector};
-use ringmq_schema::limits::{PROPERTIES_BYTES_MAX, PROPERTIES_MAX};
+use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_BYTES_MAX, PROPERTIES_MAX};
 use ringmq_schema::message::{Message, Property};
 use ringmq_schema::record;
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -113,7 +113,7 @@ impl Sql {
         if properties.is_some_and(|properties| properties.len() > PROPERTIES_MAX) {
             return strange;
         }
-        let message = Seen { message, properties, work: Cell::new(0) };
+        let message = Seen { message, properties, keys: OnceCell::new(), work: Cell::new(0) };
         let is_true = evaluate(&self.expression, &message) == Some(true);
         let work = message.work.get();
         Judged {
@@ -127,7 +127,19 @@ impl Sql {
 struct Seen<'a> {
     message: Message<'a>,
     properties: Option<Vector<'a, ForwardsUOffset<Property<'a>>>>,
+    keys: OnceCell<String>,
     work: Cell<u32>,
+}
+
+impl Seen<'_> {
+    /// Not more than a message may have, whatever the record says.
+    #[cold]
+    fn keys(&self) -> &str {
+        self.keys.get_or_init(|| {
+            let keys = self.message.keys().into_iter().flatten().take(KEYS_MAX);
+            keys.filter(|key| key.len() <= PROPERTIES_BYTES_MAX).collect::<Vec<_>>().join(" ")
+        })
+    }
 }
 
 impl Properties for Seen<'_> {
@@ -139,6 +151,7 @@ impl Properties for Seen<'_> {
         let found = match name {
             // An empty tag counts as none, as in the client.
             TAGS => self.message.tag().filter(|tag| !tag.is_empty()),
+            KEYS => Some(self.keys()).filter(|keys| !keys.is_empty()),
             _ => self.properties.into_iter().flatten().find_map(|property| {
                 work += 1;
                 (property.key() == name).then(|| property.value())

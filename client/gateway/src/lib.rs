@@ -20,9 +20,11 @@
 //! | `senders.rs`, `agents.rs` | who signed a request, and how it gets to brokers with the rights of that user |
 //! | `mirror/` | copies topics from a RocketMQ cluster |
 //! | `receivers.rs` | consumers of the cluster, for clients that ask for messages and not for queues |
+//! | `resets.rs` | groups that were moved while their consumers run |
+//! | `expressions.rs` | names in SQL expressions of RocketMQ and JMS |
 //! | `pairs.rs` | settings of RocketMQ's tools that brokers keep |
 //! | `tables.rs` | what must outlive a gateway, as topics that all gateways read |
-//! | `gateway.rs` | what all connections share |
+//! | `gateway/` | what all connections share |
 //! | `metrics.rs` | figures of the gateway, and the listener for them |
 
 mod agents;
@@ -30,6 +32,7 @@ mod amqp;
 mod clients;
 mod config;
 mod connection;
+mod expressions;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gateway;

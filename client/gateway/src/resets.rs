@@ -2,18 +2,49 @@
 //!
 //! These consumers still commit what they had before. So commits for a queue that was moved do not
 //! count until a consumer asks for its messages, and learns from where the group continues.
+//!
+//! A move that was not made through this gateway is found before the next commit: the group is not
+//! where the last one left it.
 
 use ringmq::Queue;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// New offsets by group and queue.
 type Moved = HashMap<(String, Queue), u64>;
 
+/// The commits of a group in a queue since it was last moved.
+#[derive(Debug, Default)]
+pub(crate) struct Commits {
+    /// Where the last one left the group, if that is known. Locked while one is on its way.
+    pub(crate) left: tokio::sync::Mutex<Option<u64>>,
+    /// The newest offset that came with a pull, while it waits for its turn.
+    waiting: Mutex<Option<u64>>,
+    /// The group was moved, so they count no more.
+    is_void: AtomicBool,
+}
+
+impl Commits {
+    /// Replaces the offset that waits. Returns the earlier one.
+    pub(crate) fn replace_waiting(&self, offset: Option<u64>) -> Option<u64> {
+        let mut waiting = self.waiting.lock().expect("nothing panics with it locked");
+        std::mem::replace(&mut waiting, offset)
+    }
+
+    pub(crate) fn is_void(&self) -> bool {
+        self.is_void.load(Relaxed)
+    }
+}
+
+type ByQueue = HashMap<(String, Queue), Arc<Commits>>;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Resets {
+    commits: Mutex<ByQueue>,
     moved: Mutex<Moved>,
     changed: Notify,
 }
@@ -23,8 +54,25 @@ impl Resets {
         self.moved.lock().expect("nothing panics with it locked")
     }
 
+    fn all_commits(&self) -> MutexGuard<'_, ByQueue> {
+        self.commits.lock().expect("nothing panics with it locked")
+    }
+
+    /// What a commit belongs to that has just come. `None`: it does not count.
+    pub(crate) fn commits(&self, group: &str, queue: &Queue) -> Option<Arc<Commits>> {
+        let mut all = self.all_commits();
+        let counts = !self.has(group, queue);
+        counts.then(|| Arc::clone(all.entry((group.to_owned(), queue.clone())).or_default()))
+    }
+
     /// The group continues at these offsets.
     pub(crate) fn put(&self, group: &str, offsets: &[(Queue, u64)]) {
+        let mut all = self.all_commits();
+        for (queue, _) in offsets {
+            if let Some(earlier) = all.remove(&(group.to_owned(), queue.clone())) {
+                earlier.is_void.store(true, Relaxed);
+            }
+        }
         let moved = offsets.iter().map(|(queue, to)| ((group.to_owned(), queue.clone()), *to));
         self.lock().extend(moved);
         self.changed.notify_waiters();
@@ -57,6 +105,7 @@ impl Resets {
     /// Keeps only what concerns these groups.
     pub(crate) fn retain(&self, stays: impl Fn(&str) -> bool) {
         self.lock().retain(|(group, _), _| stays(group));
+        self.all_commits().retain(|(group, _), _| stays(group));
     }
 }
 

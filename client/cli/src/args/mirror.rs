@@ -13,4 +13,7 @@ pub struct Mirror {
     /// End when everything is copied that is there at the start
     #[arg(long)]
     pub until_end: bool,
+    /// Leave out messages that are beyond the limits of this cluster, and name each
+    #[arg(long)]
+    pub skip_invalid: bool,
 }

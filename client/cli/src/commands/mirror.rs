@@ -28,14 +28,19 @@ const COLUMNS: &[Column<Row>] = &[
     Column::text("TOPIC", |row: &Row| row.topic.clone()),
     Column::number("COPIED", |row: &Row| row.copied.to_string()),
     Column::number("STILL TO COPY", |row: &Row| row.behind.to_string()),
-    Column::number("DELETED BEFORE", |row: &Row| row.missed.to_string()),
+    Column::number("NOT COPIED", |row: &Row| row.missed.to_string()),
 ];
 
 pub(super) async fn run(args: &args::Mirror, global: &Global) -> Result<(), Failure> {
     let mut interrupt = Interrupt::listen()?;
     let client = connect(global).await?;
-    let args::Mirror { from, topics, until_end } = args;
-    let mirror = Mirror { from: from.clone(), topics: topics.clone(), until_end: *until_end };
+    let args::Mirror { from, topics, until_end, skip_invalid } = args;
+    let mirror = Mirror {
+        from: from.clone(),
+        topics: topics.clone(),
+        until_end: *until_end,
+        skip_invalid: *skip_invalid,
+    };
     let last = RefCell::new((Vec::new(), Instant::now(), false));
     let report = |now: &[Progress]| {
         let (before, said, has_said) = &mut *last.borrow_mut();

@@ -9,7 +9,8 @@ use crate::remoting::fields::Fields;
 use crate::remoting::frame::Frame;
 use crate::remoting::stored::MIRRORED;
 use anyhow::{Context, anyhow};
-use ringmq::{Client, Message, Producer};
+use ringmq::{Client, ErrorKind, Message, Producer};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ pub(super) struct Copier {
     servers: Arc<Servers>,
     producer: Producer,
     counts: Arc<Counts>,
+    skips_invalid: bool,
 }
 
 impl Copier {
@@ -41,10 +43,16 @@ impl Copier {
         client: &Client,
         servers: Arc<Servers>,
         counts: Arc<Counts>,
+        skips_invalid: bool,
     ) -> anyhow::Result<Copier> {
         // What is sent again is stored once. While a broker is away, copying waits for it.
         let producer = client.producer(GROUP).idempotent(true).timeout(Duration::from_secs(60));
-        Ok(Copier { servers, producer: producer.accept_weaker(true).build().await?, counts })
+        Ok(Copier {
+            servers,
+            producer: producer.accept_weaker(true).build().await?,
+            counts,
+            skips_invalid,
+        })
     }
 
     /// Copies a queue from this place on. With `until_end`, up to its end at the start.
@@ -91,30 +99,58 @@ impl Copier {
     }
 
     async fn store(&self, from: &From, to: &Place, originals: &[Original]) -> anyhow::Result<()> {
-        let (mut batch, mut bytes) = (Vec::<Message>::new(), 0);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         for original in originals {
             let mark = mark(&from.queue, original.offset);
-            let copy = original.copy(&to.to, (MIRRORED, &mark));
-            let copy = copy.map_err(|error| anyhow!("message {mark}: {error}"))?;
+            let copy = match original.copy(&to.to, (MIRRORED, &mark)) {
+                Ok(copy) => copy,
+                Err(why) => {
+                    self.send(from, std::mem::take(&mut batch)).await?;
+                    self.leave_out(from, original.offset, &why)?;
+                    continue;
+                }
+            };
             // The copy of a compressed body is larger.
             let size = copy.body().len() + original.bytes();
-            if bytes + size > BATCH_BYTES && !batch.is_empty() {
+            if bytes + size > BATCH_BYTES {
                 self.send(from, std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
             bytes += size;
-            batch.push(copy);
+            batch.push((original.offset, copy));
         }
-        if batch.is_empty() { Ok(()) } else { self.send(from, batch).await }
+        self.send(from, batch).await
     }
 
-    async fn send(&self, from: &From, batch: Vec<Message>) -> anyhow::Result<()> {
-        let count = batch.len();
+    /// Stores copies, each with the offset of its original.
+    async fn send(&self, from: &From, batch: Vec<(u64, Message)>) -> anyhow::Result<()> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let failed = || format!("copying {}; start again to continue there", from.queue);
+        let is_invalid = |error: &ringmq::Error| error.kind() == ErrorKind::Invalid;
         // A batch that may have been stored must not be sent by another producer. After an error, the next
         // run finds out.
-        let sent = self.producer.send_batch(batch).await;
-        sent.with_context(|| format!("copying {}; start again to continue there", from.queue))?;
-        self.counts.copied(count);
+        match self.producer.send_batch(batch.iter().map(|(_, copy)| copy.clone())).await {
+            // Nothing of it was stored.
+            Err(error) if is_invalid(&error) => {}
+            sent => return sent.map(|_| self.counts.copied(batch.len())).with_context(failed),
+        }
+        for (offset, copy) in batch {
+            match self.producer.send(copy).await {
+                Err(error) if is_invalid(&error) => self.leave_out(from, offset, &error)?,
+                sent => sent.map(|_| self.counts.copied(1)).with_context(failed)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// A message cannot be stored here.
+    fn leave_out(&self, from: &From, offset: u64, why: &dyn Display) -> anyhow::Result<()> {
+        let text = format!("message {offset} of {} cannot be copied: {why}", from.queue);
+        anyhow::ensure!(self.skips_invalid, "{text}. --skip-invalid leaves such messages out");
+        tracing::warn!("{text}");
+        self.counts.missed(1);
         Ok(())
     }
 

@@ -16,7 +16,7 @@ pub use progress::Progress;
 
 use anyhow::{Context, bail};
 use copying::Copier;
-use ringmq::{Client, ErrorKind, Queue, TopicSpec};
+use ringmq::{Client, ErrorKind, MessageType, Queue, TopicSpec};
 use routes::Route;
 use source::Servers;
 use std::sync::Arc;
@@ -32,6 +32,8 @@ pub struct Mirror {
     pub topics: Vec<String>,
     /// Ends when everything is copied that was there at the start.
     pub until_end: bool,
+    /// Leaves out messages that are beyond the limits of this cluster, instead of ending at them.
+    pub skip_invalid: bool,
 }
 
 /// How often progress is reported.
@@ -52,7 +54,9 @@ impl Mirror {
             let from = routes::route(&servers, &topic).await?;
             let to = create(client, &topic, &from).await?;
             let progress = Arc::new(progress::Counts::new(&topic, from.queues.len()));
-            let copier = Copier::new(client, Arc::clone(&servers), Arc::clone(&progress)).await?;
+            let copier =
+                Copier::new(client, Arc::clone(&servers), Arc::clone(&progress), self.skip_invalid)
+                    .await?;
             let copier = Arc::new(copier);
             all.push(progress);
             let places = resume::places(client, &servers, &from, &to).await?;
@@ -81,7 +85,9 @@ async fn create(client: &Client, topic: &str, from: &Route) -> anyhow::Result<Ve
     let admin = client.admin();
     let brokers = admin.brokers().await?.len().max(1);
     let each = from.queues.len().div_ceil(brokers).max(1) as u32;
-    match admin.create_topic(TopicSpec::new(topic).queues(each)).await {
+    // Producers that move here may send delayed messages and transactions.
+    let spec = TopicSpec::new(topic).queues(each).message_type(MessageType::Unspecified);
+    match admin.create_topic(spec).await {
         Err(error) if error.kind() != ErrorKind::Exists => return Err(error.into()),
         _ => {}
     }

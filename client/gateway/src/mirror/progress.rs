@@ -12,7 +12,7 @@ pub struct Progress {
     pub copied: u64,
     /// Messages that are still to be copied.
     pub behind: u64,
-    /// Messages that were deleted there before they could be copied.
+    /// Messages that were deleted there before they could be copied, or left out as invalid.
     pub missed: u64,
 }
 

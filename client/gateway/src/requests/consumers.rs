@@ -2,6 +2,7 @@
 
 use super::{Answered, Call, Refusal};
 use crate::clients::{Line, REMOTING, Said, Subscriptions, Way};
+use crate::expressions::{ID, renamed};
 use crate::gateway::queue;
 use crate::remoting::codes::answer;
 use futures_util::future::join_all;
@@ -74,7 +75,9 @@ impl Subscription {
 /// The filter that an expression of this type stands for.
 pub(crate) fn filter(kind: Option<&str>, expression: &str) -> Filter {
     match kind {
-        Some("SQL92") => Filter::sql(expression),
+        Some("SQL92") => {
+            Filter::sql(renamed(expression, &[("KEYS", ringmq_filter::KEYS), ("UNIQ_KEY", ID)]))
+        }
         _ => Filter::tags(expression),
     }
 }

@@ -91,9 +91,9 @@ pub(super) async fn committed(call: &Call) -> Answered {
 /// The committed offset. If a member is about to give the queue back, this waits for it a moment: the
 /// client would try again only much later.
 async fn standing(call: &Call, group: &str, queue: &Queue) -> ringmq::Result<Option<u64>> {
-    let (access, begun) = (call.group(group), Instant::now());
+    let begun = Instant::now();
     loop {
-        let committed = access.committed(queue).await;
+        let committed = call.gateway.committed(call.agent(), group, queue).await;
         let is_owned = committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced);
         let may_wait = begun.elapsed() < RETURN_WAIT && call.gateway.sharing.is_mixed(group);
         if !is_owned || !may_wait {

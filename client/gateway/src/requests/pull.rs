@@ -8,7 +8,6 @@ use crate::remoting::codes::answer;
 use crate::remoting::fields::Fields;
 use crate::remoting::stored;
 use ringmq::{ErrorKind, Filter, Pulled, Queue};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -34,16 +33,8 @@ pub(super) async fn messages(call: &Call) -> Answered {
     let filter = wanted(call, group, &queue, flags)?;
     let access = call.group(group);
     if flags & COMMIT != 0 {
-        let (gateway, group, queue) = (Arc::clone(gateway), group.to_owned(), queue.clone());
-        let agent = Arc::clone(&call.sender.agent);
         let committed: i64 = fields.number_or("commitOffset", 0)?;
-        tokio::spawn(async move {
-            if let Err(error) =
-                gateway.commit(&agent, &group, &queue, committed.max(0) as u64).await
-            {
-                tracing::debug!(%error, "an offset was not committed");
-            }
-        });
+        gateway.commit_soon(&call.sender.agent, group, &queue, committed.max(0) as u64);
     }
     if gateway.is_fenced(group, &queue) {
         // Fails while a member owns the queue.
