@@ -3,12 +3,15 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message};
+use ringmq_gateway::tables::Table;
+use ringmq_schema::names::AMQP_COMMIT_TOPIC;
 use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, text};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::rounds;
 use ringmq_tests::server::{PATIENCE, Process};
 use ringmq_tests::site::Site;
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 struct Rig {
@@ -166,5 +169,44 @@ fn a_transaction_counts_as_a_whole_if_its_gateway_is_killed() {
         }
     }
     ringmq_tests::say(format!("{committed} transactions were committed"));
+    rig.end();
+}
+
+#[test]
+fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
+    let rig = Rig::new();
+    let mut client = rig.connect("worker");
+    let input = client.producer("input");
+    client.send(input, "consumed", &[], None).unwrap();
+    // A gateway has decided, and died. The broker was away until the message was available again.
+    rig.site.run(async |service| {
+        let consumer = service.simple_consumer("input").subscribe("input", Filter::all());
+        let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+        let message = consumer.receive(1, PATIENCE).await.unwrap().remove(0);
+        let decision =
+            format!(r#"{{"messages":[],"receipts":[["input","{}"]]}}"#, message.handle());
+        let table: Arc<Table> = Table::open(&service, AMQP_COMMIT_TOPIC, PATIENCE).await.unwrap();
+        table.put("transaction", decision).await.unwrap();
+        message.retry_after(Duration::ZERO).await.unwrap();
+    });
+    client.send(input, "next", &[], None).unwrap();
+    client.close();
+    let Rig { site, gateway, _folder } = rig;
+    gateway.kill();
+    let rig = Rig { gateway: start(&site), site, _folder };
+    assert_eq!(all(&rig, "input"), [text("next")]);
+    rig.end();
+}
+
+#[test]
+fn a_consumer_with_all_messages_that_it_may_have_hears_that_there_are_no_more() {
+    let mut rig = Rig::new();
+    rig.gateway = gateway(&rig.site.namesrv(), &["--amqp-unsettled-max=2"]);
+    let mut client = rig.connect("worker");
+    let queue = client.producer("queue");
+    (0..3).for_each(|_| drop(client.send(queue, "x", &[], None)));
+    let consumer = client.consumer("queue", 0);
+    client.flow(consumer, 0, 10, true);
+    assert_eq!(std::iter::from_fn(|| client.receive()).count(), 2);
     rig.end();
 }

@@ -285,6 +285,7 @@ impl Client {
                 };
                 self.to_store.push_back((id, place, incoming));
             }
+            Asked::Spoil(id, refusal) => self.transactions.spoil(&id, refusal),
             Asked::Promise(id, ending, done) => self.transactions.promise(&id, ending, done),
             Asked::Detach(id, is_closed) => {
                 let resource = self.links.remove(&id);
@@ -432,6 +433,9 @@ impl Client {
             Err(refusal) => {
                 tracing::info!(address = %self.address, %refusal, "a message of an AMQP client is refused");
                 figures.amqp_refused.fetch_add(1, Relaxed);
+                if let Some(transaction) = &incoming.transaction {
+                    self.transactions.spoil(transaction, refusal.clone());
+                }
                 State::Rejected(Some(refusal))
             }
         };

@@ -77,6 +77,7 @@ pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
             let (delivery, is_settled) = (incoming.delivery, incoming.is_settled);
             peer.stored(id, Answer { delivery, is_settled, bytes, state });
         }
+        Asked::Spoil(..) => {}
         Asked::Promise(_, ending, done) => Outgoing { payload: Bytes::new(), done }.end(ending),
         Asked::Detach(id, _) => peer.detached(id, done()),
         Asked::End(channel) => peer.ended(channel),

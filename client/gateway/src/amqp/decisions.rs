@@ -3,45 +3,51 @@
 //!
 //! Invariants:
 //! - a decision is durable before any part of its transaction is committed;
-//! - it is deleted only after all parts are committed;
+//! - it is deleted only after all parts are committed. If that took long, a message that the transaction consumed
+//!   may be on its way to another consumer: the decision stays for a while, and gateways leave that message out;
 //! - committing a part again does no harm, so several gateways may finish the same transaction.
 
 use super::outgoing::Receipt;
 use super::refusal::{Condition, Refusal};
 use crate::gateway::Gateway;
-use crate::tables::Table;
+use crate::tables::{Found, Table};
 use futures_util::StreamExt;
 use futures_util::stream;
-use ringmq::{ErrorKind, ReceiptHandle, Result, StoredMessageId};
+use ringmq::{ErrorKind, ReceiptHandle, Result, StoredMessageId, Transaction};
 use ringmq_schema::names::AMQP_COMMIT_TOPIC as TOPIC;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
 /// The gateway that made a decision has this long to carry it out. Then others do.
 const TAKE_OVER: Duration = Duration::from_secs(15);
-/// Most decisions that are looked at together.
-const LOOKED_AT: usize = 1_000;
+/// A decision that was carried out late is kept for this long.
+const KEEP: Duration = Duration::from_secs(600);
 /// Parts that are committed at the same time.
 const AT_A_TIME: usize = 64;
 
 /// What belongs to a transaction that was committed.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Decision {
     /// Stored ids of messages that nobody sees yet, in the order in which they were sent.
     pub(super) messages: Vec<String>,
     /// Groups, and the receipts of messages that they consumed.
     pub(super) receipts: Vec<(String, String)>,
+    /// By stored id, messages that this gateway sent. It commits them without asking a name server.
+    #[serde(skip)]
+    own: HashMap<String, Transaction>,
 }
 
 impl Decision {
-    pub(super) fn new(messages: &[StoredMessageId], receipts: &[Receipt]) -> Decision {
+    pub(super) fn new(sent: impl Iterator<Item = Transaction>, receipts: &[Receipt]) -> Decision {
         let receipt = |of: &Receipt| (of.group.to_string(), of.handle.to_string());
+        let sent: Vec<_> = sent.map(|one| (one.id().to_string(), one)).collect();
         Decision {
-            messages: messages.iter().map(ToString::to_string).collect(),
+            messages: sent.iter().map(|(id, _)| id.clone()).collect(),
             receipts: receipts.iter().map(receipt).collect(),
+            own: sent.into_iter().collect(),
         }
     }
 
@@ -53,19 +59,22 @@ impl Decision {
     pub(super) async fn carry_out(&self, gateway: &Gateway, id: &str) -> Result<(), Refusal> {
         // A single part needs no decision: it is committed, or not.
         if self.parts() <= 1 {
-            return Ok(self.apply(gateway).await?);
+            return self.apply(gateway).await.map_err(in_doubt);
         }
         let body = serde_json::to_vec(self).map_err(|error| {
             Refusal::new(Condition::Internal, format!("the decision cannot be written: {error}"))
         })?;
+        let begun = Instant::now();
         let table = gateway.amqp.decisions.table(gateway).await?;
-        table.put(id, body).await?;
+        table.put(id, body).await.map_err(in_doubt)?;
         if let Err(error) = self.apply(gateway).await {
             // It is decided, and somebody finishes it.
             tracing::warn!(%error, transaction = id, "a committed transaction is carried out later");
             return Ok(());
         }
-        if let Err(error) = table.delete(id).await {
+        if begun.elapsed() < TAKE_OVER
+            && let Err(error) = table.delete(id).await
+        {
             tracing::debug!(%error, transaction = id, "a transaction is carried out once more");
         }
         Ok(())
@@ -79,7 +88,7 @@ impl Decision {
             let id: StoredMessageId = id.parse()?;
             shards.entry((Arc::clone(&id.broker), id.shard)).or_default().push(id);
         }
-        let messages = shards.into_values().map(|ids| commit(gateway, ids));
+        let messages = shards.into_values().map(|ids| self.commit(gateway, ids));
         let mut messages = stream::iter(messages).buffer_unordered(AT_A_TIME);
         while let Some(committed) = messages.next().await {
             committed?;
@@ -91,13 +100,27 @@ impl Decision {
         }
         Ok(())
     }
+
+    async fn commit(&self, gateway: &Gateway, ids: Vec<StoredMessageId>) -> Result<()> {
+        for id in ids {
+            match self.own.get(&id.to_string()) {
+                Some(own) => drop(own.commit().await?),
+                None => drop(gateway.admin.commit_transaction(&id).await?),
+            }
+        }
+        Ok(())
+    }
 }
 
-async fn commit(gateway: &Gateway, ids: Vec<StoredMessageId>) -> Result<()> {
-    for id in ids {
-        gateway.admin.commit_transaction(&id).await?;
-    }
-    Ok(())
+/// A broker did not answer, and may have done what it was asked.
+fn in_doubt(error: ringmq::Error) -> Refusal {
+    let text = format!("it is not known whether the transaction is committed: {error}");
+    Refusal { text, ..error.into() }
+}
+
+/// What stays the same in all handles of a message.
+fn without_nonce(handle: &str) -> &str {
+    handle.rsplit_once('/').map_or(handle, |(place, _)| place)
 }
 
 async fn acknowledge(gateway: &Gateway, (group, handle): (String, String)) -> Result<()> {
@@ -114,7 +137,14 @@ async fn acknowledge(gateway: &Gateway, (group, handle): (String, String)) -> Re
 pub(crate) struct Decisions {
     table: OnceCell<Arc<Table>>,
     /// `None` until those were finished that were decided before this gateway started.
-    known: tokio::sync::Mutex<Option<HashMap<Arc<str>, Instant>>>,
+    known: tokio::sync::Mutex<Option<HashMap<Arc<str>, Known>>>,
+}
+
+/// Since when a decision waits to be carried out, or is carried out.
+#[derive(Clone, Copy)]
+enum Known {
+    Open(Instant),
+    Done(Instant),
 }
 
 impl Decisions {
@@ -142,40 +172,60 @@ impl Decisions {
             known.get_or_insert_default();
             return Ok(());
         };
-        let (open, _) = table.page("", None, LOOKED_AT, |_| true);
+        let (open, _) = table.page("", None, usize::MAX, |_| true);
         let mut since = HashMap::new();
         for found in open {
-            let first = match &*known {
-                Some(known) => known.get(&found.key).copied().unwrap_or_else(Instant::now),
-                None => Instant::now(),
-            };
-            if known.is_some() && first.elapsed() < TAKE_OVER {
-                since.insert(found.key, first);
-                continue;
+            let before = known.as_ref().map(|known| {
+                known.get(&found.key).copied().unwrap_or_else(|| Known::Open(Instant::now()))
+            });
+            match before {
+                Some(Known::Done(at)) if at.elapsed() >= KEEP => {
+                    table.delete(&found.key).await?;
+                    continue;
+                }
+                Some(Known::Open(at)) if at.elapsed() >= TAKE_OVER => {}
+                Some(before) => {
+                    since.insert(found.key, before);
+                    continue;
+                }
+                None => {}
             }
             tracing::info!(transaction = %found.key, "finishing a transaction of another gateway");
             let is_done = match serde_json::from_slice::<Decision>(&found.value) {
                 Ok(decision) => match decision.apply(gateway).await {
-                    Err(error) if !error.is_retryable() => {
-                        tracing::error!(%error, transaction = %found.key, "a part is not committed");
+                    Ok(()) => true,
+                    Err(error) => {
+                        tracing::warn!(%error, transaction = %found.key, "a part is not committed yet");
                         false
                     }
-                    applied => applied.map(|()| true)?,
                 },
                 Err(error) => {
                     tracing::error!(%error, transaction = %found.key, "a decision cannot be read");
                     false
                 }
             };
-            if is_done {
-                table.delete(&found.key).await?;
-            } else {
-                // It is tried again later. Without the decision, the parts that are left would be rolled back.
-                since.insert(found.key, Instant::now());
-            }
+            // Otherwise it is tried again later. Without the decision, the parts that are left would be rolled back.
+            let state = if is_done { Known::Done } else { Known::Open };
+            since.insert(found.key, state(Instant::now()));
         }
         *known = Some(since);
         Ok(())
+    }
+
+    /// Returns which of these messages of a group a committed transaction has consumed. They were delivered
+    /// again, because the transaction was not carried out in time.
+    pub(super) fn consumed(&self, group: &str, handles: &[ReceiptHandle]) -> Vec<ReceiptHandle> {
+        let Some(table) = self.table.get().filter(|_| !handles.is_empty()) else {
+            return Vec::new();
+        };
+        let (open, _) = table.page("", None, usize::MAX, |_| true);
+        let read = |found: &Found| serde_json::from_slice::<Decision>(&found.value).ok();
+        let receipts: Vec<_> = open.iter().filter_map(read).flat_map(|one| one.receipts).collect();
+        let own = receipts.iter().filter(|(of, _)| of == group);
+        let places: HashSet<&str> = own.map(|(_, handle)| without_nonce(handle)).collect();
+        let is_consumed =
+            |handle: &&ReceiptHandle| places.contains(without_nonce(&handle.to_string()));
+        handles.iter().filter(is_consumed).cloned().collect()
     }
 
     /// Whether a transaction was committed.

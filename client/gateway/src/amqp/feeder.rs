@@ -21,6 +21,8 @@ const BATCH: usize = 32;
 const POLL: Duration = Duration::from_secs(30);
 /// How long a message may be on its way from the broker.
 const ON_THE_WAY: Duration = Duration::from_millis(30);
+/// A client that takes no message for this long is busy.
+const BUSY: Duration = Duration::from_millis(100);
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 /// With [`BATCH`] messages that it has not settled, a client gets further ones only after this time: others
@@ -64,15 +66,22 @@ impl Feeder {
         let demand = *self.demand.borrow_and_update();
         let Demand { limit, drain, .. } = demand;
         if limit <= *given || self.dry == Some(demand) {
-            return self.demand.changed().await.map_err(|_| Ended);
+            let changed = resting(&self.tap, self.demand.changed()).await;
+            return changed.map_err(|_| Ended);
+        }
+        if drain && self.held.is_full() {
+            self.dry = Some(demand);
+            return self.send(Fed::Dry(self.id, limit)).await;
         }
         if self.held.count() >= BATCH {
             let quicker = async { tokio::time::timeout(HESITATION, self.held.settled()).await };
             drop(quicker.await);
         }
-        let Some(room) = until_changed(&mut self.demand, self.held.room()).await? else {
+        if self.demand.has_changed().map_err(|_| Ended)? {
             return Ok(());
-        };
+        }
+        let room = resting(&self.tap, self.held.room());
+        let Some(room) = until_changed(&mut self.demand, room).await? else { return Ok(()) };
         let wanted = usize::try_from(limit - *given).unwrap_or(BATCH).min(BATCH).min(room);
         // An earlier poll may have got a message that is not here yet.
         let wait = match (drain, std::mem::replace(&mut self.has_polled, !drain)) {
@@ -84,7 +93,7 @@ impl Feeder {
         let Some(received) = until_changed(&mut self.demand, receiving).await? else {
             return Ok(());
         };
-        let received: Vec<Taken> = match received {
+        let mut received: Vec<Taken> = match received {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "messages for a JMS client cannot be received");
@@ -95,6 +104,9 @@ impl Feeder {
         if received.is_empty() && drain {
             self.dry = Some(demand);
             return self.send(Fed::Dry(self.id, limit)).await;
+        }
+        for consumed in self.held.take_consumed(&mut received) {
+            leave_out(consumed).await;
         }
         // Before the first waits for the client: then nothing is lost when the link ends.
         let mut outgoing = Vec::with_capacity(received.len());
@@ -128,6 +140,21 @@ impl Feeder {
     }
 }
 
+/// Waits for the client. If that takes long, others get the messages that were received in advance.
+fn resting<T, F: Future<Output = T>>(tap: &Tap, waiting: F) -> impl Future<Output = T> + use<T, F> {
+    let consumer = tap.consumer();
+    async move {
+        tokio::pin!(waiting);
+        if let Ok(done) = tokio::time::timeout(BUSY, &mut waiting).await {
+            return done;
+        }
+        if let Some(consumer) = consumer {
+            consumer.rest().await;
+        }
+        waiting.await
+    }
+}
+
 /// Waits for something while the link exists. `None`: the client does not want to wait any longer.
 async fn until_changed<T>(
     demand: &mut watch::Receiver<Demand>,
@@ -153,6 +180,6 @@ async fn leave_out(message: Taken) {
     if let Taken::Popped(received) = message
         && let Err(error) = received.ack().await
     {
-        tracing::debug!(%error, "an expired message is looked at again");
+        tracing::debug!(%error, "a message that nobody wants is looked at again");
     }
 }

@@ -93,6 +93,24 @@ impl Held {
         self.places.available_permits()
     }
 
+    /// Whether the client may get no more.
+    pub(super) fn is_full(&self) -> bool {
+        self.places.available_permits() == 0
+    }
+
+    /// Takes out the messages that a committed transaction has consumed.
+    pub(super) fn take_consumed(&self, messages: &mut Vec<Taken>) -> Vec<Taken> {
+        let Owner::Group { gateway, name, .. } = &self.owner else { return Vec::new() };
+        let handle = |message: &Taken| match message {
+            Taken::Popped(received) if message.attempts() > 0 => Some(received.handle()),
+            _ => None,
+        };
+        let again: Vec<_> = messages.iter().filter_map(handle).collect();
+        let consumed = gateway.amqp.decisions.consumed(name, &again);
+        let is_consumed = |one: &mut Taken| handle(one).is_some_and(|it| consumed.contains(&it));
+        messages.extract_if(.., is_consumed).collect()
+    }
+
     /// Waits until the client settles a message.
     pub(super) async fn settled(&self) {
         self.settled.notified().await;

@@ -247,7 +247,10 @@ async fn consume(
             let filter = subscriptions::filter_of_tag(owner, source, tag);
             filter.check()?;
             let (back, returned) = mpsc::unbounded_channel();
-            let tap = Tap::read_temporary(gateway, temporary, filter, returned).await?;
+            let is_copy = source.is_copy && source.kind == Kind::TemporaryQueue;
+            let tap = Tap::read_temporary(gateway, temporary, is_copy, filter, returned).await?;
+            // What a browser gives back was never taken.
+            let back = if is_copy { mpsc::unbounded_channel().0 } else { back };
             let held = Held::new(held::Owner::Client(back), most);
             Ok(Found { tap, held, subscribed: None })
         }

@@ -75,6 +75,8 @@ pub(crate) enum Asked {
     Demand(LinkId, Demand),
     /// Store a message, then call [`Peer::stored`].
     Store(LinkId, Incoming),
+    /// A message that the client sent in this transaction is lost, so the transaction must fail.
+    Spoil(Bytes, Refusal),
     /// A message ends like this if the transaction is committed.
     Promise(Bytes, Ending, Option<Done>),
     /// Tidy up what belongs to a link, then call [`Peer::detached`]. `true`: the client does not come
@@ -350,6 +352,10 @@ impl Peer {
             self.stage = Stage::Claiming;
             self.common.asked.push_back(Asked::Open(open));
             return Ok(());
+        }
+        if let Performative::Begin(_) = said {
+            // A client may use a channel again before it hears that its session has ended.
+            self.ended(channel);
         }
         let common = &mut self.common;
         if let Performative::Begin(begin) = &said {

@@ -89,7 +89,7 @@ impl From<Error> for Refusal {
     fn from(error: Error) -> Refusal {
         let condition = match error.kind() {
             ErrorKind::Denied => Condition::Unauthorized,
-            ErrorKind::Invalid => Condition::InvalidField,
+            ErrorKind::Invalid | ErrorKind::BadFilter => Condition::InvalidField,
             ErrorKind::NotFound => Condition::NotFound,
             _ if error.is_retryable() => Condition::ResourceLimit,
             _ => Condition::Internal,

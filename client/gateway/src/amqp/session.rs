@@ -80,6 +80,15 @@ impl Session {
 
     pub(super) fn attach(&mut self, attach: Attach, common: &mut Common) -> Result<(), Refusal> {
         let handle = attach.handle;
+        // A client may use a handle again before it hears that its link has ended.
+        if let Some(link @ Link { stage: Stage::Detaching(_), .. }) = self.links.get_mut(&handle) {
+            link.tidied.get_or_insert(Ok(()));
+            if let Way::In(inlet) = &mut link.way {
+                inlet.storing = 0;
+            }
+            let id = link.id;
+            self.say_detached(id, common);
+        }
         if self.links.contains_key(&handle) {
             let text = format!("handle {handle} belongs to another link");
             return Err(Refusal::new(Condition::HandleInUse, text));
@@ -313,8 +322,17 @@ impl Session {
             let text = "the client sends messages on a link that is for its own ones";
             return Err(Refusal::new(Condition::NotAllowed, text));
         };
+        let transaction = match &inlet.partial {
+            Some(partial) => partial.transaction.clone(),
+            None => State::of(transfer.state.clone()).split().0,
+        };
         if stage != Stage::Open {
             // It may not know yet that the link has ended.
+            spoil(
+                transaction,
+                Refusal::new(Condition::NotAllowed, "its producer has ended"),
+                common,
+            );
             return Ok(());
         }
         match receive(inlet, transfer, payload, common) {
@@ -327,7 +345,10 @@ impl Session {
                 common.asked.push_back(Asked::Store(id, incoming));
             }
             Ok(None) => {}
-            Err(refusal) => self.expel(id, &refusal, common),
+            Err(refusal) => {
+                self.expel(id, &refusal, common);
+                spoil(transaction, refusal, common);
+            }
         }
         Ok(())
     }
@@ -487,6 +508,11 @@ impl Session {
 fn settled(role: Role, first: u32, last: u32, state: &State) -> Disposition {
     let (last, state) = (Some(last), state.written());
     Disposition { role, first, last, settled: true, state, batchable: false }
+}
+
+/// A message is lost. Clients do not wait for answers in a transaction, so its commit has to fail.
+fn spoil(transaction: Option<Bytes>, refusal: Refusal, common: &mut Common) {
+    common.asked.extend(transaction.map(|id| Asked::Spoil(id, refusal)));
 }
 
 fn unattached() -> Refusal {

@@ -6,6 +6,7 @@ use super::links::Owner;
 use super::refusal::{Condition, Refusal};
 use super::terminus::{Terminus, group_of};
 use super::value::{Value, ValueExt};
+use crate::expressions::{ID, renamed};
 use crate::gateway::Gateway;
 use ringmq::{ConnectedClient, ErrorKind, Filter, GroupSpec};
 use std::collections::HashMap;
@@ -57,7 +58,13 @@ fn named(owner: &Owner, link: &str) -> Result<(String, bool), Refusal> {
     let (name, more) = link.split_once('|').unwrap_or((link, ""));
     let (client, is_volatile) = (client_of(owner, link), more.contains("volatile"));
     let ending = if is_volatile { "|volatile" } else { "" };
-    Ok((group_of(&format!("JMS-{client}-{name}{ending}"))?, is_volatile))
+    Ok((group(client, name, ending)?, is_volatile))
+}
+
+/// No two subscriptions have the same group: the first dash after the client id ends that.
+fn group(client: &str, name: &str, ending: &str) -> Result<String, Refusal> {
+    let [client, name] = [client, name].map(|text| text.replace('%', "%25"));
+    group_of(&format!("JMS-{}-{name}{ending}", client.replace('-', "%2D")))
 }
 
 /// The id of the client that has a subscription. It is empty if all clients have it together.
@@ -212,30 +219,23 @@ pub(super) fn filter_of_tag(owner: &Owner, source: &Terminus, tag: &str) -> Filt
 
 /// Puts the names that RingMQ has for what JMS knows of a message into a selector.
 pub(super) fn translated(selector: &str) -> String {
-    let mut out = String::with_capacity(selector.len());
-    let mut rest = selector;
-    let is_part = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '$' | '.');
-    while let Some(first) = rest.chars().next() {
-        let length = match first {
-            // Quotes inside are doubled, which looks like two texts.
-            '\'' | '"' => rest[1..].find(first).map_or(rest.len(), |end| end + 2),
-            first if is_part(first) => rest.find(|letter| !is_part(letter)).unwrap_or(rest.len()),
-            first => first.len_utf8(),
-        };
-        let (part, left) = rest.split_at(length);
-        out += match part {
-            "JMSMessageID" => "RMQ_SYS_ID",
-            "JMSType" => "TAGS",
-            other => other,
-        };
-        rest = left;
-    }
-    out
+    renamed(selector, &[("JMSMessageID", ID), ("JMSType", "TAGS")])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_subscription_has_a_group_of_its_own() {
+        let long = "ü".repeat(100);
+        let (one, other) = (format!("{long}1"), format!("{long}2"));
+        let all = [("a-b", "c"), ("a", "b-c"), ("a%2Db", "c"), ("a", "b.c"), ("a", "b%2Ec")];
+        let all = all.into_iter().chain([("a", &*one), ("a", &*other)]);
+        let groups: Vec<_> = all.map(|(client, name)| group(client, name, "").unwrap()).collect();
+        assert_eq!(groups[..2], ["JMS-a%2Db-c", "JMS-a-b-c"]);
+        assert_eq!(groups.iter().collect::<std::collections::HashSet<_>>().len(), 7, "{groups:?}");
+    }
 
     #[test]
     fn selectors_name_what_messages_have() {

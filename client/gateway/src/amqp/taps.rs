@@ -15,6 +15,8 @@ use tokio::sync::mpsc;
 
 /// How long a consumer may take to give back what its client did not get.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+/// How often it is looked whether a temporary queue is read to its end.
+const CATCHING_UP: Duration = Duration::from_millis(10);
 /// Messages that are fetched ahead of a client.
 const WAITING_MAX: usize = 256;
 /// Their bytes, for each queue.
@@ -37,6 +39,10 @@ pub(super) struct Reading {
     returned: mpsc::UnboundedReceiver<(Record, u32)>,
     /// The topic is shared, and these are the messages of one temporary queue.
     temporary: Option<Arc<Temporary>>,
+    /// The client only looks at its messages.
+    is_copy: bool,
+    /// Where the topic ended when the client came. It hears of no end of the queue before.
+    ends: Vec<(Queue, u64)>,
 }
 
 /// What is left to show of each queue: the next offset, and the end when the client came.
@@ -61,14 +67,15 @@ impl Tap {
         let consumer = agent.client.pull_consumer("").assign_topic(topic, filter);
         let consumer = consumer.max_waiting(WAITING_MAX).max_waiting_bytes(WAITING_BYTES);
         let consumer = consumer.max_records(32).from(ConsumeFrom::Last).build().await?;
-        let reading = Reading { consumer, ready: VecDeque::new(), returned, temporary: None };
-        Ok(Tap::Read(Box::new(reading)))
+        let (ready, temporary, is_copy, ends) = Default::default();
+        Ok(Tap::Read(Box::new(Reading { consumer, ready, returned, temporary, is_copy, ends })))
     }
 
     /// Reads a temporary queue or topic. A queue has its messages since it was made.
     pub(super) async fn read_temporary(
         gateway: &Gateway,
         temporary: Arc<Temporary>,
+        is_copy: bool,
         filter: Filter,
         returned: mpsc::UnboundedReceiver<(Record, u32)>,
     ) -> Result<Tap> {
@@ -77,13 +84,15 @@ impl Tap {
             consumer = consumer.assign(queue.clone(), filter.clone());
         }
         let mut consumer = consumer.max_waiting(WAITING_MAX).max_records(32).build().await?;
+        let mut ends = Vec::new();
         if temporary.kind == Kind::TemporaryQueue {
+            ends = consumer.positions();
             for (queue, begin) in &temporary.begin {
                 consumer.seek(queue, SeekTo::Offset(*begin)).await?;
             }
         }
         let (ready, temporary) = (VecDeque::new(), Some(temporary));
-        Ok(Tap::Read(Box::new(Reading { consumer, ready, returned, temporary })))
+        Ok(Tap::Read(Box::new(Reading { consumer, ready, returned, temporary, is_copy, ends })))
     }
 
     /// Shows what a group has not consumed yet.
@@ -118,6 +127,14 @@ impl Tap {
         }
     }
 
+    /// The member of the group, if there is one.
+    pub(super) fn consumer(&self) -> Option<SimpleConsumer> {
+        match self {
+            Tap::Pop(consumer) => Some(consumer.clone()),
+            Tap::Read(_) | Tap::Browse(_) => None,
+        }
+    }
+
     /// Lets others have what the client did not get.
     pub(super) async fn close(self) {
         let closed = match self {
@@ -137,7 +154,7 @@ impl Tap {
 impl Reading {
     /// Lets other consumers of a temporary queue have what the client did not get.
     fn give_back(&mut self) {
-        let Some(temporary) = &self.temporary else { return };
+        let Some(temporary) = self.temporary.as_ref().filter(|_| !self.is_copy) else { return };
         let give_back = |record: &Record| temporary.give_back(record.queue(), record.offset());
         self.ready.drain(..).for_each(|taken| give_back(taken.record()));
         while let Ok((record, _)) = self.returned.try_recv() {
@@ -149,12 +166,16 @@ impl Reading {
         while let Ok((record, attempts)) = self.returned.try_recv() {
             self.ready.push_front(Taken::Read(record, attempts));
         }
-        if self.ready.is_empty() {
+        while self.ready.is_empty() {
+            let positions = self.consumer.positions();
+            self.ends
+                .retain(|(queue, end)| positions.iter().any(|at| at.0 == *queue && at.1 < *end));
+            let wait = if self.ends.is_empty() { wait } else { CATCHING_UP };
             tokio::select! {
                 polled = self.consumer.poll(wait) => {
-                    let temporary = self.temporary.as_deref();
+                    let (temporary, is_copy) = (self.temporary.as_deref(), self.is_copy);
                     let is_free = |record: &Record| {
-                        temporary.is_none_or(|it| it.take(record.queue(), record.offset()))
+                        temporary.is_none_or(|it| it.take(record.queue(), record.offset(), is_copy))
                     };
                     let free = polled?.into_iter().filter(is_free);
                     self.ready.extend(free.map(|record| Taken::Read(record, 0)));
@@ -162,6 +183,9 @@ impl Reading {
                 Some((record, attempts)) = self.returned.recv() => {
                     self.ready.push_back(Taken::Read(record, attempts));
                 }
+            }
+            if self.ends.is_empty() {
+                break;
             }
         }
         let count = max.min(self.ready.len());

@@ -7,7 +7,7 @@ use super::refusal::{Condition, Refusal};
 use super::terminus::Kind;
 use crate::gateway::Gateway;
 use ring::rand::{SecureRandom, SystemRandom};
-use ringmq::{ErrorKind, Queue, TopicSpec};
+use ringmq::{ErrorKind, MessageType, Queue, TopicSpec};
 use ringmq_schema::names::AMQP_REPLY_TOPIC;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -46,9 +46,14 @@ impl Temporary {
         self.taken.lock().expect("nothing panics with it locked")
     }
 
-    /// Takes a message for a consumer. Returns whether no other one has it.
-    pub(super) fn take(&self, queue: &Queue, offset: u64) -> bool {
-        self.kind != Kind::TemporaryQueue || self.taken().insert((queue.clone(), offset))
+    /// Takes a message for a consumer, unless that only looks. Returns whether no other one has it.
+    pub(super) fn take(&self, queue: &Queue, offset: u64, only_looks: bool) -> bool {
+        let place = (queue.clone(), offset);
+        match self.kind {
+            Kind::TemporaryQueue if only_looks => !self.taken().contains(&place),
+            Kind::TemporaryQueue => self.taken().insert(place),
+            _ => true,
+        }
     }
 
     /// Others may have a message again.
@@ -61,8 +66,9 @@ impl Temporary {
 async fn ends(gateway: &Gateway) -> Result<Vec<(Queue, u64)>, Refusal> {
     let stats = match gateway.admin.topic_stats(TOPIC).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let created = gateway.admin.create_topic(TopicSpec::new(TOPIC).queues(1)).await;
-            match created {
+            // Answers may be delayed, or belong to a transaction.
+            let spec = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
+            match gateway.admin.create_topic(spec).await {
                 Err(error) if error.kind() != ErrorKind::Exists => return Err(error.into()),
                 _ => gateway.admin.topic_stats(TOPIC).await?,
             }

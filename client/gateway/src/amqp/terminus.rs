@@ -6,6 +6,8 @@ use fe2o3_amqp_types::messaging::{
     DistributionMode, Source, TargetArchetype, TerminusExpiryPolicy,
 };
 use fe2o3_amqp_types::primitives::{Array, Symbol};
+use ring::digest::{SHA256, digest};
+use ringmq_schema::limits::{GROUP_NAME_BYTES_MAX, TOPIC_NAME_BYTES_MAX};
 use ringmq_schema::names::{self, NameError};
 
 /// Separates the name of a queue's topic from that of a group.
@@ -96,7 +98,9 @@ impl Terminus {
     /// The name of the topic, and of the group that consumes it as a queue.
     pub(super) fn queue(&self) -> Result<(String, String), Refusal> {
         let address = self.address.as_deref().unwrap_or_default();
-        let (topic, group) = address.split_once(GROUP).unwrap_or((address, address));
+        // Groups cannot have the names of dead-letter topics.
+        let own = address.replacen("%DLQ%", "DLQ-", usize::from(address.starts_with("%DLQ%")));
+        let (topic, group) = address.split_once(GROUP).unwrap_or((address, &own));
         Ok((topic_of(topic)?, group_of(group)?))
     }
 
@@ -112,16 +116,26 @@ fn wrong(error: NameError) -> Refusal {
 }
 
 fn topic_of(name: &str) -> Result<String, Refusal> {
-    let topic = escaped(name);
+    let topic = shortened(escaped(name), TOPIC_NAME_BYTES_MAX);
     names::check_topic(&topic).map_err(wrong)?;
     Ok(topic)
 }
 
 /// The name of a group for a name of JMS.
 pub(super) fn group_of(name: &str) -> Result<String, Refusal> {
-    let group = escaped(name);
+    let group = shortened(escaped(name), GROUP_NAME_BYTES_MAX);
     names::check_group(&group).map_err(wrong)?;
     Ok(group)
+}
+
+/// Replaces the end of a name that is too long by its hash.
+fn shortened(name: String, most: usize) -> String {
+    if name.len() <= most {
+        return name;
+    }
+    let hash = digest(&SHA256, name.as_bytes());
+    let hash: String = hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{}-{hash}", &name[..most - hash.len() - 1])
 }
 
 /// Names of JMS often have dots, and those of RingMQ have none: `a.b` becomes `a%2Eb`, as in addresses of

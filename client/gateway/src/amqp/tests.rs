@@ -238,6 +238,25 @@ fn a_client_hears_that_there_are_no_more_messages() {
 }
 
 #[test]
+fn a_client_may_use_a_handle_or_channel_again_before_it_hears_of_their_end() {
+    let mut client = Client::open(&Config::default());
+    let kinds = |client: &mut Client| client.heard().iter().map(|it| it.0).collect::<Vec<_>>();
+    // The gateway is slow to tidy up.
+    let unanswered = |client: &mut Client, code, fields| {
+        frame::put(&mut client.input, 0, 0, &Value::composite(code, fields), b"");
+        while client.peer.take(&mut client.input).is_some() {}
+    };
+    client.attach(true);
+    unanswered(&mut client, 0x16, vec![Value::Uint(0), Value::Bool(true)]);
+    client.attach(true);
+    assert_eq!(kinds(&mut client), [0x12, 0x16, 0x12]);
+    unanswered(&mut client, 0x17, Vec::new());
+    client.say(0x11, vec![NULL, Value::Uint(0), Value::Uint(100), Value::Uint(100)]);
+    client.attach(true);
+    assert_eq!(kinds(&mut client), [0x17, 0x11, 0x12]);
+}
+
+#[test]
 fn each_limit_holds() {
     let config = Config {
         amqp_frame_bytes_max: 1_024,

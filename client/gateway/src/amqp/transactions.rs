@@ -96,6 +96,13 @@ impl Transactions {
         answer
     }
 
+    /// A message of a transaction is missing, so it cannot be committed.
+    pub(super) fn spoil(&mut self, id: &Bytes, refusal: Refusal) {
+        if let Some(work) = self.0.get_mut(id) {
+            work.failed.get_or_insert(refusal);
+        }
+    }
+
     /// What a client says about a message counts with the transaction.
     pub(super) fn promise(&mut self, id: &Bytes, ending: Ending, done: Option<Done>) {
         // Without the transaction, others get the message.
@@ -150,12 +157,13 @@ impl Work {
             self.roll_back().await;
             let text = match is_whole {
                 true => format!("the transaction took longer than {limit:?}"),
-                false => "another consumer has a message of the transaction".to_owned(),
+                false => "a message of the transaction cannot be consumed: its broker does not answer, or \
+                          another consumer has it"
+                    .to_owned(),
             };
             return Err(Refusal::new(Condition::Rollback, text));
         }
-        let messages: Vec<_> = self.stored.values().map(Transaction::id).collect();
-        Decision::new(&messages, &receipts).carry_out(gateway, &name(id)).await
+        Decision::new(self.stored.into_values(), &receipts).carry_out(gateway, &name(id)).await
     }
 
     /// Nobody gets the messages that were sent, and others get those that were consumed.

@@ -69,6 +69,9 @@ public class Interop {
         ALL.put("many-sessions", Connections::manySessions);
         ALL.put("anonymous-producer", Connections::anonymousProducer);
         ALL.put("unsupported", Connections::unsupported);
+        ALL.put("churn", Patterns::churn);
+        ALL.put("spoiled", Patterns::spoiled);
+        ALL.put("temporary-queue", Patterns::temporaryQueue);
         ALL.put("idle", Connections::idle);
     }
 
