@@ -31,6 +31,7 @@ fn build_folder() -> PathBuf {
 
 fn build(folder: &Path, what: &[&str]) {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    forget_package(&mut cargo);
     cargo.args(["build", "--quiet"]).args(what);
     if folder.ends_with("release") {
         cargo.arg("--release");
@@ -38,6 +39,17 @@ fn build(folder: &Path, what: &[&str]) {
     cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     let status = cargo.status().expect("cargo runs");
     assert!(status.success(), "the programs do not build");
+}
+
+/// Removes what cargo tells a program of its package. The build script of `ring` watches these
+/// variables, so with them cargo would build it again, and everything that depends on it.
+fn forget_package(cargo: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
 }
 
 /// Path of an example of the client, built first: `cargo test --workspace` has built it.
@@ -173,6 +185,15 @@ impl Process {
     /// SIGSTOP: it still takes connections, and answers nothing.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
+        // Other threads run on until they notice. One that waits for a disk does nothing either.
+        let runs = |task: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
+        };
+        eventually("it is frozen", || {
+            let tasks = std::fs::read_dir(format!("/proc/{}/task", self.pid()));
+            !tasks.into_iter().flatten().flatten().any(runs)
+        });
     }
 
     /// SIGCONT.

@@ -108,6 +108,12 @@ fn root() -> PathBuf {
 /// The cargo that runs this, in the workspace.
 fn cargo(args: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // They are about this program. The build script of `ring` watches them, so with them cargo would
+    // build it again, and everything that depends on it.
+    let own = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(own) {
+        command.env_remove(name);
+    }
     command.args(args).current_dir(root());
     command
 }
