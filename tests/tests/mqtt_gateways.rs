@@ -208,15 +208,55 @@ fn operators_see_clients_of_mqtt_and_jms() {
     end([one], site);
 }
 
+/// A name server, how the first broker is started, and both brokers.
+fn two_brokers(folder: &tempfile::TempDir) -> (Process, BrokerOptions, [Process; 2]) {
+    let names = namesrv("names");
+    let options = ["a", "b"].map(|name| {
+        let mut options = BrokerOptions::new(name, &folder.path().join(name));
+        options.namesrv = vec![names.address()];
+        options.with("--auto-create-topics", "true")
+    });
+    let running = options.each_ref().map(BrokerOptions::start);
+    let [first, _] = options;
+    (names, first, running)
+}
+
+#[test]
+fn a_gateway_that_starts_while_a_broker_is_away_loses_no_session_and_no_retained_message() {
+    let folder = tempfile::tempdir().unwrap();
+    let (names, options, [a, _b]) = two_brokers(&folder);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
+    runtime.block_on(wait_for_brokers(&client, 2));
+    let first = gateway(&names.address().to_string(), &[]);
+    let mut device = resumed(&first, Version::V5_0, "device", false);
+    assert_eq!(device.subscribe("lamp", 1), 1);
+    device.leave();
+    Mqtt::connect(address(&first), Version::V5_0, "service").retain("lamp", b"on");
+    assert_eq!(first.terminate(), Some(0));
+    a.kill();
+    eventually("it is away", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
+    let second = gateway(&names.address().to_string(), &["--mqtt-send-timeout=1s"]);
+    for _ in 0..2 {
+        let mut device = Mqtt::open(address(&second), Version::V5_0);
+        assert_eq!(device.resume("device", false), None, "it is refused");
+    }
+    let mut late = Mqtt::connect(address(&second), Version::V5_0, "late");
+    assert_eq!(late.subscribe("lamp", 1), 1);
+    let _a = options.start();
+    assert_eq!(late.arrived().unwrap().body, b"on");
+    let mut device = Mqtt::open(address(&second), Version::V5_0);
+    eventually("the session goes on", || {
+        device = Mqtt::open(address(&second), Version::V5_0);
+        device.resume("device", false).inspect(|is_present| assert!(is_present)).is_some()
+    });
+    assert_eq!(device.arrived().unwrap().body, b"on");
+}
+
 #[test]
 fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let _brokers = ["a", "b"].map(|name| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        options.with("--auto-create-topics", "true").start()
-    });
+    let (names, _, _brokers) = two_brokers(&folder);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
     runtime.block_on(wait_for_brokers(&client, 2));

@@ -1,7 +1,7 @@
 //! `docs/guarantees.md`, "MQTT": sessions that outlive connections, gateways and brokers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::mqtt::packet::Packet;
+use ringmq_tests::mqtt::packet::{Packet, ReceiveMaximum, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::{Process, eventually};
@@ -108,6 +108,75 @@ fn a_session_moves_to_the_gateway_that_its_client_connects_to() {
     for gateway in gateways {
         assert_eq!(gateway.terminate(), Some(0));
     }
+    site.end();
+}
+
+#[test]
+fn a_session_continues_with_what_its_client_has_not_acknowledged() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let one = gateway(&site.namesrv(), &[]);
+    let mut service = Mqtt::connect(address(&one), Version::V5_0, "service");
+    service.retain("kept", b"on");
+    let mut device = resumed(&one, Version::V5_0, "device", false);
+    assert_eq!([device.subscribe("kept", 1), device.subscribe("a", 1)], [1, 1]);
+    service.publish("a", b"sent");
+    assert!(device.read().is_some() && device.read().is_some());
+    // It wants no acknowledgements any more, and has not sent those that it owes.
+    assert_eq!(device.subscribe("a", 0), 0);
+    drop(device);
+    // This is its last connection.
+    let mut device = Mqtt::open(address(&one), Version::V5_0);
+    let connect = v5_0::Connect::builder().client_id("device").unwrap().clean_start(false);
+    device.send(connect.build().unwrap());
+    let Some(Packet::V5_0Connack(connack)) = device.read() else { panic!("a CONNACK") };
+    assert!(connack.session_present());
+    let came = [device.arrived().unwrap(), device.arrived().unwrap()];
+    let mut came = came.map(|one| (one.name, one.qos));
+    came.sort();
+    assert_eq!(came, [("a".to_owned(), 1), ("kept".to_owned(), 1)]);
+    device.leave();
+    resumed(&one, Version::V5_0, "device", false).leave();
+    assert_eq!(one.terminate(), Some(0));
+    site.end();
+}
+
+#[test]
+fn a_session_is_handed_over_when_its_client_is_lost_while_a_record_is_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let one = gateway(&site.namesrv(), &["--http-listen=127.0.0.1:0"]);
+    let mut device = resumed(&one, Version::V5_0, "device", false);
+    assert_eq!(device.subscribe("a", 2), 2);
+    device.begin_publish("a", 2, b"x");
+    assert_eq!(device.acknowledged(), Some(0));
+    let Some(Packet::V5_0Publish(came)) = device.read() else { panic!("a message") };
+    site.broker().freeze();
+    // This has to become durable.
+    device.send(v5_0::Pubrec::builder().packet_id(came.packet_id().unwrap()).build().unwrap());
+    device.leave();
+    site.broker().thaw();
+    eventually("the connection has ended", || one.metric("ringmq_gateway_connections") == 0.0);
+    assert_eq!(one.terminate(), Some(0));
+    site.end();
+}
+
+#[test]
+fn a_busy_worker_holds_no_more_shared_messages_than_it_takes() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let one = gateway(&site.namesrv(), &[]);
+    let mut busy = Mqtt::open(address(&one), Version::V5_0);
+    let connect = v5_0::Connect::builder().client_id("busy").unwrap();
+    busy.send(connect.props(vec![ReceiveMaximum::new(1).unwrap().into()]).build().unwrap());
+    assert!(matches!(busy.read(), Some(Packet::V5_0Connack(_))));
+    assert_eq!(busy.subscribe("$share/workers/jobs/+", 1), 1);
+    let mut idle = Mqtt::connect(address(&one), Version::V5_0, "idle");
+    (0..20).for_each(|number| idle.publish(&format!("jobs/{number}"), b"job"));
+    assert!(busy.read().is_some());
+    assert_eq!(idle.subscribe("$share/workers/jobs/+", 1), 1);
+    assert_eq!(bodies(&mut idle, 19).len(), 19);
+    assert_eq!(one.terminate(), Some(0));
     site.end();
 }
 

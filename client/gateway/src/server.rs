@@ -236,7 +236,7 @@ async fn accept(gateway: Arc<Gateway>, (listener, port): Listening, room: Arc<Se
 }
 
 async fn serve(gateway: Arc<Gateway>, stream: TcpStream, port: Port, _place: OwnedSemaphorePermit) {
-    let peer = stream.peer_addr().ok();
+    let peer = stream.peer_addr().ok().map(tracing::field::display);
     let _counted = gateway.figures.count(&port);
     // Boxed, or a silent device would take as much memory as the largest protocol needs.
     let served = match port {
@@ -247,8 +247,8 @@ async fn serve(gateway: Arc<Gateway>, stream: TcpStream, port: Port, _place: Own
         Port::Amqp { needs_tls } => amqp::serve(gateway, stream, needs_tls).boxed(),
     };
     match served.await {
-        Ok(()) => tracing::debug!(?peer, "connection closed"),
-        Err(error) => tracing::info!(?peer, %error, "connection closed"),
+        Ok(()) => tracing::debug!(peer, "connection closed"),
+        Err(error) => tracing::info!(peer, %error, "connection closed"),
     }
 }
 
@@ -257,7 +257,9 @@ async fn finish_transactions(gateway: &Arc<Gateway>) {
     match tokio::time::timeout(FINISH_LIMIT, amqp::take_over(gateway)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "transactions are finished later"),
-        Err(_) => tracing::warn!("transactions of JMS clients are finished later"),
+        Err(_) => tracing::warn!(
+            "a server does not answer: transactions of JMS clients are finished later"
+        ),
     }
 }
 

@@ -10,7 +10,7 @@
 //! broker is away, the keys stay as they were, and changes wait.
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::try_join_all;
 use ringmq::{
     Admin, Client, ConsumeFrom, ErrorKind, Filter, Flush, Message, Producer, PullConsumer, Queue,
     Record, Result, SeekTo, TopicSpec,
@@ -94,12 +94,13 @@ struct State<T> {
     queues: Vec<(Queue, u64)>,
 }
 
-/// Is called with a key, its value so far, and its new value.
-type Observer<T> = Box<dyn Fn(&str, Option<&T>, Option<&T>) + Send + Sync>;
+/// Is called with a key, the offset of its record, its value so far, and its new value.
+type Observer<T> = Box<dyn Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync>;
 
 /// See the module.
 pub struct Table<T = Bytes> {
     topic: Arc<str>,
+    queues: Vec<Queue>,
     admin: Admin,
     producer: Producer,
     state: Mutex<State<T>>,
@@ -131,9 +132,17 @@ impl<T: Value> Table<T> {
     /// has this much time to become durable.
     pub async fn open(client: &Client, topic: &str, limit: Duration) -> Result<Arc<Table<T>>> {
         create(client, topic).await?;
+        let route = client.admin().route(topic).await?;
+        // Also those of a broker that is away: without them, keys would seem to be missing.
+        let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
+        let queues = masters.flat_map(|on| {
+            (0..on.read_queues).map(|id| Queue::new(topic, Arc::clone(&on.broker), id))
+        });
+        let queues = queues.collect();
         let producer = client.producer(PRODUCER).timeout(limit).idempotent(true);
         let table = Arc::new(Table {
             topic: topic.into(),
+            queues,
             admin: client.admin(),
             producer: producer.build().await?,
             state: Mutex::new(State { entries: BTreeMap::new(), queues: Vec::new() }),
@@ -143,13 +152,9 @@ impl<T: Value> Table<T> {
             follower: OnceLock::new(),
             refreshed: tokio::sync::Mutex::default(),
         });
+        let ends = table.ends().await?;
         let consumer = client.pull_consumer("").assign_topic(topic, Filter::all());
         let mut consumer = consumer.from(ConsumeFrom::First).build().await?;
-        let mut ends = Vec::new();
-        for (queue, _) in consumer.positions() {
-            let end = client.admin().find_offset(&queue, SeekTo::Last).await?;
-            ends.push((queue, end));
-        }
         while ends.iter().any(|(queue, end)| table.state().next(queue) < *end) {
             let records = consumer.poll(OPENING_POLL).await?;
             table.take(&records, consumer.positions());
@@ -157,6 +162,15 @@ impl<T: Value> Table<T> {
         let task = tokio::spawn(follow(Arc::downgrade(&table), consumer));
         let _ = table.follower.set(task.abort_handle());
         Ok(table)
+    }
+
+    /// Where the queues end. Fails while their broker is away.
+    async fn ends(&self) -> Result<Vec<(Queue, u64)>> {
+        let end = async |queue: Queue| {
+            let end = self.admin.find_offset(&queue, SeekTo::Last).await?;
+            Ok((queue, end))
+        };
+        try_join_all(self.queues.iter().cloned().map(end)).await
     }
 
     fn state(&self) -> MutexGuard<'_, State<T>> {
@@ -222,7 +236,7 @@ impl<T: Value> Table<T> {
         value: impl Into<Bytes>,
     ) -> Result<Position> {
         let message = Message::new(Arc::clone(&self.topic), value);
-        self.enqueue(message.key(key).group(other)).await?.await
+        self.send(message.key(key).group(other)).await
     }
 
     /// Deletes a key.
@@ -232,32 +246,14 @@ impl<T: Value> Table<T> {
 
     /// Sets the value of a key to a message of the table's topic, which may have properties.
     pub async fn write(self: &Arc<Self>, key: &str, message: Message) -> Result<Position> {
-        self.begin_write(key, message).await?.await
+        self.send(message.key(key).group(key)).await
     }
 
-    /// Like `write`, and returns when the order of this change among others is decided. The future that it
-    /// returns waits for the rest.
-    pub async fn begin_write(
-        self: &Arc<Self>,
-        key: &str,
-        message: Message,
-    ) -> Result<BoxFuture<'static, Result<Position>>> {
-        self.enqueue(message.key(key).group(key)).await
-    }
-
-    async fn enqueue(
-        self: &Arc<Self>,
-        message: Message,
-    ) -> Result<BoxFuture<'static, Result<Position>>> {
-        let stored = self.producer.enqueue(message.flush(Flush::Sync)).await?;
-        let table = Arc::clone(self);
-        let written = async move {
-            let receipt = stored.await?;
-            let position = Position { queue: (*receipt.queue).clone(), offset: receipt.offset };
-            table.read_up_to(&position.queue, position.offset + 1).await;
-            Ok(position)
-        };
-        Ok(written.boxed())
+    async fn send(&self, message: Message) -> Result<Position> {
+        let receipt = self.producer.send(message.flush(Flush::Sync)).await?;
+        let position = Position { queue: (*receipt.queue).clone(), offset: receipt.offset };
+        self.read_up_to(&position.queue, position.offset + 1).await;
+        Ok(position)
     }
 
     /// Waits until everything is read that was durable when this was called, at whichever gateway.
@@ -267,8 +263,8 @@ impl<T: Value> Table<T> {
         // One that began after this call did it for this one, too.
         if refreshed.is_none_or(|begun| begun < asked) {
             let begun = Instant::now();
-            for stats in self.admin.topic_stats(&self.topic).await? {
-                self.read_up_to(&stats.queue, stats.max_offset).await;
+            for (queue, end) in self.ends().await? {
+                self.read_up_to(&queue, end).await;
             }
             *refreshed = Some(begun);
         }
@@ -292,7 +288,10 @@ impl<T: Value> Table<T> {
 
     /// Calls a function with each record from now on, before anybody else learns of it. The function must not
     /// use the table. A table has one observer.
-    pub fn observe(&self, observer: impl Fn(&str, Option<&T>, Option<&T>) + Send + Sync + 'static) {
+    pub fn observe(
+        &self,
+        observer: impl Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync + 'static,
+    ) {
         let _ = self.observer.set(Box::new(observer));
     }
 
@@ -306,7 +305,12 @@ impl<T: Value> Table<T> {
             };
             let value = Some(record).filter(|record| !record.body().is_empty()).map(T::read);
             if let Some(observer) = self.observer.get() {
-                observer(&key, state.entries.get(&key).map(|entry| &entry.value), value.as_ref());
+                observer(
+                    &key,
+                    offset,
+                    state.entries.get(&key).map(|entry| &entry.value),
+                    value.as_ref(),
+                );
             }
             let entry = |value| Entry { value, queue, offset, stored_at: record.stored_at() };
             let is_followed = self.changes.receiver_count() > 0;

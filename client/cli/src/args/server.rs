@@ -89,6 +89,9 @@ pub struct Dev {
     /// Port for MQTT clients; 0 switches it off [default: 1883, or a free one with --broker-port 0]
     #[arg(long)]
     pub mqtt_port: Option<u16>,
+    /// Topics for names of MQTT, as in 'orders/#=orders;#=mqtt'
+    #[arg(long, value_name = "PATTERNS", default_value = "#=mqtt")]
+    pub mqtt_topics: String,
     /// Port for JMS clients (AMQP 1.0); 0 switches it off [default: 5672, or a free one with
     /// --broker-port 0]
     #[arg(long)]

@@ -89,6 +89,7 @@ pub(super) async fn start_gateway(
         broker_port: if port == 0 { 0 } else { port.saturating_add(1) },
         grpc_port: chosen(args.grpc_port, GRPC_PORT),
         mqtt_port: chosen(args.mqtt_port, MQTT_PORT),
+        mqtt_topics: args.mqtt_topics.clone(),
         amqp_port: chosen(args.amqp_port, AMQP_PORT),
         advertise: args.advertise.as_deref().and_then(|host| host.parse().ok()),
         insecure: args.insecure,

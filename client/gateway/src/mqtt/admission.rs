@@ -65,7 +65,7 @@ pub(crate) async fn admit(
     let delay = connect.will_delay.min(connect.expiry).min(longest(&gateway.config));
     let will = connect.will.take().map(|will| (will, delay));
     let client = assigned.as_ref().unwrap_or(&connect.client);
-    let mailbox = gateway.mqtt.join(&identity.user, client, address);
+    let mailbox = gateway.mqtt.join(&identity.user, client, address, connect.receive_max);
     let presence = gateway.mqtt.presences.join(&identity, &mailbox, will);
     let mut guest = Guest { gateway, identity, mailbox, presence, is_served: false };
     let Guest { gateway, identity, mailbox, presence, .. } = &guest;

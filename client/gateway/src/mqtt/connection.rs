@@ -119,10 +119,11 @@ async fn run(
     };
     let served = client.exchange(&mut reader, &mut writer).await;
     let ended = client.session.ended().cloned();
+    let id = client.joined.as_ref().map(|(_, mailbox)| format!("{:?}: ", mailbox.client()));
     // Boxed, so that open connections have no room for it.
     client.leave().boxed().await;
     match ended {
-        Some(refusal) => Err(io::Error::other(refusal.to_string())),
+        Some(refusal) => Err(io::Error::other(format!("{}{refusal}", id.unwrap_or_default()))),
         None => served,
     }
 }
@@ -140,12 +141,18 @@ impl Client {
         let (mut heard, mut taken) = (Instant::now(), Instant::now());
         loop {
             self.hear(&mut input);
-            if self.is_replaced() {
+            let ended = self.joined.as_ref().and_then(|(_, mailbox)| mailbox.ended());
+            if !self.session.is_over()
+                && ended.as_ref().is_some_and(|why| why.reason == Reason::TakenOver)
+            {
                 // What the client sent before it connected elsewhere counts.
                 let last = tokio::time::Instant::now() + LAST_WORDS;
                 while let Ok(Ok(1..)) = timeout_at(last, read(reader, &mut input, room)).await {
                     self.hear(&mut input);
                 }
+            }
+            if let Some(refusal) = ended {
+                self.session.end(refusal);
             }
             self.go_on();
             if is_deaf {
@@ -155,8 +162,9 @@ impl Client {
                 self;
             let (config, is_over) = (&gateway.config, session.is_over());
             let has_output = !is_deaf && (!session.output().is_empty() || !is_flushed);
-            // What the client sent before it left counts.
-            let is_done = has_ended && asking.is_none() && input.is_empty();
+            // What the client sent before it left counts. One that gave up waiting is not let in any more: it
+            // may have a newer connection by then.
+            let is_done = has_ended && (asking.is_none() || joined.is_none()) && input.is_empty();
             if is_done || is_over && !has_output {
                 return Ok(());
             }
@@ -245,12 +253,6 @@ impl Client {
         }
     }
 
-    /// Whether another connection has taken the place of this one, and it has to end.
-    fn is_replaced(&self) -> bool {
-        let ended = self.joined.as_ref().and_then(|(_, mailbox)| mailbox.ended());
-        !self.session.is_over() && ended.is_some_and(|why| why.reason == Reason::TakenOver)
-    }
-
     /// Does everything else that needs no waiting.
     fn go_on(&mut self) {
         self.send();
@@ -273,9 +275,6 @@ impl Client {
     fn send(&mut self) {
         let Client { gateway, session, joined, keeper, .. } = self;
         let Some((_, mailbox)) = joined else { return };
-        if let Some(refusal) = mailbox.ended() {
-            session.end(refusal);
-        }
         let figures = &gateway.mqtt.figures;
         let must_save = Cell::new(false);
         while session.has_room() {
@@ -305,7 +304,7 @@ impl Client {
                 Err(TooLarge) => shared::left_out(waiting.done, figures),
             }
         }
-        if must_save.get() && self.noting.is_empty() {
+        if mailbox.take_changed() || must_save.get() && self.noting.is_empty() {
             self.save(None);
         }
     }
@@ -356,7 +355,12 @@ impl Client {
                 self.asking = Some(saving.boxed());
             }
             Asked::Note(step) => {
-                if self.keeper.as_ref().is_some_and(|keeper| keeper.note(step)) {
+                let done = self.session.take_done(step);
+                let Some(keeper) = &self.keeper else {
+                    shared::finish(done);
+                    return self.session.noted(step);
+                };
+                if keeper.note(step, done) {
                     self.save(Some(step));
                 } else {
                     self.session.noted(step);
@@ -409,6 +413,8 @@ impl Client {
 
     /// Forgets the client or hands its session over, and publishes its will.
     async fn leave(mut self) {
+        // Nobody would finish them, and they hold locks of the session.
+        (self.asking, self.catching_up, self.noting) = Default::default();
         let Some((identity, mailbox)) = self.joined.take() else { return };
         let (gateway, keeper) = (Arc::clone(&self.gateway), self.keeper.take());
         let hub = &gateway.mqtt;
@@ -448,7 +454,7 @@ async fn subscribe(
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
             let qos = Hub::subscribe(&gateway, &mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {
-                kept.finish(&gateway, Wanted { qos, ..wanted });
+                kept.finish(&gateway, Wanted { qos, ..wanted }).await;
             }
             Ok(qos)
         };

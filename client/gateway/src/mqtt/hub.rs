@@ -8,7 +8,7 @@ use super::packet::{Reason, Refusal, Wanted};
 use super::presence::Presences;
 use super::readers::Reader;
 use super::record::{Place, Places};
-use super::retained::Store;
+use super::retained::{Store, Subscribing};
 use super::rules::{NAME, Rules};
 use super::sessions::{Sessions, unique};
 use super::shared;
@@ -69,6 +69,7 @@ impl Hub {
                 messages: config.mqtt_waiting_max,
                 bytes: config.mqtt_waiting_bytes_max,
                 subscriptions: config.mqtt_subscriptions_max,
+                unacknowledged: config.mqtt_unacknowledged_max,
             },
             next: AtomicU64::new(0),
             clients: Mutex::default(),
@@ -86,9 +87,17 @@ impl Hub {
     }
 
     /// A client has connected. An earlier connection with the same id ends.
-    pub(crate) fn join(&self, user: &Arc<str>, client: &str, address: IpAddr) -> Arc<Mailbox> {
+    pub(crate) fn join(
+        &self,
+        user: &Arc<str>,
+        client: &str,
+        address: IpAddr,
+        receive_max: Option<u16>,
+    ) -> Arc<Mailbox> {
         let number = self.next.fetch_add(1, Relaxed);
-        let mailbox = Arc::new(Mailbox::new(number, client, address, self.room));
+        let unacknowledged = self.room.unacknowledged.min(receive_max.unwrap_or(u16::MAX).into());
+        let room = Room { unacknowledged, ..self.room };
+        let mailbox = Arc::new(Mailbox::new(number, client, address, room));
         let key = (Arc::clone(user), client.to_owned());
         if let Some(earlier) = self.clients().insert(key, Arc::clone(&mailbox)) {
             let text = "another connection has the same client id";
@@ -290,7 +299,11 @@ impl Hub {
             }
             mailbox.resume(&places, is_unsure);
             for wanted in subscriptions {
-                Hub::subscribe(gateway, mailbox, wanted).await?;
+                let kept = wanted.is_owed_kept.then(|| Subscribing::new(mailbox));
+                Hub::subscribe(gateway, mailbox, wanted.clone()).await?;
+                if let Some(kept) = kept {
+                    kept.finish(gateway, wanted).await;
+                }
             }
             readers.iter().for_each(|(_, reader)| mailbox.join(&reader.next()));
             Ok(())

@@ -13,6 +13,7 @@ use super::once::{self, Once};
 use super::packet::{Reason, Refusal, Wanted};
 use super::record::{Places, Stored};
 use super::session::Step;
+use super::shared::{self, Done};
 use crate::sockets::now_ms;
 use crate::tables::Table;
 use ringmq::MessageId;
@@ -54,6 +55,9 @@ pub(crate) struct Keeper {
     pub(crate) table: Arc<Table>,
     pub(crate) mailbox: Arc<Mailbox>,
     state: Mutex<State>,
+    /// Messages with quality of service 2 that the client has received, and those of them that a durable
+    /// record has. Locked while a message leaves the mailbox for `once`, and while both are read.
+    received: Mutex<(u64, u64)>,
     /// Records that were wanted.
     wanted: AtomicU64,
     /// Of these, those that are durable.
@@ -69,13 +73,14 @@ impl Keeper {
         table: Arc<Table>,
         mailbox: Arc<Mailbox>,
     ) -> Keeper {
-        let (state, wanted, saved) = Default::default();
+        let (state, received, wanted, saved) = Default::default();
         Keeper {
             key,
             holder,
             table,
             mailbox,
             state,
+            received,
             wanted,
             saved,
             handed: watch::Sender::new(None),
@@ -86,6 +91,10 @@ impl Keeper {
         self.state.lock().expect("nothing panics with it locked")
     }
 
+    fn received(&self) -> MutexGuard<'_, (u64, u64)> {
+        self.received.lock().expect("nothing panics with it locked")
+    }
+
     /// Takes over from an earlier connection at this gateway.
     pub(crate) fn follow(&self, earlier: Arc<Keeper>) {
         self.state().earlier = Some(earlier);
@@ -93,6 +102,8 @@ impl Keeper {
 
     /// Continues what a record says.
     pub(crate) fn begin(&self, stored: &Stored, expiry: u32) {
+        // What an earlier connection handed over may not be durable.
+        self.received().0 += 1;
         let mut state = self.state();
         state.name.clone_from(&stored.name);
         state.expiry = expiry;
@@ -134,8 +145,20 @@ impl Keeper {
         earlier.map_or_else(|| hub.places(&self.mailbox), |earlier| earlier.places(hub))
     }
 
+    /// Where the client is, for a checkpoint. `None`: the places leave out a message whose packet id is not
+    /// durable yet, and the next gateway would neither send nor release that message.
+    pub(crate) fn durable_places(&self, hub: &Hub) -> Option<Places> {
+        let earlier = self.state().earlier.clone();
+        if let Some(earlier) = earlier {
+            return earlier.durable_places(hub);
+        }
+        let received = self.received();
+        (received.0 == received.1).then(|| self.places(hub))
+    }
+
     /// The next record. Makes it part of the count of records.
     pub(crate) fn record(&self, hub: &Hub, is_connected: bool) -> Stored {
+        let received = self.received();
         // Begun before the places are looked up: a later checkpoint is newer.
         let checkpoint = hub.sessions.checkpoint();
         let places = self.places(hub);
@@ -155,6 +178,7 @@ impl Keeper {
             subscriptions,
             places,
             once: state.once.begin(),
+            received: received.0,
         }
     }
 
@@ -166,6 +190,7 @@ impl Keeper {
         })?;
         self.claimed(position.offset);
         self.state().once.written(&stored.once);
+        self.received().1 = stored.received;
         Ok(())
     }
 
@@ -185,9 +210,12 @@ impl Keeper {
         Ok(())
     }
 
-    /// Notes a step of a message with quality of service 2. Returns whether the client must wait until that is
-    /// durable.
-    pub(crate) fn note(&self, step: Step) -> bool {
+    /// Notes a step of a message with quality of service 2. `done`: the session owes the client this message
+    /// no more. Returns whether the client must wait until the step is durable.
+    pub(crate) fn note(&self, step: Step, done: Option<Done>) -> bool {
+        let mut received = self.received();
+        received.0 += u64::from(matches!(step, Step::Received(_)));
+        shared::finish(done);
         let once = &mut self.state().once;
         match step {
             Step::Received(id) => once.receive(id),

@@ -11,7 +11,7 @@ use super::messages::Delivery;
 use super::names;
 use super::packet::{Reason, Refusal, Wanted};
 use super::record::{self, Place, Places};
-use super::shared::{Done, Feeder};
+use super::shared::{self, Done, Feeder};
 use crate::metrics::Figures;
 use ringmq::Queue;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -92,6 +92,8 @@ struct Inner {
     kept: usize,
     /// Meanwhile, names of messages that replace a kept one, and came first.
     newer: HashSet<String>,
+    /// A subscription has changed, and its client did not ask for that.
+    is_changed: bool,
     ended: Option<Refusal>,
 }
 
@@ -101,6 +103,8 @@ pub(crate) struct Room {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
     pub(crate) subscriptions: usize,
+    /// Messages that the client takes before it acknowledges the first.
+    pub(crate) unacknowledged: usize,
 }
 
 /// See the module.
@@ -111,7 +115,7 @@ pub(crate) struct Mailbox {
     client: String,
     /// Where the client is.
     pub(crate) address: IpAddr,
-    room: Room,
+    pub(crate) room: Room,
     inner: Mutex<Inner>,
     /// Something waits, or the connection has to end.
     pub(crate) came: Notify,
@@ -180,6 +184,22 @@ impl Mailbox {
         self.lock().kept += 1;
     }
 
+    /// Notes whether the client of a subscription has to acknowledge kept messages. `is_late`: the session was
+    /// saved since the subscription began.
+    pub(crate) fn owe_kept(&self, filter: &str, is_owed: bool, is_late: bool) {
+        let mut inner = self.lock();
+        inner.is_changed |= is_late;
+        for wanted in inner.subscriptions.iter_mut().filter(|known| known.filter == filter) {
+            wanted.is_owed_kept = is_owed;
+        }
+        self.came.notify_one();
+    }
+
+    /// Whether the session has to be saved.
+    pub(crate) fn take_changed(&self) -> bool {
+        std::mem::take(&mut self.lock().is_changed)
+    }
+
     /// All of them came.
     pub(crate) fn end_kept(&self) {
         let mut inner = self.lock();
@@ -194,7 +214,8 @@ impl Mailbox {
         let is_own = delivery.publisher.as_deref() == Some(&*self.client);
         let mut inner = self.lock();
         if is_own && wanted.no_local || inner.newer.contains(&delivery.name) {
-            return;
+            drop(inner);
+            return shared::finish(Some(done));
         }
         // A copy that comes again on the next connection would not have the same packet id.
         let qos = wanted.qos.min(delivery.qos).min(1);
@@ -421,9 +442,13 @@ impl Inner {
         };
         let wanted = self.subscriptions.iter().filter(wants);
         let Some(qos) = wanted.clone().map(|wanted| wanted.qos).max() else {
+            // The subscription may have ended while the message was on its way.
+            self.owed.get_mut(&delivery.queue).map(|owed| owed.remove(&delivery.offset));
             return (Offered::Unwanted, 0);
         };
-        let qos = qos.min(delivery.qos);
+        // A message that was on its way needs its acknowledgement, whatever the subscription says by now.
+        let least = u8::from(self.owes(&delivery.queue, delivery.offset));
+        let qos = qos.min(delivery.qos).max(least);
         let Some(is_repeat) = self.is_repeat(delivery, qos) else {
             return (Offered::Unwanted, qos);
         };

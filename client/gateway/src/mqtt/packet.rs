@@ -92,6 +92,8 @@ pub(crate) struct Connect {
     pub(crate) expiry: u32,
     /// It can be told what became of its wishes.
     pub(crate) is_told: bool,
+    /// Messages that it takes before it acknowledges the first, if it says so.
+    pub(crate) receive_max: Option<u16>,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<Bytes>,
     /// It wants to prove who it is in another way.
@@ -144,6 +146,8 @@ pub(crate) struct Wanted {
     pub(crate) retained: Retained,
     /// New messages have the retain flag that their publisher gave them.
     pub(crate) as_published: bool,
+    /// The client has not acknowledged all kept messages: a session that continues gets them again.
+    pub(crate) is_owed_kept: bool,
 }
 
 /// When a subscription gets the messages that were kept.

@@ -61,16 +61,15 @@ pub(crate) async fn take(
             message = message.id(keeper.message_id(*id, is_repeat).to_string());
         }
     }
-    let stored = if was_stored {
-        ready(Ok(())).boxed()
-    } else {
-        let producer = identity.agent.patient(gateway.config.mqtt_send_timeout).await;
-        let stored = producer.map_err(refused)?.enqueue(message).await.map_err(refused)?;
-        stored.map(|stored| stored.map(drop).map_err(refused)).boxed()
-    };
-    let Some(keeping) = keeping else { return Ok(stored) };
-    let kept = keeping.begin().await.map_err(refused)?;
-    Ok(async { stored.await.and(kept.await.map_err(refused)) }.boxed())
+    if was_stored {
+        return Ok(ready(Ok(())).boxed());
+    }
+    if let Some(keeping) = keeping {
+        keeping.keep().await.map_err(refused)?;
+    }
+    let producer = identity.agent.patient(gateway.config.mqtt_send_timeout).await;
+    let stored = producer.map_err(refused)?.enqueue(message).await.map_err(refused)?;
+    Ok(stored.map(|stored| stored.map(drop).map_err(refused)).boxed())
 }
 
 /// Publishes the will of a client.

@@ -75,6 +75,9 @@ pub(crate) struct Stored {
     pub(crate) subscriptions: Vec<Wanted>,
     pub(crate) places: Places,
     pub(crate) once: Once,
+    /// Messages with quality of service 2 that the client had received on this connection by then.
+    #[serde(skip)]
+    pub(crate) received: u64,
 }
 
 impl Stored {
@@ -91,7 +94,7 @@ impl Stored {
 
     /// Goes on to where the session was at the last checkpoint of its gateway, which did not hand it over.
     pub(crate) fn go_on(&mut self, key: &str, checkpoint: &Checkpoint) {
-        if checkpoint.number <= self.checkpoint {
+        if checkpoint.number <= self.checkpoint || checkpoint.unsure.contains(key) {
             return;
         }
         self.checkpoint = checkpoint.number;
@@ -118,6 +121,9 @@ pub(crate) struct Checkpoint {
     pub(crate) next: BTreeMap<String, u64>,
     /// By key, the sessions that are further back.
     pub(crate) late: BTreeMap<String, Places>,
+    /// Sessions of which only their own record counts. They have messages with quality of service 2 whose
+    /// packet ids are not durable yet.
+    pub(crate) unsure: BTreeSet<String>,
 }
 
 impl Checkpoint {
@@ -149,7 +155,9 @@ mod tests {
         checkpoint.add("quick", places(60, &[55]));
         checkpoint.add("slow", places(60, &[20, 55]));
         assert_eq!(checkpoint.late.keys().collect::<Vec<_>>(), ["slow"]);
+        checkpoint.unsure.insert("unsure".to_owned());
         for (key, written, expected) in [
+            ("unsure", 2, places(10, &[4])),
             ("quick", 2, places(50, &[])),
             ("slow", 2, places(60, &[20, 55])),
             // The record is newer.

@@ -2,7 +2,8 @@
 //! and each has an index in memory.
 //!
 //! Invariants:
-//! - a message is acknowledged when it is both delivered and kept;
+//! - a message is kept before it is delivered, so a client that subscribes meanwhile gets it in one way or the
+//!   other. It is acknowledged after both;
 //! - a client that subscribes gets every message that was acknowledged before, at whichever gateway;
 //! - it gets no kept message after a newer one of the same name.
 
@@ -21,6 +22,7 @@ use ringmq::{Message, Record, Result};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::{OnceCell, oneshot};
 
 /// Larger bodies are left in the log until a client wants them.
@@ -29,6 +31,10 @@ const BODY_BYTES: usize = 4 << 10;
 const PAGE: usize = 1_024;
 /// Messages that a client gets before it acknowledges the first.
 const HELD_MAX: usize = 32;
+/// How long a subscription waits for the table before it is acknowledged.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Pause before the table is tried again.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// What the index has of a message.
 #[derive(Debug, Clone)]
@@ -70,11 +76,9 @@ pub(crate) struct Keeping {
 }
 
 impl Keeping {
-    /// Decides the order among messages of the same name. The future that this returns waits until the message
-    /// is kept.
-    pub(crate) async fn begin(self) -> Result<impl Future<Output = Result<()>> + Send> {
-        let kept = self.table.begin_write(&self.name, self.message).await?;
-        Ok(async { kept.await.map(drop) })
+    /// Returns when the message is kept.
+    pub(crate) async fn keep(self) -> Result<()> {
+        self.table.write(&self.name, self.message).await.map(drop)
     }
 }
 
@@ -144,25 +148,41 @@ impl Subscribing {
             Retained::IfNew => !mailbox.filters().contains(&wanted.filter),
             Retained::Never => false,
         };
-        (is_wanted && shared::parts(&wanted.filter).is_none()).then(|| {
-            mailbox.begin_kept();
-            Subscribing { mailbox: Arc::downgrade(mailbox) }
-        })
+        (is_wanted && shared::parts(&wanted.filter).is_none()).then(|| Subscribing::new(mailbox))
     }
 
-    /// The client has subscribed: sends it the kept messages for as long as it has the subscription.
-    pub(crate) fn finish(self, gateway: &Arc<Gateway>, wanted: Wanted) {
+    pub(crate) fn new(mailbox: &Arc<Mailbox>) -> Subscribing {
+        mailbox.begin_kept();
+        Subscribing { mailbox: Arc::downgrade(mailbox) }
+    }
+
+    /// The client has subscribed: sends it the kept messages for as long as it has the subscription. Returns
+    /// when the first ones are chosen, so that a message which is published afterwards comes only once.
+    pub(crate) async fn finish(self, gateway: &Arc<Gateway>, wanted: Wanted) {
         let Some(mailbox) = self.mailbox.upgrade() else { return };
         let (gateway, filter) = (Arc::clone(gateway), wanted.filter.clone());
+        mailbox.owe_kept(&filter, true, false);
+        let (choosing, chosen) = oneshot::channel::<()>();
         let task = tokio::spawn(async move {
-            if let Err(error) = self.send(&gateway, &wanted).await {
-                tracing::warn!(%error, "a client did not get all kept messages");
+            let mut choosing = Some(choosing);
+            while let Err(error) = self.send(&gateway, &wanted, &mut choosing).await {
+                if choosing.take().is_some() {
+                    tracing::warn!(%error, "a client gets the kept messages later");
+                }
+                tokio::time::sleep(PAUSE).await;
             }
         });
         mailbox.feed(&filter, Feeder::new(task.abort_handle()));
+        let _ = tokio::time::timeout(PATIENCE, chosen).await;
     }
 
-    async fn send(&self, gateway: &Gateway, wanted: &Wanted) -> Result<()> {
+    /// `choosing` is dropped when the first messages are chosen.
+    async fn send(
+        &self,
+        gateway: &Gateway,
+        wanted: &Wanted,
+        choosing: &mut Option<oneshot::Sender<()>>,
+    ) -> Result<()> {
         let table = gateway.mqtt.retained.table(gateway).await?;
         table.refresh().await?;
         let (filter, room) = (&*wanted.filter, gateway.config.mqtt_waiting_bytes_max);
@@ -175,12 +195,16 @@ impl Subscribing {
                 let matches = |name: &str| names::matches(filter, name);
                 table.page(literal(filter), after.as_deref(), PAGE, matches)
             };
+            if !page.is_empty() || last.is_some() {
+                *choosing = None;
+            }
             for found in page {
                 let Some(delivery) = whole(gateway, table, found).await? else { continue };
                 while held.len() >= HELD_MAX || held_bytes > room {
                     let Some((bytes, taken)) = held.pop_front() else { break };
-                    // The client has it, or has left.
-                    let _: Result<(), oneshot::error::RecvError> = taken.await;
+                    if !is_taken(taken).await {
+                        return Ok(());
+                    }
                     held_bytes -= bytes;
                 }
                 let (done, taken) = oneshot::channel();
@@ -191,11 +215,25 @@ impl Subscribing {
             }
             after = last;
             if after.is_none() {
-                return Ok(());
+                break;
             }
             tokio::task::yield_now().await;
         }
+        for (_, taken) in held {
+            if !is_taken(taken).await {
+                return Ok(());
+            }
+        }
+        if let Some(mailbox) = self.mailbox.upgrade() {
+            mailbox.owe_kept(filter, false, choosing.is_none());
+        }
+        Ok(())
     }
+}
+
+/// Waits until the client has a message. `false`: it has left.
+async fn is_taken(taken: oneshot::Receiver<()>) -> bool {
+    taken.await.is_ok()
 }
 
 /// The message with its body. `None`: it was deleted meanwhile.

@@ -225,14 +225,13 @@ impl Session {
                 return Some(Asked::Unsubscribe(filters));
             }
             Packet::Received { id, is_refused } => {
-                if let Some((bytes, done)) = self.unacknowledged.get_mut(&id) {
+                if let Some((bytes, _)) = self.unacknowledged.get_mut(&id) {
                     self.unacknowledged_bytes -= std::mem::take(bytes);
-                    shared::finish(done.take());
                 }
                 if !is_refused {
                     return Some(Asked::Note(Step::Received(id)));
                 }
-                self.unacknowledged.remove(&id);
+                shared::finish(self.unacknowledged.remove(&id).and_then(|(_, done)| done));
             }
             Packet::Completed(id) => {
                 self.unacknowledged.remove(&id);
@@ -397,6 +396,12 @@ impl Session {
         }
     }
 
+    /// Who waits until the client has the message of this step.
+    pub(crate) fn take_done(&mut self, step: Step) -> Option<Done> {
+        let Step::Received(id) = step else { return None };
+        self.unacknowledged.get_mut(&id)?.1.take()
+    }
+
     /// A step is noted durably.
     pub(crate) fn noted(&mut self, step: Step) {
         if self.is_over() {
@@ -438,7 +443,8 @@ impl Session {
 
     /// Whether the client takes another message now.
     pub(crate) fn has_room(&mut self) -> bool {
-        self.stage != Stage::New
+        // Clients expect the answer to a subscription before its messages.
+        self.stage == Stage::Open
             && self.releasing.is_empty()
             && !self.is_over()
             && self.wire.output().len() < OUTPUT_BYTES

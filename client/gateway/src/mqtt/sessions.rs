@@ -30,10 +30,12 @@ use tokio::runtime::Handle;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{Notify, OnceCell};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How long the earlier connection of a client may take to hand its session over.
 const HAND_OVER: Duration = Duration::from_secs(2);
+/// Pause before the table is tried again.
+const PAUSE: Duration = Duration::from_millis(200);
 /// Sessions and checkpoints that ended this long ago are deleted. Clocks may differ.
 const FORGET: Duration = Duration::from_secs(3_600);
 /// Records that are looked at in one step to find them.
@@ -121,6 +123,22 @@ impl Sessions {
         Ok(table)
     }
 
+    /// The table with everything that is durable: a claim repeats what it knows of the session, and would
+    /// replace the real one by an older one. Waits while the table's broker is away.
+    async fn current_table(&self, gateway: &Gateway) -> Result<&Arc<Table>, Refusal> {
+        let begun = Instant::now();
+        loop {
+            let refreshed = async {
+                let table = self.table(gateway).await?;
+                table.refresh().await.map(|()| table).map_err(unavailable)
+            };
+            match refreshed.await {
+                Err(_) if begun.elapsed() < gateway.config.mqtt_send_timeout => sleep(PAUSE).await,
+                ended => return ended,
+            }
+        }
+    }
+
     /// Forgets a session that was handed over, unless another connection has it here.
     fn forget(&self, keeper: &Arc<Keeper>) {
         let mut held = self.held();
@@ -148,11 +166,11 @@ impl Sessions {
         let sessions = &gateway.mqtt.sessions;
         let key: Arc<str> = record::key(&identity.user, mailbox.client()).into();
         let expiry = connect.expiry.min(longest(&gateway.config));
-        if expiry == 0 {
+        if expiry == 0 && connect.is_clean {
             sessions.end(&key).await?;
             return Ok(Opened::default());
         }
-        let table = Arc::clone(sessions.table(gateway).await?);
+        let table = Arc::clone(sessions.current_table(gateway).await?);
         let holder = format!("{}/{}", sessions.gateway, sessions.next.fetch_add(1, Relaxed));
         let keeper = Arc::new(Keeper::new(Arc::clone(&key), holder, table, Arc::clone(mailbox)));
         let earlier = sessions.held().insert(key, Arc::clone(&keeper));
@@ -362,7 +380,7 @@ pub(crate) async fn look_after(gateway: Arc<Gateway>) {
     // The first client that needs the table creates it, perhaps at another gateway.
     let exists = async {
         while gateway.admin.route(MQTT_SESSION_TOPIC).await.is_err() {
-            tokio::time::sleep(interval).await;
+            sleep(interval).await;
         }
     };
     tokio::select! {
@@ -374,7 +392,7 @@ pub(crate) async fn look_after(gateway: Arc<Gateway>) {
             Ok(table) => break table,
             Err(refusal) => tracing::warn!(%refusal, "MQTT sessions are not known"),
         }
-        tokio::time::sleep(interval).await;
+        sleep(interval).await;
     };
     let (mut changes, mut due) = (table.changes(), Instant::now());
     follow_all(&gateway, table);
@@ -441,9 +459,12 @@ fn write_checkpoint(gateway: &Arc<Gateway>, table: &Arc<Table>, read: &mut BTree
     if held.is_empty() {
         return;
     }
-    let mut checkpoint = Checkpoint { number, at_ms: now_ms(), next, late: BTreeMap::new() };
+    let mut checkpoint = Checkpoint { number, at_ms: now_ms(), next, ..Checkpoint::default() };
     for keeper in &held {
-        checkpoint.add(&keeper.key, keeper.places(hub));
+        match keeper.durable_places(hub) {
+            Some(places) => checkpoint.add(&keeper.key, places),
+            None => _ = checkpoint.unsure.insert(keeper.key.to_string()),
+        }
     }
     let (gateway, table) = (Arc::clone(gateway), Arc::clone(table));
     tokio::spawn(async move {

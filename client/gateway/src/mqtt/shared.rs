@@ -36,6 +36,8 @@ const POLL: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long a consumer may take to give back what no client got.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+/// A client that takes no message for this long leaves those to others that were received in advance.
+const BUSY: Duration = Duration::from_millis(100);
 /// Most messages of a subscription that are with one client.
 const HELD_MAX: usize = 32;
 
@@ -141,10 +143,14 @@ pub(crate) async fn subscribe(
 }
 
 async fn feed(gateway: Weak<Gateway>, mailbox: Weak<Mailbox>, consumer: Closing, wanted: Wanted) {
-    let room = Arc::new(Semaphore::new(HELD_MAX));
+    let takes = mailbox.upgrade().map_or(1, |mailbox| mailbox.room.unacknowledged);
+    let room = Arc::new(Semaphore::new(takes.clamp(1, HELD_MAX)));
     loop {
-        // The semaphore is never closed.
-        drop(room.acquire().await);
+        if tokio::time::timeout(BUSY, room.acquire()).await.is_err() {
+            consumer.0.rest().await;
+            // The semaphore is never closed.
+            drop(room.acquire().await);
+        }
         let received = match consumer.0.receive(room.available_permits(), POLL).await {
             Ok(received) => received,
             Err(error) => {
@@ -194,7 +200,7 @@ async fn keep(mut message: Received, mut consumed: oneshot::Receiver<()>) {
     };
     let done = match ended {
         Ok(()) => message.ack().await,
-        Err(_) => message.retry_after(Duration::ZERO).await,
+        Err(_) => message.give_back().await,
     };
     if let Err(error) = done {
         tracing::debug!(%error, "a message of a shared subscription comes again");

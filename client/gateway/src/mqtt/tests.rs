@@ -494,7 +494,7 @@ fn delivery(offset: u64, publisher: Option<&str>) -> Arc<Delivery> {
 }
 
 fn mailbox(messages: usize) -> Arc<Mailbox> {
-    let room = Room { messages, bytes: 1 << 20, subscriptions: 2 };
+    let room = Room { messages, bytes: 1 << 20, subscriptions: 2, unacknowledged: 1 };
     Arc::new(Mailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), room))
 }
 

@@ -478,6 +478,7 @@ fn connect_3(connect: &v3_1_1::Connect) -> Connect {
         // Its session ends with the connection, or never.
         expiry: if connect.clean_session() { 0 } else { u32::MAX },
         is_told: false,
+        receive_max: None,
         user: connect.user_name().map(str::to_owned),
         password: connect.password().map(Bytes::copy_from_slice),
         method: None,
@@ -508,6 +509,10 @@ fn connect_5(connect: &v5_0::Connect) -> Connect {
         is_clean: connect.clean_start(),
         expiry: connect.props().iter().find_map(session_expiry).unwrap_or(0),
         is_told: true,
+        receive_max: connect.props().iter().find_map(|one| match one {
+            Property::ReceiveMaximum(most) => Some(most.val()),
+            _ => None,
+        }),
         user: connect.user_name().map(str::to_owned),
         password: connect.password().map(Bytes::copy_from_slice),
         method,
@@ -536,6 +541,7 @@ fn wanted(entry: &SubEntry, number: Option<u32>) -> Wanted {
             RetainHandling::DoNotSendRetained => Retained::Never,
         },
         as_published: options.rap(),
+        is_owed_kept: false,
     }
 }
 

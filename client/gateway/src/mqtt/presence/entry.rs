@@ -38,6 +38,9 @@ pub(super) struct Entry {
     /// An earlier holder that did not answer. It must not publish its will any more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) settled: Option<String>,
+    /// The offset of the holder's first record, if this is a later one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) claimed: Option<u64>,
 }
 
 impl Entry {
@@ -101,8 +104,8 @@ pub(super) enum Fate {
 #[derive(Debug, Default)]
 pub(super) struct Knowledge {
     pub(super) fate: Fate,
-    /// Its own first record was read.
-    pub(super) has_claimed: bool,
+    /// The offset of its own first record, once that was read.
+    pub(super) claimed: Option<u64>,
     /// The last record of the earlier connection. `None`: that has left nothing to do.
     pub(super) earlier: Option<Entry>,
     /// A late record of an earlier connection hides its own.
@@ -111,14 +114,18 @@ pub(super) struct Knowledge {
 
 impl Knowledge {
     /// Takes the next record of the key. `own`: the holder of this connection.
-    pub(super) fn read(&mut self, own: &str, record: Option<Entry>) {
+    pub(super) fn read(&mut self, own: &str, offset: u64, record: Option<Entry>) {
+        let is_newer = |entry: &Entry| entry.claimed.is_none() || entry.claimed > self.claimed;
         match record {
             Some(entry) if entry.holder == own => {
-                (self.has_claimed, self.is_hidden) = (true, false)
+                self.claimed.get_or_insert(offset);
+                self.is_hidden = false;
             }
-            record if !self.has_claimed => self.earlier = record,
+            record if self.claimed.is_none() => self.earlier = record,
             Some(entry) if entry.settled.as_deref() == Some(own) => self.fate = Fate::Settled,
-            Some(entry) if entry.due_ms.is_none() => self.fate = self.fate.max(Fate::Replaced),
+            Some(entry) if entry.due_ms.is_none() && is_newer(&entry) => {
+                self.fate = self.fate.max(Fate::Replaced);
+            }
             record => (self.earlier, self.is_hidden) = (record, true),
         }
     }
@@ -136,12 +143,12 @@ mod tests {
 
     fn entry(holder: &str, due_ms: Option<u64>, settled: Option<&str>) -> Option<Entry> {
         let (will, settled) = (Some(Box::default()), settled.map(str::to_owned));
-        Some(Entry { holder: holder.to_owned(), will, due_ms, settled })
+        Some(Entry { holder: holder.to_owned(), will, due_ms, settled, claimed: None })
     }
 
     fn after(records: Vec<Option<Entry>>) -> (Fate, bool, bool) {
         let mut known = Knowledge::default();
-        records.into_iter().for_each(|record| known.read("b/1", record));
+        (0..).zip(records).for_each(|(offset, record)| known.read("b/1", offset, record));
         (known.fate, known.waits(), known.is_hidden)
     }
 
@@ -156,6 +163,9 @@ mod tests {
         assert_eq!(claimed(&[entry("a/1", Some(5), None)]), (Fate::Held, false, true));
         assert_eq!(claimed(&[None, own.clone()]), (Fate::Held, false, false));
         assert_eq!(claimed(&[None, own.clone(), newer.clone()]).0, Fate::Replaced);
+        // The older connection writes its record again, and has not seen the claim yet.
+        let again = older.clone().map(|entry| Entry { claimed: Some(0), ..entry });
+        assert_eq!(claimed(&[again]), (Fate::Held, true, true));
         // A gateway took this one for dead.
         assert_eq!(claimed(&[entry("c/1", Some(5), Some("b/1")), newer]).0, Fate::Settled);
     }

@@ -34,6 +34,8 @@ use tokio::time::timeout;
 
 /// How long a client waits for the table, and for the gateway of its earlier connection.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// Pause before the table is tried again.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// The connections of this gateway.
 pub(crate) struct Presences {
@@ -112,13 +114,19 @@ impl Presences {
     }
 
     /// Takes a record that was read. `before`: the one that it replaces.
-    fn observe(gateway: &Arc<Gateway>, key: &str, before: Option<&Bytes>, value: Option<&Bytes>) {
+    fn observe(
+        gateway: &Arc<Gateway>,
+        key: &str,
+        offset: u64,
+        before: Option<&Bytes>,
+        value: Option<&Bytes>,
+    ) {
         let Some(presence) = gateway.mqtt.presences.held().get(key).cloned() else { return };
         let is_hidden = presence.update(|known| {
-            if !known.has_claimed {
-                known.read(&presence.holder, before.and_then(Entry::read));
+            if known.claimed.is_none() {
+                known.earlier = before.and_then(Entry::read);
             }
-            known.read(&presence.holder, value.and_then(Entry::read));
+            known.read(&presence.holder, offset, value.and_then(Entry::read));
             known.is_hidden && known.fate == Fate::Held
         });
         if is_hidden {
@@ -136,12 +144,14 @@ impl Presences {
             // The record would end the newer connection.
             return;
         }
-        let value = |presence: &Presence| presence.state().record.as_ref().map(Entry::bytes);
+        let value = |presence: &Presence| presence.state().record.clone();
         let (mut written, mut is_durable) = (value(presence), false);
         if let Some(table) = self.table.get() {
             presence.state().is_dirty = false;
             is_durable = loop {
-                let put = table.put(&presence.key, written.clone().unwrap_or_default()).await;
+                let claimed = presence.state().known.claimed;
+                let bytes = written.clone().map(|record| Entry { claimed, ..record }.bytes());
+                let put = table.put(&presence.key, bytes.unwrap_or_default()).await;
                 // The record may have changed, and its write may have overtaken this one.
                 let newest = value(presence);
                 if put.is_err() || newest == written || presence.fate() != Fate::Held {
@@ -156,6 +166,17 @@ impl Presences {
         drop(state);
         if is_over {
             self.forget(presence);
+        }
+    }
+
+    /// Reads what other gateways have written, unless the client has a newer connection here. A
+    /// gateway that was frozen learns that others have published the will.
+    async fn catch_up(&self, presence: &Arc<Presence>) {
+        let Some(table) = self.table.get() else { return };
+        let is_newest =
+            || self.held().get(&presence.key).is_some_and(|it| Arc::ptr_eq(it, presence));
+        while is_newest() && table.refresh().await.is_err() {
+            tokio::time::sleep(PAUSE).await;
         }
     }
 
@@ -220,7 +241,7 @@ impl Presence {
             return;
         }
         self.write_soon(gateway);
-        if !self.until(PATIENCE, |known| known.has_claimed).await {
+        if !self.until(PATIENCE, |known| known.claimed.is_some()).await {
             return;
         }
         self.until(PATIENCE, |known| !known.waits() || known.fate != Fate::Held).await;
@@ -251,9 +272,8 @@ impl Presence {
     pub(crate) async fn leave(self: Arc<Self>, gateway: Arc<Gateway>, delay: Option<u32>) {
         let all = &gateway.mqtt.presences;
         let will = self.state().record.as_ref().and_then(|record| record.will.clone());
-        if let Some(table) = all.table.get().filter(|_| delay.is_some() && all.works()) {
-            // A gateway that was frozen learns here that others have published the will.
-            let _ = timeout(PATIENCE, table.refresh()).await;
+        if delay.is_some() {
+            let _ = timeout(gateway.config.mqtt_send_timeout, all.catch_up(&self)).await;
         }
         match (self.fate(), will, delay) {
             (Fate::Settled, ..) | (Fate::Replaced, None, _) => return all.forget(&self),

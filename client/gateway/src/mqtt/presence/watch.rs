@@ -76,9 +76,9 @@ async fn open(gateway: &Arc<Gateway>, interval: Duration) -> Arc<Table> {
         sleep(interval).await;
     };
     let weak = Arc::downgrade(gateway);
-    table.observe(move |key, before, value| {
+    table.observe(move |key, offset, before, value| {
         if let Some(gateway) = weak.upgrade() {
-            Presences::observe(&gateway, key, before, value);
+            Presences::observe(&gateway, key, offset, before, value);
         }
     });
     Arc::clone(all.table.get_or_init(|| table))
@@ -202,7 +202,8 @@ async fn adopt(
 impl Presence {
     /// Publishes the will of a holder that died, unless somebody else was quicker.
     async fn inherit(self: Arc<Self>, gateway: &Gateway, dead: &str) {
-        self.until(Duration::MAX, |known| known.has_claimed || known.fate != Fate::Held).await;
+        self.until(Duration::MAX, |known| known.claimed.is_some() || known.fate != Fate::Held)
+            .await;
         let earlier = self.state().known.earlier.take();
         match earlier {
             Some(earlier) if earlier.holder == dead => self.wait(gateway).await,
