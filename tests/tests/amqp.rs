@@ -9,7 +9,7 @@ use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, text};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::rounds;
 use ringmq_tests::server::{PATIENCE, Process};
-use ringmq_tests::site::Site;
+use ringmq_tests::site::{Site, read_topic};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -184,7 +184,7 @@ fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
         let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
         let message = consumer.receive(1, PATIENCE).await.unwrap().remove(0);
         let decision =
-            format!(r#"{{"messages":[],"receipts":[["input","{}"]]}}"#, message.handle());
+            format!(r#"{{"id":"1","messages":[],"receipts":[["input","{}"]]}}"#, message.handle());
         let table: Arc<Table> = Table::open(&service, AMQP_COMMIT_TOPIC, PATIENCE).await.unwrap();
         table.put("transaction", decision).await.unwrap();
         message.retry_after(Duration::ZERO).await.unwrap();
@@ -208,5 +208,21 @@ fn a_consumer_with_all_messages_that_it_may_have_hears_that_there_are_no_more() 
     let consumer = client.consumer("queue", 0);
     client.flow(consumer, 0, 10, true);
     assert_eq!(std::iter::from_fn(|| client.receive()).count(), 2);
+    rig.end();
+}
+
+#[test]
+fn transactions_use_the_keys_of_their_decisions_again() {
+    let rig = Rig::new();
+    let mut client = rig.connect("worker");
+    let (queue, coordinator) = (client.producer("queue"), client.coordinator());
+    for _ in 0..20 {
+        let id = client.declare(coordinator);
+        (0..2).for_each(|_| drop(client.send(queue, "x", &[], Some(&id))));
+        assert_eq!(client.discharge(coordinator, &id, false), Some(true));
+    }
+    let records = rig.site.run(async |service| read_topic(&service, AMQP_COMMIT_TOPIC).await);
+    let keys: HashSet<_> = records.values().flatten().map(|one| one.keys().concat()).collect();
+    assert_eq!(keys.len(), 1, "brokers remember each key for a day");
     rig.end();
 }

@@ -25,6 +25,8 @@ use tokio::task::AbortHandle;
 
 /// Queues of a table.
 const QUEUES: u32 = 8;
+/// Values that were replaced are kept for this long: a gateway reads all of them when it starts.
+const RETENTION: Duration = Duration::from_secs(3_600);
 /// Name under which tables are written.
 const PRODUCER: &str = "ringmq-gateway";
 /// Longest wait for records. Afterwards it is only asked again.
@@ -381,7 +383,7 @@ async fn create(client: &Client, topic: &str) -> Result<()> {
     let masters = admin.brokers().await?.into_iter().filter(|broker| broker.broker_id == 0);
     let mut masters = masters.map(|broker| broker.broker).collect::<BTreeSet<_>>().into_iter();
     loop {
-        let spec = TopicSpec::new(topic).queues(QUEUES).latest_per_key();
+        let spec = TopicSpec::new(topic).queues(QUEUES).latest_per_key().retention(RETENTION);
         let spec = masters.next().into_iter().fold(spec, TopicSpec::on_broker);
         match admin.create_topic(spec).await {
             // Another gateway was quicker.

@@ -17,7 +17,7 @@ use ringmq::{ErrorKind, ReceiptHandle, Result, StoredMessageId, Transaction};
 use ringmq_schema::names::AMQP_COMMIT_TOPIC as TOPIC;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
@@ -31,6 +31,8 @@ const AT_A_TIME: usize = 64;
 /// What belongs to a transaction that was committed.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Decision {
+    /// The id of the transaction.
+    id: String,
     /// Stored ids of messages that nobody sees yet, in the order in which they were sent.
     pub(super) messages: Vec<String>,
     /// Groups, and the receipts of messages that they consumed.
@@ -41,10 +43,15 @@ pub(super) struct Decision {
 }
 
 impl Decision {
-    pub(super) fn new(sent: impl Iterator<Item = Transaction>, receipts: &[Receipt]) -> Decision {
+    pub(super) fn new(
+        id: String,
+        sent: impl Iterator<Item = Transaction>,
+        receipts: &[Receipt],
+    ) -> Decision {
         let receipt = |of: &Receipt| (of.group.to_string(), of.handle.to_string());
         let sent: Vec<_> = sent.map(|one| (one.id().to_string(), one)).collect();
         Decision {
+            id,
             messages: sent.iter().map(|(id, _)| id.clone()).collect(),
             receipts: receipts.iter().map(receipt).collect(),
             own: sent.into_iter().collect(),
@@ -56,7 +63,7 @@ impl Decision {
     }
 
     /// Decides that a transaction is committed, and commits all of it.
-    pub(super) async fn carry_out(&self, gateway: &Gateway, id: &str) -> Result<(), Refusal> {
+    pub(super) async fn carry_out(&self, gateway: &Gateway) -> Result<(), Refusal> {
         // A single part needs no decision: it is committed, or not.
         if self.parts() <= 1 {
             return self.apply(gateway).await.map_err(in_doubt);
@@ -65,17 +72,23 @@ impl Decision {
             Refusal::new(Condition::Internal, format!("the decision cannot be written: {error}"))
         })?;
         let begun = Instant::now();
-        let table = gateway.amqp.decisions.table(gateway).await?;
-        table.put(id, body).await.map_err(in_doubt)?;
+        let (decisions, id) = (&gateway.amqp.decisions, &self.id);
+        let table = decisions.table(gateway).await?;
+        let free = decisions.free_keys().pop();
+        let key = free.unwrap_or_else(|| id.clone());
+        table.put(&key, body).await.map_err(in_doubt)?;
         if let Err(error) = self.apply(gateway).await {
             // It is decided, and somebody finishes it.
             tracing::warn!(%error, transaction = id, "a committed transaction is carried out later");
             return Ok(());
         }
-        if begun.elapsed() < TAKE_OVER
-            && let Err(error) = table.delete(id).await
-        {
-            tracing::debug!(%error, transaction = id, "a transaction is carried out once more");
+        if begun.elapsed() < TAKE_OVER {
+            match table.delete(&key).await {
+                Ok(_) => decisions.free_keys().push(key),
+                Err(error) => {
+                    tracing::debug!(%error, transaction = id, "a transaction is carried out once more")
+                }
+            }
         }
         Ok(())
     }
@@ -112,6 +125,17 @@ impl Decision {
     }
 }
 
+/// All decisions, each with its key.
+fn open(table: &Table) -> impl Iterator<Item = (Arc<str>, Decision)> + use<> {
+    let (all, _) = table.page("", None, usize::MAX, |_| true);
+    all.into_iter().filter_map(|Found { key, value, .. }| {
+        let read = serde_json::from_slice(&value);
+        let read =
+            read.inspect_err(|error| tracing::error!(%error, %key, "a decision cannot be read"));
+        Some((key, read.ok()?))
+    })
+}
+
 /// A broker did not answer, and may have done what it was asked.
 fn in_doubt(error: ringmq::Error) -> Refusal {
     let text = format!("it is not known whether the transaction is committed: {error}");
@@ -132,12 +156,15 @@ async fn acknowledge(gateway: &Gateway, (group, handle): (String, String)) -> Re
     }
 }
 
-/// The table of decisions, by transaction, and since when this gateway knows those that are not carried out.
+/// The table of decisions, and since when this gateway knows those that are not carried out.
 #[derive(Default)]
 pub(crate) struct Decisions {
     table: OnceCell<Arc<Table>>,
+    /// Keys of decisions that this gateway has deleted. It uses them again, because brokers remember each key
+    /// for a day.
+    free_keys: Mutex<Vec<String>>,
     /// `None` until those were finished that were decided before this gateway started.
-    known: tokio::sync::Mutex<Option<HashMap<Arc<str>, Known>>>,
+    known: tokio::sync::Mutex<Option<HashMap<String, Known>>>,
 }
 
 /// Since when a decision waits to be carried out, or is carried out.
@@ -148,6 +175,10 @@ enum Known {
 }
 
 impl Decisions {
+    fn free_keys(&self) -> MutexGuard<'_, Vec<String>> {
+        self.free_keys.lock().expect("nothing panics with it locked")
+    }
+
     /// Opens the table. Creates it if nobody has committed anything yet.
     async fn table(&self, gateway: &Gateway) -> Result<&Arc<Table>> {
         let limit = gateway.config.mqtt_send_timeout;
@@ -172,41 +203,34 @@ impl Decisions {
             known.get_or_insert_default();
             return Ok(());
         };
-        let (open, _) = table.page("", None, usize::MAX, |_| true);
         let mut since = HashMap::new();
-        for found in open {
+        for (key, decision) in open(table) {
+            let id = decision.id.clone();
             let before = known.as_ref().map(|known| {
-                known.get(&found.key).copied().unwrap_or_else(|| Known::Open(Instant::now()))
+                known.get(&id).copied().unwrap_or_else(|| Known::Open(Instant::now()))
             });
             match before {
                 Some(Known::Done(at)) if at.elapsed() >= KEEP => {
-                    table.delete(&found.key).await?;
+                    table.delete(&key).await?;
                     continue;
                 }
                 Some(Known::Open(at)) if at.elapsed() >= TAKE_OVER => {}
                 Some(before) => {
-                    since.insert(found.key, before);
+                    since.insert(id, before);
                     continue;
                 }
                 None => {}
             }
-            tracing::info!(transaction = %found.key, "finishing a transaction of another gateway");
-            let is_done = match serde_json::from_slice::<Decision>(&found.value) {
-                Ok(decision) => match decision.apply(gateway).await {
-                    Ok(()) => true,
-                    Err(error) => {
-                        tracing::warn!(%error, transaction = %found.key, "a part is not committed yet");
-                        false
-                    }
-                },
+            tracing::info!(transaction = id, "finishing a transaction of another gateway");
+            let state = match decision.apply(gateway).await {
+                Ok(()) => Known::Done,
                 Err(error) => {
-                    tracing::error!(%error, transaction = %found.key, "a decision cannot be read");
-                    false
+                    // Without the decision, the parts that are left would be rolled back.
+                    tracing::warn!(%error, transaction = id, "a part is not committed yet");
+                    Known::Open
                 }
             };
-            // Otherwise it is tried again later. Without the decision, the parts that are left would be rolled back.
-            let state = if is_done { Known::Done } else { Known::Open };
-            since.insert(found.key, state(Instant::now()));
+            since.insert(id, state(Instant::now()));
         }
         *known = Some(since);
         Ok(())
@@ -218,9 +242,7 @@ impl Decisions {
         let Some(table) = self.table.get().filter(|_| !handles.is_empty()) else {
             return Vec::new();
         };
-        let (open, _) = table.page("", None, usize::MAX, |_| true);
-        let read = |found: &Found| serde_json::from_slice::<Decision>(&found.value).ok();
-        let receipts: Vec<_> = open.iter().filter_map(read).flat_map(|one| one.receipts).collect();
+        let receipts: Vec<_> = open(table).flat_map(|(_, decision)| decision.receipts).collect();
         let own = receipts.iter().filter(|(of, _)| of == group);
         let places: HashSet<&str> = own.map(|(_, handle)| without_nonce(handle)).collect();
         let is_consumed =
@@ -232,6 +254,6 @@ impl Decisions {
     pub(super) async fn has(&self, gateway: &Gateway, id: &str) -> Result<bool> {
         let Some(table) = self.existing(gateway).await? else { return Ok(false) };
         table.refresh().await?;
-        Ok(table.get(id).is_some())
+        Ok(open(table).any(|(_, decision)| decision.id == id))
     }
 }

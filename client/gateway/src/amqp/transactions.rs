@@ -163,7 +163,7 @@ impl Work {
             };
             return Err(Refusal::new(Condition::Rollback, text));
         }
-        Decision::new(self.stored.into_values(), &receipts).carry_out(gateway, &name(id)).await
+        Decision::new(name(id), self.stored.into_values(), &receipts).carry_out(gateway).await
     }
 
     /// Nobody gets the messages that were sent, and others get those that were consumed.

@@ -41,6 +41,9 @@ pub(super) struct Entry {
     /// The offset of the holder's first record, if this is a later one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) claimed: Option<u64>,
+    /// It was written a while after its client was let in.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_late: bool,
 }
 
 impl Entry {
@@ -106,6 +109,8 @@ pub(super) struct Knowledge {
     pub(super) fate: Fate,
     /// The offset of its own first record, once that was read.
     pub(super) claimed: Option<u64>,
+    /// Its client is let in, and its first record is not written yet.
+    pub(super) is_deferred: bool,
     /// The last record of the earlier connection. `None`: that has left nothing to do.
     pub(super) earlier: Option<Entry>,
     /// A late record of an earlier connection hides its own.
@@ -120,6 +125,9 @@ impl Knowledge {
             Some(entry) if entry.holder == own => {
                 self.claimed.get_or_insert(offset);
                 self.is_hidden = false;
+            }
+            Some(Entry { due_ms: None, claimed: None, is_late: false, .. }) if self.is_deferred => {
+                self.fate = Fate::Replaced;
             }
             record if self.claimed.is_none() => self.earlier = record,
             Some(entry) if entry.settled.as_deref() == Some(own) => self.fate = Fate::Settled,
@@ -143,7 +151,7 @@ mod tests {
 
     fn entry(holder: &str, due_ms: Option<u64>, settled: Option<&str>) -> Option<Entry> {
         let (will, settled) = (Some(Box::default()), settled.map(str::to_owned));
-        Some(Entry { holder: holder.to_owned(), will, due_ms, settled, claimed: None })
+        Some(Entry { holder: holder.to_owned(), will, due_ms, settled, ..Entry::default() })
     }
 
     fn after(records: Vec<Option<Entry>>) -> (Fate, bool, bool) {
@@ -168,6 +176,15 @@ mod tests {
         assert_eq!(claimed(&[again]), (Fate::Held, true, true));
         // A gateway took this one for dead.
         assert_eq!(claimed(&[entry("c/1", Some(5), Some("b/1")), newer]).0, Fate::Settled);
+    }
+
+    #[test]
+    fn a_connection_without_a_record_yields_only_to_a_newer_one() {
+        for (is_late, fate) in [(true, Fate::Held), (false, Fate::Replaced)] {
+            let mut known = Knowledge { is_deferred: true, ..Knowledge::default() };
+            known.read("b/1", 0, Some(Entry { is_late, ..Entry::default() }));
+            assert_eq!(known.fate, fate);
+        }
     }
 
     #[test]

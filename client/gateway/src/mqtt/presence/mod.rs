@@ -34,6 +34,8 @@ use tokio::time::timeout;
 
 /// How long a client waits for the table, and for the gateway of its earlier connection.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// A connection without a will needs no record if it is shorter than this.
+const SHORT: Duration = Duration::from_secs(1);
 /// Pause before the table is tried again.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -240,6 +242,10 @@ impl Presence {
         if !all.works() {
             return;
         }
+        let has_will = self.state().record.as_ref().is_some_and(|record| record.will.is_some());
+        if !has_will && all.table.get().is_some_and(|table| table.get(&self.key).is_none()) {
+            return self.defer(gateway);
+        }
         self.write_soon(gateway);
         if !self.until(PATIENCE, |known| known.claimed.is_some()).await {
             return;
@@ -263,6 +269,21 @@ impl Presence {
         }
     }
 
+    /// Writes the first record only if the client stays. Many send one message with a random id, and
+    /// brokers would remember each id for a day.
+    fn defer(self: &Arc<Self>, gateway: &Arc<Gateway>) {
+        let mut state = self.state();
+        (state.known.is_deferred, state.is_dirty) = (true, false);
+        state.record.iter_mut().for_each(|record| record.is_late = true);
+        let (gateway, presence) = (Arc::clone(gateway), Arc::clone(self));
+        tokio::spawn(async move {
+            tokio::time::sleep(SHORT).await;
+            if std::mem::take(&mut presence.state().known.is_deferred) {
+                presence.write_soon(&gateway);
+            }
+        });
+    }
+
     fn write_soon(self: &Arc<Self>, gateway: &Arc<Gateway>) {
         let (gateway, presence) = (Arc::clone(gateway), Arc::clone(self));
         tokio::spawn(async move { gateway.mqtt.presences.write(&presence).await });
@@ -271,6 +292,9 @@ impl Presence {
     /// The connection has ended. `delay`: seconds until its will is published; `None`: it is not.
     pub(crate) async fn leave(self: Arc<Self>, gateway: Arc<Gateway>, delay: Option<u32>) {
         let all = &gateway.mqtt.presences;
+        if std::mem::take(&mut self.state().known.is_deferred) {
+            return all.forget(&self);
+        }
         let will = self.state().record.as_ref().and_then(|record| record.will.clone());
         if delay.is_some() {
             let _ = timeout(gateway.config.mqtt_send_timeout, all.catch_up(&self)).await;
