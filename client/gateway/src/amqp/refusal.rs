@@ -49,7 +49,8 @@ impl Condition {
             Condition::UnattachedHandle => "amqp:session:unattached-handle",
             Condition::HandleInUse => "amqp:session:handle-in-use",
             Condition::UnknownTransaction => "amqp:transaction:unknown-id",
-            Condition::Rollback => "amqp:transaction:rollback",
+            // With `amqp:transaction:rollback`, Qpid JMS tells programs that the outcome is in doubt.
+            Condition::Rollback => "amqp:precondition-failed",
         }
     }
 }
