@@ -89,8 +89,11 @@ impl Rig {
             for group in groups {
                 let topic = format!("%DLQ%{group}");
                 wait_for_topic(&client, &topic).await;
-                let dead = read_topic(&client, &topic).await;
-                let dead: Vec<Record> = dead.into_values().flatten().collect();
+                // The topic is there before its first message.
+                let (begun, mut dead) = (Instant::now(), Vec::new());
+                while dead.is_empty() && begun.elapsed() < PATIENCE {
+                    dead.extend(read_topic(&client, &topic).await.into_values().flatten());
+                }
                 assert_eq!(dead.len(), 1, "{dead:?}");
                 assert_eq!(dead[0].body(), b"poison");
                 assert_eq!(&*dead[0].origin().unwrap().queue.topic, *group);
