@@ -20,6 +20,11 @@ pub fn read_messages(bytes: &[u8]) {
     while let Ok(Some(_)) = records::take(&mut input) {}
 }
 
+/// Reads a message of a client with gRPC.
+pub fn read_grpc(bytes: &[u8]) {
+    crate::grpc::decode(bytes);
+}
+
 /// Serves a client of MQTT that sends these bytes: everything that it asks for succeeds, or is refused
 /// where a bit of its own bytes says so.
 pub fn converse(bytes: &[u8]) {

@@ -37,6 +37,14 @@ pub(super) fn name(resource: Option<&Resource>, otherwise: Code) -> Result<Strin
     Ok(format!("{resource_namespace}%{name}"))
 }
 
+/// Decodes a message and reads it, for the fuzz target.
+pub(crate) fn decode(bytes: &[u8]) {
+    if let Ok(message) = prost::Message::decode(bytes) {
+        // Either result is right.
+        let _ = read(message, std::net::Ipv4Addr::LOCALHOST.into());
+    }
+}
+
 /// Reads a message from a producer at this address.
 pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
     let topic = name(message.topic.as_ref(), Code::IllegalTopic)?;

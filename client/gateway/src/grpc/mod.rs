@@ -31,4 +31,5 @@ mod wire;
 
 pub(crate) use held::Held;
 pub(crate) use listen::serve;
+pub(crate) use message::decode;
 pub(crate) use settings::Stream;
