@@ -72,7 +72,11 @@ pub const SUBJECTS: [Subject; 30] = [
         why_missed: "the rounds of one side differ by more than the two sides do",
         ..subject("access", "Access control and TLS")
     },
-    subject("rocketmq", "RocketMQ's Java client"),
+    Subject {
+        why_missed: "each message passes the gateway, and one that need not be durable still waits \
+                     until the disk has taken it",
+        ..subject("rocketmq", "RocketMQ's Java client")
+    },
     subject("routes", "A name server of 100 000 topics"),
     subject("devices", "Devices with MQTT at one gateway"),
 ];
