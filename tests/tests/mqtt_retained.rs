@@ -111,14 +111,19 @@ fn subscribers_of_version_5_choose_when_they_get_kept_messages_and_how() {
     client.subscribe_as("a", options(RetainHandling::DoNotSendRetained).set_rap(true));
     device.retain("a", b"3");
     assert_eq!(arrived(&mut client, 1), [kept("a", b"3")]);
+    let mut round = 0;
     eventually("the message expires", || {
         let mut late = rig.connect(1, Version::V5_0, "late");
         late.subscribe("#", 1);
-        let first = late.arrived().unwrap();
+        // The gateway may read the mark of the last round only now.
+        let first = std::iter::from_fn(|| late.arrived()).find(|one| one.retain).unwrap();
         // Messages come in the order of their names.
         assert_eq!((&*first.name, &*first.body), ("a", &b"3"[..]));
-        device.publish("c", b"end");
-        late.arrived().unwrap().name == "c"
+        round += 1;
+        let mark = round.to_string();
+        device.publish("c", mark.as_bytes());
+        let mut rest = std::iter::from_fn(|| late.arrived());
+        rest.find(|one| one.retain || one.body == mark.as_bytes()).unwrap().name == "c"
     });
     rig.end();
 }
