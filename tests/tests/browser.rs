@@ -343,13 +343,17 @@ fn check(browser: &Browser, theme: &str, page: &str) {
     for width in [390, 1280] {
         let at = format!("{page}, {theme}, {width} px");
         browser.resize(width, 900);
+        // Charts are drawn anew with the next frame.
+        eventually(&format!("{at} does not scroll sideways"), || {
+            let found = browser.run("return document.documentElement.scrollWidth");
+            found.as_u64().unwrap() <= u64::from(width)
+        });
         let found = browser.run(
-            "return [document.documentElement.scrollWidth, document.querySelectorAll('h1').length,
+            "return [document.querySelectorAll('h1').length,
                      document.querySelectorAll('[data-chart]').length, document.querySelectorAll('.uplot canvas').length]",
         );
         let number = |at: usize| found[at].as_u64().unwrap();
-        assert!(number(0) <= u64::from(width), "{at} scrolls sideways: {found}");
-        assert_eq!((number(1), number(2)), (1, number(3)), "{at}: {found}");
+        assert_eq!((number(0), number(1)), (1, number(2)), "{at}: {found}");
     }
     assert_eq!(browser.errors(), [] as [Value; 0], "{page}, {theme}");
 }
