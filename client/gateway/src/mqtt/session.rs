@@ -342,7 +342,7 @@ impl Session {
                 self.wire.accept(welcome, !self.limits.forgets_retained);
                 self.incoming =
                     numbers.incoming.into_iter().map(|id| (id, Incoming::Unsure)).collect();
-                self.releasing = numbers.releasing;
+                self.releasing = last_first(numbers.releasing);
                 self.release_earlier();
             }
             Err(refusal) => self.refuse(refusal),
@@ -502,5 +502,27 @@ impl Session {
     /// After how many seconds the will is published, if the connection ends now. `None`: it is not.
     pub(crate) fn will_delay(&self) -> Option<u32> {
         self.will
+    }
+}
+
+/// Sorts packet ids so that the oldest is the last: some clients hand a message to their program when
+/// it is released. The ids of a queue rise, and begin anew after the highest one.
+fn last_first(mut ids: Vec<u16>) -> Vec<u16> {
+    ids.sort_unstable();
+    let before = |at: usize| ids[(at + ids.len() - 1) % ids.len()];
+    let gap = |at: &usize| ids[*at].wrapping_sub(before(*at)) & (u16::MAX >> 1);
+    let oldest = (0..ids.len()).max_by_key(gap).unwrap_or(0);
+    ids.rotate_left(oldest);
+    ids.reverse();
+    ids
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn packet_ids_are_released_in_the_order_of_their_messages() {
+        assert_eq!(super::last_first(vec![40_001, 40_000, 40_005]), [40_005, 40_001, 40_000]);
+        assert_eq!(super::last_first(vec![32_768, 65_534, 65_535]), [32_768, 65_535, 65_534]);
+        assert!(super::last_first(Vec::new()).is_empty());
     }
 }
