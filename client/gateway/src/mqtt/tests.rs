@@ -251,12 +251,12 @@ fn both_sides_forget_packet_ids_of_an_earlier_connection() {
         session.admitted(Ok((&Welcome::default(), numbers)));
         let output = session.output().split();
         let release = |id: u16| [&[0x62, 2][..], &id.to_be_bytes()].concat();
-        assert!(output.ends_with(&release(if is_5 { 40_001 } else { 40_000 })), "{output:?}");
+        assert!(output.ends_with(&release(if is_5 { 40_000 } else { 40_001 })), "{output:?}");
         assert_eq!(session.has_room(), !is_5);
-        let completed = [&[0x70, 2][..], &40_001_u16.to_be_bytes()].concat();
-        assert_eq!(take(&mut session, &completed), Some(Asked::Note(Step::Completed(40_001))));
-        session.noted(Step::Completed(40_001));
-        assert_eq!(session.output().split()[..], if is_5 { release(40_000) } else { vec![] });
+        let completed = [&[0x70, 2][..], &40_000_u16.to_be_bytes()].concat();
+        assert_eq!(take(&mut session, &completed), Some(Asked::Note(Step::Completed(40_000))));
+        session.noted(Step::Completed(40_000));
+        assert_eq!(session.output().split()[..], if is_5 { release(40_001) } else { vec![] });
         // The message may be stored.
         let repeated = |id: u8| {
             let body: &[u8] = if is_5 { b"\0\x01a\0\x07\0x" } else { b"\0\x01a\0\x07x" };
