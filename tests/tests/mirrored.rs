@@ -46,7 +46,17 @@ fn java(folder: &Path, class: &str, settings: &str) -> Child {
 }
 
 impl RocketMq {
+    /// A broker ends if one of the ports beside its own is taken. Then others are tried.
     fn start(folder: &Path) -> RocketMq {
+        let attempt = |number: u32| {
+            let folder = folder.join(number.to_string());
+            std::fs::create_dir(&folder).unwrap();
+            RocketMq::try_start(&folder)
+        };
+        (0..5).find_map(attempt).expect("RocketMQ ends at each start")
+    }
+
+    fn try_start(folder: &Path) -> Option<RocketMq> {
         let (names, broker, folder_text) = (free(), free(), folder.display());
         let settings = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
         let name_server = java(folder, "org.apache.rocketmq.namesrv.NamesrvStartup", &settings);
@@ -59,15 +69,20 @@ impl RocketMq {
         );
         let programs =
             vec![name_server, java(folder, "org.apache.rocketmq.broker.BrokerStartup", &settings)];
-        let started = RocketMq { names, broker, programs };
+        let mut started = RocketMq { names, broker, programs };
+        let mut has_ended = false;
         // On a busy machine two Java programs take minutes to start.
         within(4 * PATIENCE, "RocketMQ has a broker", || {
+            has_ended = started.programs.iter_mut().any(|one| one.try_wait().unwrap().is_some());
+            if has_ended {
+                return Ok(());
+            }
             // Nobody listens at first.
             std::net::TcpStream::connect(names).map_err(|error| error.to_string())?;
             let route = Remoting::connect(names).call(105, &[("topic", "TBW102")], b"");
             if route.code == 0 { Ok(()) } else { Err(route.remark) }
         });
-        started
+        (!has_ended).then_some(started)
     }
 
     /// Stores messages with these numbers, each in the queue of its number.
