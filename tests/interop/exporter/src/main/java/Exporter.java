@@ -27,6 +27,11 @@ public final class Exporter {
     private static final int MESSAGES = 20;
 
     public static void main(String[] args) throws Exception {
+        // Threads of the clients would keep the program alive after a failure.
+        Thread.currentThread().setUncaughtExceptionHandler((thread, error) -> {
+            error.printStackTrace();
+            System.exit(1);
+        });
         DefaultMQProducer producer = new DefaultMQProducer("exported-producer");
         producer.setNamesrvAddr(args[0]);
         producer.setSendMsgTimeout(10_000);
@@ -65,8 +70,13 @@ public final class Exporter {
     }
 
     private static long behind(DefaultMQAdminExt admin) throws Exception {
-        ConsumeStats stats = admin.examineConsumeStats(GROUP, TOPIC);
-        return stats.getOffsetTable().isEmpty() ? -1 : stats.computeTotalDiff();
+        try {
+            return admin.examineConsumeStats(GROUP, TOPIC).computeTotalDiff();
+        } catch (org.apache.rocketmq.client.exception.MQClientException error) {
+            // The consumer has not asked for a queue yet.
+            check(error.getResponseCode() == 206, error.toString());
+            return -1;
+        }
     }
 
     private static int collectTopics(DefaultMQAdminExt admin) throws Exception {
