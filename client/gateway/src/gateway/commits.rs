@@ -125,7 +125,7 @@ impl Gateway {
         }
     }
 
-    /// Commits where the group begins in a queue, if that is not known yet: whoever gets the queue next
+    /// Commits where the group begins in a queue, if that is not known yet: the next consumer
     /// continues there, even if this consumer ends before it commits.
     pub(crate) async fn begin(&self, agent: &Agent, group: &str, queue: &Queue, offset: u64) {
         let is_beginning = {

@@ -38,7 +38,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// That of a user who has proved who it is. An empty name stands for the gateway itself.
+    /// Returns the identity of an authenticated user. An empty name stands for the gateway itself.
     pub(crate) async fn of(
         gateway: &Gateway,
         user: &str,

@@ -396,7 +396,7 @@ impl Session {
         }
     }
 
-    /// Who waits until the client has the message of this step.
+    /// Takes the handle that reports the delivery of the message of this step.
     pub(crate) fn take_done(&mut self, step: Step) -> Option<Done> {
         let Step::Received(id) = step else { return None };
         self.unacknowledged.get_mut(&id)?.1.take()
