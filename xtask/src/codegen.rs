@@ -46,7 +46,7 @@ fn generate() -> anyhow::Result<()> {
 /// test finds out whether it is current without this compiler.
 #[cfg(feature = "protobuf")]
 pub(crate) fn protobuf() -> anyhow::Result<()> {
-    let gateway = root().join("client/gateway");
+    let gateway = root().join("gateway");
     let found = protox::compile(["messaging.proto"], [gateway.join("proto")])?;
     let folder = gateway.join("src/grpc/generated");
     std::fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;

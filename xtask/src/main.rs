@@ -15,7 +15,7 @@ Usage: cargo xtask <task>
 
   check            formatting, clippy, documentation, tests: what .ci/run asks for first
   sim [SEED...]    the simulated world; with seeds, each is replayed with its trace
-  codegen          makes the committed code from schema/fbs and client/gateway/proto again (needs
+  codegen          makes the committed code from schema/fbs and gateway/proto again (needs
                    flatc 25.x)
   dev [ARG...]     name server and broker that stay up, data in ./ringmq-data
   faults           the suite that needs root and Debian packages; names what is missing

@@ -1,5 +1,5 @@
 //! From where on something needs attention. `ringmq doctor` and the alerts for Prometheus share
-//! these: a test compares them with `commands/alerts.yml`.
+//! these: a test compares them with `assets/alerts.yml`.
 
 /// A disk is nearly full while less than this many times its watermark is free.
 pub const WATERMARKS_FREE: u64 = 2;
@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn the_alerts_have_the_same() {
-        let alerts = include_str!("commands/alerts.yml");
+        let alerts = include_str!("../assets/alerts.yml");
         for expression in [
             format!("ringmq_disk_free_bytes < {WATERMARKS_FREE} * ringmq_disk_watermark_bytes"),
             format!("(ringmq_consumer_lag_seconds) > {GROUP_LATE_S}\n"),

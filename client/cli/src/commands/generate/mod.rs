@@ -31,13 +31,13 @@ pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
                 Failure::new(text, "name a file that does not exist, in a directory that does")
             })
         }
-        GenerateVerb::PrometheusRules => output::print(include_str!("../alerts.yml")),
+        GenerateVerb::PrometheusRules => output::print(include_str!("../../../assets/alerts.yml")),
         GenerateVerb::GrafanaDashboard => output::print(&format!("{:#}\n", dashboard::json())),
         GenerateVerb::Systemd { server: Server::Broker } => {
-            output::print(include_str!("ringmq-broker.service"))
+            output::print(include_str!("../../../assets/systemd/ringmq-broker.service"))
         }
         GenerateVerb::Systemd { server: Server::Namesrv } => {
-            output::print(include_str!("ringmq-namesrv.service"))
+            output::print(include_str!("../../../assets/systemd/ringmq-namesrv.service"))
         }
         #[cfg(target_os = "linux")]
         GenerateVerb::Config { server } => output::print(&settings::file(*server)),
@@ -53,7 +53,7 @@ mod tests {
     fn every_alert_leads_to_its_heading_in_the_runbook() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/runbook.md");
         let runbook = std::fs::read_to_string(page).unwrap();
-        let alerts = include_str!("../alerts.yml");
+        let alerts = include_str!("../../../assets/alerts.yml");
         let names = alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
         let names: Vec<&str> = names.collect();
         assert!(names.len() > 10);
