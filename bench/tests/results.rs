@@ -2,12 +2,10 @@
 //! process.
 #![cfg(target_os = "linux")]
 
-mod cluster;
-
 use std::fs;
 use std::path::Path;
 
-use cluster::{Cluster, text};
+use crate::cluster::{Cluster, text};
 use ringmq_bench::hlog::read_log;
 use ringmq_bench::outcome::Outcome;
 use ringmq_bench::record::Latencies;

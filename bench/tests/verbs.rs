@@ -1,11 +1,9 @@
 //! Every verb against real servers in this process: exit codes, `run.json`, and planted faults.
 #![cfg(target_os = "linux")]
 
-mod cluster;
-
 use std::process::Command;
 
-use cluster::{Cluster, text};
+use crate::cluster::{Cluster, text};
 use ringmq::{Client, Message};
 use ringmq_bench::payload::Template;
 use serde_json::Value;

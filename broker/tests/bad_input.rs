@@ -1,8 +1,7 @@
 //! Whatever a client sends, it loses at most its own connection. The broker tells it why and
 //! continues.
 
-mod wire;
-
+use crate::wire::{Process, Wire, data};
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{ANY_SHARD, FrameHeader};
@@ -13,7 +12,6 @@ use std::io::Write;
 use std::net::Shutdown;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use wire::{Process, Wire, data};
 
 fn header(opcode: u16, flags: u8, run_bytes: usize) -> FrameHeader {
     FrameHeader::new(opcode, flags, ANY_SHARD, Status::Ok, 7, 0, run_bytes)

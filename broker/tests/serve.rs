@@ -1,11 +1,9 @@
 //! A broker process with real TCP and a real disk: messages in, durable, and out; start and stop.
 
-mod wire;
-
+use crate::wire::{Process, Wire, data};
 use ringmq_schema::placement::shard_of_queue;
 use std::io::Read;
 use std::time::{Duration, Instant};
-use wire::{Process, Wire, data};
 
 const ANY: u16 = u16::MAX;
 

@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-mod fake;
-
-use fake::{Fake, eventually};
+use crate::fake::{Fake, eventually};
 use ringmq::{Message, Producer, Queue};
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::zerocopy::FromBytes as _;

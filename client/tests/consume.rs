@@ -2,9 +2,8 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-mod fake;
-
-use fake::{Fake, eventually};
+use crate::fake;
+use crate::fake::{Fake, eventually};
 use ringmq::Status;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Missed, MissedCause, Queue, Record, SeekTo};
 use std::collections::HashMap;

@@ -3,9 +3,7 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-mod fake;
-
-use fake::{Fake, eventually};
+use crate::fake::{Fake, eventually};
 use ringmq::{Client, Message, Producer};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

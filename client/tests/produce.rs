@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used, unused_must_use)]
 
-mod fake;
-
-use fake::{Fake, eventually};
+use crate::fake::{Fake, eventually};
 use ringmq::{Compression, Error, ErrorKind, Message, Producer, Queue, SendStatus, Status};
 use ringmq_schema::produce as wire;
 use std::collections::HashMap;

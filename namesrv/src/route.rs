@@ -562,5 +562,4 @@ fn check_topics(limits: &TableLimits, broker: &Broker, topics: usize) -> Result<
 }
 
 #[cfg(test)]
-#[path = "route_tests.rs"]
 mod tests;

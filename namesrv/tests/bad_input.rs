@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod peer;
-
-use peer::{Peer, at, config, start, topic};
+use crate::peer::{Peer, at, config, start, topic};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::connection::{Hello, HelloArgs, Ping, PingAnswer, PingArgs};
 use ringmq_schema::error::Status;

@@ -2,9 +2,8 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod peer;
-
-use peer::{Peer, at, config, hash, start, topic};
+use crate::peer;
+use crate::peer::{Peer, at, config, hash, start, topic};
 use ringmq_namesrv::NamesrvConfig;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;

@@ -2,11 +2,9 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod group;
-
-use group::broker::{Broker, State, register, step_down};
-use group::client::Client;
-use group::{PATIENCE, Servers, until};
+use crate::group::broker::{Broker, State, register, step_down};
+use crate::group::client::Client;
+use crate::group::{PATIENCE, Servers, until};
 
 /// A broker with messages of its own. Number 0 would lead without a controller.
 fn disk(number: u32) -> State {

@@ -2,10 +2,8 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod group;
-
-use group::client::{Client, Entry, message};
-use group::until;
+use crate::group::client::{Client, Entry, message};
+use crate::group::until;
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 use ringmq_schema::controller::*;
 use ringmq_schema::error::Status;

@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod peer;
-
-use peer::{PATIENCE, Peer, config, start};
+use crate::peer::{PATIENCE, Peer, config, start};
 use ringmq_schema::error::Status;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,66 +1,13 @@
-//! What users may rely on, tried through the public client on real processes: a file for each subject. One program,
-//! because each would compile the client anew, and because most tests wait more than they work.
+//! What users may rely on, tried through the public client on real processes: a folder for each
+//! subject. One program, because each would compile the client anew, and because most tests wait more
+//! than they work.
 
 mod access;
-mod amqp;
-mod attempts;
-mod away;
-mod backlog;
-mod backup;
-mod bad_input;
-mod bad_luck;
-mod blocking;
-mod certified;
-mod chaos;
-mod clients;
 mod cluster;
-mod consuming;
-mod containers;
-mod cores;
-mod damaged_files;
-mod dashboard;
-mod dashboard_access;
-mod dashboard_changes;
-mod examples;
-mod filters;
-mod frozen;
+mod consume;
 mod gateway;
-mod gateway_tables;
-mod grpc;
-mod idempotence;
-mod imports;
-mod kill_nine;
-mod killed;
-mod lookups;
-mod lost_files;
-mod messages;
-mod mixed_groups;
-mod monitors;
-mod moves;
-mod mqtt;
-mod mqtt_gateways;
-mod mqtt_retained;
-mod mqtt_sessions;
-mod name_servers;
-mod names;
-mod operator;
-mod outages;
-mod pop;
-mod producing;
-mod promoted;
-mod quotas;
-mod replicas;
-mod requests;
-mod retention;
-mod retry;
-mod rows;
-mod signatures;
-mod slave_readers;
-mod stored;
-mod tables;
-mod timers;
-mod tls;
-mod tool_settings;
-mod topics;
-mod traces;
-mod transactions;
+mod operate;
+mod produce;
+mod project;
+mod replication;
+mod storage;

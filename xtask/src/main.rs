@@ -69,18 +69,8 @@ fn check() -> anyhow::Result<()> {
 }
 
 fn sim(seeds: &[String]) -> anyhow::Result<()> {
-    let simulation = || {
-        cargo(&[
-            "test",
-            "--release",
-            "-p",
-            "ringmq-sim",
-            "--test",
-            "simulation",
-            "--",
-            "--nocapture",
-        ])
-    };
+    let simulation =
+        || cargo(&["test", "--release", "-p", "ringmq-sim", "simulation::", "--", "--nocapture"]);
     for seed in seeds {
         let _: u64 = seed.parse().with_context(|| format!("{seed:?} is no seed: give a number"))?;
     }

@@ -2,9 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod dev;
-
-use dev::{Dev, directory, ringmq, wait};
+use crate::dev::{Dev, directory, ringmq, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};

@@ -1,17 +1,14 @@
 //! Runs the commands against the servers of `ringmq dev`, and `quickstart` as a whole.
 #![cfg(target_os = "linux")]
 
-#[path = "cluster/clients.rs"]
 mod clients;
-mod dev;
-#[path = "cluster/operate.rs"]
 mod operate;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use dev::{Dev, directory, json, ringmq, signal, wait};
+use crate::dev::{Dev, directory, json, ringmq, signal, wait};
 use rustix::process::Signal;
 
 #[test]

@@ -3,14 +3,11 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-#[path = "../../tests/fake/mod.rs"]
-mod fake;
-
 use std::fs::File;
 use std::io::Read as _;
 use std::process::{Child, Command, Output, Stdio};
 
-use fake::{Fake, eventually};
+use crate::fake::{Fake, eventually};
 use ringmq::Status;
 use ringmq::{Message, Producer, Queue};
 use rustix::process::{Pid, Signal, kill_process};

@@ -1,14 +1,12 @@
 //! `cluster controller` and `cluster failover`, with one name server that is a whole controller.
 #![cfg(target_os = "linux")]
 
-mod dev;
-
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use dev::{directory, json, ringmq};
+use crate::dev::{directory, json, ringmq};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs};

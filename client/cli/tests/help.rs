@@ -1,6 +1,6 @@
 //! The help of every command has a snapshot, so that changes of the command line are visible.
 //!
-//! `INSTA_UPDATE=always cargo test -p ringmq-cli --test help` updates the snapshots.
+//! `INSTA_UPDATE=always cargo test -p ringmq-cli help::` updates the snapshots.
 
 use clap::{Command, CommandFactory as _};
 use ringmq_cli::args::Arguments;

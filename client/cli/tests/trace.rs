@@ -1,11 +1,9 @@
 //! `message trace` against the servers of `ringmq dev`.
 #![cfg(target_os = "linux")]
 
-mod dev;
-
 use std::time::{Duration, Instant};
 
-use dev::{Dev, directory, json};
+use crate::dev::{Dev, directory, json};
 use rustix::process::Signal;
 
 /// What `message trace` shows, once there are this many events. Reports are visible when they are

@@ -2,9 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod random;
-
-use random::Random;
+use crate::random::Random;
 use ringmq_access::SERVER;
 use ringmq_access::exchange::{self, Credentials, Exchange, Next};
 use ringmq_access::guard::{FAILURES_MAX, Guard, Login, NotKnown};

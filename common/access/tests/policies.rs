@@ -3,9 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-mod random;
-
-use random::Random;
+use crate::random::Random;
 use ringmq_access::scram::Keys;
 use ringmq_access::{Action, Actions, Quotas, Resource, Rule, Subject, User};
 use std::net::IpAddr;

@@ -2,9 +2,8 @@
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-mod model;
-
-use model::{Message, Random};
+use crate::model;
+use crate::model::{Message, Random};
 use ringmq_filter::{Expression, Properties, evaluate};
 
 const CASES: u64 = 100_000;

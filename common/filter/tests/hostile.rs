@@ -2,9 +2,8 @@
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-mod model;
-
-use model::Random;
+use crate::model;
+use crate::model::Random;
 use ringmq_filter::{Expression, evaluate};
 
 const WORDS: [&str; 46] = [

@@ -115,5 +115,4 @@ impl Original {
 }
 
 #[cfg(test)]
-#[path = "records_tests.rs"]
 mod tests;

@@ -408,5 +408,4 @@ impl BrokerSet {
 }
 
 #[cfg(test)]
-#[path = "decide_tests.rs"]
 mod tests;

@@ -177,5 +177,4 @@ impl View<'_> {
 }
 
 #[cfg(test)]
-#[path = "duties_tests.rs"]
 mod tests;

@@ -1,6 +1,6 @@
 """Runs scenarios with Eclipse Paho: python3 interop.py PORT,OTHER_PORT [SCENARIO...].
 
-Each runs with both versions of MQTT. The Rust half is in tests/tests/devices.rs.
+Each runs with both versions of MQTT. The Rust half is in tests/tests/interop/devices.rs.
 """
 
 import queue

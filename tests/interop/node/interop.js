@@ -1,7 +1,7 @@
 // Runs scenarios with the official client for Node.js: node interop.js ENDPOINT [SCENARIO...].
 //
 // They run at the same time. Each has a topic and a group with its name, which the Rust half in
-// tests/tests/interop.rs creates.
+// tests/tests/interop/main.rs creates.
 const { ConsumeResult, FilterExpression, Producer, PushConsumer, SimpleConsumer } = require('rocketmq-client-nodejs');
 // The client does not export what its own interface takes.
 const { FilterType, TransactionResolution } = require('rocketmq-client-nodejs/proto/apache/rocketmq/v2/definition_pb');

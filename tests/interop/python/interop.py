@@ -1,7 +1,7 @@
 """Runs scenarios with the official client for Python: python3 interop.py ENDPOINT [SCENARIO...].
 
 They run at the same time. Each has a topic and a group with its name, which the Rust half in
-tests/tests/interop.rs creates.
+tests/tests/interop/main.rs creates.
 """
 
 import os

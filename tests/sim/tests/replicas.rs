@@ -1,7 +1,7 @@
 //! A master and its slaves in the simulated world: many seeds must be clean, and planted bugs must be found.
 //!
 //! `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set which seeds are run. One is replayed with a trace by
-//! `RINGMQ_SIM_SEED=42 cargo test -p ringmq-sim --test replicas sets`, and with a planted bug if
+//! `RINGMQ_SIM_SEED=42 cargo test -p ringmq-sim replicas::sets`, and with a planted bug if
 //! `RINGMQ_SIM_BUG` names it.
 
 use ringmq_sim::replicas::{Bug, Summary, run};

@@ -1,5 +1,5 @@
 //! Runs scenarios with the official client for Rust: `interop ENDPOINT [restart]`. Each has a topic and a group with
-//! its name, which the other half in `tests/tests/interop.rs` creates.
+//! its name, which the other half in `tests/tests/interop/main.rs` creates.
 
 use rocketmq::conf::{ClientOption, ProducerOption, SimpleConsumerOption};
 use rocketmq::model::common::{FilterExpression, FilterType};

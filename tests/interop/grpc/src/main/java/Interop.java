@@ -9,7 +9,7 @@ import java.util.concurrent.Future;
 
 /**
  * Runs scenarios with the official gRPC client: {@code Interop ENDPOINT [SCENARIO...]}. They run at the
- * same time, because most of them wait. The Rust half in tests/tests/interop.rs creates their topics and
+ * same time, because most of them wait. The Rust half in tests/tests/interop/main.rs creates their topics and
  * groups, which have the names of the scenarios.
  */
 public class Interop {

@@ -4,7 +4,7 @@ import java.util.TreeSet;
 import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.apis.producer.Producer;
 
-/** One half of what a Java and a Rust program do together. The Rust half is in tests/tests/interop.rs. */
+/** One half of what a Java and a Rust program do together. The Rust half is in tests/tests/interop/main.rs. */
 final class Shared {
     private Shared() {}
 

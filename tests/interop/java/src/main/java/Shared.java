@@ -13,7 +13,7 @@ import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.remoting.RPCHook;
 
-/** One half of what a Java and a Rust program do together. The Rust half is in tests/tests/interop.rs. */
+/** One half of what a Java and a Rust program do together. The Rust half is in tests/tests/interop/main.rs. */
 final class Shared {
     private Shared() {}
 

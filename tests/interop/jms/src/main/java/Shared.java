@@ -17,7 +17,7 @@ import java.util.TreeMap;
 import java.util.TreeSet;
 import java.util.concurrent.ConcurrentHashMap;
 
-/** One half of what a JMS program and others do together. The Rust half is in tests/tests/jms.rs. */
+/** One half of what a JMS program and others do together. The Rust half is in tests/tests/interop/jms.rs. */
 final class Shared {
     private static final int ROUNDS = 100;
 

@@ -3,13 +3,9 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-#[path = "devices.rs"]
 mod devices;
-#[path = "jms.rs"]
 mod jms;
-#[path = "mirrored.rs"]
 mod mirrored;
-#[path = "stock.rs"]
 mod stock;
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};

@@ -46,7 +46,7 @@ fn the_seccomp_profile_allows_io_uring_and_nothing_that_changes_the_host() {
 /// Docker answers EPERM, Podman and gVisor ENOSYS.
 #[test]
 fn where_io_uring_is_denied_the_broker_serves_without_it() {
-    let eperm = include_str!("../samples/without-io-uring.json");
+    let eperm = include_str!("../../samples/without-io-uring.json");
     let enosys = eperm.replace("\"errnoRet\": 1", "\"errnoRet\": 38");
     assert_ne!(eperm, enosys);
     for text in [eperm, &enosys] {

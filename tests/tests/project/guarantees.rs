@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const TABLES: &str = include_str!("../../docs/guarantees.md");
+const TABLES: &str = include_str!("../../../docs/guarantees.md");
 
 /// Whether a file has this test: a function behind an attribute that makes it one.
 fn has_test(source: &str, name: &str) -> bool {
@@ -25,10 +25,7 @@ fn every_test_that_the_tables_name_exists() {
     let named: BTreeSet<(&str, &str)> = quoted.filter_map(|word| word.split_once("::")).collect();
     assert!(named.len() > 30, "{named:?}");
     for (file, name) in named {
-        let path = match file.contains('/') {
-            true => root.join(file),
-            false => root.join("tests/tests").join(file),
-        };
+        let path = root.join(file);
         let source = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"));
         assert!(has_test(&source, name), "{file} has no test {name}");
     }

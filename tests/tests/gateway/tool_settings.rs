@@ -2,7 +2,7 @@
 //! groups consume.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::gateway::beat;
+use crate::gateway::remoting::beat;
 use ringmq::{ErrorKind, GroupSpec, TopicSpec};
 use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::server::eventually;

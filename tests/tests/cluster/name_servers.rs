@@ -313,7 +313,8 @@ fn a_program_finds_its_name_servers_where_the_command_line_does() {
     let (here, web) = (list(&[&names]), Web::naming(&[&names]));
     let says = |places| {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        let test = "name_servers::a_program_finds_its_name_servers_where_the_command_line_does";
+        let test =
+            "cluster::name_servers::a_program_finds_its_name_servers_where_the_command_line_does";
         command.args([test, "--exact", "--nocapture"]).env(CHILD, "1");
         String::from_utf8(run_with(command, folder.path(), places).stdout).unwrap()
     };

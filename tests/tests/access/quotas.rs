@@ -1,7 +1,7 @@
 //! Limits of users: connections, and bytes a second in both directions.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::access::{Guarded, LIMIT, eventually_known, known, password};
+use crate::access::users::{Guarded, LIMIT, eventually_known, known, password};
 use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer};
 use ringmq_schema::error::Status;
 use ringmq_tests::server::{Process, eventually};

@@ -2,7 +2,7 @@
 //! which they sign, and the name server passes them on to a gateway that knows the cluster key.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::access::Guarded;
+use crate::access::users::Guarded;
 use ring::hmac;
 use ringmq_tests::remoting::{Answer, Remoting, gateway};
 use ringmq_tests::server::{Process, eventually, eventually_ok};

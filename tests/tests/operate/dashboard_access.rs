@@ -2,8 +2,8 @@
 //! what these may.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::access::{Guarded, password};
-use crate::dashboard::{ask, post, token};
+use crate::access::users::{Guarded, password};
+use crate::operate::dashboard::{ask, post, token};
 use ringmq_tests::server::{Process, binary, eventually};
 use std::process::Command;
 

@@ -1,7 +1,7 @@
 //! `docs/guarantees.md`, "MQTT": devices and services on real processes.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::access::{Guarded, password};
+use crate::access::users::{Guarded, password};
 use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
 use ringmq_tests::mqtt::packet::{Packet, Qos, v3_1_1};
 use ringmq_tests::mqtt::{Arrived, Mqtt, Version};

@@ -10,7 +10,7 @@ fn each_alert_comes_and_ends_with_its_cause() {
     let rules =
         Command::new(binary("ringmq")).args(["generate", "prometheus-rules"]).output().unwrap();
     std::fs::write(folder.path().join("rules.yml"), rules.stdout).unwrap();
-    std::fs::copy("tests/alerts.yml", folder.path().join("alerts.yml")).unwrap();
+    std::fs::copy("tests/faults/alerts.yml", folder.path().join("alerts.yml")).unwrap();
     let mut promtool = Command::new("promtool");
     let tested = promtool.current_dir(&folder).args(["test", "rules", "alerts.yml"]).output();
     let tested = tested.unwrap();

@@ -1,7 +1,7 @@
 //! `docs/guarantees.md`, "MQTT": client ids and wills among several gateways, and what operators do.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::mqtt_sessions::{address, resumed, site};
+use crate::gateway::mqtt_sessions::{address, resumed, site};
 use ringmq::{Client, ConnectedClient};
 use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};

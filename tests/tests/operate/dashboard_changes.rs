@@ -2,7 +2,9 @@
 //! have, and is absent from a dashboard that only reads.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::dashboard::{HOSTILE, ask, dashboard, get, page, post, run_footer, token, wait_for};
+use crate::operate::dashboard::{
+    HOSTILE, ask, dashboard, get, page, post, run_footer, token, wait_for,
+};
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
 use ringmq_tests::server::{PATIENCE, Process, binary, eventually};
 use ringmq_tests::site::Site;

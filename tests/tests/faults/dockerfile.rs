@@ -172,7 +172,7 @@ impl Drop for Container {
 #[test]
 fn the_image_runs_as_it_is_and_clients_outside_reach_it() {
     let folder = tempfile::tempdir().unwrap();
-    let text = include_str!("../../Dockerfile");
+    let text = include_str!("../../../Dockerfile");
     let steps = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let steps: Vec<(&str, &str)> = steps.map(|line| line.split_once(' ').unwrap()).collect();
     let last = steps.iter().rposition(|(instruction, _)| *instruction == "FROM").unwrap();

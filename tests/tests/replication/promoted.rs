@@ -1,7 +1,7 @@
 //! What waits in a set when its master is lost: offsets, popped and delayed messages, transactions.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replicas::{SET, Set, TOPIC};
+use crate::replication::replicas::{SET, Set, TOPIC};
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, PullConsumer, Resolution, TopicSpec,
 };

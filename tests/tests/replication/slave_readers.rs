@@ -1,7 +1,7 @@
 //! Consumers that read from the slave of a set: because their master is gone, or because it sends them there.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replicas::{SET, Set, TOPIC, number};
+use crate::replication::replicas::{SET, Set, TOPIC, number};
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
 use ringmq_tests::server::{PATIENCE, eventually_ok};
 use std::collections::BTreeSet;

@@ -1,0 +1,6 @@
+//! The verbs of the load generator, against real servers.
+
+#[cfg(target_os = "linux")]
+mod cluster;
+mod results;
+mod verbs;

@@ -1,0 +1,16 @@
+//! The program `ringmq`, as users run it.
+
+mod brokers;
+mod cluster;
+mod consume;
+mod controller;
+#[cfg(target_os = "linux")]
+mod dev;
+mod exit_codes;
+#[cfg(target_os = "linux")]
+#[path = "../../tests/fake/mod.rs"]
+mod fake;
+mod help;
+mod log;
+mod trace;
+mod tune;

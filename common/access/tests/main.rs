@@ -1,0 +1,6 @@
+//! Passwords and ACLs, through the public items of the crate.
+
+mod passwords;
+mod policies;
+mod random;
+mod server_topics;

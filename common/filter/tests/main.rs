@@ -1,0 +1,7 @@
+//! SQL92 filters, against a model and against hostile input.
+
+mod against_model;
+mod hostile;
+mod meaning;
+mod model;
+mod refused;

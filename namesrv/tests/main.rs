@@ -1,0 +1,12 @@
+//! A name server and its controller, through their wire.
+
+mod bad_input;
+mod brokers;
+mod controller;
+mod controller_input;
+mod controller_model;
+mod gateways;
+#[cfg(target_os = "linux")]
+mod group;
+mod peer;
+mod process;

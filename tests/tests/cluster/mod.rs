@@ -1,0 +1,11 @@
+//! Several brokers and name servers, of which some are offline, frozen or at another address.
+
+mod bad_input;
+mod bad_luck;
+mod crashes;
+mod frozen;
+mod killed;
+mod moves;
+mod name_servers;
+mod offline;
+mod outages;

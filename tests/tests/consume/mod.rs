@@ -1,0 +1,10 @@
+//! Receiving: consumer groups, filters, retries, pop and look-ups.
+
+mod attempts;
+mod backlog;
+mod chaos;
+mod filters;
+mod groups;
+mod lookups;
+mod pop;
+mod retry;

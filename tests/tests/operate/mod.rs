@@ -1,0 +1,8 @@
+//! What operators see and use: the dashboard, lists of clients, containers.
+
+mod clients;
+mod containers;
+mod dashboard;
+mod dashboard_access;
+mod dashboard_changes;
+mod operator;

@@ -1,0 +1,5 @@
+//! The repository itself: its examples, its imports and its manual.
+
+mod examples;
+mod guarantees;
+mod imports;

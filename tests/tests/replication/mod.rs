@@ -1,0 +1,5 @@
+//! Replica sets: what is acknowledged survives its master.
+
+mod promoted;
+mod replicas;
+mod slave_readers;
