@@ -1,4 +1,4 @@
-# A name server and a broker in one container, with messages in the volume /data. docs/containers.md says how to run it.
+# A name server and a broker in one container, with messages in the volume /data. docs/operating/containers.md says how to run it.
 
 FROM rust:1-bookworm AS build
 WORKDIR /src

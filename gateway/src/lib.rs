@@ -2,7 +2,7 @@
 //!
 //! A gateway stands between: it speaks RocketMQ's two protocols, MQTT and AMQP 1.0 with those clients, and
 //! is an ordinary client of the brokers. It keeps nothing on disk, so any number of them can run, and one
-//! can be replaced at any time. `docs/rocketmq.md`, `docs/mqtt.md` and `docs/jms.md` say what works.
+//! can be replaced at any time. `docs/clients/rocketmq.md`, `docs/clients/mqtt.md` and `docs/clients/jms.md` say what works.
 //!
 //! | in `src/` | |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! A name server, a broker with small segments, and clients: most rules of `docs/guarantees.md` are
+//! A name server, a broker with small segments, and clients: most rules of `docs/internals/guarantees.md` are
 //! tested on them.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 

@@ -124,7 +124,7 @@ const FILTERS: [(&str, IsWanted); 6] = [
     ("missing IS NULL", |_| true),
 ];
 
-/// `docs/guarantees.md`, "SQL92".
+/// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn filters_return_the_same_from_memory_from_disk_and_after_a_restart() {
     const COUNT: u64 = 2000;
@@ -288,7 +288,7 @@ fn refusal(answer: &Answer) -> (Status, String) {
     (answer.status, refusal.message().unwrap().to_owned())
 }
 
-/// `docs/guarantees.md`, "SQL92": the refusal of a bad expression shows the position of the fault.
+/// `docs/internals/guarantees.md`, "SQL92": the refusal of a bad expression shows the position of the fault.
 #[test]
 fn bad_filters_are_refused() {
     let mut desk = Desk::open(config(), Files::default());
@@ -360,7 +360,7 @@ fn too_many_tags_are_refused_wherever_a_filter_is_given() {
     is_refused(&desk.take(sent).unwrap(), &["22 bytes", "at most 20", "max_filter_bytes"]);
 }
 
-/// `docs/guarantees.md`, "same subscription". Spelling does not matter.
+/// `docs/internals/guarantees.md`, "same subscription". Spelling does not matter.
 #[test]
 fn members_subscribe_alike_whatever_the_spelling() {
     let mut desk = Desk::open(config(), Files::default());

@@ -15,7 +15,7 @@
 //! | `hub.rs` | what all connections share |
 //! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
 //!
-//! `docs/jms.md` says what works.
+//! `docs/clients/jms.md` says what works.
 
 mod client;
 mod codec;

@@ -15,7 +15,7 @@
 //! | `shared.rs` | subscriptions that several clients share |
 //! | `retained.rs` | messages that are kept for later subscribers |
 //!
-//! What has to outlive a gateway is in tables that all gateways read. `docs/mqtt.md` says what works.
+//! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
 
 mod admission;
 mod connection;

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "TLS": encrypted connections between all processes, and what each mistake is answered with.
+//! `docs/internals/guarantees.md`, "TLS": encrypted connections between all processes, and what each mistake is answered with.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message, Tls, TopicSpec};

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "killed broker": one of two brokers is killed while producers send at a
+//! `docs/internals/guarantees.md`, "killed broker": one of two brokers is killed while producers send at a
 //! fixed rate.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

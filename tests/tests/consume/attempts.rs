@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "orderly result": the group counts the attempts of a message, not a
+//! `docs/internals/guarantees.md`, "orderly result": the group counts the attempts of a message, not a
 //! member.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

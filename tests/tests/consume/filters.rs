@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "tags" and "SQL92": through the public client against real processes, from
+//! `docs/internals/guarantees.md`, "tags" and "SQL92": through the public client against real processes, from
 //! memory and from disk.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -181,7 +181,7 @@ async fn check_push(client: &Client, group: &str, filter: Filter, wanted: Wanted
     assert_eq!(*seen.lock().unwrap(), expected, "{group}");
 }
 
-/// `docs/guarantees.md`, "tags".
+/// `docs/internals/guarantees.md`, "tags".
 #[test]
 fn tags_are_exact() {
     assert_eq!(
@@ -194,7 +194,7 @@ fn tags_are_exact() {
     with_memory_and_disk(&filters, 1, |_| {});
 }
 
-/// `docs/guarantees.md`, "SQL92".
+/// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn sql_selects_exactly() {
     let filters: Vec<(Filter, Wanted)> =
@@ -205,7 +205,7 @@ fn sql_selects_exactly() {
     });
 }
 
-/// `docs/guarantees.md`, "SQL92" and "same subscription".
+/// `docs/internals/guarantees.md`, "SQL92" and "same subscription".
 #[test]
 fn a_bad_expression_is_refused_with_its_position() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "id": messages are found by unique id, stored id, key and time, also after
+//! `docs/internals/guarantees.md`, "id": messages are found by unique id, stored id, key and time, also after
 //! `kill -9`.
 //!
 //! 2 brokers with 2 shards each and small segments, so that most of what is looked up lies in sealed ones.

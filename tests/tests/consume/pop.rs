@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "pop": through the public client and real processes.
+//! `docs/internals/guarantees.md`, "pop": through the public client and real processes.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{

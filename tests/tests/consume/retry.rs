@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "failed messages": concurrent and orderly listeners, slow ones, and dead
+//! `docs/internals/guarantees.md`, "failed messages": concurrent and orderly listeners, slow ones, and dead
 //! letters.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -105,7 +105,7 @@ async fn until_consumed(client: &Client) {
     }
 }
 
-/// `docs/guarantees.md`, "concurrent result".
+/// `docs/internals/guarantees.md`, "concurrent result".
 #[test]
 fn concurrent_result_a_failed_message_comes_again_after_the_groups_pauses_and_then_is_a_dead_letter()
  {
@@ -215,7 +215,7 @@ fn a_panic_is_a_failure_and_a_message_that_succeeds_at_last_is_no_dead_letter() 
     site.end();
 }
 
-/// `docs/guarantees.md`, "orderly result": the queue retries the message, and the next ones wait.
+/// `docs/internals/guarantees.md`, "orderly result": the queue retries the message, and the next ones wait.
 #[test]
 fn orderly_result_the_queue_waits_for_a_message_and_after_the_limit_goes_on() {
     let folder = tempfile::tempdir().unwrap();
@@ -253,7 +253,7 @@ fn orderly_result_the_queue_waits_for_a_message_and_after_the_limit_goes_on() {
     site.end();
 }
 
-/// `docs/guarantees.md`, "orderly result": a message group waits, others of its queue do not.
+/// `docs/internals/guarantees.md`, "orderly result": a message group waits, others of its queue do not.
 #[test]
 fn orderly_result_only_the_message_group_waits() {
     let folder = tempfile::tempdir().unwrap();
@@ -313,7 +313,7 @@ fn orderly_result_only_the_message_group_waits() {
     site.end();
 }
 
-/// `docs/guarantees.md`, "slow listener": here after 100 ms instead of 15 min.
+/// `docs/internals/guarantees.md`, "slow listener": here after 100 ms instead of 15 min.
 #[test]
 fn a_slow_listener_is_given_up_and_its_message_comes_again() {
     let folder = tempfile::tempdir().unwrap();
@@ -352,7 +352,7 @@ fn a_slow_listener_is_given_up_and_its_message_comes_again() {
     site.end();
 }
 
-/// `docs/guarantees.md`, "slow listener": one blocked message never blocks another queue.
+/// `docs/internals/guarantees.md`, "slow listener": one blocked message never blocks another queue.
 #[test]
 fn a_stuck_message_holds_no_other_queue() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "full disk": below the watermark sends are refused with a retryable
+//! `docs/internals/guarantees.md`, "full disk": below the watermark sends are refused with a retryable
 //! status, and stored messages stay readable. Sends are taken again when retention or a deletion
 //! has made room.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/operations.md`, in a network of their own, where the usual ports are free.
+//! Runs the commands of `docs/operating/operations.md`, in a network of their own, where the usual ports are free.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_tests::server::binary;
@@ -12,7 +12,7 @@ fn commands(page: &str) -> String {
 
 #[test]
 fn every_command_of_the_operations_page_works() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating/operations.md");
     let commands = commands(&std::fs::read_to_string(page).unwrap());
     assert!(commands.lines().count() > 20, "{commands}");
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

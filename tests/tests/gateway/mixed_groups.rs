@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "RocketMQ's clients": groups that have RocketMQ's clients and RingMQ's own at the same
+//! `docs/internals/guarantees.md`, "RocketMQ's clients": groups that have RocketMQ's clients and RingMQ's own at the same
 //! time.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "MQTT": devices and services on real processes.
+//! `docs/internals/guarantees.md`, "MQTT": devices and services on real processes.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::access::users::{Guarded, password};

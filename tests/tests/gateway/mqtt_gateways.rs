@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "MQTT": client ids and wills among several gateways, and what operators do.
+//! `docs/internals/guarantees.md`, "MQTT": client ids and wills among several gateways, and what operators do.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::gateway::mqtt_sessions::{address, resumed, site};

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "MQTT": messages that are kept for later subscribers, on real processes.
+//! `docs/internals/guarantees.md`, "MQTT": messages that are kept for later subscribers, on real processes.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, RetainHandling, SubOpts};

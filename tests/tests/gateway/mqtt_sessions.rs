@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "MQTT": sessions that outlive connections, gateways and brokers.
+//! `docs/internals/guarantees.md`, "MQTT": sessions that outlive connections, gateways and brokers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_tests::mqtt::packet::{Packet, ReceiveMaximum, v5_0};

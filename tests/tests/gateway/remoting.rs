@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "RocketMQ's clients": the gateway as they see it.
+//! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as they see it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, Record, TopicSpec};

@@ -139,7 +139,7 @@ fn jms_uses_tls() {
     let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
     let gateway = gateway(&site.namesrv(), &files.each_ref().map(String::as_str));
-    // As docs/jms.md says.
+    // As docs/clients/jms.md says.
     let store = folder.path().join("trust.p12");
     let mut keytool = Command::new("keytool");
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "idempotence": what is sent again is stored once, over `kill -9` too.
+//! `docs/internals/guarantees.md`, "idempotence": what is sent again is stored once, over `kill -9` too.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "Message": parts, sizes, ids and times, at their limits and beyond.
+//! `docs/internals/guarantees.md`, "Message": parts, sizes, ids and times, at their limits and beyond.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "names": other names are refused before they reach the disk.
+//! `docs/internals/guarantees.md`, "names": other names are refused before they reach the disk.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ErrorKind, Filter, Message, TopicSpec};

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "modes" and "batch": the ways to send a message.
+//! `docs/internals/guarantees.md`, "modes" and "batch": the ways to send a message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Compression, ErrorKind, Message, TopicSpec};

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "Requests and replies".
+//! `docs/internals/guarantees.md`, "Requests and replies".
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "delay": 18 levels or any time up to 40 days, never early, recalled before
+//! `docs/internals/guarantees.md`, "delay": 18 levels or any time up to 40 days, never early, recalled before
 //! delivery, over `kill -9` and restarts.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "topic", "queue", "write permission": a topic keeps its settings.
+//! `docs/internals/guarantees.md`, "topic", "queue", "write permission": a topic keeps its settings.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{
@@ -358,7 +358,7 @@ fn a_topic_made_again_shows_nothing_of_the_one_before() {
     site.end();
 }
 
-/// `docs/guarantees.md`, "write permission": taken from one broker, which producers avoid then.
+/// `docs/internals/guarantees.md`, "write permission": taken from one broker, which producers avoid then.
 #[test]
 fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "trace": what clients report about messages, and that it costs no message.
+//! `docs/internals/guarantees.md`, "trace": what clients report about messages, and that it costs no message.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{

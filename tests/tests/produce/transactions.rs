@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "transaction": nobody gets a message before its commit, every commit that was acknowledged is
+//! `docs/internals/guarantees.md`, "transaction": nobody gets a message before its commit, every commit that was acknowledged is
 //! there, and brokers ask for what nobody ended.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

@@ -125,7 +125,7 @@ fn the_small_programs_do_what_they_describe() {
 #[test]
 fn the_pages_name_each_small_program() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let pages = ["README.md", "docs/rust.md"].map(|page| format!("{root}/{page}"));
+    let pages = ["README.md", "docs/clients/rust.md"].map(|page| format!("{root}/{page}"));
     let pages = pages.map(|page| std::fs::read_to_string(page).unwrap());
     for file in std::fs::read_dir(format!("{root}/client/examples")).unwrap() {
         let file = file.unwrap().file_name().into_string().unwrap();

@@ -1,10 +1,10 @@
-//! `docs/guarantees.md` names the test of each rule: each of them exists.
+//! `docs/internals/guarantees.md` names the test of each rule: each of them exists.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const TABLES: &str = include_str!("../../../docs/guarantees.md");
+const TABLES: &str = include_str!("../../../docs/internals/guarantees.md");
 
 /// Whether a file has this test: a function behind an attribute that makes it one.
 fn has_test(source: &str, name: &str) -> bool {

@@ -1,4 +1,4 @@
-//! `docs/guarantees.md`, "retention": per topic, by time and by bytes, in whole segments. Stored
+//! `docs/internals/guarantees.md`, "retention": per topic, by time and by bytes, in whole segments. Stored
 //! messages stay readable. A consumer below the earliest offset is told, continues there, and is
 //! counted.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.

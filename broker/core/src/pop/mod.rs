@@ -1,5 +1,5 @@
 //! Long polls that hand out messages one by one, each with a receipt of its own
-//! (`docs/guarantees.md`, "pop").
+//! (`docs/internals/guarantees.md`, "pop").
 //!
 //! Invariants:
 //! - a message is handed out only after the device has taken the record of it: after kill -9 it is

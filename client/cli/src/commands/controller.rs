@@ -330,9 +330,9 @@ fn epoch(status: ControllerStatus, set: &str) -> Option<(u32, Option<u32>)> {
 
 fn no_controller(error: ringmq::Error) -> Failure {
     let advice = match error.kind() {
-        ErrorKind::Unsupported => {
-            Some("start three name servers with --controller; docs/replication.md says how")
-        }
+        ErrorKind::Unsupported => Some(
+            "start three name servers with --controller; docs/operating/replication.md says how",
+        ),
         ErrorKind::NotFound => Some("`ringmq cluster controller` lists the sets"),
         _ => None,
     };

@@ -1,4 +1,4 @@
-//! Rules of `docs/guarantees.md` about groups: where one starts, where a reset sets it, who owns
+//! Rules of `docs/internals/guarantees.md` about groups: where one starts, where a reset sets it, who owns
 //! which queue, how large the lag is, and what pull and broadcasting consumers add.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 

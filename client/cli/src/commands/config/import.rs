@@ -72,7 +72,7 @@ fn equal(key: &str) -> Equal {
             Not("RingMQ has other files: choose an empty directory as data_dir")
         }
         "aclEnable" | "authenticationEnabled" | "authorizationEnabled" | "tlsEnable" => {
-            Not("see \"Secure\" in docs/operations.md")
+            Not("see \"Secure\" in docs/operating/operations.md")
         }
         _ => Not(OTHER),
     }
@@ -105,7 +105,7 @@ pub(super) fn run(file: &Path, global: &Global) -> Result<(), Failure> {
 
 fn to_toml(taken: &[Taken]) -> String {
     let mut text = "# From a broker.conf of RocketMQ. The broker listens on loopback until `listen` is set: see\n\
-                    # \"Secure\" in docs/operations.md.\n"
+                    # \"Secure\" in docs/operating/operations.md.\n"
         .to_owned();
     for Taken { key, value, from } in taken {
         text.push_str(&format!("{key} = {value:?} # {from}\n"));

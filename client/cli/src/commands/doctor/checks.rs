@@ -167,7 +167,7 @@ fn certificate(name: &str, expiry_s: f64, found: &mut Findings) {
             true => (Warning, format!("expires in {}", age(Duration::from_secs(left_s as u64)))),
             false => (Critical, "has expired".to_owned()),
         };
-        let advice = "renew it: see docs/tls.md";
+        let advice = "renew it: see docs/operating/tls.md";
         let text = format!("its certificate {text}");
         found.add(urgency, name, text, advice, "RingmqCertificateExpires");
     }

@@ -1,4 +1,4 @@
-//! Compares `docs/metrics.md` with the metrics that the servers have.
+//! Compares `docs/reference/metrics.md` with the metrics that the servers have.
 //!
 //! `INSTA_UPDATE=always cargo test -p ringmq-cli metrics` writes the page again.
 
@@ -68,7 +68,7 @@ fn name_servers() -> String {
 
 #[test]
 fn the_page_lists_every_metric() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
     let page = std::fs::read_to_string(path).unwrap();
     let (above, _) = page.split_once(BEGIN).expect("the heading of the first table");
     let (brokers, names, gateways) = (brokers(), name_servers(), gateways());
