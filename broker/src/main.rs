@@ -4,7 +4,6 @@
 //! and SIGINT stop the broker in order. It exits with 0 then, with 1 if the broker cannot start or
 //! does not stop in time, and with 2 for bad settings.
 
-use std::io::IsTerminal;
 use std::process::ExitCode;
 
 /// The log is written from the blocks of this allocator.
@@ -12,11 +11,5 @@ use std::process::ExitCode;
 static ALLOCATOR: ringmq_blocks::BlockAllocator = ringmq_blocks::BlockAllocator;
 
 fn main() -> ExitCode {
-    let filter = tracing_subscriber::EnvFilter::try_from_env("RINGMQ_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info,glommio::sys::uring=error"));
-    // Colours are for people, not for files.
-    let ansi = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(ansi);
-    log.with_writer(std::io::stderr).init();
-    ringmq_broker::program::main(std::env::args_os())
+    ringmq_broker::program::main(std::env::args_os().collect())
 }

@@ -1,5 +1,5 @@
-//! The program of a broker: settings, signals, and starts in another role. `ringmq-broker` runs it, and
-//! so does `ringmq dev --brokers 3` for each broker.
+//! The program of a broker: settings, signals, and starts in another role. `ringmq-broker` and
+//! `ringmq broker` run it, and so does `ringmq dev --brokers 3` for each broker.
 
 use crate::config::live::CHANGES;
 use crate::config::{ConfigError, Layers, command};
@@ -20,7 +20,8 @@ const LAST_WORDS: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Runs a broker until it is told to stop. `arguments` begin with the name of the program.
-pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+pub fn main(arguments: Vec<OsString>) -> ExitCode {
+    ringmq_service::start_logging("info,glommio::sys::uring=error");
     let matches = command().get_matches_from(arguments);
     let found = layers(&matches).and_then(|below| Ok((with_changes(&below)?, below)));
     let (layers, below) = match found {

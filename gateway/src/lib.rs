@@ -43,6 +43,7 @@ mod metrics;
 pub mod mirror;
 mod mqtt;
 mod pairs;
+pub mod program;
 mod receivers;
 mod register;
 mod relayed;

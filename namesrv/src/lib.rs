@@ -21,6 +21,7 @@ pub mod controller;
 mod gateways;
 mod http;
 pub mod liveness;
+pub mod program;
 pub mod route;
 pub mod server;
 pub mod service;

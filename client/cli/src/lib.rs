@@ -8,7 +8,8 @@
 //! - every error says what to try.
 //!
 //! It uses only what a user's own program could use, with two exceptions on Linux, where the broker
-//! runs: `dev` and `quickstart` start servers in this process, and `log` reads a broker's files.
+//! runs: `dev`, `quickstart` and the verbs of the servers start them in this process, and
+//! `log` reads a broker's files.
 
 #![forbid(unsafe_code)]
 
@@ -23,5 +24,6 @@ pub mod program;
 pub mod record_format;
 #[cfg(target_os = "linux")]
 pub mod servers;
+pub mod start;
 pub mod thresholds;
 pub mod values;

@@ -12,5 +12,6 @@ mod exit_codes;
 mod fake;
 mod help;
 mod log;
+mod servers;
 mod trace;
 mod tune;

@@ -5,6 +5,7 @@
 mod bounded;
 pub mod cluster_key;
 mod exposition;
+mod logging;
 pub mod settings;
 mod strangers;
 mod supervisor;
@@ -12,5 +13,6 @@ pub mod tls;
 
 pub use bounded::Bounded;
 pub use exposition::{plain, respond};
+pub use logging::start_logging;
 pub use strangers::{Guards, keep_out};
 pub use supervisor::Supervisor;

@@ -33,7 +33,7 @@ pub use message::{Find, Get, MessageVerb, Print};
 #[cfg(target_os = "linux")]
 pub use mirror::Mirror;
 pub use operate::{Bundle, ConfigVerb, Top};
-pub use server::{Dev, DevBroker, Flush, Quickstart};
+pub use server::{Dev, Flush, Quickstart, ServerFlags};
 pub use timer::{Pending, Recall, TimerVerb};
 pub use topic::{Consume, Create, Kind, Produce, Request, Rights, Settings, TopicVerb};
 pub use transaction::{OpenTransactions, TransactionIds, TxVerb};
@@ -123,13 +123,21 @@ pub enum Noun {
     /// Run a name server and a broker on this machine, with data in ./ringmq-data
     #[cfg(target_os = "linux")]
     Dev(Dev),
-    /// One of the brokers of `dev --brokers`; takes the arguments of ringmq-broker
-    #[cfg(target_os = "linux")]
-    #[command(hide = true, disable_help_flag = true)]
-    DevBroker(DevBroker),
     /// Send a million durable messages through a temporary cluster, check them, and clean up
     #[cfg(target_os = "linux")]
     Quickstart(Quickstart),
+    /// Run a name server: the same as ringmq-namesrv, with its flags and exit codes
+    #[cfg(target_os = "linux")]
+    #[command(disable_help_flag = true)]
+    Namesrv(ServerFlags),
+    /// Run a broker: the same as ringmq-broker, with its flags and exit codes
+    #[cfg(target_os = "linux")]
+    #[command(disable_help_flag = true)]
+    Broker(ServerFlags),
+    /// Run a gateway for RocketMQ, MQTT and JMS: the same as ringmq-gateway, with its flags and exit codes
+    #[cfg(target_os = "linux")]
+    #[command(disable_help_flag = true)]
+    Gateway(ServerFlags),
     /// Find what needs attention in the cluster, and say what to do first
     #[command(after_help = "Exits with 1 if something needs attention.")]
     Doctor,
@@ -195,7 +203,7 @@ impl Noun {
     pub fn runs_servers(&self) -> bool {
         #[cfg(target_os = "linux")]
         {
-            matches!(self, Noun::Dev(_) | Noun::DevBroker(_))
+            matches!(self, Noun::Dev(_))
         }
         #[cfg(not(target_os = "linux"))]
         {

@@ -110,11 +110,11 @@ pub struct Dev {
     pub flush: Flush,
 }
 
-/// `dev-broker`.
+/// `broker`, `namesrv` and `gateway`.
 #[derive(Debug, Args)]
-pub struct DevBroker {
-    /// Arguments of ringmq-broker
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+pub struct ServerFlags {
+    /// Flags of the server: its --help lists them
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
     pub arguments: Vec<OsString>,
 }
 

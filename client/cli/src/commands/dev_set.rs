@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::interrupt::Interrupt;
 use super::{dev, joined, with_client};
-use crate::args::{Dev, DevBroker, Flush, Global};
+use crate::args::{Dev, Flush, Global};
 use crate::failure::Failure;
 use crate::output;
 use crate::servers::NAMESRV_FAILED;
@@ -26,16 +26,6 @@ const COPY: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(100);
 /// Folder of the first broker.
 const FIRST: &str = "broker-0";
-
-/// One of the brokers, as `ringmq dev-broker`.
-pub(super) fn run_broker(args: DevBroker) -> Result<(), Failure> {
-    // Without `dev`, nobody would stop it.
-    set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
-    let name = std::iter::once("ringmq-broker".into());
-    let code = ringmq_broker::program::main(name.chain(args.arguments));
-    // Its own exit codes say more than those of commands.
-    std::process::exit(if code == std::process::ExitCode::SUCCESS { 0 } else { 1 })
-}
 
 /// Refuses to start one broker beside the data of several.
 pub(super) fn refuse_set(data: &Path) -> Result<(), Failure> {

@@ -33,6 +33,8 @@ mod produce;
 #[cfg(target_os = "linux")]
 mod quickstart;
 mod request;
+#[cfg(target_os = "linux")]
+pub(crate) mod server;
 mod stdout;
 mod timer;
 mod top;
@@ -70,7 +72,11 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
         #[cfg(target_os = "linux")]
         Noun::Dev(args) => dev::run(&args, &global),
         #[cfg(target_os = "linux")]
-        Noun::DevBroker(args) => dev_set::run_broker(args),
+        Noun::Broker(_) => Err(server::misplaced_options("broker")),
+        #[cfg(target_os = "linux")]
+        Noun::Namesrv(_) => Err(server::misplaced_options("namesrv")),
+        #[cfg(target_os = "linux")]
+        Noun::Gateway(_) => Err(server::misplaced_options("gateway")),
         #[cfg(target_os = "linux")]
         Noun::Quickstart(args) => quickstart::run(&args, &global),
         #[cfg(target_os = "linux")]

@@ -15,14 +15,21 @@ pub(super) fn page() -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-/// Writes a page for each command, such as `ringmq-topic-create.1`, and for the broker.
+/// Writes a page for each command, such as `ringmq-topic-create.1`, and for each server.
 pub(super) fn pages(directory: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(directory)?;
     let mut command = Arguments::command();
     command.build();
     write(&command, "ringmq", directory)?;
     #[cfg(target_os = "linux")]
-    write(&ringmq_broker::config::command(), "ringmq-broker", directory)?;
+    for server in [
+        ringmq_broker::config::command(),
+        ringmq_namesrv::program::command(),
+        ringmq_gateway::program::command(),
+    ] {
+        // It replaces the page of the verb, which has the same name and does not list the flags.
+        write(&server, server.get_name(), directory)?;
+    }
     Ok(())
 }
 

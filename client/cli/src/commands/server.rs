@@ -1,0 +1,40 @@
+//! `broker`, `namesrv` and `gateway`: the programs of the servers, with their own flags, environment
+//! and exit codes.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use rustix::process::{Signal, set_parent_process_death_signal};
+
+use crate::failure::Failure;
+
+/// Runs the server that the first argument names, if it names one.
+pub(crate) fn run(words: &[OsString]) -> Option<ExitCode> {
+    let verb = words.get(1)?.to_str()?;
+    let program: fn(Vec<OsString>) -> ExitCode = match verb {
+        "broker" => ringmq_broker::program::main,
+        "namesrv" => ringmq_namesrv::program::main,
+        "gateway" => ringmq_gateway::program::main,
+        "dev-broker" => broker_of_dev,
+        _ => return None,
+    };
+    let name = std::iter::once(format!("ringmq {verb}").into());
+    Some(program(name.chain(words[2..].iter().cloned()).collect()))
+}
+
+/// One of the brokers of `dev --brokers`.
+fn broker_of_dev(arguments: Vec<OsString>) -> ExitCode {
+    // Without `dev`, nobody would stop it.
+    if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {
+        eprintln!("ringmq dev-broker: cannot tie the broker to `ringmq dev`: {error}");
+        return ExitCode::FAILURE;
+    }
+    ringmq_broker::program::main(arguments)
+}
+
+/// The failure when global options stand before a server's verb: the server would not see them.
+pub(super) fn misplaced_options(verb: &str) -> Failure {
+    let message = format!("`{verb}` takes none of the global options");
+    let advice = format!("put its flags after `{verb}`; `ringmq {verb} --help` lists them");
+    Failure::usage(message, advice)
+}

@@ -1,0 +1,99 @@
+//! `ringmq namesrv`, `ringmq broker` and `ringmq gateway`: one installed program runs a whole cluster.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::dev::{directory, ringmq, signal, wait};
+
+/// A running server and the address in its ready line. It is killed if it is dropped.
+struct Server(Child, String);
+
+impl Server {
+    fn start(arguments: &[&str]) -> Server {
+        let mut child = ringmq().args(arguments).stdout(Stdio::piped()).spawn().unwrap();
+        let ready = BufReader::new(child.stdout.take().unwrap()).lines().next();
+        let mut server = Server(child, String::new());
+        let ready = ready.expect("it gets ready").unwrap();
+        server.1 = ready.split(' ').find_map(|word| word.strip_prefix("listen=")).unwrap().into();
+        server
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_three_servers_form_a_cluster_and_stop_on_sigterm() {
+    let folder = directory();
+    let names = Server::start(&["namesrv", "--listen=127.0.0.1:0", "--http-listen=off"]);
+    // `--namesrv` is a global option of commands too: it must reach the server.
+    let broker = Server::start(&[
+        "broker",
+        "--namesrv",
+        &names.1,
+        "--broker=only",
+        "--port=0",
+        "--http-listen=off",
+        "--shards=1",
+        "--cores=1",
+        "--segment-bytes=16 MiB",
+        "--zero-ahead-bytes=0",
+        "--disk-free-bytes=64 MiB",
+        "--data-dir",
+        folder.path().to_str().unwrap(),
+    ]);
+    let gateway = Server::start(&[
+        "gateway",
+        "--namesrv",
+        &names.1,
+        "--listen=127.0.0.1:0",
+        "--grpc-port=any",
+        "--mqtt-port=any",
+        "--amqp-port=any",
+        "--broker-port=0",
+        "--http-listen=off",
+    ]);
+    let listed = ["--namesrv", &names.1, "--timeout", "60s", "cluster", "brokers"];
+    let listed = String::from_utf8(ringmq().args(listed).output().unwrap().stdout).unwrap();
+    assert!(listed.contains("only") && listed.contains(&broker.1), "{listed}");
+    for mut server in [gateway, broker, names] {
+        signal(&server.0, Signal::TERM);
+        assert_eq!(wait(&mut server.0, Duration::from_secs(60)), Some(0));
+    }
+}
+
+#[test]
+fn each_verb_has_every_flag_of_its_program() {
+    for (verb, program) in [
+        ("broker", ringmq_broker::config::command()),
+        ("namesrv", ringmq_namesrv::program::command()),
+        ("gateway", ringmq_gateway::program::command()),
+    ] {
+        let help = ringmq().args([verb, "--help"]).output().unwrap().stdout;
+        let help = String::from_utf8(help).unwrap();
+        assert!(help.contains(&format!("Usage: ringmq {verb} ")), "{help}");
+        for flag in program.get_arguments().filter_map(clap::Arg::get_long) {
+            assert!(help.contains(&format!("--{flag}")), "{verb} lacks --{flag}");
+        }
+    }
+}
+
+#[test]
+fn a_global_option_before_a_server_is_refused_and_not_ignored() {
+    for verb in ["broker", "namesrv", "gateway"] {
+        let arguments = ["--namesrv", "127.0.0.1:1", verb, "--print-config"];
+        let output = ringmq().args(arguments).output().unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{said}");
+        assert!(said.contains(&format!("put its flags after `{verb}`")), "{said}");
+    }
+}
