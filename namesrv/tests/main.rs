@@ -4,7 +4,6 @@ mod bad_input;
 mod brokers;
 mod controller;
 mod controller_input;
-mod controller_model;
 mod gateways;
 #[cfg(target_os = "linux")]
 mod group;

@@ -4,18 +4,18 @@
 //! The thread is not that of the name server's connections: its writes wait for the disk, and
 //! routes are served meanwhile.
 
-use super::duties::{Duties, Duty};
 use super::peers::{Ask, Call, Heard, Link, Network, Who};
-use super::presence::{Beat, Opinion, Presence};
-use super::set::{Command, Master, Refused};
 use super::store::log::LogStore;
 use super::store::machine::{self, Machine};
 use super::store::{self, Directory, Identity};
-use super::table::{Entry, Order, Table, unknown};
 use super::types::{Node, NodeId, Raft};
 use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
 use openraft::{Config, SnapshotPolicy};
+use ringmq_rules::duties::{Duties, Duty};
+use ringmq_rules::liveness::{Beat, Opinion, Presence};
+use ringmq_rules::set::{Command, Master, Refused};
+use ringmq_rules::table::{Entry, Order, Table, unknown};
 use ringmq_service::tls::Dial;
 use serde::Serialize;
 use std::collections::BTreeMap;

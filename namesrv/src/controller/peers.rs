@@ -2,9 +2,6 @@
 //!
 //! They are frames with opcode `Controller`, and JSON inside.
 
-use super::presence::Opinion;
-use super::set::Master;
-use super::table::Order;
 use super::types::{Node, NodeId, Types};
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
@@ -13,6 +10,9 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use ringmq_access::exchange::{self, Credentials, Exchange, Next};
+use ringmq_rules::liveness::Opinion;
+use ringmq_rules::set::Master;
+use ringmq_rules::table::Order;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs, Refusal};
 use ringmq_schema::controller::{PeerMessage, PeerMessageArgs};

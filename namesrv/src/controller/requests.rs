@@ -4,11 +4,11 @@
 //! the future is made.
 
 use super::node::{Controller, Fault};
-use super::presence::{Beat, Presence};
-use super::set::{BrokerSet, Command, Number, Promise, Refused, Registration};
-use super::table::{Entry, Order, unknown};
 use crate::config::NamesrvConfig;
 use crate::wire::{check_address, check_label};
+use ringmq_rules::liveness::{Beat, Presence};
+use ringmq_rules::set::{BrokerSet, Command, Number, Promise, Refused, Registration};
+use ringmq_rules::table::{Entry, Order, unknown};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::controller::{
     ChangeInSync, FailOver, ForgetReplica, PeerMessage, PeerMessageArgs, PromiseEpoch,
@@ -337,7 +337,7 @@ fn check_room(
     let number = broker.number;
     let holder = known.replicas.get(&number);
     // A copy of a data directory has the same id.
-    let is_other = |holder: &&super::set::Replica| {
+    let is_other = |holder: &&ringmq_rules::set::Replica| {
         (holder.id, holder.run) != (broker.id, broker.run) && holder.address != broker.address
     };
     let Some(holder) = holder.filter(is_other) else { return Ok(()) };
@@ -357,7 +357,7 @@ fn beat(table: &ReportReplica<'_>) -> Result<Beat, Refusal> {
     let (_, _, ends) = shards(table.shards())?;
     let watermarks: Vec<u64> = table.watermarks().into_iter().flatten().collect();
     let reached: Vec<Number> = table.reached().into_iter().flatten().collect();
-    if watermarks.len() > ends.len() || reached.len() > super::decide::REPLICAS_MAX {
+    if watermarks.len() > ends.len() || reached.len() > ringmq_rules::decide::REPLICAS_MAX {
         return Err(bad(
             "the report has more watermarks than shards, or too many replicas".to_owned()
         ));

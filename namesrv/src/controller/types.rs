@@ -1,7 +1,7 @@
 //! What the Raft library needs to know about this controller.
 
-use super::set::Refused;
-use super::table::{Entry, Order};
+use ringmq_rules::set::Refused;
+use ringmq_rules::table::{Entry, Order};
 use serde::{Deserialize, Serialize};
 use std::io::Cursor;
 

@@ -1,6 +1,5 @@
 //! The table of sets that the Raft log leads to, and its snapshot.
 
-use super::super::table::Table;
 use super::super::types::{Applied, LogEntry, LogId, Membership, Node, NodeId, Types};
 use super::records::{self, Records};
 use openraft::storage::{RaftStateMachine, Snapshot};
@@ -8,6 +7,7 @@ use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageError,
     StorageIOError,
 };
+use ringmq_rules::table::Table;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};

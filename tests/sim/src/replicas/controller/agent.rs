@@ -6,8 +6,8 @@ use super::post::Text;
 use ringmq_core::config::{Elected, InSync};
 use ringmq_core::elect::{Candidate, Change, Me, Next};
 use ringmq_core::replicate::view::View;
-use ringmq_namesrv::controller::presence::Beat;
-use ringmq_namesrv::controller::set::{Command, Promise, Registration};
+use ringmq_rules::liveness::Beat;
+use ringmq_rules::set::{Command, Promise, Registration};
 use std::sync::Arc;
 
 /// A request without an effect is repeated after this time, and a sign of life is due.

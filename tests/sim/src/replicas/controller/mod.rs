@@ -9,7 +9,7 @@
 //! | `planted` | faults that the judge must find |
 //! | `trouble` | cuts between brokers and controller, lost disks, operators |
 //!
-//! The rules of both sides are those of the product: `ringmq_namesrv::controller` and
+//! The rules of both sides are those of the product: `ringmq_rules` and
 //! `ringmq_core::elect`. What is between them is written anew here.
 
 mod agent;

@@ -6,8 +6,8 @@ use super::super::events::Event;
 use super::disk_id;
 use crate::{Verdict, violation};
 use ringmq_core::elect::Entry;
-use ringmq_namesrv::controller::presence::Beat;
-use ringmq_namesrv::controller::set::{Command, Refused};
+use ringmq_rules::liveness::Beat;
+use ringmq_rules::set::{Command, Refused};
 
 /// What is said.
 #[derive(Debug, Clone)]

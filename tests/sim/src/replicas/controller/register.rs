@@ -1,10 +1,10 @@
 //! The controller of the name servers: a table that all of them agree on, so here it is one.
 
 use ringmq_core::elect::{Entry, Known};
-use ringmq_namesrv::controller::duties::{Duties, Duty};
-use ringmq_namesrv::controller::presence::{Beat, Presence};
-use ringmq_namesrv::controller::set::{BrokerSet, Command, Promise, Refused};
-use ringmq_namesrv::controller::table::{Order, Table, unknown};
+use ringmq_rules::duties::{Duties, Duty};
+use ringmq_rules::liveness::{Beat, Presence};
+use ringmq_rules::set::{BrokerSet, Command, Promise, Refused};
+use ringmq_rules::table::{Order, Table, unknown};
 
 const SET: &str = "set";
 /// After all members died, the first to return waits this long for the others, ms.
@@ -104,7 +104,7 @@ impl Register {
     /// What brokers are told.
     pub(super) fn entry(&self) -> Option<Entry> {
         let set = self.set()?;
-        let known = |(number, replica): (&u32, &ringmq_namesrv::controller::set::Replica)| {
+        let known = |(number, replica): (&u32, &ringmq_rules::set::Replica)| {
             let member = set.in_sync.get(number).map(|member| member.id);
             Known {
                 replica: *number,

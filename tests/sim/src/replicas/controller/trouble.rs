@@ -5,7 +5,7 @@ use super::super::compare::whole_to;
 use super::disk_id;
 use crate::Verdict;
 use ringmq_core::elect::Next;
-use ringmq_namesrv::controller::set::{Command, Promise};
+use ringmq_rules::set::{Command, Promise};
 
 impl World {
     /// A fault between brokers and controller. Returns false if there is none, or it is none of these.

@@ -5,8 +5,9 @@
 //! one of the seven rules that keep it so is left out, the search must find a loss.
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
+#![allow(clippy::disallowed_types, clippy::disallowed_methods)] // They are for the rules, not for their test.
 
-use ringmq_namesrv::controller::set::{BrokerSet, Command, Member, Promise, Registration};
+use ringmq_rules::set::{BrokerSet, Command, Member, Promise, Registration};
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 

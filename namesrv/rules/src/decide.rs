@@ -8,7 +8,7 @@
 //! - the in-sync set is never empty again once it had a member;
 //! - a refused command changes nothing.
 
-use super::set::{
+use crate::set::{
     BrokerSet, Command, EPOCHS_MAX, Election, Master, Member, Number, Promise, Refused,
     Registration, Replica,
 };
@@ -288,7 +288,7 @@ impl BrokerSet {
 
     /// Who is not to lead: the master that is to be replaced, unless all others have lost their disks
     /// since.
-    pub(super) fn barred(&self) -> Option<Number> {
+    pub(crate) fn barred(&self) -> Option<Number> {
         let leaving = self.election.as_ref()?.leaving?;
         let mut others = self.in_sync.iter().filter(|(number, _)| **number != leaving);
         let may_lead = others.any(|(number, member)| {

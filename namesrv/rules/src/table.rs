@@ -2,7 +2,7 @@
 //!
 //! Commands arrive in the same order everywhere, so all tables become the same.
 
-use super::set::{BrokerSet, Command, Refused};
+use crate::set::{BrokerSet, Command, Refused};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! What the leading name server does by itself, and when.
 
-use super::super::presence::Beat;
-use super::super::set::Registration;
 use super::*;
+use crate::liveness::Beat;
+use crate::set::Registration;
 
 /// A set whose replica 0 leads epoch 1, with 1 and 2 in sync. Ids are 10 + the number, runs 1.
 struct World {

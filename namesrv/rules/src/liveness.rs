@@ -4,9 +4,9 @@
 //! Nothing of this is kept on disk or agreed on. It decides only *when* something is asked of the
 //! table, never what is right.
 
-use super::set::{BrokerSet, Number};
+use crate::set::{BrokerSet, Number};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 /// A name server that started has heard of every running broker after this time: brokers try again
 /// at least every 2 s. Until then its silence means nothing.
@@ -47,15 +47,15 @@ pub enum Opinion {
 pub struct Presence {
     started_ms: u64,
     silence_ms: u64,
-    heard: HashMap<(String, Number), (u64, Beat)>,
+    heard: BTreeMap<(String, Number), (u64, Beat)>,
     /// By set: up to where all members have the log of each shard, and the epoch whose master said so.
-    common: HashMap<String, (u32, Vec<u64>)>,
+    common: BTreeMap<String, (u32, Vec<u64>)>,
 }
 
 impl Presence {
     /// Replicas count as away after `silence_ms` without a sign of life.
     pub fn new(silence_ms: u64, now_ms: u64) -> Presence {
-        let (heard, common) = (HashMap::new(), HashMap::new());
+        let (heard, common) = (BTreeMap::new(), BTreeMap::new());
         Presence { started_ms: now_ms, silence_ms, heard, common }
     }
 

@@ -1,10 +1,10 @@
 //! What the leader of the controller has to do: when an election begins and when it ends. No I/O;
 //! each call gets the time.
 
-use super::presence::{Beat, Opinion, Presence};
-use super::set::{BrokerSet, Command, Master, Member, Number, Promise};
-use super::table::{Order, Table};
-use std::collections::{BTreeSet, HashMap};
+use crate::liveness::{Beat, Opinion, Presence};
+use crate::set::{BrokerSet, Command, Master, Member, Number, Promise};
+use crate::table::{Order, Table};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A second master can dispute the adoption of a set for this long. Brokers that start together
 /// find a name server within it.
@@ -28,15 +28,15 @@ pub struct Duties {
     silence_ms: u64,
     return_wait_ms: u64,
     /// When a replica that can lead was first seen in the election for this epoch.
-    candidates: HashMap<String, (u32, u64)>,
+    candidates: BTreeMap<String, (u32, u64)>,
     /// Since when the leader has known an adopted set.
-    adopted: HashMap<String, u64>,
+    adopted: BTreeMap<String, u64>,
 }
 
 impl Duties {
     /// If all members of a set died, an election waits for the others for `return_wait_ms`.
     pub fn new(silence_ms: u64, return_wait_ms: u64) -> Duties {
-        let (candidates, adopted) = (HashMap::new(), HashMap::new());
+        let (candidates, adopted) = (BTreeMap::new(), BTreeMap::new());
         Duties { silence_ms, return_wait_ms, candidates, adopted }
     }
 

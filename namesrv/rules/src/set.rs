@@ -1,6 +1,6 @@
 //! What the controller knows of one broker set, and the commands that change it. Plain data.
 //!
-//! [`decide`](super::decide) has the rules.
+//! [`decide`](crate::decide) has the rules.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Each rule of a set by itself. `tests/controller_model.rs` has all courses of the usual ones.
+//! Each rule of a set by itself. `tests/model.rs` has all courses of the usual ones.
 
 use super::*;
 
