@@ -1,0 +1,219 @@
+//! Opening a connection: TCP, TLS, `Hello` and authentication.
+
+use super::secured::{Secured, explained};
+use super::{Identity, Line, Opening, Request, Tables, broken};
+use crate::clock::ServerClock;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::unix_ms;
+use crate::race::{first_of, joined};
+use bytes::Bytes;
+use ringmq_access::exchange::{self, Credentials, Exchange, Next};
+use ringmq_access::scram::ScramError;
+use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs};
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::{self, FEATURE_ACCESS, FEATURE_AUTHENTICATE};
+use ringmq_schema::opcode::Opcode;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+use tokio::net::TcpStream;
+use tokio::sync::{Notify, watch};
+
+impl Line {
+    /// Connects, and exchanges greetings.
+    pub(crate) async fn open(address: Arc<str>, opening: Opening) -> Result<Arc<Line>> {
+        let limit = opening.limit;
+        let opened = Line::open_any(&address, &opening);
+        match tokio::time::timeout(limit, opened).await {
+            Ok(Ok(connection)) => {
+                tokio::spawn(Arc::clone(&connection).watch(opening));
+                Ok(connection)
+            }
+            Ok(Err(error)) => Err(error.unsent()),
+            Err(cause) => {
+                let text = format!("no answer within {limit:?}");
+                Err(Error::new(ErrorKind::Unreachable, "connect", text)
+                    .on(&*address)
+                    .because(cause))
+            }
+        }
+    }
+
+    /// Tries every address that the name resolves to.
+    async fn open_any(address: &Arc<str>, opening: &Opening) -> Result<Arc<Line>> {
+        let unreachable = |cause: io::Error| {
+            Error::new(ErrorKind::Unreachable, "connect", format!("{cause}"))
+                .on(&**address)
+                .because(cause)
+        };
+        let found = tokio::net::lookup_host(&**address).await.map_err(unreachable)?;
+        let open_one = |at: SocketAddr| async move {
+            let stream = TcpStream::connect(at).await.map_err(unreachable)?;
+            Line::greet(stream, Arc::clone(address), opening).await.map_err(explained)
+        };
+        let opened = first_of(found.map(open_one).collect()).await;
+        opened.map_err(|failures| {
+            joined(failures).unwrap_or_else(|| {
+                let text = "the name resolves to no address";
+                Error::new(ErrorKind::Unreachable, "connect", text).on(&**address)
+            })
+        })
+    }
+
+    async fn greet(stream: TcpStream, address: Arc<str>, opening: &Opening) -> Result<Arc<Line>> {
+        stream.set_nodelay(true).map_err(|cause| broken("connect", &address, cause))?;
+        let peer = stream.peer_addr().map_err(|cause| broken("connect", &address, cause))?;
+        let (stream, secured) = match &opening.tls {
+            Some(connector) => {
+                let known_as = opening.known_as.as_ref().unwrap_or(&address);
+                let begun = Secured::begin(stream, connector, known_as).await;
+                begun.map_err(|cause| broken("connect", &address, cause))?
+            }
+            None => (stream, None),
+        };
+        let (incoming, stream) = stream.into_split();
+        let connection = Arc::new(Line {
+            stream,
+            secured,
+            address,
+            peer,
+            clock: Mutex::new(ServerClock::showing(unix_ms(SystemTime::now()))),
+            instance: AtomicU64::new(0),
+            features: AtomicU64::new(0),
+            state: Mutex::default(),
+            heard: AtomicU64::new(0),
+            asked: Notify::new(),
+            unwritten: Notify::new(),
+            closed: watch::Sender::new(false),
+        });
+        let pushes = opening.pushes.clone();
+        tokio::spawn(Arc::clone(&connection).read_frames(incoming, pushes));
+        tokio::spawn(Arc::clone(&connection).write_frames());
+        let guard = CloseUnlessKept(Some(&connection));
+        let server = connection.hello(opening).await?;
+        if let Some(expected) = opening.expected.as_ref().filter(|expected| **expected != server) {
+            let text = format!("{server} answers there instead of {expected}");
+            return Err(
+                Error::new(ErrorKind::Unreachable, "connect", text).on(&*connection.address)
+            );
+        }
+        if let Some(credentials) = &opening.credentials {
+            connection.authenticate(credentials).await?;
+        }
+        guard.keep();
+        tracing::debug!(address = %connection.address, broker = %server.broker, "connected");
+        Ok(connection)
+    }
+
+    async fn hello(&self, opening: &Opening) -> Result<Identity> {
+        let request = Request::new(Opcode::Hello, "connect");
+        let answer = self
+            .call_unlimited((request, None), &Bytes::new(), |fbb| {
+                let args = HelloArgs {
+                    version: u16::from(frame::VERSION),
+                    shard: opening.shard,
+                    client: Some(fbb.create_string(&opening.client)),
+                    client_id: Some(fbb.create_string(&opening.client_id)),
+                    ..HelloArgs::default()
+                };
+                Hello::create(fbb, &args)
+            })
+            .await?;
+        let hello = answer.read::<HelloAnswer<'_>>("connect")?;
+        self.set_clock(hello.server_ms());
+        self.instance.store(hello.instance(), Ordering::Relaxed);
+        self.features.store(hello.features(), Ordering::Relaxed);
+        Ok(Identity {
+            cluster: hello.cluster().unwrap_or_default().into(),
+            broker: hello.broker().unwrap_or_default().into(),
+            broker_id: hello.broker_id(),
+        })
+    }
+
+    /// Proves who connects, and has the server prove that it knows the user. A server without access
+    /// control serves everybody, whether it knows the user or not.
+    async fn authenticate(&self, credentials: &Credentials) -> Result<()> {
+        let features = self.features.load(Ordering::Relaxed);
+        if features & FEATURE_AUTHENTICATE == 0 {
+            return Ok(());
+        }
+        match self.prove_any(credentials).await.map_err(|error| error.on(&*self.address)) {
+            Err(error) if features & FEATURE_ACCESS == 0 && error.status().is_some() => {
+                tracing::warn!(%error, "the server serves everybody, but will not when access control is on");
+                Ok(())
+            }
+            proved => proved,
+        }
+    }
+
+    async fn prove_any(&self, credentials: &Credentials) -> Result<()> {
+        let mut refused = None;
+        for one in credentials.to_try() {
+            match self.prove(&one).await {
+                Ok(()) => {
+                    credentials.accepted(&one);
+                    return Ok(());
+                }
+                Err(error) if error.status() == Some(Status::Unauthenticated) => {
+                    refused.get_or_insert(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        refused.map_or(Ok(()), Err)
+    }
+
+    /// Whether the server knows a user with this password. For a connection that has no user yet.
+    pub(crate) async fn knows(&self, credentials: &Credentials, limit: Duration) -> Result<bool> {
+        if self.features.load(Ordering::Relaxed) & FEATURE_AUTHENTICATE == 0 {
+            let text = "the server is too old to check passwords";
+            return Err(Error::new(ErrorKind::Unsupported, "connect", text).on(&*self.address));
+        }
+        match tokio::time::timeout(limit, self.prove(credentials)).await {
+            Ok(Ok(())) => Ok(true),
+            Ok(Err(error)) if error.status() == Some(Status::Unauthenticated) => Ok(false),
+            Ok(Err(error)) => Err(error.on(&*self.address)),
+            Err(cause) => {
+                let text = format!("no answer within {limit:?}");
+                let error = Error::new(ErrorKind::Unreachable, "connect", text);
+                Err(error.on(&*self.address).because(cause))
+            }
+        }
+    }
+
+    async fn prove(&self, credentials: &Credentials) -> Result<()> {
+        let (mut exchange, mut message) = Exchange::begin(credentials);
+        loop {
+            let request = Request::new(Opcode::Authenticate, "connect");
+            let build = |fbb: &mut Tables| exchange::write(fbb, &message);
+            let answer = self.call_unlimited((request, None), &Bytes::new(), build).await?;
+            let table = &answer.frame[answer.table.clone()];
+            let next = exchange.answered(credentials, table);
+            let denied =
+                |why: ScramError| Error::new(ErrorKind::Denied, "connect", why.to_string());
+            match next.map_err(denied)? {
+                Next::Done => return Ok(()),
+                Next::Send(next, text) => (exchange, message) = (next, text),
+            }
+        }
+    }
+}
+
+/// Closes a connection if opening it is cancelled or fails.
+struct CloseUnlessKept<'a>(Option<&'a Line>);
+
+impl CloseUnlessKept<'_> {
+    fn keep(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for CloseUnlessKept<'_> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.0 {
+            connection.close(Error::closed("connect"));
+        }
+    }
+}

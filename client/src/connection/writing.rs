@@ -1,0 +1,153 @@
+//! Writing frames: at once if the socket takes them, otherwise by the connection's writer task.
+
+use super::secured::Secured;
+use super::{Line, State, broken, broken_by};
+use bytes::{Buf, Bytes};
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+
+impl Line {
+    /// Writes head and run until the socket takes no more. Returns how many bytes it took.
+    pub(super) fn write_now(&self, state: &mut State, run: &Bytes) -> usize {
+        if let Some(secured) = &self.secured {
+            let frame = &mut [IoSlice::new(&state.head), IoSlice::new(run)];
+            let written = secured.write(self.stream.as_ref(), frame);
+            return self.wrote(state, written);
+        }
+        let whole = state.head.len() + run.len();
+        let mut written = 0;
+        while written < whole {
+            let head = &state.head[written.min(state.head.len())..];
+            let rest = &run[written.saturating_sub(state.head.len())..];
+            let wrote = if head.is_empty() {
+                self.stream.try_write(rest)
+            } else {
+                self.stream.try_write_vectored(&[IoSlice::new(head), IoSlice::new(rest)])
+            };
+            match wrote {
+                Ok(bytes) => written += bytes,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => {
+                    self.fail_writing(state, error);
+                    break;
+                }
+            }
+        }
+        written
+    }
+
+    /// Returns how many bytes an encrypted connection took. If it has more to write, the writer goes on.
+    fn wrote(&self, state: &mut State, written: io::Result<(usize, bool)>) -> usize {
+        match written {
+            Ok((bytes, is_all)) => {
+                if !is_all {
+                    self.unwritten.notify_one();
+                }
+                bytes
+            }
+            Err(error) => {
+                self.fail_writing(state, error);
+                0
+            }
+        }
+    }
+
+    fn has_unwritten(&self) -> bool {
+        !self.lock().out.is_empty() || self.secured.as_ref().is_some_and(Secured::has_unwritten)
+    }
+
+    pub(super) fn write_queued(&self, state: &mut State) {
+        if let Some(secured) = &self.secured {
+            // Also what the session has left: then there may be nothing new.
+            loop {
+                let mut slices = state.first_out();
+                let written = secured.write(self.stream.as_ref(), &mut slices);
+                match self.wrote(state, written) {
+                    0 => return,
+                    bytes => state.advance(bytes),
+                }
+            }
+        }
+        while !state.out.is_empty() {
+            let slices = state.first_out();
+            let count = state.out.len().min(slices.len());
+            match self.stream.try_write_vectored(&slices[..count]) {
+                Ok(bytes) => state.advance(bytes),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.unwritten.notify_one();
+                    return;
+                }
+                Err(error) => return self.fail_writing(state, error),
+            }
+        }
+    }
+
+    /// Leaves closing to the writer: waiters must not be called with the state locked.
+    fn fail_writing(&self, state: &mut State, error: io::Error) {
+        state.broken = Some(broken("write", &self.address, error));
+        self.unwritten.notify_one();
+    }
+
+    pub(super) async fn write_frames(self: Arc<Self>) {
+        let mut closed = self.closed.subscribe();
+        loop {
+            tokio::select! {
+                _ = closed.wait_for(|closed| *closed) => return,
+                () = self.unwritten.notified() => {}
+            }
+            loop {
+                let broken = self.lock().broken.clone();
+                if let Some(error) = broken {
+                    return self.close(error);
+                }
+                if !self.has_unwritten() {
+                    break;
+                }
+                tokio::select! {
+                    _ = closed.wait_for(|closed| *closed) => return,
+                    ready = self.stream.writable() => {
+                        if let Err(error) = ready {
+                            return self.close(broken_by(&self.address, error));
+                        }
+                    }
+                }
+                self.write_queued(&mut self.lock());
+            }
+        }
+    }
+}
+
+impl State {
+    /// Queues the part of head and run that was not written.
+    pub(super) fn queue_rest(&mut self, written: usize, run: &Bytes) {
+        let head = self.head.len();
+        if written < head {
+            self.out.push_back(Bytes::copy_from_slice(&self.head[written..]));
+        }
+        if written < head + run.len() && !run.is_empty() {
+            self.out.push_back(run.slice(written.saturating_sub(head)..));
+        }
+        self.out_bytes += head + run.len() - written;
+    }
+
+    /// The queued bytes that are to be written next.
+    fn first_out(&self) -> [IoSlice<'_>; 32] {
+        let mut slices = [IoSlice::new(&[]); 32];
+        for (slice, bytes) in slices.iter_mut().zip(&self.out) {
+            *slice = IoSlice::new(bytes);
+        }
+        slices
+    }
+
+    fn advance(&mut self, mut bytes: usize) {
+        self.out_bytes -= bytes;
+        while let Some(front) = self.out.front_mut() {
+            if bytes < front.len() {
+                front.advance(bytes);
+                return;
+            }
+            bytes -= front.len();
+            self.out.pop_front();
+        }
+    }
+}
