@@ -1,5 +1,7 @@
 //! Load generator for RingMQ: rates, latencies, and a check of every message.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! It owns the schedule of an open loop, the histograms, the checker of every run, the report, and
 //! the raw figures of disk and loopback. It uses the client crate like any application, and knows
 //! nothing about the inside of the broker.

@@ -1,5 +1,7 @@
 //! The RingMQ broker: one executor for each CPU, each with its shards, their logs and connections.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! The shards themselves are `ringmq-core`, which does no I/O. This crate is the runtime around
 //! them: sockets, O_DIRECT files, timers, the channels between executors, and the control plane on
 //! its own thread. [`Broker::start`] runs a broker inside another program, and the binary

@@ -1,5 +1,7 @@
 //! Lets unmodified clients of RocketMQ, MQTT and JMS use a RingMQ cluster.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! A gateway stands between: it speaks RocketMQ's two protocols, MQTT and AMQP 1.0 with those clients, and
 //! is an ordinary client of the brokers. It keeps nothing on disk, so any number of them can run, and one
 //! can be replaced at any time. `docs/clients/rocketmq.md`, `docs/clients/mqtt.md` and `docs/clients/jms.md` say what works.

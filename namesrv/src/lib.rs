@@ -1,6 +1,8 @@
 //! The RingMQ name server. Brokers register here, and clients and brokers ask here which broker has
 //! a topic.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! Routes are in memory and come from the brokers' registrations and heartbeats. Running clients and
 //! brokers continue without name servers.
 //!

@@ -1,5 +1,7 @@
 //! The protocol of RingMQ: frames, records, opcodes, errors, limits, and placement.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! This crate has everything that two processes, or a process and its disk, must agree on, and
 //! nothing else: no I/O, no runtime, no clock. `PROTOCOL.md` beside it describes every byte.
 //!

@@ -2,7 +2,7 @@
 //! through the gateway.
 
 use crate::faults::is_there;
-use crate::{cargo, root};
+use crate::{cargo, root, target};
 use anyhow::{Context, ensure};
 use std::path::PathBuf;
 use std::process::{Child, Command};
@@ -134,9 +134,7 @@ fn build_rust_program() -> anyhow::Result<PathBuf> {
 
 /// Where programs are built.
 fn results(name: &str) -> PathBuf {
-    let target =
-        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
-    root().join(target).join("interop").join(name)
+    target().join("interop").join(name)
 }
 
 /// Begins to build the Java programs with this client. Returns the folder with the results.

@@ -3,6 +3,7 @@
 //! Each runs the commands that a person would, prints them first, and ends with their exit code.
 
 mod codegen;
+mod dist;
 mod faults;
 mod interop;
 
@@ -18,6 +19,8 @@ Usage: cargo xtask <task>
   codegen          makes the committed code from schema/fbs and gateway/proto again (needs
                    flatc 25.x)
   dev [ARG...]     name server and broker that stay up, data in ./ringmq-data
+  dist             a tarball of stripped programs with checksums, in target/dist; with
+                   --profile release it is built sooner
   faults           the suite that needs root and Debian packages; names what is missing
   interop [TEST]   official RocketMQ clients, MQTT and JMS; needs a JDK, Maven, Python, Go, npm
                    and mosquitto's clients
@@ -34,6 +37,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "protobuf")]
         "protobuf" => none(&rest).and_then(|()| codegen::protobuf()),
         "dev" => dev(&rest),
+        "dist" => dist::run(&rest),
         "faults" => faults::run(&rest),
         "interop" => interop::run(&rest),
         "help" | "--help" | "-h" => {
@@ -93,6 +97,11 @@ fn dev(args: &[String]) -> anyhow::Result<()> {
 fn root() -> PathBuf {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));
     own.parent().unwrap_or(own).to_owned()
+}
+
+/// Where cargo puts what it builds.
+fn target() -> PathBuf {
+    root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// The cargo that runs this, in the workspace.

@@ -1,6 +1,8 @@
 //! Memory for the device: aligned blocks in huge pages, and everything else from the system's
 //! allocator.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! Why: a write of 1 MiB from ordinary pages is 256 pieces of memory. The kernel pins them one by
 //! one and gives them to the disk as 256 segments. Many disks accept fewer at once (virtio without
 //! indirect descriptors: 254 for *all* requests together), so writes wait for each other. From a

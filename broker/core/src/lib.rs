@@ -1,5 +1,7 @@
 //! One shard of a broker as a state machine: plain data in, plain data out.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! **Invariant: no I/O.** No code here uses a file, socket, clock, thread, random number or the
 //! iteration order of a hash map (`clippy.toml` beside this crate refuses them). So the same code
 //! runs in production and in tests with a simulated disk and clock, where a seed replays

@@ -1,5 +1,7 @@
 //! The `ringmq` command line: nouns and verbs over the client crate.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! Invariants:
 //! - stdout carries data; progress, questions and errors go to stderr;
 //! - JSON is a contract: `"schema": 1`, raw numbers, units in the keys;

@@ -1,5 +1,7 @@
 //! The dashboard: web pages that say whether a group is late, why, and where a message is.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! It is an ordinary client of the cluster and keeps nothing on disk. It only reads, unless it is
 //! started with `--writable`. `docs/operating/dashboard.md` is its manual.
 //!

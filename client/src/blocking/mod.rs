@@ -5,7 +5,7 @@
 //! beside your program.
 //!
 //! ```toml
-//! ringmq = { git = "https://github.com/ringmq/ringmq", features = ["blocking"] }
+//! ringmq = { path = "../ringmq/client", features = ["blocking"] }
 //! ```
 //!
 //! ```rust,no_run

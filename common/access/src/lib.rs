@@ -1,5 +1,7 @@
 //! Users of a cluster: how they prove who they are, and what they may do. Without I/O.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! - [`rule`]: actions, resources and rules, and the decision about one action;
 //! - [`user`]: what servers know of a user, and how it is stored and sent;
 //! - [`gate`]: what each request touches, for every opcode;

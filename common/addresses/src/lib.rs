@@ -1,6 +1,8 @@
 //! Where the name servers are: addresses as people write them, an [`Endpoint`] that answers with
 //! them, and [`Listed`], which notices the addresses that a list no longer has.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! Clients and brokers both use this, so they read the same text alike.
 
 mod endpoint;

@@ -1,5 +1,7 @@
 //! SQL92 filters: they select messages by their properties and their tag.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! [`Expression::parse`] checks an expression and turns it into a flat program. [`evaluate`] runs
 //! the program on the [`Properties`] of a message. `Display` of an [`Expression`] is its canonical
 //! text, which is the same for all spellings of an expression.

@@ -1,5 +1,7 @@
 //! TLS 1.3 of RingMQ's clients and servers.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! [`files`] reads certificates and keys. A [`Connector`] begins connections to servers. A [`Session`]
 //! encrypts one connection, whatever its socket is. A [`Stream`] is a socket of tokio with or without
 //! one, and a [`BlockingStream`] one of the standard library. [`explain`] says what a failure means.

@@ -1,5 +1,7 @@
 //! Sizes and durations as people write them: `64 MiB`, `1.5GB`, `72h`, `1d 12h`.
 //!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
 //! All settings of the servers and all flags of the programs are read here, so they take the same
 //! forms.
 //!

@@ -1,5 +1,6 @@
-//! The controller's rules: which broker of a replica set is its master. The Rust API is internal to
-//! RingMQ.
+//! The controller's rules: which broker of a replica set is its master.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! It has no I/O, no clock and no random order (`clippy.toml` refuses them), so the simulation runs
 //! the same code as a name server.

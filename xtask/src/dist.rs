@@ -1,0 +1,58 @@
+//! `cargo xtask dist`: a tarball of stripped programs and the manual, with checksums.
+
+use crate::{cargo, root, target};
+use anyhow::{Context, bail, ensure};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+const PROGRAMS: [&str; 4] = ["ringmq", "ringmq-broker", "ringmq-gateway", "ringmq-namesrv"];
+
+pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
+    let profile = match args {
+        [] => "dist",
+        [flag, profile] if flag == "--profile" => profile,
+        _ => bail!("only --profile NAME is taken, not {}", args.join(" ")),
+    };
+    let mut build = cargo(&["build", "--locked", "--profile", profile]);
+    build.args(PROGRAMS.iter().flat_map(|program| ["--bin", program]));
+    crate::run(build)?;
+    let built = target().join(if profile == "dev" { "debug" } else { profile });
+
+    let name = format!("ringmq-{}-{}-linux", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
+    let results = target().join("dist");
+    let folder = results.join(&name);
+    if folder.exists() {
+        fs::remove_dir_all(&folder).with_context(|| format!("removing {}", folder.display()))?;
+    }
+    fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
+    for program in PROGRAMS {
+        let mut strip = Command::new("strip");
+        strip.arg("-o").arg(folder.join(program)).arg(built.join(program));
+        crate::run(strip)?;
+    }
+    write_checksums(&folder, &PROGRAMS, "SHA256SUMS")?;
+    let mut copy = Command::new("cp");
+    copy.args(["-R", "LICENSE", "README.md", "SECURITY.md", "docs"])
+        .arg(&folder)
+        .current_dir(root());
+    crate::run(copy)?;
+
+    let tarball = format!("{name}.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--numeric-owner", "-czf", &tarball, &name]);
+    tar.current_dir(&results);
+    crate::run(tar)?;
+    fs::remove_dir_all(&folder).with_context(|| format!("removing {}", folder.display()))?;
+    write_checksums(&results, &[&tarball], &format!("{tarball}.sha256"))?;
+    println!("{}", results.join(tarball).display());
+    Ok(())
+}
+
+/// Writes a file into `folder` that `sha256sum -c` reads there.
+fn write_checksums(folder: &Path, files: &[&str], name: &str) -> anyhow::Result<()> {
+    let summed = Command::new("sha256sum").args(files).current_dir(folder).output();
+    let summed = summed.context("starting sha256sum")?;
+    ensure!(summed.status.success(), "sha256sum: {}", String::from_utf8_lossy(&summed.stderr));
+    fs::write(folder.join(name), summed.stdout).with_context(|| format!("writing {name}"))
+}
