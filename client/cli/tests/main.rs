@@ -12,6 +12,7 @@ mod exit_codes;
 mod fake;
 mod help;
 mod log;
+mod reference;
 mod servers;
 mod trace;
 mod tune;

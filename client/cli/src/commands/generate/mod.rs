@@ -2,8 +2,6 @@
 
 mod dashboard;
 mod man;
-#[cfg(all(test, target_os = "linux"))]
-mod metrics;
 #[cfg(target_os = "linux")]
 mod settings;
 

@@ -1,17 +1,10 @@
-//! Compares `docs/reference/metrics.md` with the metrics that the servers have.
-//!
-//! `INSTA_UPDATE=always cargo test -p ringmq-cli metrics` writes the page again.
-
-#![allow(clippy::unwrap_used)] // A failure here is the test's.
+//! `metrics.md`: the metrics that the servers have.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use ringmq_broker::control::{Kind, METRICS};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
-
-/// The tables begin here. What stands above is written by hand.
-const BEGIN: &str = "## Brokers\n";
 
 const HEAD: &str = "\n| name | kind | what it is |\n|---|---|---|\n";
 
@@ -68,15 +61,11 @@ fn name_servers() -> String {
 
 #[test]
 fn the_page_lists_every_metric() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
-    let page = std::fs::read_to_string(path).unwrap();
-    let (above, _) = page.split_once(BEGIN).expect("the heading of the first table");
     let (brokers, names, gateways) = (brokers(), name_servers(), gateways());
-    let expected = format!(
-        "{above}{BEGIN}{HEAD}{brokers}\n## Name servers\n{HEAD}{names}\n## Gateways\n{HEAD}{gateways}"
+    super::check(
+        "metrics.md",
+        &format!(
+            "## Brokers\n{HEAD}{brokers}\n## Name servers\n{HEAD}{names}\n## Gateways\n{HEAD}{gateways}"
+        ),
     );
-    if std::env::var("INSTA_UPDATE").is_ok_and(|update| update == "always") {
-        return std::fs::write(path, &expected).unwrap();
-    }
-    assert!(page == expected, "see the top of {} for how to write the page again", file!());
 }

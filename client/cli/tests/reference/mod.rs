@@ -1,0 +1,32 @@
+//! The pages of `docs/reference` that are generated from code are up to date.
+//!
+//! `INSTA_UPDATE=always cargo test --workspace --test cli reference::` writes them again.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+mod commands;
+mod metrics;
+mod settings;
+
+/// Compares a page with `generated`, from its first heading on. What stands above is written by hand.
+fn check(page: &str, generated: &str) {
+    let path = format!("{}/../../docs/reference/{page}", env!("CARGO_MANIFEST_DIR"));
+    let written = std::fs::read_to_string(&path).unwrap();
+    let heading = generated.split_inclusive('\n').next().unwrap();
+    let (above, rest) = written.split_at(written.find(heading).expect("the first heading"));
+    if std::env::var("INSTA_UPDATE").is_ok_and(|update| update == "always") {
+        return std::fs::write(path, format!("{above}{generated}")).unwrap();
+    }
+    let differing = rest.lines().zip(generated.lines()).find(|(page, code)| page != code);
+    assert!(rest == generated, "{page} is outdated, see the top of {}: {differing:#?}", file!());
+}
+
+/// A help text as one line of Markdown, which may stand in a table.
+fn markdown(text: &str) -> String {
+    let line = text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|");
+    let escaped = line.split('`').enumerate().map(|(at, part)| match at % 2 {
+        0 => part.replace('<', "&lt;").replace('*', "\\*"),
+        _ => part.to_owned(),
+    });
+    escaped.collect::<Vec<_>>().join("`")
+}
