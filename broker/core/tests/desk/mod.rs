@@ -1,12 +1,17 @@
 //! A shard with a reliable disk in memory and one client. Time passes only when the test says so.
 #![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)] // Each test file uses its part.
 
+mod files;
+
+#[allow(unused_imports)] // The unit tests of the core do not use `Limited`.
+pub use files::{Files, Limited};
+
 use ringmq_core::index::SegmentRows;
 use ringmq_core::offline::{self, Report};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, BLOCK_BYTES, Block, DiskError, Finding, Input, Left, LogFiles, Memory, Now, Outbox,
-    SegmentFile, Shard, ShardConfig,
+    Action, Block, DiskError, Finding, Input, Left, LogFiles, Memory, Now, Outbox, SegmentFile,
+    Shard, ShardConfig,
 };
 use ringmq_schema::admin::{
     CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
@@ -18,7 +23,6 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -46,140 +50,6 @@ impl Memory for Pool {
     type Block = Heap;
     fn allocate(&mut self, bytes: usize) -> Heap {
         Heap(vec![0xEE; bytes])
-    }
-}
-
-/// Segments by base, their indexes, and the replica page.
-#[derive(Clone, Default)]
-pub struct Files(
-    pub Rc<RefCell<BTreeMap<u64, Vec<u8>>>>,
-    pub Rc<RefCell<BTreeMap<u64, Vec<u8>>>>,
-    pub Rc<RefCell<Vec<u8>>>,
-);
-
-impl Files {
-    pub fn write(&self, position: u64, bytes: &[u8]) {
-        let mut files = self.0.borrow_mut();
-        let (base, file) = files.range_mut(..=position).next_back().expect("a segment");
-        let at = (position - base) as usize;
-        file[at..at + bytes.len()].copy_from_slice(bytes);
-    }
-
-    pub fn read_at(&self, position: u64, out: &mut [u8]) {
-        let files = self.0.borrow();
-        let (base, file) = files.range(..=position).next_back().expect("a segment");
-        let at = (position - base) as usize;
-        out.copy_from_slice(&file[at..at + out.len()]);
-    }
-}
-
-impl LogFiles for Files {
-    fn segments(&mut self) -> Result<Vec<SegmentFile>, DiskError> {
-        let files = self.0.borrow();
-        Ok(files
-            .iter()
-            .map(|(base, f)| SegmentFile { base: *base, bytes: f.len() as u64 })
-            .collect())
-    }
-    fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.read_at(position, out);
-        Ok(())
-    }
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
-        self.write(position, &vec![0; bytes as usize]);
-        Ok(())
-    }
-    fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
-        Ok(self.1.borrow().get(&base).map(|index| index.len() as u64))
-    }
-    fn read_index(&mut self, base: u64, at: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        out.copy_from_slice(&self.1.borrow()[&base][at as usize..][..out.len()]);
-        Ok(())
-    }
-    fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.1.borrow_mut().insert(base, bytes.to_vec());
-        Ok(())
-    }
-    fn remove_index(&mut self, base: u64) -> Result<(), DiskError> {
-        self.1.borrow_mut().remove(&base);
-        Ok(())
-    }
-    fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
-        self.0.borrow_mut().remove(&base);
-        self.remove_index(base)
-    }
-    fn replica_page(&mut self) -> Result<Vec<u8>, DiskError> {
-        Ok(self.2.borrow().clone())
-    }
-    fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        let mut page = self.2.borrow_mut();
-        page.resize(2 * BLOCK_BYTES, 0);
-        page[block as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
-        Ok(())
-    }
-    fn sync(&mut self) -> Result<(), DiskError> {
-        Ok(())
-    }
-}
-
-impl Files {
-    /// A copy that does not share the files.
-    pub fn deep_copy(&self) -> Files {
-        let copy = Files::default();
-        copy.0.replace(self.0.borrow().clone());
-        copy.1.replace(self.1.borrow().clone());
-        copy.2.replace(self.2.borrow().clone());
-        copy
-    }
-}
-
-/// Files that accept this many changes, and then fail.
-pub struct Limited {
-    pub files: Files,
-    pub calls: usize,
-}
-
-impl Limited {
-    fn call(&mut self) -> Result<&mut Files, DiskError> {
-        let stopped = || DiskError { operation: "anything".into(), reason: "it stopped".into() };
-        self.calls = self.calls.checked_sub(1).ok_or_else(stopped)?;
-        Ok(&mut self.files)
-    }
-}
-
-impl LogFiles for Limited {
-    fn segments(&mut self) -> Result<Vec<SegmentFile>, DiskError> {
-        self.files.segments()
-    }
-    fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.files.read(position, out)
-    }
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
-        self.call()?.wipe(position, bytes)
-    }
-    fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
-        self.files.index_bytes(base)
-    }
-    fn read_index(&mut self, base: u64, at: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.files.read_index(base, at, out)
-    }
-    fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.call()?.write_index(base, bytes)
-    }
-    fn remove_index(&mut self, base: u64) -> Result<(), DiskError> {
-        self.call()?.remove_index(base)
-    }
-    fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
-        self.call()?.remove_segment(base)
-    }
-    fn replica_page(&mut self) -> Result<Vec<u8>, DiskError> {
-        self.files.replica_page()
-    }
-    fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.call()?.write_replica_page(block, bytes)
-    }
-    fn sync(&mut self) -> Result<(), DiskError> {
-        self.call()?.sync()
     }
 }
 

@@ -1,0 +1,159 @@
+//! Delayed messages are delivered once, in order and never early, whatever happens to clock, shard
+//! and indexes.
+#![allow(clippy::unwrap_used)]
+
+mod delivery;
+mod random;
+mod retention;
+
+use crate::desk::Desk;
+use ringmq_core::ShardConfig;
+use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::consume::{FetchAnswer, FetchQueue};
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::{Flush, ProduceAnswer};
+use ringmq_schema::record::{FLAG_DELAYED, NO_OFFSET, records};
+use ringmq_schema::timer::{
+    ListTimers, ListTimersAnswer, ListTimersArgs, PendingTimer, Recall, RecallArgs,
+};
+
+fn config() -> ShardConfig {
+    ShardConfig {
+        segment_bytes: 64 << 10,
+        unit_bytes: 16 << 10,
+        small_unit_bytes: 8 << 10,
+        tail_cache_bytes: 16 << 10,
+        snapshot_bytes: 256 << 10,
+        snapshot_pause_ms: 0,
+        retention_ms: 0,
+        hole_bytes_min: 0,
+        delay_hold_ms: 0,
+        ..ShardConfig::new(0, 1, 77)
+    }
+}
+
+fn id_of(number: u64) -> [u8; 16] {
+    (u128::from(number) + 1).to_be_bytes()
+}
+
+/// A run of messages with these numbers and delivery times.
+fn delayed(topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u8> {
+    let (mut builder, mut out) = (RecordBuilder::new(), Vec::new());
+    for &(number, deliver_ms) in messages {
+        let mut body = number.to_le_bytes().to_vec();
+        body.resize(bytes.max(8), number as u8);
+        let message_id = id_of(number);
+        let spec = MessageSpec { body: &body, deliver_ms, message_id, ..MessageSpec::default() };
+        builder.append(&mut out, topic, 0, &spec).expect("fits");
+    }
+    out
+}
+
+/// Sends these messages. Returns their positions.
+fn send(desk: &mut Desk, topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u64> {
+    let run = delayed(topic, messages, bytes);
+    let sent = desk.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
+    desk.handle(ringmq_core::Input::TurnEnd);
+    let answer = desk.take(sent).expect("answered");
+    assert_eq!(answer.status, Status::Ok);
+    let table = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap();
+    assert_eq!(table.base_offset(), NO_OFFSET);
+    records(&run).map(|found| table.position() + found.unwrap().at as u64).collect()
+}
+
+/// The messages that arrived: number, due time and store time.
+fn fetch(desk: &mut Desk, topic: u32, next: &mut u64) -> Vec<(u64, i64, i64)> {
+    let mut all = Vec::new();
+    loop {
+        let sent = desk.fetch(&[FetchQueue::new(topic, 0, *next, 0, 0, 0)], 0);
+        desk.handle(ringmq_core::Input::TurnEnd);
+        let answer = desk.take(sent).expect("answered at once");
+        let table = read_table::<FetchAnswer<'_>>(&answer.table).unwrap();
+        let range = table.queues().and_then(|queues| queues.iter().next());
+        if let Some(range) = range.filter(|range| range.status() != 0) {
+            assert_eq!(Status::from_code(range.status()), Status::OffsetOutOfRange);
+            assert!(range.min_offset() > *next);
+            *next = range.min_offset();
+            continue;
+        }
+        let before = all.len();
+        for (found, number) in records(&answer.run).zip(crate::desk::numbers(&answer.run)) {
+            let header = found.unwrap().header;
+            assert_eq!(header.offset.get(), *next);
+            *next += 1;
+            all.push((number, header.deliver_ms.get(), header.store_ms.get()));
+            assert_eq!(header.deliver_ms.get() != 0, header.flags.get() & FLAG_DELAYED != 0);
+        }
+        if all.len() == before {
+            return all;
+        }
+    }
+}
+
+/// Lets time pass as a runtime does: it sends a tick when the shard wants one.
+fn pass(desk: &mut Desk, ms: u64) {
+    let end = desk.now.mono_us + ms * 1000;
+    for _ in 0..100_000 {
+        let wake = desk.shard.next_wake().unwrap_or(end).max(desk.now.mono_us + 1);
+        let step_us = wake.min(end) - desk.now.mono_us;
+        desk.now.mono_us += step_us;
+        // The wall clock moves by whole ms. The monotonic clock keeps the rest.
+        let passed = desk.now.mono_us / 1000 - (desk.now.mono_us - step_us) / 1000;
+        desk.now.wall_ms += passed as i64;
+        desk.handle(ringmq_core::Input::Tick);
+        if desk.now.mono_us >= end {
+            return;
+        }
+    }
+    panic!("the shard always has something to do");
+}
+
+fn reopen(desk: Desk, config: ShardConfig, clean: bool) -> Desk {
+    let mut desk = desk;
+    let (files, now) = (desk.files.clone(), desk.now);
+    if clean {
+        desk.handle(ringmq_core::Input::Stop);
+        for _ in 0..100 {
+            if desk.stopped {
+                break;
+            }
+            desk.handle(ringmq_core::Input::Tick);
+        }
+        assert!(desk.stopped);
+    }
+    drop(desk);
+    Desk::open_at(config, files, now)
+}
+
+fn recall(desk: &mut Desk, topic: u32, number: u64, due_ms: i64, position: u64) -> Status {
+    let id = u128::from_be_bytes(id_of(number));
+    let args = RecallArgs {
+        topic,
+        queue: 0,
+        position,
+        due_ms,
+        id_high: (id >> 64) as u64,
+        id_low: id as u64,
+    };
+    desk.call(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args)).status
+}
+
+/// Lists all pending messages, with as many requests as needed.
+fn list(desk: &mut Desk, topic: u32, max: u32) -> Vec<PendingTimer> {
+    let mut all = Vec::new();
+    let (mut after_due_ms, mut after_position) = (i64::MIN, 0);
+    loop {
+        let args = ListTimersArgs { after_due_ms, after_position, topic, max };
+        let answer = desk.call(Opcode::ListTimers, &[], |fbb| ListTimers::create(fbb, &args));
+        assert_eq!(answer.status, Status::Ok);
+        let table = read_table::<ListTimersAnswer<'_>>(&answer.table).unwrap();
+        assert_eq!(table.unreadable(), 0);
+        all.extend(table.timers().into_iter().flatten().copied());
+        (after_due_ms, after_position) = (table.next_due_ms(), table.next_position());
+        if !table.more() {
+            return all;
+        }
+    }
+}
