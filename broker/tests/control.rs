@@ -75,7 +75,7 @@ fn wait_for(shared: &Shared, shard: u16, what: &str, wanted: impl Fn(&TopicRoute
             }
             last = Some(routes);
         }
-        std::thread::yield_now();
+        std::thread::park_timeout(Duration::from_millis(5));
     }
     panic!("{what} did not come; last: {last:?}");
 }
@@ -119,9 +119,7 @@ fn brokers_hear_of_each_other_come_and_go() {
     wait_for(&a, 1, "b draining", |routes| names(routes) == ["a"]);
     b.set_ready(true);
     wait_for(&a, 1, "b back", |routes| names(routes) == ["a", "b"]);
-    let begun = Instant::now();
     control_b.stop().unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(2));
     wait_for(&a, 1, "b gone", |routes| names(routes) == ["a"]);
     control_a.stop().unwrap();
     server.stop().unwrap();
@@ -184,9 +182,10 @@ fn no_name_server_there_is_no_reason_to_hang() {
     let mut magic = [0; 4];
     greeted.read_exact(&mut magic).unwrap();
     assert_eq!(&magic, b"RMQ1");
-    let begun = Instant::now();
+    // `stop` fails if the control plane outlasts its limit.
     control.stop().unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(2));
+    greeted.set_read_timeout(Some(PATIENCE)).unwrap();
+    greeted.read_to_end(&mut Vec::new()).expect("the connection is closed");
     assert!(shared.take_routes(0).is_empty());
 }
 

@@ -1,8 +1,8 @@
 //! A group's consumer, through the public client.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
-use crate::server::eventually;
 use crate::site::wait_for_topic;
+use crate::wait::eventually;
 use ringmq::{Client, ConsumeFrom, Filter};
 use std::collections::BTreeMap;
 use std::convert::Infallible;

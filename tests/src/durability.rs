@@ -5,7 +5,8 @@
 //! else may, offsets have no gap, and what was read once is there for ever.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
-use crate::server::{BrokerOptions, PATIENCE, Process, eventually};
+use crate::server::{BrokerOptions, PATIENCE, Process};
+use crate::wait::eventually;
 use crate::wire::{Fetched, Wire, base_offset, is_flush_late, run};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;

@@ -3,8 +3,9 @@
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use crate::certificates::Certificates;
-use crate::server::{BrokerOptions, PATIENCE, Process, binary, eventually_ok};
+use crate::server::{BrokerOptions, PATIENCE, Process, binary};
 use crate::site::read_topic;
+use crate::wait::eventually_ok;
 use ringmq::{BrokerSetStatus, Client, Message, Producer, TopicSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, TcpListener};

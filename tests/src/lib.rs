@@ -18,6 +18,7 @@ pub mod remoting;
 pub mod server;
 pub mod site;
 pub mod transactions;
+pub mod wait;
 pub mod wire;
 
 /// Says something even when the test passes: the test harness keeps back only what the print macros write.

@@ -6,10 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Once;
-use std::time::{Duration, Instant};
 
-/// How long a condition may take before a test gives up: long, because machines are noisy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub use crate::wait::{PATIENCE, eventually};
 
 /// Path of a binary of this workspace, built first in the profile of the test that asks.
 ///
@@ -215,14 +213,12 @@ impl Process {
     /// SIGTERM; the exit code.
     pub fn terminate(mut self) -> Option<i32> {
         self.ask_to_stop();
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("it was ours") {
-                return status.code();
-            }
-            assert!(Instant::now() < deadline, "{} does not end", self.name);
-            std::thread::yield_now();
-        }
+        let mut status = None;
+        eventually(&format!("{} ends", self.name), || {
+            status = self.child.try_wait().expect("it was ours");
+            status.is_some()
+        });
+        status?.code()
     }
 }
 
@@ -315,25 +311,5 @@ impl BrokerOptions {
     /// Starts it.
     pub fn start(&self) -> Process {
         Process::start(&self.name, "ringmq-broker", &self.args())
-    }
-}
-
-/// Waits until `condition` holds, looking again whenever it may have changed.
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually_ok(what, || if condition() { Ok(()) } else { Err(String::new()) });
-}
-
-/// Waits until `condition` is `Ok`; panics with its last error when that takes longer than
-/// [`PATIENCE`].
-pub fn eventually_ok(what: &str, condition: impl FnMut() -> Result<(), String>) {
-    within(PATIENCE, what, condition);
-}
-
-/// Like [`eventually_ok`], with another limit.
-pub fn within(limit: Duration, what: &str, mut condition: impl FnMut() -> Result<(), String>) {
-    let deadline = Instant::now() + limit;
-    while let Err(why) = condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {limit:?} {why}");
-        std::thread::park_timeout(Duration::from_millis(5));
     }
 }

@@ -4,6 +4,7 @@
 
 use crate::durability::restart;
 use crate::server::{BrokerOptions, PATIENCE, Process, namesrv};
+use crate::wait::Deadline;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, Record, SendReceipt};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -90,23 +91,21 @@ impl Site {
 
 /// Waits until so many brokers are registered.
 pub async fn wait_for_brokers(client: &Client, count: usize) {
-    let begun = Instant::now();
+    let deadline = Deadline::after(PATIENCE, "the brokers register");
     while client.admin().brokers().await.map_or(0, |brokers| brokers.len()) < count {
-        assert!(begun.elapsed() < PATIENCE, "{count} brokers do not register");
-        tokio::task::yield_now().await;
+        deadline.pause(&format!("({count} are expected)")).await;
     }
 }
 
 /// Waits until the name server knows a topic: a broker that has just started says so when it is ready itself.
 pub async fn wait_for_topic(client: &Client, topic: &str) {
-    let begun = Instant::now();
+    let deadline = Deadline::after(PATIENCE, "the topic is known");
     let is_known = async || {
         // While its broker is away the topic is known, too.
         client.admin().route(topic).await.is_ok_and(|route| !route.brokers.is_empty())
     };
     while !is_known().await {
-        assert!(begun.elapsed() < PATIENCE, "{topic} does not become known");
-        tokio::task::yield_now().await;
+        deadline.pause(&topic).await;
     }
 }
 

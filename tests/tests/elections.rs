@@ -1,7 +1,7 @@
 //! Name servers elect the next master of a set, and nothing that was acknowledged is lost.
 
 use ringmq_tests::elections::{Cluster, Hosts};
-use ringmq_tests::server::eventually;
+use ringmq_tests::wait::eventually;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// One cluster at a time: on a busy machine masters seem silent.

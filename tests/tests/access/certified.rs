@@ -3,7 +3,8 @@
 
 use ringmq::{Client, ErrorKind, Message, Tls};
 use ringmq_tests::certificates::Certificates;
-use ringmq_tests::server::{BrokerOptions, Process, binary, eventually_ok};
+use ringmq_tests::server::{BrokerOptions, Process, binary};
+use ringmq_tests::wait::{eventually_ok, until_ok};
 use std::path::Path;
 use std::process::Command;
 
@@ -72,11 +73,7 @@ fn a_certificate_names_its_user_and_the_servers_of_the_cluster() {
         let tls = tls.client_certificate(shop.path("client.pem"), shop.path("client.key"));
         let connect =
             async || Client::builder(names.address().to_string()).tls(tls.clone()).connect().await;
-        let mut client = connect().await;
-        while client.is_err() {
-            client = connect().await;
-        }
-        let client = client.unwrap();
+        let client = until_ok("the user is known", connect).await;
         let producer = client.producer("shop").build().await.unwrap();
         for number in 0..4 {
             let _ = producer.send(Message::new("orders", number.to_string())).await.unwrap();

@@ -4,7 +4,8 @@
 use crate::access::users::{Guarded, LIMIT, eventually_known, known, password};
 use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer};
 use ringmq_schema::error::Status;
-use ringmq_tests::server::{Process, eventually};
+use ringmq_tests::server::Process;
+use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::Wire;
 use serde_json::Value;
 use std::time::Duration;

@@ -4,8 +4,9 @@
 use ringmq::{Client, Compression, Message, Tls, TopicSpec};
 use ringmq_tests::certificates::{Certificates, connect, refused};
 use ringmq_tests::elections::free_address;
-use ringmq_tests::server::{BrokerOptions, Process, binary, eventually, eventually_ok, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv};
 use ringmq_tests::site::{read_topic, send_all, wait_for_brokers};
+use ringmq_tests::wait::{eventually, eventually_ok, until};
 use ringmq_tls::{BlockingStream, Connector, Session, files};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -139,16 +140,12 @@ fn a_whole_cluster_speaks_only_tls() {
         let client = connect(hosts[1], made.known()).await.unwrap();
         wait_for_brokers(&client, 3).await;
         client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
-        let begun = Instant::now();
         let is_whole = async || {
             let shards = client.admin().shards("broker-a").await.unwrap_or_default();
             let has_slave = |shard: &ringmq::ShardStatus| shard.slaves.iter().any(|s| s.is_in_sync);
             !shards.is_empty() && shards.iter().all(has_slave)
         };
-        while !is_whole().await {
-            assert!(begun.elapsed() < Duration::from_secs(60), "the slave copies nothing");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        until("the slave replicates", is_whole).await;
         let producer = client.producer("producer").build().await.unwrap();
         let mut sent: Vec<Vec<u8>> = (0..500u32).map(|i| i.to_be_bytes().to_vec()).collect();
         sent.push(vec![255; 3 << 20]);

@@ -8,7 +8,8 @@ use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
-use ringmq_tests::server::{BrokerOptions, Process, binary, eventually, eventually_ok};
+use ringmq_tests::server::{BrokerOptions, Process, binary};
+use ringmq_tests::wait::{Deadline, eventually, eventually_ok, until_ok};
 use ringmq_tests::wire::Wire;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -183,11 +184,11 @@ fn each_user_does_what_its_rules_allow_on_all_brokers() {
         assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
 
         cluster.ok(&["acl", "create", "shop", "--deny", "publish", "--topic", "orders-eu"]);
-        let refused = loop {
-            if let Err(refused) = producer.send(Message::new("orders-eu", "more")).await {
-                break refused.to_string();
-            }
-        };
+        let refused = until_ok("the ACL applies", async || {
+            let sent = producer.send(Message::new("orders-eu", "more")).await;
+            sent.err().map(|refused| refused.to_string()).ok_or("it is still allowed")
+        })
+        .await;
         assert!(
             refused.contains("`ringmq acl rm shop 2`"),
             "another rule does not help: {refused}"
@@ -224,9 +225,9 @@ fn each_user_does_what_its_rules_allow_on_all_brokers() {
 
 /// Name servers hear of a new user within moments.
 pub(crate) async fn eventually_known(cluster: &Guarded, user: &str) {
-    let begun = std::time::Instant::now();
+    let deadline = Deadline::after(LIMIT, "the user is known");
     while let Err(error) = cluster.client(user).await {
-        assert!(begun.elapsed() < LIMIT, "{error}");
+        deadline.pause(&error).await;
     }
 }
 
@@ -451,9 +452,9 @@ fn a_server_acts_for_users_with_their_rights_only() {
             producer.send(Message::new(topic, "x")).await.map(drop)
         };
         // Name servers and brokers hear of a new rule within moments.
-        let begun = std::time::Instant::now();
+        let deadline = Deadline::after(LIMIT, "users and ACLs are known");
         while let Err(error) = send(&near, "orders").await {
-            assert!(begun.elapsed() < LIMIT, "{error}");
+            deadline.pause(&error).await;
         }
         send(&billing, "secrets").await.unwrap();
         for (client, topic) in [(&near, "secrets"), (&far, "orders"), (&billing, "orders")] {
@@ -462,7 +463,7 @@ fn a_server_acts_for_users_with_their_rights_only() {
         }
         // Lists, changes and requests to name servers are those of the user, too.
         while billing.admin().topics("").await.unwrap_or_default() != ["secrets"] {
-            assert!(begun.elapsed() < LIMIT, "name servers do not hear of a user");
+            deadline.pause(&"at the name servers").await;
         }
         assert_eq!(gateway.admin().topics("").await.unwrap(), ["orders", "secrets"]);
         for refused in [

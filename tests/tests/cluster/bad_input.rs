@@ -16,6 +16,7 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::zerocopy::IntoBytes;
 use ringmq_tests::server::{BrokerOptions, Process};
+use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::{Answer, Wire, run};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
@@ -331,7 +332,7 @@ fn a_connection_too_many() {
     };
     assert!(refusal.contains("TooManyConnections"), "{refusal}");
     held.clear();
-    ringmq_tests::server::eventually("a place is free again", || {
+    eventually("a place is free again", || {
         Wire::connect(broker.process.address(), ANY_SHARD).is_ok()
     });
 }

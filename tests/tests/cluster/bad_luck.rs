@@ -7,8 +7,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, eventually};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process};
 use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
+use ringmq_tests::wait::{Deadline, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -202,7 +203,9 @@ async fn administrate(client: Client, load: Arc<Load>) -> BTreeMap<String, u32> 
         let topic = format!("extra-{number}");
         let spec = |queues| TopicSpec::new(&topic).queues(queues);
         // A change that reached some brokers only is repeated, as its error says.
-        while admin.create_topic(spec(2)).await.is_err() && load.goes_on() {}
+        while admin.create_topic(spec(2)).await.is_err() && load.goes_on() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
         let begun = Instant::now();
         let altered = admin.alter_topic(spec(3)).await;
         load.ended("an alteration", begun);
@@ -225,14 +228,14 @@ async fn administrate(client: Client, load: Arc<Load>) -> BTreeMap<String, u32> 
 /// All brokers have the topics that are left, with the same queues, and none of the others.
 async fn agree(client: &Client, left: &BTreeMap<String, u32>) {
     let admin = client.admin();
-    let begun = Instant::now();
+    let deadline = Deadline::after(PATIENCE, "the brokers agree");
     for (topic, queues) in left {
         loop {
             let had = match admin.describe_topic(topic).await {
                 Ok(had) => had.iter().map(|topic| topic.write_queues).collect(),
                 Err(_) if *queues == 0 => Vec::new(),
                 Err(error) => {
-                    assert!(begun.elapsed() < PATIENCE, "{topic}: {error}");
+                    deadline.pause(&format!("{topic}: {error}")).await;
                     continue;
                 }
             };
@@ -240,8 +243,7 @@ async fn agree(client: &Client, left: &BTreeMap<String, u32>) {
             if had == wanted {
                 break;
             }
-            assert!(begun.elapsed() < PATIENCE, "{topic}: {had:?} instead of {wanted:?} queues");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            deadline.pause(&format!("{topic}: {had:?} instead of {wanted:?} queues")).await;
         }
     }
 }

@@ -7,7 +7,9 @@
 
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::member::{Delivery, Member, Place};
-use ringmq_tests::server::{BrokerOptions, Process, eventually, eventually_ok, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::site::wait_for_brokers;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -129,7 +131,7 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let client = runtime.block_on(async {
         let client = Client::connect(cluster.addresses.as_str()).await.unwrap();
-        eventually_async(&client).await;
+        wait_for_brokers(&client, 2).await;
         for topic in ["orders", "foreign"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(8)).await.unwrap();
         }
@@ -210,15 +212,6 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
     }
     for server in cluster.namesrvs {
         assert_eq!(server.terminate(), Some(0));
-    }
-}
-
-/// Both brokers are registered.
-async fn eventually_async(client: &Client) {
-    let deadline = tokio::time::Instant::now() + ringmq_tests::server::PATIENCE;
-    while client.admin().brokers().await.map_or(0, |brokers| brokers.len()) < 2 {
-        assert!(tokio::time::Instant::now() < deadline, "the brokers do not register");
-        tokio::task::yield_now().await;
     }
 }
 

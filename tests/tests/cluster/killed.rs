@@ -4,8 +4,9 @@
 
 use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt, TopicSpec};
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_brokers, wait_for_topic};
+use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -124,7 +125,7 @@ fn a_killed_broker_costs_no_message_and_holds_up_none() {
         for producer in &hasty {
             // On a busy machine, a second may be too short for the first one.
             let first = || Message::new("hasty", "first").queue(Queue::new("hasty", "broker-a", 0));
-            while producer.send(first()).await.is_err() {}
+            let _ = until_ok("the first send", async || producer.send(first()).await).await;
         }
         (client, plain, once, hasty)
     });
@@ -226,11 +227,7 @@ fn a_rolling_restart_loses_nothing_and_holds_up_no_producer() {
         assert_eq!(broker.terminate(), Some(0));
         running.push(restart(&options));
         if is_drained {
-            runtime.block_on(async {
-                while admin.undrain(name).await.is_err() {
-                    tokio::time::sleep(STEP).await;
-                }
-            });
+            runtime.block_on(until_ok("undrain", async || admin.undrain(name).await));
         }
         takes_messages(name);
     }

@@ -6,8 +6,9 @@ use ringmq::{
     Client, ConsumeFrom, Filter, Message, MissedCause, Producer, PullConsumer, Queue, TopicSpec,
 };
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, binary, eventually, namesrv, namesrv_at};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, binary, namesrv, namesrv_at};
 use ringmq_tests::site::{bounds, send_all, wait_for_brokers, wait_for_topic};
+use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -40,18 +41,11 @@ async fn read(consumer: &mut PullConsumer, count: usize) -> Vec<String> {
 }
 
 /// Tries until it succeeds: what a program does with an error that passes.
-async fn until_ok<T>(what: &str, mut attempt: impl AsyncFnMut() -> ringmq::Result<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        match attempt().await {
-            Ok(done) => return done,
-            Err(error) => {
-                assert!(error.is_retryable(), "{what}: {error}");
-                assert!(begun.elapsed() < PATIENCE, "{what}: {error}");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-    }
+async fn retried<T>(what: &str, mut attempt: impl AsyncFnMut() -> ringmq::Result<T>) -> T {
+    until_ok(what, async || {
+        attempt().await.inspect_err(|error| assert!(error.is_retryable(), "{what}: {error}"))
+    })
+    .await
 }
 
 /// What a group has committed on each broker of a topic.
@@ -102,9 +96,8 @@ async fn brokers_that_swap_addresses_get_nothing_that_is_the_others() {
     sent += try_to_send(&producer).await;
 
     let _names = namesrv_at("names", at);
-    until_ok("commit", async || consumer.commit().await).await;
-    let _more =
-        until_ok("send", async || producer.send(Message::new("orders", "more")).await).await;
+    retried("commit", async || consumer.commit().await).await;
+    let _more = retried("send", async || producer.send(Message::new("orders", "more")).await).await;
     wait_for_brokers(&client, 2).await;
     let expected =
         BTreeMap::from([("broker-a".to_owned(), Some(50)), ("broker-b".to_owned(), Some(5))]);
@@ -175,7 +168,7 @@ async fn a_broker_with_older_data_gives_every_new_message_and_no_number_twice() 
     let got = read(&mut consumer, 25).await;
     let expected: Vec<String> = (0..25).map(|n| format!("new {n}")).collect();
     assert_eq!(got, expected, "those at offsets that were read before");
-    until_ok("commit", async || consumer.commit().await).await;
+    retried("commit", async || consumer.commit().await).await;
     assert_eq!(
         committed(&client, "billing", "orders").await,
         BTreeMap::from([("broker-a".to_owned(), Some(35))])

@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_brokers};
+use ringmq_tests::wait::eventually;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

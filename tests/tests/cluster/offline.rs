@@ -2,9 +2,8 @@
 //! sees who is away.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::{
-    BrokerOptions, Process, binary, eventually, eventually_ok, namesrv, namesrv_at,
-};
+use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv, namesrv_at};
+use ringmq_tests::wait::{eventually, eventually_ok};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::path::Path;

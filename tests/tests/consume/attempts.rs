@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, Filter, GroupSpec, Message, PushConsumer, TopicSpec};
-use ringmq_tests::server::eventually;
 use ringmq_tests::site::{Site, send_all, wait_for_topic};
+use ringmq_tests::wait::eventually;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

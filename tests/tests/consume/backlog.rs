@@ -19,6 +19,7 @@ use ringmq::{
 use ringmq_tests::durability::restart;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
+use ringmq_tests::wait::Deadline;
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -87,13 +88,12 @@ async fn join(client: &Client, group: Group) -> PullConsumer {
     let builder = client.pull_consumer(group.name).from(ConsumeFrom::First);
     let builder = builder.auto_commit(Duration::from_secs(1));
     let builder = builder.subscribe("orders", (group.filter)());
-    let begun = Instant::now();
+    let deadline = Deadline::after(PATIENCE, group.name);
     loop {
         match builder.clone().build().await {
             Ok(consumer) => return consumer,
-            Err(error) => assert!(begun.elapsed() < PATIENCE, "{}: {error}", group.name),
+            Err(error) => deadline.pause(&error).await,
         }
-        tokio::task::yield_now().await;
     }
 }
 

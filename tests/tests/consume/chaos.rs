@@ -10,7 +10,9 @@
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::hand_over::{History, Order, Outage, judge};
 use ringmq_tests::member::{Member, Place};
-use ringmq_tests::server::{BrokerOptions, Process, eventually, eventually_ok, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::site::wait_for_brokers;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -174,11 +176,7 @@ fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
 /// A client, once all brokers are registered and have the topic.
 async fn client(address: &str) -> Client {
     let client = Client::connect(address).await.unwrap();
-    let deadline = tokio::time::Instant::now() + ringmq_tests::server::PATIENCE;
-    while client.admin().brokers().await.map_or(0, |brokers| brokers.len()) < BROKERS.len() {
-        assert!(tokio::time::Instant::now() < deadline, "the brokers do not register");
-        tokio::task::yield_now().await;
-    }
+    wait_for_brokers(&client, BROKERS.len()).await;
     client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES)).await.unwrap();
     client
 }

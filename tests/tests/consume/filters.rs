@@ -10,8 +10,9 @@ use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::{Site, wait_for_topic};
+use ringmq_tests::wait::{eventually, until};
 use ringmq_tests::wire::Wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -131,11 +132,10 @@ fn with_memory_and_disk(filters: &[(Filter, Wanted)], push: usize, after: impl F
         let broker = restart(&options);
         runtime.block_on(async {
             let client = Client::connect(&address).await.unwrap();
-            let begun = Instant::now();
-            while client.admin().brokers().await.unwrap().is_empty() {
-                assert!(begun.elapsed() < PATIENCE, "the broker registers");
-                tokio::task::yield_now().await;
-            }
+            until("the broker registers", async || {
+                !client.admin().brokers().await.unwrap().is_empty()
+            })
+            .await;
             if !from_disk {
                 fill(&client).await;
             }
@@ -222,11 +222,10 @@ fn a_bad_expression_is_refused_with_its_position() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let client = Client::connect(&address).await.unwrap();
-        let begun = Instant::now();
-        while client.admin().topic_stats("orders").await.map_or(0, |stats| stats.len()) == 0 {
-            assert!(begun.elapsed() < PATIENCE, "the topic is known");
-            tokio::task::yield_now().await;
-        }
+        until("the topic is known", async || {
+            client.admin().topic_stats("orders").await.is_ok_and(|stats| !stats.is_empty())
+        })
+        .await;
         let queue = client.admin().topic_stats("orders").await.unwrap()[0].queue.clone();
         let push = client.push_consumer("g").subscribe("orders", Filter::sql(bad));
         let push = push.listen(|_| async { Ok::<_, String>(()) }).await.err().unwrap();

@@ -10,6 +10,7 @@ use ringmq::{
 };
 use ringmq_tests::durability::restart;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::wait::until;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -186,11 +187,8 @@ fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
     let address = name_server.address().to_string();
     let connect = || async {
         let client = Client::connect(address.as_str()).await.unwrap();
-        let begun = Instant::now();
-        while client.admin().brokers().await.unwrap().len() < 2 {
-            assert!(begun.elapsed() < Duration::from_secs(60), "both brokers register");
-            tokio::task::yield_now().await;
-        }
+        until("both brokers register", async || client.admin().brokers().await.unwrap().len() >= 2)
+            .await;
         client
     };
     let mut world = runtime.block_on(async { World::fill(connect().await).await });

@@ -11,8 +11,9 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::zerocopy::FromBytes;
-use ringmq_tests::server::{PATIENCE, eventually};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::wait::{eventually, until_ok};
 use ringmq_tests::wire::Wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,31 +79,25 @@ where
 
 /// The dead letters, once there are so many.
 async fn dead_letters(client: &Client, count: usize) -> Vec<Record> {
-    let begun = Instant::now();
-    loop {
+    until_ok("dead letters come", async || {
         let stats = client.admin().topic_stats(DEAD).await.unwrap_or_default();
         let there: u64 = stats.iter().map(|stat| stat.max_offset).sum();
-        if there >= count as u64 {
-            let all = read_topic(client, DEAD).await.into_values().flatten().collect::<Vec<_>>();
-            assert_eq!(all.len(), count);
-            return all;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{there} dead letters");
-        tokio::task::yield_now().await;
-    }
+        if there >= count as u64 { Ok(()) } else { Err(format!("{there} of {count}")) }
+    })
+    .await;
+    let all = read_topic(client, DEAD).await.into_values().flatten().collect::<Vec<_>>();
+    assert_eq!(all.len(), count);
+    all
 }
 
 /// Waits until the group has committed everything of its topics.
 async fn until_consumed(client: &Client) {
-    let begun = Instant::now();
-    loop {
+    until_ok("everything is consumed", async || {
         let lag = client.admin().lag(GROUP).await.unwrap();
-        if !lag.is_empty() && lag.iter().all(|queue| queue.messages == 0) {
-            return;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{lag:?}");
-        tokio::task::yield_now().await;
-    }
+        let is_consumed = !lag.is_empty() && lag.iter().all(|queue| queue.messages == 0);
+        if is_consumed { Ok(()) } else { Err(format!("{lag:?}")) }
+    })
+    .await;
 }
 
 /// `docs/internals/guarantees.md`, "concurrent result".
@@ -417,15 +412,13 @@ fn what_was_sent_back_survives_kill_nine() {
         let consumer = consumer.await;
         eventually("all failed", || failed.count() >= 50);
         // Everything was sent back: nothing of it is in the first queues any more.
-        let begun = Instant::now();
-        loop {
+        until_ok("everything is sent back", async || {
             let lag = client.admin().lag(GROUP).await.unwrap();
             let own = lag.iter().filter(|queue| &*queue.queue.topic == "orders");
-            if own.map(|queue| queue.messages).sum::<u64>() == 0 {
-                break;
-            }
-            assert!(begun.elapsed() < PATIENCE, "{lag:?}");
-        }
+            let left: u64 = own.map(|queue| queue.messages).sum();
+            if left == 0 { Ok(()) } else { Err(format!("{lag:?}")) }
+        })
+        .await;
         consumer.close(CLOSING).await.unwrap();
         ids
     });

@@ -1,7 +1,8 @@
 //! The alerts for Prometheus, with its own tool.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::{BrokerOptions, Process, binary, eventually_ok};
+use ringmq_tests::server::{BrokerOptions, Process, binary};
+use ringmq_tests::wait::eventually_ok;
 use std::process::Command;
 
 #[test]

@@ -5,8 +5,9 @@
 
 use futures_util::StreamExt as _;
 use ringmq::{Client, Message, MessageType, Resolution, TopicSpec};
-use ringmq_tests::server::{PATIENCE, Process, binary, eventually};
+use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -8,11 +8,12 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{Load, Producers, restart};
-use ringmq_tests::server::{BrokerOptions, Process, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::wait::{Deadline, eventually, until_ok};
 use ringmq_tests::wire::{Wire, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const QUEUES: u32 = 4;
 
@@ -135,11 +136,11 @@ fn a_deletion_makes_room() {
         admin.create_topic(TopicSpec::new("payments").queues(2)).await.unwrap();
         admin.delete_topic("orders").await.unwrap();
         let producer = client.producer("payers").build().await.unwrap();
-        let begun = Instant::now();
-        while let Err(error) = producer.send(Message::new("payments", "one")).await {
-            assert!(error.is_retryable(), "{error}");
-            assert!(begun.elapsed() < Duration::from_secs(60), "{error}");
-        }
+        let _ = until_ok("a message is stored", async || {
+            let sent = producer.send(Message::new("payments", "one")).await;
+            sent.inspect_err(|error| assert!(error.is_retryable(), "{error}"))
+        })
+        .await;
     });
     full.end();
 }
@@ -211,13 +212,11 @@ fn deletions_make_room_on_a_small_disk_with_usual_settings() {
         for round in 0..3 {
             let topic = format!("topic-{round}");
             client.admin().create_topic(TopicSpec::new(&*topic)).await.unwrap();
-            let begun = Instant::now();
+            let deadline = Deadline::after(Duration::from_secs(30), "there is space");
             // The room of the topic before comes back.
             while let Err(error) = producer.send_batch(batch(&topic)).await {
-                assert!(
-                    error.is_retryable() && begun.elapsed() < Duration::from_secs(30),
-                    "{error}"
-                );
+                assert!(error.is_retryable(), "{error}");
+                deadline.pause(&error).await;
             }
             let mut taken = 0;
             while producer.send_batch(batch(&topic)).await.is_ok() {

@@ -2,7 +2,8 @@
 //! a folder with a shell and the libraries that every Debian has; what the first stage builds is this workspace's.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::{binary, eventually_ok};
+use ringmq_tests::server::binary;
+use ringmq_tests::wait::eventually_ok;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};

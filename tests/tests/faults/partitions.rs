@@ -4,7 +4,7 @@
 
 use ringmq_tests::elections::{Cluster, Hosts};
 use ringmq_tests::faulty::{FaultyDisk, Operation, Which};
-use ringmq_tests::server::eventually;
+use ringmq_tests::wait::eventually;
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;

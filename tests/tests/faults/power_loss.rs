@@ -6,7 +6,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_tests::durability::{Load, restart};
-use ringmq_tests::server::{BrokerOptions, eventually};
+use ringmq_tests::server::BrokerOptions;
+use ringmq_tests::wait::eventually;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

@@ -4,8 +4,9 @@
 use ringmq::{Message, TopicSpec};
 use ringmq_tests::grpc::{Fields, Grpc};
 use ringmq_tests::remoting::{Remoting, gateway};
-use ringmq_tests::server::{Process, eventually};
+use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use std::io::Read;
 use std::net::TcpStream;
 

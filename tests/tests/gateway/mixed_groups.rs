@@ -4,8 +4,9 @@
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
 use ringmq_tests::remoting::{Remoting, gateway, stored};
-use ringmq_tests::server::{PATIENCE, eventually};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

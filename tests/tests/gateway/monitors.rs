@@ -5,8 +5,9 @@
 use ringmq::{Message, Queue, TopicSpec};
 use ringmq_tests::elections::free_address;
 use ringmq_tests::remoting::{Answer, Remoting, stored};
-use ringmq_tests::server::{Process, eventually};
+use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 

@@ -6,8 +6,9 @@ use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
 use ringmq_tests::mqtt::packet::{Packet, Qos, v3_1_1};
 use ringmq_tests::mqtt::{Arrived, Mqtt, Version};
 use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::{PATIENCE, Process, eventually, eventually_ok};
+use ringmq_tests::server::{PATIENCE, Process};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 

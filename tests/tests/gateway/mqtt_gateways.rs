@@ -7,8 +7,9 @@ use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::{BrokerOptions, Process, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::{Site, wait_for_brokers};
+use ringmq_tests::wait::eventually;
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 

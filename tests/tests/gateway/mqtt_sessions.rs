@@ -4,8 +4,9 @@
 use ringmq_tests::mqtt::packet::{Packet, ReceiveMaximum, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::{Process, eventually};
+use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use std::net::SocketAddr;
 
 const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];

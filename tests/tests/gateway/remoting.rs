@@ -4,8 +4,9 @@
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, Record, TopicSpec};
 use ringmq_tests::certificates::Certificates;
 use ringmq_tests::remoting::{Answer, Remoting, Stored, gateway, stored};
-use ringmq_tests::server::{PATIENCE, Process, eventually};
+use ringmq_tests::server::{PATIENCE, Process};
 use ringmq_tests::site::{Site, read_topic, wait_for_brokers};
+use ringmq_tests::wait::{eventually, until_ok};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -108,12 +109,11 @@ fn messages_of_the_java_client_reach_rust_consumers_whole() {
     broker.send_raw(SEND_BINARY);
     broker.send_raw(HEARTBEAT);
     rig.site.run(async |client| {
-        let begun = Instant::now();
-        let mut records = all(&client, "T").await;
-        while records.len() < 2 {
-            assert!(begun.elapsed() < PATIENCE, "{records:?}");
-            records = all(&client, "T").await;
-        }
+        let records = until_ok("both are stored", async || {
+            let records = all(&client, "T").await;
+            if records.len() >= 2 { Ok(records) } else { Err(format!("{records:?}")) }
+        })
+        .await;
         for record in records {
             assert_eq!((record.body(), record.tag()), (&b"hello"[..], Some("A")));
             assert_eq!(record.keys(), ["k"]);

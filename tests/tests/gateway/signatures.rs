@@ -5,7 +5,8 @@
 use crate::access::users::Guarded;
 use ring::hmac;
 use ringmq_tests::remoting::{Answer, Remoting, gateway};
-use ringmq_tests::server::{Process, eventually, eventually_ok};
+use ringmq_tests::server::Process;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use serde_json::Value;
 use std::collections::BTreeMap;
 

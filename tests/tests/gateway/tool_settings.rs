@@ -5,8 +5,8 @@
 use crate::gateway::remoting::beat;
 use ringmq::{ErrorKind, GroupSpec, TopicSpec};
 use ringmq_tests::remoting::{Remoting, gateway};
-use ringmq_tests::server::eventually;
 use ringmq_tests::site::{Site, wait_for_topic};
+use ringmq_tests::wait::eventually;
 use serde_json::{Value, json};
 
 const HEART_BEAT: i64 = 34;

@@ -11,8 +11,9 @@ mod stock;
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};
 use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::say;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, eventually, eventually_ok};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary};
 use ringmq_tests::site::{Site, read_topic, wait_for_topic};
+use ringmq_tests::wait::{eventually, eventually_ok, until};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::{Path, PathBuf};
@@ -86,10 +87,12 @@ impl Rig {
                 let topic = format!("%DLQ%{group}");
                 wait_for_topic(&client, &topic).await;
                 // The topic is there before its first message.
-                let (begun, mut dead) = (Instant::now(), Vec::new());
-                while dead.is_empty() && begun.elapsed() < PATIENCE {
+                let mut dead = Vec::new();
+                until(&topic, async || {
                     dead.extend(read_topic(&client, &topic).await.into_values().flatten());
-                }
+                    !dead.is_empty()
+                })
+                .await;
                 assert_eq!(dead.len(), 1, "{dead:?}");
                 assert_eq!(dead[0].body(), b"poison");
                 assert_eq!(&*dead[0].origin().unwrap().queue.topic, *group);

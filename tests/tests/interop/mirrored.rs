@@ -1,8 +1,9 @@
 //! `ringmq mirror` copies from a real RocketMQ.
 
 use ringmq_tests::remoting::Remoting;
-use ringmq_tests::server::{PATIENCE, binary, eventually_ok, within};
+use ringmq_tests::server::{PATIENCE, binary};
 use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::wait::{eventually_ok, within};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

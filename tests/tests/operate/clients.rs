@@ -3,8 +3,9 @@
 
 use ringmq::{Admin, Client, ClientInfo, ConnectedClient, ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_schema::frame::ANY_SHARD;
-use ringmq_tests::server::{PATIENCE, eventually};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::{eventually, until, until_ok};
 use ringmq_tests::wire::Wire;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,20 +13,16 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// Waits until what the cluster says of its clients is as it should be.
-async fn until(
+async fn clients_when(
     admin: &Admin,
     what: &str,
     holds: impl Fn(&[ConnectedClient]) -> bool,
 ) -> Vec<ConnectedClient> {
-    let begun = Instant::now();
-    loop {
+    until_ok(what, async || {
         let clients = admin.clients().await.unwrap();
-        if holds(&clients) {
-            return clients;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{what}: {clients:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        if holds(&clients) { Ok(clients) } else { Err(format!("{clients:#?}")) }
+    })
+    .await
 }
 
 fn named<'a>(clients: &'a [ConnectedClient], name: &str) -> Vec<&'a ConnectedClient> {
@@ -57,7 +54,7 @@ fn each_client_is_shown_once_with_all_that_it_does() {
                 client.language.is_some() && client.consumes("orders") && queues.sum::<usize>() >= 4
             })
         };
-        let clients = until(&admin, "it does several things", does_all).await;
+        let clients = clients_when(&admin, "it does several things", does_all).await;
         // It has several connections, to several shards.
         let [found] = named(&clients, "shop")[..] else { panic!("{clients:#?}") };
         assert!(found.addresses.len() > 1 && found.brokers.contains("broker-a"), "{found:#?}");
@@ -75,10 +72,10 @@ fn each_client_is_shown_once_with_all_that_it_does() {
 
         billing.close(PATIENCE).await.unwrap();
         let reads = |clients: &[ConnectedClient]| clients.iter().any(|c| c.consumes("orders"));
-        until(&admin, "it still consumes", |clients| !reads(clients)).await;
+        clients_when(&admin, "it still consumes", |clients| !reads(clients)).await;
         drop(producer);
         shop.shutdown(PATIENCE).await.unwrap();
-        until(&admin, "it is still connected", <[_]>::is_empty).await;
+        clients_when(&admin, "it is still connected", <[_]>::is_empty).await;
     });
     eventually("leaving is counted", || {
         site.broker().metric("ringmq_group_members_left_total") >= 1.0
@@ -102,14 +99,14 @@ fn a_gateway_stands_for_its_clients_and_older_ones_are_shown_too() {
             (0..2_500).map(|number| gateway.register(info(number)).unwrap()).collect();
         let is_meter = |client: &&ConnectedClient| client.language.as_deref() == Some("mqtt");
         let count = |clients: &[ConnectedClient]| clients.iter().filter(is_meter).count();
-        let clients = until(&admin, "not all are there", |c| count(c) == 2_500).await;
+        let clients = clients_when(&admin, "not all are there", |c| count(c) == 2_500).await;
         let id = named(&clients, "gateway")[0].id.clone();
         assert!(clients.iter().filter(is_meter).all(|meter| meter.through == id));
 
         let again = info(7).subscribe("", "prices", &Filter::all());
         meters.push(gateway.register(again).unwrap());
         drop((meters.remove(7), meters.remove(0)));
-        let clients = until(&admin, "one changed, one left", |clients| {
+        let clients = clients_when(&admin, "one changed, one left", |clients| {
             count(clients) == 2_499 && clients.iter().any(|client| client.consumes("prices"))
         });
         let clients = clients.await;
@@ -117,12 +114,12 @@ fn a_gateway_stands_for_its_clients_and_older_ones_are_shown_too() {
         assert_eq!(seventh.id, Some("meter-0007".to_owned()));
         gateway.register(ClientInfo::new("")).unwrap_err();
         gateway.shutdown(PATIENCE).await.unwrap();
-        until(&admin, "they are still there", |clients| count(clients) == 0).await;
+        clients_when(&admin, "they are still there", |clients| count(clients) == 0).await;
     });
     let old = Wire::connect(site.broker().address(), ANY_SHARD).unwrap();
     site.run(async |client| {
         let old = |clients: &[ConnectedClient]| named(clients, "ringmq-tests").len() == 1;
-        let clients = until(&client.admin(), "the older one is missing", old).await;
+        let clients = clients_when(&client.admin(), "the older one is missing", old).await;
         let found = named(&clients, "ringmq-tests")[0];
         assert!(found.id.is_none() && found.addresses.len() == 1, "{found:#?}");
     });
@@ -190,20 +187,11 @@ fn the_message_on_which_a_listener_is_stuck_is_named() {
             let group = admin.describe_group("billing").await.unwrap();
             group.members.into_iter().find_map(|member| member.longest_running)
         };
-        let begun = Instant::now();
-        let running = loop {
-            if let Some(running) = longest().await {
-                break running;
-            }
-            assert!(begun.elapsed() < PATIENCE, "nobody says so");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        };
+        let running =
+            until_ok("a listener runs", async || longest().await.ok_or("nobody says so")).await;
         assert_eq!((&*running.queue.topic, running.offset), ("orders", 1));
         release.notify_one();
-        while longest().await.is_some() {
-            assert!(begun.elapsed() < 2 * PATIENCE, "it has ended");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until("it has ended", async || longest().await.is_none()).await;
         consumer.close(PATIENCE).await.unwrap();
     });
     site.end();

@@ -3,8 +3,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_tests::server::{PATIENCE, Process, binary, eventually};
+use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::net::TcpStream;

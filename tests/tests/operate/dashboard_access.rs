@@ -4,7 +4,8 @@
 
 use crate::access::users::{Guarded, password};
 use crate::operate::dashboard::{ask, post, token};
-use ringmq_tests::server::{Process, binary, eventually};
+use ringmq_tests::server::{Process, binary};
+use ringmq_tests::wait::eventually;
 use std::process::Command;
 
 fn start(cluster: &Guarded, more: &[&str]) -> Process {

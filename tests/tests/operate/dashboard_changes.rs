@@ -6,8 +6,9 @@ use crate::operate::dashboard::{
     HOSTILE, ask, dashboard, get, page, post, run_footer, token, wait_for,
 };
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec};
-use ringmq_tests::server::{PATIENCE, Process, binary, eventually};
+use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;

@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Message, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::{eventually, until};
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
@@ -65,12 +66,11 @@ fn the_connections_of_each_shard_are_counted() {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::new(folder.path(), &[]);
     site.run(async |client| {
-        let begun = std::time::Instant::now();
         // Figures are published each second.
-        while client.admin().shards("broker-a").await.unwrap().iter().all(|s| s.connections == 0) {
-            assert!(begun.elapsed() < ringmq_tests::server::PATIENCE, "this one is not counted");
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
+        until("this one is counted", async || {
+            client.admin().shards("broker-a").await.unwrap().iter().any(|s| s.connections != 0)
+        })
+        .await;
     });
     site.end();
 }

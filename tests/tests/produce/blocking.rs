@@ -5,8 +5,9 @@ use ringmq::blocking::Client;
 use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Resolution, TopicSpec,
 };
-use ringmq_tests::server::{PATIENCE, eventually};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 

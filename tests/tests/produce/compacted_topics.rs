@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};
-use ringmq_tests::server::{PATIENCE, eventually};
 use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const KEYS: usize = 400;
 
@@ -29,15 +29,15 @@ async fn table(client: &Client, topic: &str) -> BTreeMap<String, String> {
 /// Waits until the table is as it was written. Meanwhile messages may move behind the end up to which
 /// it is read.
 async fn check(client: &Client, written: &BTreeMap<String, String>) {
-    let begun = Instant::now();
-    loop {
+    until_ok("the last values are read", async || {
         let found = table(client, "prices").await;
         if found == *written {
-            return;
+            return Ok(());
         }
         let missing: Vec<_> = written.iter().filter(|(key, _)| !found.contains_key(*key)).collect();
-        assert!(begun.elapsed() < PATIENCE, "{} keys: {missing:?}", found.len());
-    }
+        Err(format!("{} keys: {missing:?}", found.len()))
+    })
+    .await;
 }
 
 /// Sends about this many MiB that expire after a second.

@@ -3,8 +3,9 @@
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_brokers, wait_for_topic};
+use ringmq_tests::wait::eventually;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

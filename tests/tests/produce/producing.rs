@@ -3,6 +3,7 @@
 
 use ringmq::{Compression, ErrorKind, Message, TopicSpec};
 use ringmq_tests::site::{Site, bounds, read_topic};
+use ringmq_tests::wait::until;
 use std::sync::mpsc;
 
 #[test]
@@ -28,7 +29,10 @@ fn a_send_is_awaited_or_calls_back_or_is_not_acknowledged() {
         calls.sort_unstable();
         assert!(calls.into_iter().eq((1..100).map(|number| (number, number))));
         producer.send_oneway(Message::new("orders", "100")).unwrap();
-        while bounds(&client, "orders").await.values().next().unwrap().1 < 101 {}
+        until("it is stored", async || {
+            bounds(&client, "orders").await.values().next().unwrap().1 >= 101
+        })
+        .await;
         let records = &read_topic(&client, "orders").await[&0];
         let bodies = records.iter().map(|record| record.body().to_vec());
         assert!(bodies.eq((0..=100).map(|number: u64| number.to_string().into_bytes())));

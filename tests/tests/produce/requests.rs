@@ -5,8 +5,9 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record, TopicSpec,
 };
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, eventually, eventually_ok, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{Site, wait_for_brokers};
+use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
 use std::time::{Duration, Instant};
 
 /// Reads the topic as no group.
@@ -81,13 +82,10 @@ fn a_request_without_a_reply_ends_in_time_and_the_late_reply_is_counted() {
         let _no_reply = asking.request(Message::new("prices", "?"), limit).await.unwrap_err();
         other.shutdown(PATIENCE).await.unwrap();
         let record = next(&mut consumer).await;
-        let begun = Instant::now();
-        let error = loop {
-            match record.reply("nobody listens").await {
-                Err(error) => break error,
-                Ok(()) => assert!(begun.elapsed() < PATIENCE, "the inbox does not expire"),
-            }
-        };
+        let error = until_ok("the inbox expires", async || {
+            record.reply("nobody listens").await.err().ok_or("it takes replies")
+        })
+        .await;
         assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
         let plain = producer.send(Message::new("prices", "no request")).await;
         drop(plain.unwrap());
@@ -122,10 +120,11 @@ fn a_reply_arrives_although_the_broker_dies_after_the_request() {
             restart(&options)
         });
         let broker = broker.await.unwrap();
-        let begun = Instant::now();
-        while let Err(error) = record.reply("12 EUR").await {
-            assert!(error.is_retryable() && begun.elapsed() < PATIENCE, "{error}");
-        }
+        until_ok("the reply", async || {
+            let replied = record.reply("12 EUR").await;
+            replied.inspect_err(|error| assert!(error.is_retryable(), "{error}"))
+        })
+        .await;
         assert_eq!(asking.await.unwrap().unwrap().body(), b"12 EUR");
         client.shutdown(PATIENCE).await.unwrap();
         broker.kill();

@@ -7,7 +7,8 @@ use ringmq::{
     RecallHandle, Record, SendReceipt, TopicSpec,
 };
 use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, Process, eventually, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::wait::{Deadline, eventually};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -36,10 +37,9 @@ impl Cluster {
     async fn client(&self) -> Client {
         let client = Client::connect(&self.names.address().to_string()).await.unwrap();
         let spec = || TopicSpec::new("orders").queues(4).message_type(MessageType::Unspecified);
-        let begun = Instant::now();
+        let deadline = Deadline::after(Duration::from_secs(30), "the topic is created");
         while let Err(error) = client.admin().create_topic(spec()).await {
-            assert!(begun.elapsed() < Duration::from_secs(30), "{error}");
-            tokio::task::yield_now().await;
+            deadline.pause(&error).await;
         }
         client
     }

@@ -7,11 +7,12 @@ use ringmq::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::{Site, bounds, read_queues, read_topic, send_all, wait_for_brokers};
+use ringmq_tests::wait::{until, until_ok};
 use ringmq_tests::wire::{Wire, run};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Messages of a topic with their number as body.
 fn numbered(topic: &str, numbers: std::ops::Range<u64>) -> impl Iterator<Item = Message> {
@@ -146,9 +147,7 @@ fn sending_creates_no_topic_while_a_broker_is_away() {
         wait_for_brokers(&client, 2).await;
         other.kill();
         let admin = client.admin();
-        while admin.brokers_away().await.unwrap().is_empty() {
-            tokio::task::yield_now().await;
-        }
+        until("it is offline", async || !admin.brokers_away().await.unwrap().is_empty()).await;
         let producer = client.producer("sender").build().await.unwrap();
         let error = producer.send(Message::new("new", "x")).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unreachable, "{error}");
@@ -386,12 +385,12 @@ fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
             count
         };
         // A batch goes to one queue, and a broker that answered late is avoided for seconds.
-        let begun = Instant::now();
         let mut used = BTreeSet::new();
-        while used.len() < 2 {
-            assert!(begun.elapsed() < PATIENCE, "only {used:?} is used");
+        until_ok("both brokers are used", async || {
             used.extend(count(0).await.into_keys());
-        }
+            if used.len() >= 2 { Ok(()) } else { Err(format!("only {used:?}")) }
+        })
+        .await;
         admin.alter_topic(spec().permission(Permission::Read).on_broker("broker-a")).await.unwrap();
         // A producer that is there learns of it by the change of the route: nothing fails meanwhile.
         let mut of_a = 1;
@@ -413,10 +412,7 @@ fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
         assert_eq!(read.values().map(Vec::len).sum::<usize>() as u64, there);
         admin.alter_topic(spec().on_broker("broker-a")).await.unwrap();
         // A broker that answered late is avoided for seconds, whatever the route says.
-        let begun = Instant::now();
-        while !count(10_000).await.contains_key("broker-a") {
-            assert!(begun.elapsed() < PATIENCE, "and used again");
-        }
+        until("it is used again", async || count(10_000).await.contains_key("broker-a")).await;
         client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
     assert!(brokers.into_iter().all(|broker| broker.terminate() == Some(0)));

@@ -8,7 +8,8 @@ use ringmq::{
 use ringmq_schema::checksum::crc32;
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic, wait_for_topic};
-use std::time::{Duration, Instant};
+use ringmq_tests::wait::until_ok;
+use std::time::Duration;
 
 const TRACES: &str = "RMQ_SYS_TRACE_TOPIC";
 
@@ -23,16 +24,12 @@ async fn tracing(site: &Site, share: f64) -> Client {
 
 /// The trace of a message, once it has this many reports.
 async fn trace(client: &Client, message: ringmq::MessageId, reports: usize) -> MessageTrace {
-    let begun = Instant::now();
-    loop {
-        let found = client.admin().message_trace(message).await;
-        match found {
-            Ok(trace) if trace.reports.len() >= reports => return trace,
-            Err(error) if error.kind() != ErrorKind::NotFound => panic!("{error}"),
-            found => assert!(begun.elapsed() < PATIENCE, "{found:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until_ok("the reports come", async || match client.admin().message_trace(message).await {
+        Ok(trace) if trace.reports.len() >= reports => Ok(trace),
+        Err(error) if error.kind() != ErrorKind::NotFound => panic!("{error}"),
+        found => Err(format!("{found:?}")),
+    })
+    .await
 }
 
 #[test]
@@ -161,8 +158,8 @@ fn producers_and_consumers_trace_the_same_messages() {
             ids.filter(|id| crc32(&id.0) < 1 << 30).map(|id| id.to_string()).collect();
         expected.sort_unstable();
         assert!((40..200).contains(&expected.len()), "{} of 400", expected.len());
-        let begun = Instant::now();
-        loop {
+        // Reports are visible once they are durable.
+        until_ok("all reports come", async || {
             let (mut sent, mut handed_out) = (Vec::new(), Vec::new());
             for report in read_topic(&client, TRACES).await.into_values().flatten() {
                 let of = if report.tag() == Some("stored") { &mut sent } else { &mut handed_out };
@@ -171,11 +168,11 @@ fn producers_and_consumers_trace_the_same_messages() {
             sent.sort_unstable();
             handed_out.sort_unstable();
             if sent == expected && handed_out == expected {
-                break;
+                return Ok(());
             }
-            // Reports are visible once they are durable.
-            assert!(begun.elapsed() < PATIENCE, "{sent:?} {handed_out:?} {expected:?}");
-        }
+            Err(format!("{sent:?} {handed_out:?} {expected:?}"))
+        })
+        .await;
     });
     site.end();
 }

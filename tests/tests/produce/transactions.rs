@@ -6,9 +6,10 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, OpenTransaction, Producer,
     Record, Resolution, TopicSpec,
 };
-use ringmq_tests::server::{PATIENCE, eventually};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic, wait_for_topic};
 use ringmq_tests::transactions::{Local, Told, TransactionProducer, local};
+use ringmq_tests::wait::{eventually, until, until_ok};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -121,11 +122,8 @@ fn any_producer_of_the_group_is_asked_and_then_an_operator() {
         let later = Message::new("orders", "later").check_after(Duration::from_secs(3_600));
         let later = first.begin(later).await.unwrap();
         let given_up = first.begin(Message::new("orders", "given up")).await.unwrap();
-        let begun = Instant::now();
-        while !open(&client).await.iter().any(|one| one.is_given_up) {
-            assert!(begun.elapsed() < PATIENCE, "it is asked for ever");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until("it is given up", async || open(&client).await.iter().any(|one| one.is_given_up))
+            .await;
         let _never_ended = first.begin(Message::new("orders", "left behind")).await.unwrap();
         first.close(PATIENCE).await.unwrap();
         drop(first);
@@ -133,9 +131,7 @@ fn any_producer_of_the_group_is_asked_and_then_an_operator() {
         // Another process of the group, with a connection of its own.
         let other = Client::connect(site.namesrv()).await.unwrap();
         let _second = producer(&other, Resolution::Commit).await;
-        while bodies(&client).await != ["left behind"] {
-            assert!(begun.elapsed() < PATIENCE, "nobody is asked");
-        }
+        until("another producer is asked", async || bodies(&client).await == ["left behind"]).await;
         let admin = client.admin();
         let letters = read_topic(&client, "RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC").await;
         assert_eq!(letters.into_values().flatten().count(), 1);
@@ -185,11 +181,8 @@ fn kill_nine_of_brokers_and_producers_decides_nothing() {
     drop(producer);
     let producer = start(&site, 0, 0);
     site.run(async |client| {
-        let begun = Instant::now();
-        while !open(&client).await.is_empty() {
-            assert!(begun.elapsed() < PATIENCE, "{:?} are stuck", open(&client).await);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until_ok("all transactions end", async || { let open = open(&client).await;
+if open.is_empty() { Ok(()) } else { Err(format!("{open:?} are stuck")) } }).await;
         let mut found: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for record in read_topic(&client, "orders").await.into_values().flatten() {
             let number: u64 = std::str::from_utf8(record.body()).unwrap().parse().unwrap();

@@ -2,17 +2,15 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Message, Record, TopicSpec};
-use ringmq_tests::server::{
-    BrokerOptions, PATIENCE, Process, binary, eventually, eventually_ok, namesrv,
-};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::read_topic;
+use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 pub(crate) const SET: &str = "broker-a";
 pub(crate) const TOPIC: &str = "orders";
@@ -76,18 +74,18 @@ impl Set {
 
     /// Waits until the master counts its slave as a member of the set, on all shards.
     pub(crate) async fn in_sync(client: &Client) {
-        let begun = Instant::now();
-        loop {
+        until_ok("the slave catches up", async || {
             let shards = client.admin().shards(SET).await.unwrap_or_default();
             let is_whole = |shard: &ringmq::ShardStatus| {
                 shard.slaves.iter().any(|slave| slave.is_in_sync && slave.lacks == 0)
             };
             if !shards.is_empty() && shards.iter().all(is_whole) {
-                return;
+                Ok(())
+            } else {
+                Err(format!("{shards:?}"))
             }
-            assert!(begun.elapsed() < PATIENCE, "the slave does not catch up: {shards:?}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        })
+        .await;
     }
 
     /// Exit code and output of `ringmq log`.

@@ -3,7 +3,8 @@
 
 use crate::replication::replicas::{SET, Set, TOPIC, number};
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
-use ringmq_tests::server::{PATIENCE, eventually_ok};
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::wait::{eventually_ok, until_ok};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -83,10 +84,7 @@ fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
 }
 
 async fn eventually_commits(consumer: &mut PullConsumer) {
-    let begun = Instant::now();
-    while let Err(error) = consumer.commit().await {
-        assert!(begun.elapsed() < PATIENCE, "{error}");
-    }
+    until_ok("the commit", async || consumer.commit().await).await;
 }
 
 #[test]

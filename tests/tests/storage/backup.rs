@@ -3,8 +3,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Message, TopicSpec};
-use ringmq_tests::server::{binary, eventually};
+use ringmq_tests::server::binary;
 use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::wait::eventually;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

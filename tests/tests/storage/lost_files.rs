@@ -4,7 +4,8 @@
 
 use ringmq_schema::error::Status;
 use ringmq_tests::durability::{End, Load, restart};
-use ringmq_tests::server::{BrokerOptions, eventually};
+use ringmq_tests::server::BrokerOptions;
+use ringmq_tests::wait::eventually;
 use std::fs;
 use std::path::Path;
 

@@ -6,10 +6,10 @@
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, SeekTo, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_tests::server::{PATIENCE, eventually};
 use ringmq_tests::site::{Site, bounds, read_queues, read_topic, send_all};
+use ringmq_tests::wait::{eventually, until_ok};
 use ringmq_tests::wire::Wire;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 /// Length of a body here.
@@ -29,15 +29,11 @@ async fn expired(client: &Client, topic: &str) -> u64 {
 }
 
 async fn wait_for_expiry(client: &Client, topic: &str, more_than: u64) -> u64 {
-    let begun = Instant::now();
-    loop {
+    until_ok(topic, async || {
         let gone = expired(client, topic).await;
-        if gone > more_than {
-            return gone;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{topic}: only {gone} messages expire");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if gone > more_than { Ok(gone) } else { Err(format!("only {gone} messages expire")) }
+    })
+    .await
 }
 
 /// What is there of a topic is there: each message from the earliest offset on, in order and whole.

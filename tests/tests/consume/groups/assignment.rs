@@ -1,8 +1,9 @@
 //! Who has which queue, and how often it moves.
 
-use super::{CLOSING, Seen, member, topic, until};
+use super::{CLOSING, Seen, member, topic};
 use ringmq::{Client, Filter};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::until;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,12 @@
 //! A group that starts at the last message gets every message from when its first consumer was built, whatever happens then.
 
-use super::{CLOSING, Seen, a_moment, numbered, send, topic, until};
+use super::{CLOSING, Seen, a_moment, numbered, send, topic};
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, PullConsumer, PushConsumer, SimpleConsumer, TopicSpec,
 };
 use ringmq_tests::server::{BrokerOptions, PATIENCE};
 use ringmq_tests::site::{Site, wait_for_brokers};
+use ringmq_tests::wait::until;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::path::Path;

@@ -1,8 +1,9 @@
 //! Every member gets every message; offsets lie in a file.
 
-use super::{CLOSING, Seen, numbered, send, topic, until};
+use super::{CLOSING, Seen, numbered, send, topic};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, PushConsumer};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::until;
 use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! How far a group is behind.
 
-use super::{CLOSING, a_moment, poll_all, topic, until};
+use super::{CLOSING, poll_all, topic};
 use ringmq::{
     Client, ConsumeFrom, Filter, GroupLag, GroupSpec, LagBounds, Message, MessageType, TopicSpec,
 };
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, send_all};
-use std::time::{Duration, Instant};
+use ringmq_tests::wait::{eventually_ok, until, until_ok};
+use std::time::Duration;
 
 #[test]
 fn lag_is_exact_behind_filters_and_says_who_and_since_when() {
@@ -79,15 +80,11 @@ async fn total(client: &Client, group: &str) -> [u64; 5] {
 }
 
 pub(super) async fn until_total(client: &Client, group: &str, expected: [u64; 5]) {
-    let begun = Instant::now();
-    loop {
+    until_ok(group, async || {
         let found = total(client, group).await;
-        if found == expected {
-            return;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{group}: {found:?}, not {expected:?}");
-        a_moment(Duration::from_millis(10)).await;
-    }
+        if found == expected { Ok(()) } else { Err(format!("{found:?}, not {expected:?}")) }
+    })
+    .await;
 }
 
 /// Whatever the size: by tag, by expression, popped, delayed, retrying; and the same after kill -9 and a clean stop.
@@ -165,7 +162,7 @@ fn lag_is_counted_to_the_last_message() {
     let site = site.stop_and_restart();
     site.run(look);
     // In metrics, before filters, once the shards have looked.
-    ringmq_tests::server::eventually_ok("the metrics say it", || {
+    eventually_ok("the metrics say it", || {
         let (_, text) = site.broker().http("/metrics");
         let of = |name: &str, group: &str| {
             let labels = format!("consumer_group=\"{group}\",topic=\"orders\"");

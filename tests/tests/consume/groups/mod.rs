@@ -48,14 +48,6 @@ impl Seen {
     }
 }
 
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition().await {
-        assert!(begun.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
-        a_moment(Duration::from_millis(2)).await;
-    }
-}
-
 /// Time in which nothing that is waited for happens.
 async fn a_moment(time: Duration) {
     let _ = tokio::time::timeout(time, pending::<()>()).await;

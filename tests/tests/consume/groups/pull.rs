@@ -1,9 +1,10 @@
 //! Pull consumers: seek, pause, commit, room, polls that are dropped.
 
-use super::{CLOSING, a_moment, committed, numbered, poll_all, polling, send, topic, until};
+use super::{CLOSING, a_moment, committed, numbered, poll_all, polling, send, topic};
 use ringmq::{ConsumeFrom, Filter, Queue, Record, SeekTo};
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, bounds};
+use ringmq_tests::wait::until;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::time::{Duration, Instant};

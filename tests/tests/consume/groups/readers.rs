@@ -1,9 +1,10 @@
 //! Consumers that are gone, and such as no group knows.
 
-use super::{CLOSING, numbered, poll_all, send, topic, until};
+use super::{CLOSING, numbered, poll_all, send, topic};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message};
 use ringmq_tests::member::Member;
 use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::wait::until;
 
 #[test]
 fn a_member_that_was_killed_gives_way_to_another_subscription() {

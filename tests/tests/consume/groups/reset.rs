@@ -1,9 +1,10 @@
 //! Offsets are set while the group is alive.
 
 use super::lag::until_total;
-use super::{CLOSING, Seen, committed, member, numbered, poll_all, polling, send, topic, until};
+use super::{CLOSING, Seen, committed, member, numbered, poll_all, polling, send, topic};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, GroupSpec, Queue, Record, SeekTo};
 use ringmq_tests::site::{Site, bounds};
+use ringmq_tests::wait::until;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 

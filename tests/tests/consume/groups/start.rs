@@ -1,8 +1,9 @@
 //! Where a new group starts, and that its members subscribe alike.
 
-use super::{CLOSING, Seen, a_moment, member, numbered, send, topic, until};
+use super::{CLOSING, Seen, a_moment, member, numbered, send, topic};
 use ringmq::{ConsumeFrom, ErrorKind, Filter};
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::until;
 use std::convert::Infallible;
 use std::time::Duration;
 
