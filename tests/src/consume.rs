@@ -1,6 +1,7 @@
 //! A group's consumer, through the public client.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
+use crate::runtime::Runtime;
 use crate::site::wait_for_topic;
 use crate::wait::eventually;
 use ringmq::{Client, ConsumeFrom, Filter};
@@ -21,9 +22,19 @@ pub fn consume(
     topic: &str,
     is_enough: impl Fn(&Delivered) -> bool + Send + 'static,
 ) -> Delivered {
+    consume_until(namesrv, group, topic, Box::new(is_enough))
+}
+
+/// The part of [`consume`] that is compiled once, and not for each test.
+fn consume_until(
+    namesrv: SocketAddr,
+    group: &str,
+    topic: &str,
+    is_enough: Box<dyn Fn(&Delivered) -> bool + Send>,
+) -> Delivered {
     let got: Arc<Mutex<Delivered>> = Arc::default();
     let (into, seen) = (Arc::clone(&got), Arc::clone(&got));
-    let runtime = tokio::runtime::Runtime::new().expect("threads can be made");
+    let runtime = Runtime::new();
     let consumed = runtime.block_on(async move {
         let client = Client::connect(&namesrv.to_string()).await?;
         wait_for_topic(&client, topic).await;

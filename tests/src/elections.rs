@@ -3,6 +3,7 @@
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use crate::certificates::Certificates;
+use crate::runtime::Runtime;
 use crate::server::{BrokerOptions, PATIENCE, Process, binary};
 use crate::site::read_topic;
 use crate::wait::eventually_ok;
@@ -66,7 +67,7 @@ pub struct Cluster {
     /// How each broker is started.
     pub options: Vec<BrokerOptions>,
     running: Vec<Option<Process>>,
-    runtime: tokio::runtime::Runtime,
+    runtime: Runtime,
 }
 
 /// Where a message was stored: queue and offset, shard and position in its log. And in which round.
@@ -225,7 +226,7 @@ impl Cluster {
             }
             options
         });
-        let runtime = tokio::runtime::Runtime::new().expect("threads can be made");
+        let runtime = Runtime::new();
         let mut cluster = Cluster {
             names,
             folder: folder.to_owned(),

@@ -15,6 +15,7 @@ pub mod hand_over;
 pub mod member;
 pub mod mqtt;
 pub mod remoting;
+pub mod runtime;
 pub mod server;
 pub mod site;
 pub mod transactions;

@@ -3,16 +3,20 @@
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use crate::durability::restart;
+use crate::runtime::{Boxed, Runtime};
 use crate::server::{BrokerOptions, PATIENCE, Process, namesrv};
 use crate::wait::Deadline;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, Record, SendReceipt};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long a client may take to end.
 const CLOSING: Duration = Duration::from_secs(10);
+
+type Work<'a> = Box<dyn FnOnce(Client) -> Pin<Box<dyn Future<Output = ()> + 'a>> + 'a>;
 
 /// See the module.
 #[derive(Debug)]
@@ -21,7 +25,7 @@ pub struct Site {
     pub options: BrokerOptions,
     namesrv: Process,
     broker: Process,
-    runtime: tokio::runtime::Runtime,
+    runtime: Runtime,
 }
 
 impl Site {
@@ -36,7 +40,7 @@ impl Site {
             .map(|flag| (*flag).to_owned())
             .collect();
         let broker = options.start();
-        let runtime = tokio::runtime::Runtime::new().expect("threads can be made");
+        let runtime = Runtime::new();
         Site { options, namesrv, broker, runtime }
     }
 
@@ -50,15 +54,33 @@ impl Site {
         self.namesrv.address().to_string()
     }
 
+    /// A client, once the broker is registered.
+    pub fn client(&self) -> Boxed<Client> {
+        let namesrv = self.namesrv();
+        Box::pin(async move {
+            let client = Client::connect(namesrv).await.expect("the name server is there");
+            wait_for_brokers(&client, 1).await;
+            client
+        })
+    }
+
     /// Does some work with a client of its own; the broker is registered then.
     pub fn run<T>(&self, work: impl AsyncFnOnce(Client) -> T) -> T {
+        let mut done = None;
+        let into = &mut done;
+        self.run_boxed(Box::new(move |client| {
+            Box::pin(async move { *into = Some(work(client).await) })
+        }));
+        done.expect("the work has ended")
+    }
+
+    /// The part of [`Site::run`] that is compiled once, and not for each test.
+    fn run_boxed(&self, work: Work<'_>) {
         self.runtime.block_on(async {
-            let client = Client::connect(self.namesrv()).await.expect("the name server is there");
-            wait_for_brokers(&client, 1).await;
-            let done = work(client.clone()).await;
+            let client = self.client().await;
+            work(client.clone()).await;
             client.shutdown(CLOSING).await.expect("everything is closed");
-            done
-        })
+        });
     }
 
     /// kill -9, and starts it again.

@@ -3,6 +3,7 @@
 
 use ringmq::{Client, ErrorKind, Message, Tls};
 use ringmq_tests::certificates::Certificates;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, binary};
 use ringmq_tests::wait::{eventually_ok, until_ok};
 use std::path::Path;
@@ -68,7 +69,7 @@ fn a_certificate_names_its_user_and_the_servers_of_the_cluster() {
     assert!(code == Some(4) && text.contains("certificate is for shop"), "{text}");
     ok(&["user", "create", "shop", "--no-password"]);
     ok(&["acl", "create", "shop", "--allow", "publish", "--topic", "orders"]);
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    Runtime::new().block_on(async {
         let tls = Tls::ca_file(root.path("ca.pem"));
         let tls = tls.client_certificate(shop.path("client.pem"), shop.path("client.key"));
         let connect =

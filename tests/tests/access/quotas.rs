@@ -4,6 +4,7 @@
 use crate::access::users::{Guarded, LIMIT, eventually_known, known, password};
 use ringmq::{Compression, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer};
 use ringmq_schema::error::Status;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::Process;
 use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::Wire;
@@ -59,7 +60,7 @@ fn over_its_limit_of_bytes_a_user_waits_and_loses_nothing() {
         (&204_800.into(), &Value::Null)
     );
     assert_eq!(shown["rules"][0]["resource"], "topic", "{shown}");
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    Runtime::new().block_on(async {
         eventually_known(&cluster, "shop").await;
         let shop = cluster.client("shop").await.unwrap();
         let producer = shop.producer("shop").timeout(LIMIT).compression(Compression::None);
@@ -83,7 +84,7 @@ fn over_its_limit_of_bytes_a_user_waits_and_loses_nothing() {
 #[test]
 fn one_way_messages_over_the_limit_are_late_and_not_dropped() {
     let (cluster, broker) = limited(&["--max-bytes-in", "200KiB"]);
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    Runtime::new().block_on(async {
         eventually_known(&cluster, "shop").await;
         let shop = cluster.client("shop").await.unwrap();
         let producer = shop.producer("shop").compression(Compression::None).build().await.unwrap();
@@ -108,7 +109,7 @@ fn a_connection_too_many_is_refused_with_the_limit_and_the_way_to_raise_it() {
     assert_eq!(status, Status::TooManyConnections);
     assert!(why.contains("has 2 connections") && why.contains("--max-connections 4"), "{why}");
     assert!(broker.metric(REFUSALS) >= 1.0);
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    Runtime::new().block_on(async {
         eventually_known(&cluster, "shop").await;
         let shop = cluster.builder("shop").request_timeout(Duration::from_secs(2));
         let shop = shop.connect().await.unwrap();

@@ -4,6 +4,7 @@
 use ringmq::{Client, Compression, Message, Tls, TopicSpec};
 use ringmq_tests::certificates::{Certificates, connect, refused};
 use ringmq_tests::elections::free_address;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv};
 use ringmq_tests::site::{read_topic, send_all, wait_for_brokers};
 use ringmq_tests::wait::{eventually, eventually_ok, until};
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 const CLOSING: Duration = Duration::from_secs(10);
 
 fn run<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Runtime::new().unwrap().block_on(work)
+    Runtime::new().block_on(work)
 }
 
 /// Bodies by queue, as a consumer gets them.

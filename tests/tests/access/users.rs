@@ -8,6 +8,7 @@ use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, binary};
 use ringmq_tests::wait::{Deadline, eventually, eventually_ok, until_ok};
 use ringmq_tests::wire::Wire;
@@ -166,7 +167,7 @@ fn each_user_does_what_its_rules_allow_on_all_brokers() {
     let (code, _, error) = cluster.run("root", &["user", "rm", "root"]);
     assert!(code == Some(1) && error.contains("only administrator"), "{error}");
 
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         eventually_known(&cluster, "shop").await;
         let shop = cluster.client("shop").await.unwrap();
@@ -349,7 +350,7 @@ fn a_cluster_moves_to_access_control_while_clients_run() {
     // The name server has no key yet.
     let mut options = options.with("--cluster-key-file", key.to_str().unwrap());
     let broker = options.start();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let servers = names.address().to_string();
         // Without access control everybody is served: with a name, a wrong one, and none.
@@ -401,7 +402,7 @@ fn who_changes_its_own_password_hears_that_it_succeeded() {
     let cluster = Guarded::start();
     let brokers = ["a", "b"].map(|name| cluster.broker(name).start());
     cluster.first_user();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let mut before = password("root");
     for number in 0..3 {
         // Every server has heard of the last change.
@@ -438,7 +439,7 @@ fn a_server_acts_for_users_with_their_rights_only() {
     cluster.ok(&[&allow[..], &from].concat());
     cluster.ok(&["acl", "create", "billing", "--allow", "all", "--topic", "secrets"]);
 
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let key = std::fs::read_to_string(cluster.folder.path().join("key")).unwrap();
         let servers = cluster.names.address().to_string();

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process};
 use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{Deadline, eventually};
@@ -282,7 +283,7 @@ fn ordinary_bad_luck_costs_nothing_acknowledged() {
         options.namesrv = hosts[..2].iter().map(|host| host.address().parse().unwrap()).collect();
         hosts.push(Host::start(name, "ringmq-broker", options.args()));
     }
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(async {
         let client = Client::builder(names).request_timeout(LIMIT).connect().await.unwrap();
         wait_for_brokers(&client, BROKERS.len()).await;

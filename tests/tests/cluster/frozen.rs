@@ -3,6 +3,7 @@
 
 use futures_util::future::{join_all, try_join_all};
 use ringmq::{Client, Error, Message, TopicSpec};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::wait_for_brokers;
 use std::io::{BufRead, BufReader};
@@ -16,7 +17,7 @@ const SEND: Duration = Duration::from_secs(8);
 struct Cluster {
     names: Process,
     brokers: Vec<Process>,
-    runtime: tokio::runtime::Runtime,
+    runtime: Runtime,
     _folder: tempfile::TempDir,
 }
 
@@ -30,7 +31,7 @@ impl Cluster {
             options.start()
         };
         let brokers = ["a", "b", "c"].map(start).into();
-        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let runtime = Runtime::new();
         let cluster = Cluster { names, brokers, runtime, _folder: folder };
         cluster.runtime.block_on(async {
             let client = cluster.client().await;

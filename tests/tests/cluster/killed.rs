@@ -4,6 +4,7 @@
 
 use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt, TopicSpec};
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{eventually, until_ok};
@@ -105,7 +106,7 @@ fn a_killed_broker_costs_no_message_and_holds_up_none() {
         (options, broker)
     };
     let ((options, killed), (_, other)) = (start("broker-a"), start("broker-b"));
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let build = async |client: &Client, name: &str, limit, idempotent| {
         let producer = client.producer(name).timeout(limit).idempotent(idempotent);
         producer.build().await.unwrap()
@@ -200,7 +201,7 @@ fn a_rolling_restart_loses_nothing_and_holds_up_no_producer() {
         options.port = broker.address().port();
         (options, broker)
     };
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let brokers = ["broker-a", "broker-b"].map(start);
     let (client, producer) = runtime.block_on(async {
         let client = Client::connect(names.address().to_string()).await.unwrap();

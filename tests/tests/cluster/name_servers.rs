@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_brokers};
 use ringmq_tests::wait::eventually;
@@ -107,10 +108,6 @@ impl Drop for Following {
     }
 }
 
-fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Runtime::new().unwrap()
-}
-
 /// promise: ack-is-durable.
 #[test]
 fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothing() {
@@ -118,7 +115,7 @@ fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothin
     let [first, second] = ["first", "second"].map(open_namesrv);
     let web = Web::naming(&[&first]);
     let broker = web.broker(folder.path()).start();
-    let runtime = runtime();
+    let runtime = Runtime::new();
     let client = runtime.block_on(async {
         let client = web.client().await;
         wait_for_brokers(&client, 1).await;
@@ -164,7 +161,7 @@ fn a_web_server_without_a_usable_answer_changes_nothing_and_is_logged_once() {
     let names = namesrv("names");
     let web = Web::naming(&[&names]);
     let broker = web.broker(folder.path()).start();
-    let runtime = runtime();
+    let runtime = Runtime::new();
     let client = runtime.block_on(async {
         let client = web.client().await;
         wait_for_brokers(&client, 1).await;
@@ -224,7 +221,7 @@ fn a_web_server_that_is_not_ready_is_waited_for_within_the_limit() {
     let names = namesrv("names");
     let web = Web::start(&page("503 Service Unavailable", ""));
     let broker = web.broker(folder.path()).start();
-    let runtime = runtime();
+    let runtime = Runtime::new();
     let hasty = Client::builder(web.url()).connect_timeout(Duration::from_millis(500));
     let error = runtime.block_on(hasty.connect()).err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Unreachable);
@@ -303,7 +300,7 @@ const CHILD: &str = "TEST_CONNECTS_FROM_ENVIRONMENT";
 #[test]
 fn a_program_finds_its_name_servers_where_the_command_line_does() {
     if std::env::var_os(CHILD).is_some() {
-        match runtime().block_on(Client::from_env()) {
+        match Runtime::new().block_on(Client::from_env()) {
             Ok(_) => println!("connected"),
             Err(error) => println!("{error}"),
         }
@@ -381,7 +378,7 @@ fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
     // On most hosts `localhost` has an address of each kind, and one of them does not answer here.
     let named = format!("localhost:{}", fourth.address().port());
     for address in [sixth.address().to_string(), named] {
-        runtime().block_on(async {
+        Runtime::new().block_on(async {
             let client =
                 Client::builder(address).connect_timeout(PATIENCE).connect().await.unwrap();
             assert_eq!(client.admin().brokers().await.unwrap().len(), 1);

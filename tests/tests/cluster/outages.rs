@@ -2,9 +2,12 @@
 //! outage ends before.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, ConsumeFrom, Error, Filter, Message, Received, TopicSpec};
-use ringmq::{Producer, PullConsumer, SimpleConsumer};
+use ringmq::{
+    Client, ConsumeFrom, Error, Filter, Message, Producer, PullConsumer, Received, SimpleConsumer,
+    TopicSpec,
+};
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::wait_for_brokers;
 use rustix::process::{Pid, Signal, kill_process};
@@ -223,7 +226,7 @@ fn what_is_asked_of_a_cluster_that_still_starts_is_done_when_it_has_a_broker() {
         let client = Client::builder(names.address().to_string()).request_timeout(limit);
         client.connect().await.unwrap()
     };
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    Runtime::new().block_on(async {
         // Nobody is there who could say that there is no such group, or make one.
         let admin = connect(SHORT).await.admin();
         let refused = [

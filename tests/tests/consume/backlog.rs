@@ -17,6 +17,7 @@ use ringmq::{
     Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendReceipt, TopicSpec,
 };
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::Deadline;
@@ -141,7 +142,7 @@ fn backlog(messages: u64, flags: &[&str]) {
     options.more = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let mut broker = options.start();
     options.port = broker.address().port();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let (sent, sent_so_far) = watch::channel(0);
     let (total, total_known) = watch::channel(None);
     let client = runtime.block_on(async {

@@ -10,6 +10,7 @@
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::hand_over::{History, Order, Outage, judge};
 use ringmq_tests::member::{Member, Place};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::wait_for_brokers;
 use ringmq_tests::wait::{eventually, eventually_ok};
@@ -116,7 +117,7 @@ fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
         // It comes back where clients know it.
         options.port = broker.as_ref().unwrap().address().port();
     }
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(client(&address));
     let (sent, stop) = (Acknowledged::default(), Arc::<AtomicBool>::default());
     let producing = runtime.spawn(produce(client.clone(), Arc::clone(&sent), Arc::clone(&stop)));

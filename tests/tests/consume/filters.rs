@@ -10,6 +10,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::{Site, wait_for_topic};
 use ringmq_tests::wait::{eventually, until};
@@ -122,7 +123,7 @@ async fn check(client: &Client, filter: Filter, wanted: Wanted) {
 /// A broker that was filled and has everything in memory; then the same after a restart, with nothing in memory.
 fn with_memory_and_disk(filters: &[(Filter, Wanted)], push: usize, after: impl Fn(&Process)) {
     let folder = tempfile::tempdir().unwrap();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let names = namesrv("filters-names");
     let address = names.address().to_string();
     let mut options = BrokerOptions::new("filters", folder.path());
@@ -219,7 +220,7 @@ fn a_bad_expression_is_refused_with_its_position() {
     let (bad, caret) = ("region = 'eu' AND amount > 'x'", format!("\n{}^", " ".repeat(27)));
 
     // By the client, before anything leaves it.
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = Client::connect(&address).await.unwrap();
         until("the topic is known", async || {

@@ -9,6 +9,7 @@ use ringmq::{
     Record, SeekTo, TopicSpec,
 };
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::wait::until;
 use std::collections::BTreeMap;
@@ -183,7 +184,7 @@ fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
         options
     });
     let mut running: Vec<Process> = brokers.iter().map(BrokerOptions::start).collect();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let runtime = Runtime::new();
     let address = name_server.address().to_string();
     let connect = || async {
         let client = Client::connect(address.as_str()).await.unwrap();

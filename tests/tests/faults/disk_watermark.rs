@@ -8,6 +8,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{Load, Producers, restart};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::wait::{Deadline, eventually, until_ok};
 use ringmq_tests::wire::{Wire, run};
@@ -80,7 +81,7 @@ impl Full {
     }
 
     fn admin(&self, work: impl AsyncFnOnce(Client)) {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let runtime = Runtime::new();
         let address = self.namesrv.address().to_string();
         runtime.block_on(async move {
             let client = Client::connect(&address).await.unwrap();
@@ -204,7 +205,7 @@ fn deletions_make_room_on_a_small_disk_with_usual_settings() {
     let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
     options.namesrv = vec![names.address()];
     let broker = options.start();
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    Runtime::new().block_on(async {
         let client = Client::connect(&names.address().to_string()).await.unwrap();
         let producer = client.producer("sender").build().await.unwrap();
         let batch =

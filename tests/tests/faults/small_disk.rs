@@ -7,6 +7,7 @@
 
 use crate::disk_watermark::Mount;
 use ringmq::{Client, Message, MessageType, Producer, TopicSpec};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_topic};
 use std::time::{Duration, Instant};
@@ -52,7 +53,7 @@ fn a_small_disk_takes_messages_for_ever() {
     options.namesrv = vec![names.address()];
     options.more.push(format!("--segment-bytes={segment}"));
     let broker = options.start();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = Client::connect(&names.address().to_string()).await.unwrap();
         let admin = client.admin();

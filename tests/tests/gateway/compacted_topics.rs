@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use ringmq::Client;
 use ringmq_gateway::tables::Table;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;
 use std::sync::Arc;
@@ -70,7 +71,7 @@ fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
 fn a_table_is_followed_while_its_broker_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let mut site = Site::new(folder.path(), &[]);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(Client::connect(site.namesrv())).unwrap();
     site.run(async |_| {});
     let table = runtime.block_on(open(&client));

@@ -7,6 +7,7 @@ use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::{Site, wait_for_brokers};
 use ringmq_tests::wait::eventually;
@@ -226,7 +227,7 @@ fn two_brokers(folder: &tempfile::TempDir) -> (Process, BrokerOptions, [Process;
 fn a_gateway_that_starts_while_a_broker_is_away_loses_no_session_and_no_retained_message() {
     let folder = tempfile::tempdir().unwrap();
     let (names, options, [a, _b]) = two_brokers(&folder);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
     runtime.block_on(wait_for_brokers(&client, 2));
     let first = gateway(&names.address().to_string(), &[]);
@@ -258,7 +259,7 @@ fn a_gateway_that_starts_while_a_broker_is_away_loses_no_session_and_no_retained
 fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
     let folder = tempfile::tempdir().unwrap();
     let (names, _, _brokers) = two_brokers(&folder);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
     runtime.block_on(wait_for_brokers(&client, 2));
     let first = gateway(&names.address().to_string(), &[]);

@@ -3,6 +3,7 @@
 
 use ringmq::{Admin, Client, ClientInfo, ConnectedClient, ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_schema::frame::ANY_SHARD;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, until, until_ok};
@@ -131,7 +132,7 @@ fn a_gateway_stands_for_its_clients_and_older_ones_are_shown_too() {
 fn clients_register_again_after_a_restart_of_the_broker() {
     let folder = tempfile::tempdir().unwrap();
     let mut site = Site::new(folder.path(), &[]);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders")).await.unwrap();
     });

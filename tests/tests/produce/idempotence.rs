@@ -3,6 +3,7 @@
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{read_topic, wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::eventually;
@@ -22,7 +23,7 @@ fn an_idempotent_producer_leaves_no_duplicates_over_kills() {
     let mut broker = options.start();
     // The client finds it again where it was.
     options.port = broker.address().port();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(async {
         let client = Client::connect(names.address().to_string()).await.unwrap();
         wait_for_brokers(&client, 1).await;
@@ -90,7 +91,7 @@ fn what_became_of_an_idempotent_send_may_stay_unknown() {
         options.namesrv = vec![names.address()];
         Some(options.start())
     });
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = Client::connect(names.address().to_string()).await.unwrap();
         wait_for_brokers(&client, 2).await;

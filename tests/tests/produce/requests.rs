@@ -5,6 +5,7 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record, TopicSpec,
 };
 use ringmq_tests::durability::restart;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
 use ringmq_tests::site::{Site, wait_for_brokers};
 use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
@@ -104,7 +105,7 @@ fn a_reply_arrives_although_the_broker_dies_after_the_request() {
     let mut options = BrokerOptions::new("broker-a", &folder.path().join("data"));
     options.namesrv = vec![names.address()];
     let broker = options.start();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = Client::connect(names.address().to_string()).await.unwrap();
         wait_for_brokers(&client, 1).await;

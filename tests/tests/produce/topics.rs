@@ -7,6 +7,7 @@ use ringmq::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce;
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::{Site, bounds, read_queues, read_topic, send_all, wait_for_brokers};
 use ringmq_tests::wait::{until, until_ok};
@@ -368,7 +369,7 @@ fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
         options.start()
     };
     let brokers = [start("broker-a"), start("broker-b")];
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let address = namesrv.address().to_string();
     runtime.block_on(async {
         let client = Client::connect(address).await.unwrap();

@@ -5,6 +5,7 @@ use crate::replication::replicas::{SET, Set, TOPIC};
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, PullConsumer, Resolution, TopicSpec,
 };
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
 use std::time::{Duration, Instant};
 
@@ -33,7 +34,7 @@ async fn read(consumer: &mut PullConsumer) -> Vec<String> {
 fn what_waits_goes_on_at_the_next_master() {
     let folder = tempfile::tempdir().unwrap();
     let mut set = Set::new(folder.path(), "sync_master");
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = set.client().await;
         let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);

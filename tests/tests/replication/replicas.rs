@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Message, Record, TopicSpec};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::read_topic;
 use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
@@ -19,7 +20,7 @@ pub(crate) struct Set {
     names: Process,
     options: [BrokerOptions; 2],
     running: [Option<Process>; 2],
-    runtime: tokio::runtime::Runtime,
+    runtime: Runtime,
 }
 
 impl Set {
@@ -46,7 +47,7 @@ impl Set {
                 .with("--replica-silence", "10 s")
         });
         let running = [None, None];
-        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let runtime = Runtime::new();
         let mut set = Set { names, options, running, runtime };
         set.start(0);
         set.start(1);

@@ -3,6 +3,7 @@
 
 use crate::replication::replicas::{SET, Set, TOPIC, number};
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::wait::{eventually_ok, until_ok};
 use std::collections::BTreeSet;
@@ -45,7 +46,7 @@ async fn member(client: &Client) -> PullConsumer {
 fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
     let folder = tempfile::tempdir().unwrap();
     let mut set = Set::new(folder.path(), "sync_master");
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = set.client().await;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(4)).await.unwrap();
@@ -93,7 +94,7 @@ fn a_consumer_that_is_far_behind_reads_from_the_slave() {
     let set = Set::with(folder.path(), "async_master", |options| {
         options.with("--read-from-slaves", "true").with("--tail-cache-bytes", "1 MiB")
     });
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     runtime.block_on(async {
         let client = set.client().await;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(2)).await.unwrap();

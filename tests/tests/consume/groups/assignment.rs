@@ -2,6 +2,7 @@
 
 use super::{CLOSING, Seen, member, topic};
 use ringmq::{Client, Filter};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::until;
 use std::convert::Infallible;
@@ -98,7 +99,7 @@ fn queues_stay_with_who_comes_back_and_go_from_who_leaves_or_dies() {
         all.sort();
         all
     };
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = Runtime::new();
     let client = runtime.block_on(Client::connect(site.namesrv())).unwrap();
     let seen = Seen::default();
     let consumer = runtime.block_on(member(&client, "billing", "orders", &seen));
