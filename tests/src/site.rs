@@ -1,15 +1,19 @@
-//! A name server, a broker with small segments, and clients: most rules of `docs/internals/guarantees.md` are
-//! tested on them.
+//! The cluster of a test: its servers as processes, and clients. Most rules of
+//! `docs/internals/guarantees.md` are tested on [`Site::new`].
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
 use crate::durability::restart;
+use crate::remoting::gateway;
 use crate::runtime::{Boxed, Runtime};
 use crate::server::{BrokerOptions, PATIENCE, Process, namesrv};
 use crate::wait::Deadline;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, Record, SendReceipt};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -18,53 +22,151 @@ const CLOSING: Duration = Duration::from_secs(10);
 
 type Work<'a> = Box<dyn FnOnce(Client) -> Pin<Box<dyn Future<Output = ()> + 'a>> + 'a>;
 
-/// See the module.
+/// Name servers, brokers and gateways on this host.
+///
+/// Brokers are numbered in the order in which they were added. The servers end before a folder
+/// that the site owns is deleted.
 #[derive(Debug)]
 pub struct Site {
-    /// How the broker is started.
-    pub options: BrokerOptions,
-    namesrv: Process,
-    broker: Process,
-    runtime: Runtime,
+    /// The gateways that run.
+    pub gateways: Vec<Process>,
+    /// The name servers that run.
+    pub name_servers: Vec<Process>,
+    /// Each broker, while it runs.
+    pub brokers: Vec<Option<Process>>,
+    /// How each broker is started.
+    pub options: Vec<BrokerOptions>,
+    /// Where the name servers listen, also those that were killed.
+    pub addresses: Vec<SocketAddr>,
+    /// Made on first use, so that an async test can drop a site.
+    runtime: OnceLock<Runtime>,
+    folder: PathBuf,
+    _owned: Option<Box<dyn Debug + Send + Sync>>,
 }
 
 impl Site {
-    /// A broker with its data in `folder`, and these flags beside the usual ones.
+    /// A name server and `broker-a`, with small segments and these flags beside the usual ones.
     pub fn new(folder: &Path, more: &[&str]) -> Site {
-        let namesrv = namesrv("names");
-        let mut options = BrokerOptions::new("broker-a", &folder.join("data"));
-        options.namesrv = vec![namesrv.address()];
-        options.more = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"]
-            .iter()
-            .chain(more)
-            .map(|flag| (*flag).to_owned())
-            .collect();
-        let broker = options.start();
-        let runtime = Runtime::new();
-        Site { options, namesrv, broker, runtime }
+        let mut site = Site::empty(folder, &["names"]);
+        let small = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"];
+        let options = site.broker_options("broker-a", &[&small, more].concat());
+        site.add_broker(BrokerOptions { data_dir: folder.join("data"), ..options });
+        site
     }
 
-    /// The broker.
+    /// A name server and these brokers, with these flags beside the usual ones.
+    pub fn of(folder: &Path, brokers: &[&str], more: &[&str]) -> Site {
+        Site::empty(folder, &["names"]).with_brokers(brokers, more)
+    }
+
+    /// These name servers, and no broker yet.
+    pub fn empty(folder: &Path, name_servers: &[&str]) -> Site {
+        Site::around(folder, name_servers.iter().map(|name| namesrv(name)).collect())
+    }
+
+    /// The same with name servers that the test has started with flags of its own.
+    pub fn around(folder: &Path, name_servers: Vec<Process>) -> Site {
+        Site {
+            addresses: name_servers.iter().map(Process::address).collect(),
+            name_servers,
+            gateways: Vec::new(),
+            brokers: Vec::new(),
+            options: Vec::new(),
+            runtime: OnceLock::new(),
+            folder: folder.to_owned(),
+            _owned: None,
+        }
+    }
+
+    /// Starts these brokers too.
+    pub fn with_brokers(mut self, names: &[&str], more: &[&str]) -> Site {
+        for name in names {
+            self.add_broker(self.broker_options(name, more));
+        }
+        self
+    }
+
+    /// Starts a gateway too.
+    pub fn with_gateway(mut self, more: &[&str]) -> Site {
+        self.gateways.push(gateway(&self.namesrv(), more));
+        self
+    }
+
+    /// The running brokers come back at their ports after a restart, where clients know them.
+    pub fn keeping_ports(mut self) -> Site {
+        for (options, broker) in self.options.iter_mut().zip(&self.brokers) {
+            options.port = broker.as_ref().map_or(options.port, |it| it.address().port());
+        }
+        self
+    }
+
+    /// Keeps a temporary folder until the servers have ended.
+    pub fn owning(mut self, folder: impl Debug + Send + Sync + 'static) -> Site {
+        self._owned = Some(Box::new(folder));
+        self
+    }
+
+    /// How a broker of this site is started. Its data directory has its name.
+    pub fn broker_options(&self, name: &str, more: &[&str]) -> BrokerOptions {
+        let mut options = BrokerOptions::new(name, &self.folder.join(name));
+        options.namesrv.clone_from(&self.addresses);
+        options.more = more.iter().map(|flag| (*flag).to_owned()).collect();
+        options
+    }
+
+    /// Starts one more broker.
+    pub fn add_broker(&mut self, options: BrokerOptions) {
+        self.brokers.push(Some(options.start()));
+        self.options.push(options);
+    }
+
+    /// The folder that has the data directories.
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// The first broker.
     pub fn broker(&self) -> &Process {
-        &self.broker
+        self.running(0)
     }
 
-    /// Where the name server is.
+    /// A broker that runs.
+    pub fn running(&self, number: usize) -> &Process {
+        self.brokers[number].as_ref().expect("the broker runs")
+    }
+
+    /// The first gateway.
+    pub fn gateway(&self) -> &Process {
+        &self.gateways[0]
+    }
+
+    /// Where the name servers are, as clients are told.
     pub fn namesrv(&self) -> String {
-        self.namesrv.address().to_string()
+        self.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(";")
     }
 
-    /// A client, once the broker is registered.
-    pub fn client(&self) -> Boxed<Client> {
+    /// The runtime of [`Site::run`].
+    pub fn runtime(&self) -> &Runtime {
+        self.runtime.get_or_init(Runtime::new)
+    }
+
+    /// A client, whether brokers are registered or not.
+    pub fn connect(&self) -> Boxed<Client> {
         let namesrv = self.namesrv();
+        Box::pin(async move { Client::connect(namesrv).await.expect("a name server is there") })
+    }
+
+    /// A client, once the running brokers are registered.
+    pub fn client(&self) -> Boxed<Client> {
+        let (connecting, count) = (self.connect(), self.brokers.iter().flatten().count());
         Box::pin(async move {
-            let client = Client::connect(namesrv).await.expect("the name server is there");
-            wait_for_brokers(&client, 1).await;
+            let client = connecting.await;
+            wait_for_brokers(&client, count).await;
             client
         })
     }
 
-    /// Does some work with a client of its own; the broker is registered then.
+    /// Does some work with a client of its own; the running brokers are registered then.
     pub fn run<T>(&self, work: impl AsyncFnOnce(Client) -> T) -> T {
         let mut done = None;
         let into = &mut done;
@@ -76,38 +178,63 @@ impl Site {
 
     /// The part of [`Site::run`] that is compiled once, and not for each test.
     fn run_boxed(&self, work: Work<'_>) {
-        self.runtime.block_on(async {
+        self.runtime().block_on(async {
             let client = self.client().await;
             work(client.clone()).await;
             client.shutdown(CLOSING).await.expect("everything is closed");
         });
     }
 
-    /// kill -9, and starts it again.
+    /// Leaves a running broker to the caller.
+    pub fn take(&mut self, number: usize) -> Process {
+        self.brokers[number].take().expect("the broker runs")
+    }
+
+    /// kill -9 of a broker.
+    pub fn kill(&mut self, number: usize) {
+        self.take(number).kill();
+    }
+
+    /// SIGTERM to a broker, which must end well.
+    pub fn stop(&mut self, number: usize) {
+        assert_eq!(self.take(number).terminate(), Some(0));
+    }
+
+    /// Starts a broker that has ended; the first attempt must succeed.
+    pub fn start(&mut self, number: usize) {
+        self.brokers[number] = Some(self.options[number].start());
+    }
+
+    /// Starts a broker that has ended, as soon as its data directory is no longer locked.
+    pub fn restart(&mut self, number: usize) {
+        self.brokers[number] = Some(restart(&self.options[number]));
+    }
+
+    /// kill -9 of the first broker, and starts it again.
     pub fn kill_and_restart(self) -> Site {
         self.kill_with_damage(|| {})
     }
 
-    /// kill -9, something happens to its files, and it is started again.
-    pub fn kill_with_damage(self, damage: impl FnOnce()) -> Site {
-        let Site { options, namesrv, broker, runtime } = self;
-        broker.kill();
+    /// kill -9 of the first broker, something happens to its files, and it is started again.
+    pub fn kill_with_damage(mut self, damage: impl FnOnce()) -> Site {
+        self.kill(0);
         damage();
-        let broker = restart(&options);
-        Site { options, namesrv, broker, runtime }
+        self.restart(0);
+        self
     }
 
-    /// Stops it in peace, and starts it again.
-    pub fn stop_and_restart(self) -> Site {
-        let Site { options, namesrv, broker, runtime } = self;
-        assert_eq!(broker.terminate(), Some(0));
-        let broker = restart(&options);
-        Site { options, namesrv, broker, runtime }
+    /// Stops the first broker in peace, and starts it again.
+    pub fn stop_and_restart(mut self) -> Site {
+        self.stop(0);
+        self.restart(0);
+        self
     }
 
-    /// Ends it; everything must end well.
-    pub fn end(self) {
-        assert_eq!(self.broker.terminate(), Some(0));
+    /// Ends the gateways, then the running brokers; each must end well.
+    pub fn end(mut self) {
+        for server in self.gateways.drain(..).chain(self.brokers.drain(..).flatten()) {
+            assert_eq!(server.terminate(), Some(0));
+        }
     }
 }
 

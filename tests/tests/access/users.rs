@@ -10,6 +10,7 @@ use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, binary};
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{Deadline, eventually, eventually_ok, until_ok};
 use ringmq_tests::wire::Wire;
 use serde_json::Value;
@@ -24,8 +25,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(20);
 
 /// A cluster with access control, and what its administrator needs.
 pub(crate) struct Guarded {
-    pub(crate) folder: tempfile::TempDir,
-    pub(crate) names: Process,
+    pub(crate) site: Site,
 }
 
 pub(crate) fn password(user: &str) -> String {
@@ -43,26 +43,23 @@ impl Guarded {
         let mut args = listen.map(str::to_owned).to_vec();
         args.push(format!("--cluster-key-file={}", key.display()));
         let names = Process::start("names", "ringmq-namesrv", &args);
-        Guarded { folder, names }
+        Guarded { site: Site::around(folder.path(), vec![names]).owning(folder) }
     }
 
     pub(crate) fn broker(&self, name: &str) -> BrokerOptions {
-        let mut options = BrokerOptions::new(name, &self.folder.path().join(name));
-        options.namesrv = vec![self.names.address()];
-        let key = format!("--cluster-key-file={}", self.folder.path().join("key").display());
-        options.more.extend(["--access=on".to_owned(), key]);
-        options
+        let key = format!("--cluster-key-file={}", self.site.folder().join("key").display());
+        self.site.broker_options(name, &["--access=on", &key])
     }
 
     /// The cluster key.
     fn key(&self) -> String {
-        let key = std::fs::read_to_string(self.folder.path().join("key")).unwrap();
+        let key = std::fs::read_to_string(self.site.folder().join("key")).unwrap();
         key.trim().to_owned()
     }
 
     /// A file with the password of a user.
     pub(crate) fn file(&self, user: &str) -> PathBuf {
-        let path = self.folder.path().join(format!("password-{user}"));
+        let path = self.site.folder().join(format!("password-{user}"));
         std::fs::write(&path, format!("{}\n", password(user))).unwrap();
         path
     }
@@ -70,7 +67,7 @@ impl Guarded {
     /// The command line as this user. Returns exit code, standard output and standard error.
     pub(crate) fn run(&self, user: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
         let mut command = Command::new(binary("ringmq"));
-        command.env_remove("RINGMQ_USER").args(["--namesrv", &self.names.address().to_string()]);
+        command.env_remove("RINGMQ_USER").args(["--namesrv", &self.site.namesrv()]);
         command.args(["--yes", "--timeout", "5s"]).args(arguments);
         if !user.is_empty() {
             command.args(["--user", user, "--password-file"]).arg(self.file(user));
@@ -105,7 +102,7 @@ impl Guarded {
     }
 
     pub(crate) fn builder(&self, user: &str) -> ClientBuilder {
-        let servers = self.names.address().to_string();
+        let servers = self.site.namesrv();
         Client::builder(servers).credentials(user, password(user)).connect_timeout(LIMIT)
     }
 
@@ -252,7 +249,7 @@ fn no_request_is_answered_without_its_permission() {
         Opcode::QueryTopics,
         Opcode::QueryRoute,
     ];
-    for server in [broker.address(), cluster.names.address()] {
+    for server in [broker.address(), cluster.site.addresses[0]] {
         eventually("the server knows both", || {
             ["root", "weak"].iter().all(|user| known(server, user, &password(user)).1 == Status::Ok)
         });
@@ -312,15 +309,15 @@ fn logged(name: &str, program: &str, args: &[String], log: &Path) -> Process {
 #[test]
 fn no_output_has_a_password() {
     let cluster = Guarded::start();
-    let log = cluster.folder.path().join("broker.log");
+    let log = cluster.site.folder().join("broker.log");
     let mut args = cluster.broker("a").args();
-    args.push(format!("--audit-file={}", cluster.folder.path().join("audit").display()));
+    args.push(format!("--audit-file={}", cluster.site.folder().join("audit").display()));
     let broker = logged("a", "ringmq-broker", &args, &log);
     cluster.first_user();
     let _ = known(broker.address(), "root", &password("root"));
     assert_eq!(known(broker.address(), "root", "wrong").1, Status::Unauthenticated);
     let (_, out, error) = cluster.run("root", &["-vv", "cluster", "status"]);
-    let audit = std::fs::read_to_string(cluster.folder.path().join("audit")).unwrap();
+    let audit = std::fs::read_to_string(cluster.site.folder().join("audit")).unwrap();
     assert!(audit.contains(r#""resource":"user root","result":"Ok""#), "{audit}");
     assert!(audit.contains(r#""result":"wrong name or password"#), "{audit}");
     let refused = audit.lines().find(|line| line.contains("wrong name")).unwrap();
@@ -329,7 +326,7 @@ fn no_output_has_a_password() {
     let metrics = broker.http("/metrics").1;
     let printed = Command::new(binary("ringmq-broker")).args(args).arg("--print-config").output();
     let printed = String::from_utf8(printed.unwrap().stdout).unwrap();
-    let key = std::fs::read_to_string(cluster.folder.path().join("key")).unwrap();
+    let key = std::fs::read_to_string(cluster.site.folder().join("key")).unwrap();
     assert!(printed.contains("cluster_key_file"), "{printed}");
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("an authentication was refused"), "{log}");
@@ -406,7 +403,7 @@ fn who_changes_its_own_password_hears_that_it_succeeded() {
     let mut before = password("root");
     for number in 0..3 {
         // Every server has heard of the last change.
-        let servers = [brokers[0].address(), brokers[1].address(), cluster.names.address()];
+        let servers = [brokers[0].address(), brokers[1].address(), cluster.site.addresses[0]];
         eventually("all servers know the password", || {
             servers.iter().all(|server| known(*server, "root", &before).1 == Status::Ok)
         });
@@ -422,7 +419,7 @@ fn who_changes_its_own_password_hears_that_it_succeeded() {
 #[test]
 fn a_server_acts_for_users_with_their_rights_only() {
     let cluster = Guarded::start();
-    let audit = cluster.folder.path().join("audit");
+    let audit = cluster.site.folder().join("audit");
     let options = cluster.broker("a").with("--audit-file", audit.to_str().unwrap());
     let _broker = options.start();
     cluster.first_user();
@@ -441,8 +438,8 @@ fn a_server_acts_for_users_with_their_rights_only() {
 
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let key = std::fs::read_to_string(cluster.folder.path().join("key")).unwrap();
-        let servers = cluster.names.address().to_string();
+        let key = std::fs::read_to_string(cluster.site.folder().join("key")).unwrap();
+        let servers = cluster.site.namesrv();
         let gateway = Client::builder(servers).credentials("$server", key.trim());
         let gateway = gateway.connect_timeout(LIMIT).connect().await.unwrap();
         let near = gateway.acting_for("shop", "10.1.2.3".parse().unwrap());

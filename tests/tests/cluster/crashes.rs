@@ -7,8 +7,8 @@
 
 use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::member::{Delivery, Member, Place};
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
-use ringmq_tests::site::wait_for_brokers;
+use ringmq_tests::server::{BrokerOptions, Process};
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -94,52 +94,25 @@ fn check_order(group: &[Member]) {
     }
 }
 
-struct Cluster {
-    namesrvs: Vec<Process>,
-    brokers: Vec<Option<Process>>,
-    options: Vec<BrokerOptions>,
-    addresses: String,
-    _folder: tempfile::TempDir,
-}
-
-fn cluster() -> Cluster {
-    let folder = tempfile::tempdir().unwrap();
-    let namesrvs = vec![namesrv("namesrv-1"), namesrv("namesrv-2")];
-    let mut options: Vec<BrokerOptions> = ["broker-a", "broker-b"]
-        .iter()
-        .map(|name| {
-            let mut options = BrokerOptions::new(name, &folder.path().join(name));
-            options.namesrv = namesrvs.iter().map(Process::address).collect();
-            options
-        })
-        .collect();
-    // A cluster may have both runtimes.
-    options[1].more = vec!["--runtime=portable".to_owned()];
-    let brokers: Vec<_> = options.iter().map(|options| Some(options.start())).collect();
-    for (options, broker) in options.iter_mut().zip(&brokers) {
-        // It comes back where clients know it.
-        options.port = broker.as_ref().unwrap().address().port();
-    }
-    let addresses: Vec<String> = namesrvs.iter().map(|n| n.address().to_string()).collect();
-    Cluster { namesrvs, brokers, options, addresses: addresses.join(";"), _folder: folder }
-}
-
 #[test]
 fn a_cluster_survives_the_death_of_one_of_each_kind() {
-    let mut cluster = cluster();
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = Site::empty(folder.path(), &["namesrv-1", "namesrv-2"])
+        .with_brokers(&["broker-a"], &[])
+        // A cluster may have both runtimes.
+        .with_brokers(&["broker-b"], &["--runtime=portable"])
+        .keeping_ports();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let client = runtime.block_on(async {
-        let client = Client::connect(cluster.addresses.as_str()).await.unwrap();
-        wait_for_brokers(&client, 2).await;
+        let client = site.client().await;
         for topic in ["orders", "foreign"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(8)).await.unwrap();
         }
         client
     });
-    let mut billing: Vec<Member> =
-        (0..4).map(|_| consumer(&cluster.addresses, "billing")).collect();
-    let mut audit: Vec<Member> = (0..2).map(|_| consumer(&cluster.addresses, "audit")).collect();
+    let mut billing: Vec<Member> = (0..4).map(|_| consumer(&site.namesrv(), "billing")).collect();
+    let mut audit: Vec<Member> = (0..2).map(|_| consumer(&site.namesrv(), "audit")).collect();
     let sent = Arc::new(Sent::default());
     let producers: Vec<_> = (0..3)
         .map(|name| runtime.spawn(produce(client.clone(), name, Arc::clone(&sent))))
@@ -149,11 +122,11 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
     eventually("every consumer of billing has queues", || billing.iter().all(Member::has_seen));
     billing[0].kill();
     more(&sent, 2000);
-    cluster.namesrvs.remove(0).kill();
+    site.name_servers.remove(0).kill();
     more(&sent, 2000);
-    cluster.brokers[1].take().unwrap().kill();
+    site.kill(1);
     more(&sent, 1000);
-    cluster.brokers[1] = Some(restart(&cluster.options[1]));
+    site.brokers[1] = Some(restart(&site.options[1]));
     let on_b = || {
         let acknowledged = sent.acknowledged.lock().unwrap();
         acknowledged.keys().filter(|(broker, ..)| broker == "broker-b").count()
@@ -207,10 +180,10 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
         queues.len()
     ));
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
-    for broker in cluster.brokers.into_iter().flatten() {
+    for broker in site.brokers.into_iter().flatten() {
         assert_eq!(broker.terminate(), Some(0));
     }
-    for server in cluster.namesrvs {
+    for server in site.name_servers {
         assert_eq!(server.terminate(), Some(0));
     }
 }

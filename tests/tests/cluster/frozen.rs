@@ -3,9 +3,8 @@
 
 use futures_util::future::{join_all, try_join_all};
 use ringmq::{Client, Error, Message, TopicSpec};
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
-use ringmq_tests::site::wait_for_brokers;
+use ringmq_tests::server::{PATIENCE, binary};
+use ringmq_tests::site::{Site, wait_for_brokers};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
@@ -14,44 +13,28 @@ use std::time::{Duration, Instant};
 /// Limit of a whole send. Name servers take a silent broker for away after 10 s.
 const SEND: Duration = Duration::from_secs(8);
 
-struct Cluster {
-    names: Process,
-    brokers: Vec<Process>,
-    runtime: Runtime,
-    _folder: tempfile::TempDir,
+/// Three brokers that have a topic `t`.
+fn cluster() -> Site {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["a", "b", "c"], &[]).owning(folder);
+    site.runtime().block_on(async {
+        let client = client(&site).await;
+        wait_for_brokers(&client, 3).await;
+        client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap();
+    });
+    site
 }
 
-impl Cluster {
-    /// Three brokers that have a topic `t`.
-    fn new() -> Cluster {
-        let (folder, names) = (tempfile::tempdir().unwrap(), namesrv("names"));
-        let start = |name| {
-            let mut options = BrokerOptions::new(name, &folder.path().join(name));
-            options.namesrv = vec![names.address()];
-            options.start()
-        };
-        let brokers = ["a", "b", "c"].map(start).into();
-        let runtime = Runtime::new();
-        let cluster = Cluster { names, brokers, runtime, _folder: folder };
-        cluster.runtime.block_on(async {
-            let client = cluster.client().await;
-            wait_for_brokers(&client, 3).await;
-            client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap();
-        });
-        cluster
-    }
+/// A client that waits for a connection longer than any test runs.
+async fn client(site: &Site) -> Client {
+    let client = Client::builder(site.namesrv());
+    client.connect_timeout(PATIENCE * 2).request_timeout(PATIENCE * 2).connect().await.unwrap()
+}
 
-    /// A client that waits for a connection longer than any test runs.
-    async fn client(&self) -> Client {
-        let client = Client::builder(self.names.address().to_string());
-        client.connect_timeout(PATIENCE * 2).request_timeout(PATIENCE * 2).connect().await.unwrap()
-    }
-
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["--namesrv", &self.names.address().to_string()]).args(arguments);
-        command
-    }
+fn command(site: &Site, arguments: &[&str]) -> Command {
+    let mut command = Command::new(binary("ringmq"));
+    command.args(["--namesrv", &site.namesrv()]).args(arguments);
+    command
 }
 
 /// A command that runs until it is killed.
@@ -66,15 +49,15 @@ impl Drop for Following {
 
 #[test]
 fn new_producers_store_everything_within_their_limit() {
-    let cluster = Cluster::new();
-    cluster.brokers[1].freeze();
-    let mut command = cluster.command(&["topic", "produce", "t", "--count", "30"]);
+    let site = cluster();
+    site.running(1).freeze();
+    let mut command = command(&site, &["topic", "produce", "t", "--count", "30"]);
     let command = command.args(["--timeout", &format!("{SEND:?}")]).stderr(Stdio::piped());
     let command = command.spawn().unwrap();
     let messages = || (0..30).map(|n| Message::new("t", n.to_string()));
-    cluster.runtime.block_on(async {
+    site.runtime().block_on(async {
         let producer =
-            async || cluster.client().await.producer("p").timeout(SEND).build().await.unwrap();
+            async || client(&site).await.producer("p").timeout(SEND).build().await.unwrap();
         let one_by_one = async {
             let producer = producer().await;
             for message in messages() {
@@ -103,19 +86,18 @@ fn new_producers_store_everything_within_their_limit() {
 
 #[test]
 fn new_followers_get_what_the_others_have() {
-    let cluster = Cluster::new();
-    let producer = cluster.runtime.block_on(async {
-        let producer =
-            cluster.client().await.producer("p").timeout(PATIENCE).build().await.unwrap();
+    let site = cluster();
+    let producer = site.runtime().block_on(async {
+        let producer = client(&site).await.producer("p").timeout(PATIENCE).build().await.unwrap();
         // It has its connections, also to the one that freezes.
         for queue in producer.queues("t").await.unwrap() {
             let _ = producer.send(Message::new("t", "early").queue(queue)).await.unwrap();
         }
         producer
     });
-    cluster.brokers[0].freeze();
+    site.running(0).freeze();
     for group in [&["--group", "new"][..], &[]] {
-        let mut command = cluster.command(&["topic", "consume", "t", "--follow"]);
+        let mut command = command(&site, &["topic", "consume", "t", "--follow"]);
         let command = command.args(["--timeout", "5m"]).args(group).stdout(Stdio::piped());
         let mut following = Following(command.spawn().unwrap());
         let lines = BufReader::new(following.0.stdout.take().unwrap()).lines();
@@ -124,7 +106,7 @@ fn new_followers_get_what_the_others_have() {
         let begun = Instant::now();
         while printed.try_recv().is_err() {
             assert!(begun.elapsed() < PATIENCE, "{group:?}: nothing is printed");
-            cluster.runtime.block_on(async {
+            site.runtime().block_on(async {
                 let _ = producer.send(Message::new("t", "late")).await.unwrap();
             });
             std::thread::park_timeout(Duration::from_millis(20));

@@ -3,10 +3,9 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, Producer, Queue, SendReceipt, TopicSpec};
-use ringmq_tests::durability::restart;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
-use ringmq_tests::site::{read_topic, wait_for_brokers, wait_for_topic};
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::site::{Site, read_topic, wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -97,23 +96,14 @@ async fn judge(client: &Client, topic: &str, sent: u64) -> usize {
 fn a_killed_broker_costs_no_message_and_holds_up_none() {
     let rate = ringmq_tests::rounds("RINGMQ_KILLED_RATE", 1000, 10_000);
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let start = |name: &str| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        let broker = options.start();
-        options.port = broker.address().port();
-        (options, broker)
-    };
-    let ((options, killed), (_, other)) = (start("broker-a"), start("broker-b"));
+    let mut site = Site::of(folder.path(), &["broker-a", "broker-b"], &[]).keeping_ports();
     let runtime = Runtime::new();
     let build = async |client: &Client, name: &str, limit, idempotent| {
         let producer = client.producer(name).timeout(limit).idempotent(idempotent);
         producer.build().await.unwrap()
     };
     let (client, plain, once, hasty) = runtime.block_on(async {
-        let client = Client::connect(names.address().to_string()).await.unwrap();
-        wait_for_brokers(&client, 2).await;
+        let client = site.client().await;
         for topic in ["plain", "once", "hasty"] {
             client.admin().create_topic(TopicSpec::new(topic).queues(2)).await.unwrap();
             wait_for_topic(&client, topic).await;
@@ -144,7 +134,7 @@ fn a_killed_broker_costs_no_message_and_holds_up_none() {
     }
 
     // For a moment it answers nothing, so that these are on their way for sure when it dies.
-    killed.freeze();
+    site.broker().freeze();
     let under_way = runtime.block_on(async {
         let queue = Queue::new("hasty", "broker-a", 0);
         let message = || Message::new("hasty", "lost").queue(queue.clone());
@@ -152,7 +142,7 @@ fn a_killed_broker_costs_no_message_and_holds_up_none() {
         let idempotent = idempotent.enqueue(message()).await.unwrap();
         [idempotent, ordered.enqueue(message()).await.unwrap()]
     });
-    killed.kill();
+    site.kill(0);
     let begun = Instant::now();
     // Both streams go on before the broker is back.
     for stream in &streams {
@@ -169,8 +159,7 @@ fn a_killed_broker_costs_no_message_and_holds_up_none() {
         let stored = to_plain.stored.lock().unwrap();
         stored.iter().filter(|stored| stored.sent > begun).map(|stored| stored.took).max().unwrap()
     };
-    let killed = restart(&options);
-
+    site.restart(0);
     streams.iter().for_each(|stream| stream.is_over.store(true, Ordering::Relaxed));
     runtime.block_on(async {
         let [sent_plain, sent_once] = sending;
@@ -186,26 +175,17 @@ fn a_killed_broker_costs_no_message_and_holds_up_none() {
             2 * rate,
         ));
     });
-    assert_eq!((killed.terminate(), other.terminate()), (Some(0), Some(0)));
+    site.end();
 }
 
 /// Both brokers restart, one after the other: the first as the manual says, the second without a word.
 #[test]
 fn a_rolling_restart_loses_nothing_and_holds_up_no_producer() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let start = |name: &str| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        let broker = options.start();
-        options.port = broker.address().port();
-        (options, broker)
-    };
+    let mut site = Site::of(folder.path(), &["broker-a", "broker-b"], &[]).keeping_ports();
     let runtime = Runtime::new();
-    let brokers = ["broker-a", "broker-b"].map(start);
     let (client, producer) = runtime.block_on(async {
-        let client = Client::connect(names.address().to_string()).await.unwrap();
-        wait_for_brokers(&client, 2).await;
+        let client = site.client().await;
         client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
         let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
         (client, producer)
@@ -219,14 +199,13 @@ fn a_rolling_restart_loses_nothing_and_holds_up_no_producer() {
         });
     };
     takes_messages("broker-a");
-    let mut running = Vec::new();
-    for (options, broker) in brokers {
-        let (name, is_drained) = (options.name.as_str(), running.is_empty());
+    for (number, name) in ["broker-a", "broker-b"].into_iter().enumerate() {
+        let is_drained = number == 0;
         if is_drained {
             runtime.block_on(admin.drain(name)).unwrap();
         }
-        assert_eq!(broker.terminate(), Some(0));
-        running.push(restart(&options));
+        site.stop(number);
+        site.restart(number);
         if is_drained {
             runtime.block_on(until_ok("undrain", async || admin.undrain(name).await));
         }
@@ -240,5 +219,5 @@ fn a_rolling_restart_loses_nothing_and_holds_up_no_producer() {
     ringmq_tests::say(format_args!(
         "rolling restart: {sent} messages at 1000 a second, none lost, {twice} twice; the slowest took {slowest:?}"
     ));
-    running.into_iter().for_each(|broker| assert_eq!(broker.terminate(), Some(0)));
+    site.end();
 }

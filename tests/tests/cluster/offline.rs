@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv, namesrv_at};
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -58,14 +59,12 @@ fn broker(name: &str, folder: &Path, names: &Process) -> BrokerOptions {
     options
 }
 
-/// A name server, brokers `a` and `b` that are registered there, and how `b` was started.
-fn two_brokers(folder: &Path) -> (Process, Operator, BrokerOptions, [Process; 2]) {
-    let names = namesrv("names");
-    let operator = Operator(names.address().to_string());
-    let [a, b] = ["a", "b"].map(|name| broker(name, folder, &names));
-    let running = [a.start(), b.start()];
+/// A name server, and brokers `a` and `b` that are registered there.
+fn two_brokers(folder: &Path) -> (Site, Operator) {
+    let site = Site::of(folder, &["a", "b"], &[]);
+    let operator = Operator(site.namesrv());
     operator.until_brokers(2);
-    (names, operator, b, running)
+    (site, operator)
 }
 
 #[test]
@@ -157,7 +156,7 @@ fn brokers_that_wait_for_their_name_servers_are_all_found() {
 #[test]
 fn a_drained_broker_takes_nothing_new_and_serves_what_it_has() {
     let folder = tempfile::tempdir().unwrap();
-    let (_names, operator, b, [_running_a, running_b]) = two_brokers(folder.path());
+    let (mut site, operator) = two_brokers(folder.path());
     operator.ok(&["topic", "create", "t", "--queues", "1"]);
     operator.ok(&["topic", "create", "unread", "--queues", "1", "--broker", "b"]);
     operator.ok(&["topic", "produce", "unread", "--count", "7"]);
@@ -177,8 +176,8 @@ fn a_drained_broker_takes_nothing_new_and_serves_what_it_has() {
     let (_, out, _) = operator.run(&["cluster", "status", "-o", "json"]);
     let status: Value = serde_json::from_str(&out).unwrap();
     assert!(status["brokers"][1]["messages_behind"].as_u64().unwrap() >= before + 7, "{out}");
-    assert_eq!(running_b.terminate(), Some(0));
-    let running_b = b.start();
+    site.stop(1);
+    site.start(1);
     operator.until_brokers(2);
     operator.ok(&["topic", "create", "new"]);
     operator.ok(&["topic", "produce", "t", "--count", "20"]);
@@ -198,20 +197,20 @@ fn a_drained_broker_takes_nothing_new_and_serves_what_it_has() {
     });
     operator.ok(&["cluster", "undrain", "b"]);
     operator.until_topic("new", 2, None);
-    assert_eq!(running_b.terminate(), Some(0));
+    site.stop(1);
 }
 
 #[test]
 fn messages_are_left_for_a_group_that_never_read_the_drained_broker() {
     let folder = tempfile::tempdir().unwrap();
-    let (_names, operator, b, [_running_a, running_b]) = two_brokers(folder.path());
+    let (mut site, operator) = two_brokers(folder.path());
     operator.ok(&["topic", "create", "t", "--queues", "1"]);
     for _ in 0..4 {
         operator.ok(&["topic", "produce", "t", "--count", "10"]);
     }
-    assert_eq!(running_b.terminate(), Some(0));
+    site.stop(1);
     operator.run(&["topic", "consume", "t", "--group", "late", "--from", "first"]);
-    let running_b = b.start();
+    site.start(1);
     operator.until_brokers(2);
     operator.ok(&["topic", "consume", "t", "--group", "quick", "--from", "first"]);
     operator.ok(&["cluster", "drain", "b"]);
@@ -229,21 +228,19 @@ fn messages_are_left_for_a_group_that_never_read_the_drained_broker() {
     operator.until(&["cluster", "status"], |value| {
         value["brokers"][1]["state"] == "drained, 0 messages left to consume"
     });
-    assert_eq!(running_b.terminate(), Some(0));
+    site.stop(1);
 }
 
 #[test]
 fn a_broker_that_returns_with_an_empty_directory_is_said_to() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let operator = Operator(names.address().to_string());
-    let options = broker("a", folder.path(), &names);
-    let running = options.start();
+    let mut site = Site::of(folder.path(), &["a"], &[]);
+    let operator = Operator(site.namesrv());
     operator.until_brokers(1);
     operator.ok(&["topic", "create", "orders"]);
-    assert_eq!(running.terminate(), Some(0));
-    std::fs::remove_dir_all(&options.data_dir).unwrap();
-    let _running = options.start();
+    site.stop(0);
+    std::fs::remove_dir_all(&site.options[0].data_dir).unwrap();
+    site.start(0);
     operator.until(&["cluster", "status"], |value| {
         let broker = &value["brokers"][0];
         broker["topics_lost"] == 1
@@ -254,10 +251,10 @@ fn a_broker_that_returns_with_an_empty_directory_is_said_to() {
 #[test]
 fn what_is_not_shown_while_a_broker_is_away_is_said() {
     let folder = tempfile::tempdir().unwrap();
-    let (_names, operator, _, [_running_a, running_b]) = two_brokers(folder.path());
+    let (mut site, operator) = two_brokers(folder.path());
     operator.ok(&["topic", "create", "t", "--queues", "1"]);
     operator.ok(&["topic", "consume", "t", "--group", "g"]);
-    let pid = Pid::from_raw(running_b.pid().cast_signed()).unwrap();
+    let pid = Pid::from_raw(site.running(1).pid().cast_signed()).unwrap();
     let is_partial = |arguments: &[&str], code: i32| {
         let (ended, out, error) = operator.run(arguments);
         assert_eq!(ended, Some(code), "{arguments:?}: {out}{error}");
@@ -289,5 +286,5 @@ fn what_is_not_shown_while_a_broker_is_away_is_said() {
     let elsewhere = ["message", "get", "a/0000-0000000000000000"];
     assert_eq!(operator.run(&elsewhere).0, Some(3), "its broker is there");
     kill_process(pid, Signal::CONT).unwrap();
-    assert_eq!(running_b.terminate(), Some(0));
+    site.stop(1);
 }

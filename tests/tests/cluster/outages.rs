@@ -6,12 +6,10 @@ use ringmq::{
     Client, ConsumeFrom, Error, Filter, Message, Producer, PullConsumer, Received, SimpleConsumer,
     TopicSpec,
 };
-use ringmq_tests::durability::restart;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
-use ringmq_tests::site::wait_for_brokers;
+use ringmq_tests::server::{Process, namesrv_at};
+use ringmq_tests::site::{Site, wait_for_brokers};
 use rustix::process::{Pid, Signal, kill_process};
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// Limit of calls during an outage that does not end in time.
@@ -42,68 +40,42 @@ const OUTAGES: [Outage; 7] = [
     Outage::FirstOfTwoNamesFrozen,
 ];
 
-struct Site {
-    names: Vec<Process>,
-    addresses: Vec<SocketAddr>,
-    broker: Option<Process>,
-    options: BrokerOptions,
-    _folder: tempfile::TempDir,
-}
-
 fn signal(process: &Process, signal: Signal) {
     kill_process(Pid::from_raw(process.pid() as i32).unwrap(), signal).unwrap();
 }
 
-impl Site {
-    fn new(name_servers: usize) -> Site {
-        let folder = tempfile::tempdir().unwrap();
-        let names: Vec<Process> = (0..name_servers).map(|_| namesrv("names")).collect();
-        let mut options = BrokerOptions::new("broker-a", folder.path());
-        options.shards = 1;
-        options.namesrv = names.iter().map(Process::address).collect();
-        let broker = options.start();
-        options.port = broker.address().port();
-        let addresses = options.namesrv.clone();
-        Site { names, addresses, broker: Some(broker), options, _folder: folder }
-    }
+fn cluster(name_servers: usize) -> Site {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::empty(folder.path(), &vec!["names"; name_servers]).owning(folder);
+    site.with_brokers(&["broker-a"], &["--shards=1"]).keeping_ports()
+}
 
-    fn client(&self, limit: Duration) -> impl Future<Output = Result<Client, Error>> + use<> {
-        let addresses: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
-        let client = Client::builder(addresses.join(";"));
-        client.connect_timeout(limit).request_timeout(limit).connect()
-    }
+fn connect(site: &Site, limit: Duration) -> impl Future<Output = Result<Client, Error>> + use<> {
+    Client::builder(site.namesrv()).connect_timeout(limit).request_timeout(limit).connect()
+}
 
-    fn begin(&mut self, outage: Outage) {
-        match outage {
-            Outage::BrokerRestarts => drop(self.broker.take().unwrap().terminate()),
-            Outage::BrokerKilled | Outage::BrokerMoves => self.broker.take().unwrap().kill(),
-            Outage::BrokerFrozen => signal(self.broker.as_ref().unwrap(), Signal::STOP),
-            Outage::NamesKilled => self.names.remove(0).kill(),
-            Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => {
-                signal(&self.names[0], Signal::STOP);
-            }
+fn begin(site: &mut Site, outage: Outage) {
+    match outage {
+        Outage::BrokerRestarts => drop(site.take(0).terminate()),
+        Outage::BrokerKilled | Outage::BrokerMoves => site.kill(0),
+        Outage::BrokerFrozen => signal(site.broker(), Signal::STOP),
+        Outage::NamesKilled => site.name_servers.remove(0).kill(),
+        Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => {
+            signal(&site.name_servers[0], Signal::STOP);
         }
     }
+}
 
-    fn end(&mut self, outage: Outage) {
-        match outage {
-            Outage::BrokerRestarts | Outage::BrokerKilled => {
-                self.broker = Some(restart(&self.options));
-            }
-            Outage::BrokerMoves => {
-                self.options.port = 0;
-                self.broker = Some(restart(&self.options));
-            }
-            Outage::BrokerFrozen => signal(self.broker.as_ref().unwrap(), Signal::CONT),
-            Outage::NamesKilled => {
-                let listen = format!("--listen={}", self.addresses[0]);
-                let args = [listen, "--name=names".to_owned(), "--http-listen=off".to_owned()];
-                self.names.push(Process::start("names", "ringmq-namesrv", &args));
-            }
-            Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => {
-                signal(&self.names[0], Signal::CONT);
-            }
+fn end(site: &mut Site, outage: Outage) {
+    match outage {
+        Outage::BrokerRestarts | Outage::BrokerKilled => site.restart(0),
+        Outage::BrokerMoves => {
+            site.options[0].port = 0;
+            site.restart(0);
         }
+        Outage::BrokerFrozen => site.broker().thaw(),
+        Outage::NamesKilled => site.name_servers.push(namesrv_at("names", site.addresses[0])),
+        Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => site.name_servers[0].thaw(),
     }
 }
 
@@ -167,23 +139,23 @@ impl Program {
 
 async fn outage_against_calls(outage: Outage) {
     let name_servers = if outage == Outage::FirstOfTwoNamesFrozen { 2 } else { 1 };
-    let mut site = tokio::task::spawn_blocking(move || Site::new(name_servers)).await.unwrap();
-    let client = site.client(LONG).await.unwrap();
+    let mut site = tokio::task::spawn_blocking(move || cluster(name_servers)).await.unwrap();
+    let client = connect(&site, LONG).await.unwrap();
     wait_for_brokers(&client, 1).await;
     client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
     let producer = client.producer("first").timeout(LONG).build().await.unwrap();
     for _ in 0..3 {
         let _ = producer.send(Message::new("t", "first")).await.unwrap();
     }
-    let hasty = Program::new(site.client(SHORT).await.unwrap(), "hasty", SHORT).await;
+    let hasty = Program::new(connect(&site, SHORT).await.unwrap(), "hasty", SHORT).await;
     let patient = Program::new(client, "patient", LONG).await;
 
-    site.begin(outage);
+    begin(&mut site, outage);
     for (what, took, ended) in hasty.call(SHORT).await {
         assert!(took < SHORT + NOISE, "{outage:?}: {what} took {took:?}: {ended:?}");
     }
     let newcomer = {
-        let connecting = site.client(LONG);
+        let connecting = connect(&site, LONG);
         tokio::spawn(async move {
             let client = connecting.await?;
             let producer = client.producer("newcomer").timeout(LONG).build().await?;
@@ -194,7 +166,7 @@ async fn outage_against_calls(outage: Outage) {
     // They find what is away.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let ending = tokio::task::spawn_blocking(move || {
-        site.end(outage);
+        end(&mut site, outage);
         site
     });
     let _site = ending.await.unwrap();
@@ -219,11 +191,10 @@ async fn every_call_ends_within_its_limit_and_outlasts_a_shorter_outage() {
 #[test]
 fn what_is_asked_of_a_cluster_that_still_starts_is_done_when_it_has_a_broker() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let mut options = BrokerOptions::new("broker-a", folder.path());
-    options.namesrv = vec![names.address()];
+    let site = Site::empty(folder.path(), &["names"]);
+    let options = site.broker_options("broker-a", &[]);
     let connect = async |limit| {
-        let client = Client::builder(names.address().to_string()).request_timeout(limit);
+        let client = Client::builder(site.namesrv()).request_timeout(limit);
         client.connect().await.unwrap()
     };
     Runtime::new().block_on(async {

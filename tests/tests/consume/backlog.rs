@@ -16,10 +16,9 @@
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, Producer, PullConsumer, SendReceipt, TopicSpec,
 };
-use ringmq_tests::durability::restart;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
-use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::site::{Site, wait_for_topic};
 use ringmq_tests::wait::Deadline;
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
@@ -136,18 +135,13 @@ async fn consume(
 
 fn backlog(messages: u64, flags: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("backlog-names");
-    let mut options = BrokerOptions::new("backlog", folder.path());
-    options.namesrv = vec![names.address()];
-    options.more = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    let mut broker = options.start();
-    options.port = broker.address().port();
+    let site = Site::empty(folder.path(), &["backlog-names"]);
+    let mut site = site.with_brokers(&["backlog"], flags).keeping_ports();
     let runtime = Runtime::new();
     let (sent, sent_so_far) = watch::channel(0);
     let (total, total_known) = watch::channel(None);
     let client = runtime.block_on(async {
-        let client = Client::connect(names.address().to_string()).await.unwrap();
-        wait_for_brokers(&client, 1).await;
+        let client = site.client().await;
         client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES as u32)).await.unwrap();
         client
     });
@@ -171,8 +165,7 @@ fn backlog(messages: u64, flags: &[&str]) {
             producer.close(CLOSE).await.unwrap();
         });
         if part[1] < messages {
-            assert_eq!(broker.terminate(), Some(0));
-            broker = restart(&options);
+            site = site.stop_and_restart();
         }
     }
     let wanted = |group: Group| places.iter().flatten().filter(|n| (group.wants)(**n)).count();
@@ -185,9 +178,9 @@ fn backlog(messages: u64, flags: &[&str]) {
             assert!(wanted.eq(seen.iter().copied()), "{}: queue {queue}", group.name);
         }
     }
-    assert!(broker.metric("ringmq_stalled_fetches_total") == 0.0, "a fetch was not woken");
+    assert!(site.broker().metric("ringmq_stalled_fetches_total") == 0.0, "a fetch was not woken");
     runtime.block_on(client.shutdown(CLOSE)).unwrap();
-    assert_eq!(broker.terminate(), Some(0));
+    site.end();
 }
 
 #[test]

@@ -11,8 +11,8 @@ use ringmq::{Client, Message, TopicSpec};
 use ringmq_tests::hand_over::{History, Order, Outage, judge};
 use ringmq_tests::member::{Member, Place};
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
-use ringmq_tests::site::wait_for_brokers;
+use ringmq_tests::server::Process;
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -103,22 +103,15 @@ async fn produce(client: Client, sent: Acknowledged, stop: Arc<AtomicBool>) {
 fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
     let seconds = ringmq_tests::rounds("RINGMQ_CHAOS_SECONDS", 20, 120);
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("namesrv");
-    let address = names.address().to_string();
-    let mut options = BROKERS.map(|name| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        options
-    });
-    // A cluster may have both runtimes.
-    options[1].more = vec!["--runtime=portable".to_owned()];
-    let mut brokers = options.each_ref().map(|options| Some(options.start()));
-    for (options, broker) in options.iter_mut().zip(&brokers) {
-        // It comes back where clients know it.
-        options.port = broker.as_ref().unwrap().address().port();
-    }
+    let mut site = Site::empty(folder.path(), &["namesrv"])
+        .with_brokers(&BROKERS[..1], &[])
+        // A cluster may have both runtimes.
+        .with_brokers(&BROKERS[1..2], &["--runtime=portable"])
+        .with_brokers(&BROKERS[2..], &[])
+        .keeping_ports();
+    let address = site.namesrv();
     let runtime = Runtime::new();
-    let client = runtime.block_on(client(&address));
+    let client = runtime.block_on(client(&site));
     let (sent, stop) = (Acknowledged::default(), Arc::<AtomicBool>::default());
     let producing = runtime.spawn(produce(client.clone(), Arc::clone(&sent), Arc::clone(&stop)));
 
@@ -126,8 +119,7 @@ fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
     for group in &mut groups {
         (0..MEMBERS).for_each(|_| group.join(&address));
     }
-    let outage =
-        stir(&mut groups, &address, seconds, &mut |broker| restart(broker, &options, &mut brokers));
+    let outage = stir(&mut groups, &address, seconds, &mut |broker| restart(broker, &mut site));
     stop.store(true, Ordering::Relaxed);
     runtime.block_on(producing).unwrap();
     let sent = sent.lock().unwrap().clone();
@@ -168,16 +160,15 @@ fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
         ));
     }
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
-    for broker in brokers.into_iter().flatten() {
+    for broker in site.brokers.into_iter().flatten() {
         assert_eq!(broker.terminate(), Some(0));
     }
-    assert_eq!(names.terminate(), Some(0));
+    assert_eq!(site.name_servers.remove(0).terminate(), Some(0));
 }
 
 /// A client, once all brokers are registered and have the topic.
-async fn client(address: &str) -> Client {
-    let client = Client::connect(address).await.unwrap();
-    wait_for_brokers(&client, BROKERS.len()).await;
+async fn client(site: &Site) -> Client {
+    let client = site.client().await;
     client.admin().create_topic(TopicSpec::new("orders").queues(QUEUES)).await.unwrap();
     client
 }
@@ -215,14 +206,14 @@ enum Broker {
     Start,
 }
 
-fn restart(what: Broker, options: &[BrokerOptions; 3], brokers: &mut [Option<Process>; 3]) {
+fn restart(what: Broker, site: &mut Site) {
     match what {
-        Broker::Kill => brokers[1].take().unwrap().kill(),
+        Broker::Kill => site.kill(1),
         Broker::Start => {
-            let args = options[1].args();
+            let args = site.options[1].args();
             eventually("the broker starts again", || {
-                brokers[1] = Process::try_start(BROKERS[1], "ringmq-broker", &args).ok();
-                brokers[1].is_some()
+                site.brokers[1] = Process::try_start(BROKERS[1], "ringmq-broker", &args).ok();
+                site.brokers[1].is_some()
             });
         }
     }

@@ -9,9 +9,8 @@ use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterA
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_tests::durability::restart;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
+use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::{Site, wait_for_topic};
 use ringmq_tests::wait::{eventually, until};
 use ringmq_tests::wire::Wire;
@@ -124,15 +123,16 @@ async fn check(client: &Client, filter: Filter, wanted: Wanted) {
 fn with_memory_and_disk(filters: &[(Filter, Wanted)], push: usize, after: impl Fn(&Process)) {
     let folder = tempfile::tempdir().unwrap();
     let runtime = Runtime::new();
-    let names = namesrv("filters-names");
-    let address = names.address().to_string();
-    let mut options = BrokerOptions::new("filters", folder.path());
-    options.namesrv = vec![names.address()];
-    let options = options.with("--segment-bytes", "1 MiB").with("--unit-bytes", "256 KiB");
+    let small = ["--segment-bytes", "1 MiB", "--unit-bytes", "256 KiB"];
+    let mut site =
+        Site::empty(folder.path(), &["filters-names"]).with_brokers(&["filters"], &small);
     for from_disk in [false, true] {
-        let broker = restart(&options);
+        if from_disk {
+            site.restart(0);
+        }
+        let broker = site.broker();
         runtime.block_on(async {
-            let client = Client::connect(&address).await.unwrap();
+            let client = site.connect().await;
             until("the broker registers", async || {
                 !client.admin().brokers().await.unwrap().is_empty()
             })
@@ -150,13 +150,13 @@ fn with_memory_and_disk(filters: &[(Filter, Wanted)], push: usize, after: impl F
             client.shutdown(CLOSE).await.unwrap();
         });
         // Figures are published once a second.
-        after(&broker);
+        after(broker);
         if from_disk {
             eventually("it was read", || broker.metric("ringmq_read_bytes_total") > 0.0);
         } else {
             assert!(broker.metric("ringmq_read_bytes_total") == 0.0, "all was in memory");
         }
-        assert_eq!(broker.terminate(), Some(0));
+        site.stop(0);
     }
 }
 
@@ -210,11 +210,8 @@ fn sql_selects_exactly() {
 #[test]
 fn a_bad_expression_is_refused_with_its_position() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("filters-names");
-    let address = names.address().to_string();
-    let mut options = BrokerOptions::new("filters", folder.path());
-    options.namesrv = vec![names.address()];
-    let broker = options.start();
+    let site = Site::empty(folder.path(), &["filters-names"]).with_brokers(&["filters"], &[]);
+    let (address, broker) = (site.namesrv(), site.broker());
     let mut wire = Wire::connect(broker.address(), 0).unwrap();
     let topic = wire.create_topic("orders", 1).unwrap();
     let (bad, caret) = ("region = 'eu' AND amount > 'x'", format!("\n{}^", " ".repeat(27)));
@@ -222,7 +219,7 @@ fn a_bad_expression_is_refused_with_its_position() {
     // By the client, before anything leaves it.
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let client = Client::connect(&address).await.unwrap();
+        let client = site.connect().await;
         until("the topic is known", async || {
             client.admin().topic_stats("orders").await.is_ok_and(|stats| !stats.is_empty())
         })
@@ -320,11 +317,8 @@ fn too_many_tags_are_refused_on_every_path() {
 #[test]
 fn the_command_line_filters_by_sql() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("filters-names");
-    let address = names.address().to_string();
-    let mut options = BrokerOptions::new("filters", folder.path());
-    options.namesrv = vec![names.address()];
-    let broker = options.start();
+    let site = Site::empty(folder.path(), &["filters-names"]).with_brokers(&["filters"], &[]);
+    let (address, broker) = (site.namesrv(), site.broker());
     let ringmq = |args: &[&str]| {
         let all = ["--namesrv", &address, "topic"].into_iter().chain(args.iter().copied());
         std::process::Command::new(binary("ringmq")).args(all).output().unwrap()

@@ -8,10 +8,8 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, KeyQuery, Message, MessageId, PullConsumer, Queue,
     Record, SeekTo, TopicSpec,
 };
-use ringmq_tests::durability::restart;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
-use ringmq_tests::wait::until;
+use ringmq_tests::site::Site;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -172,41 +170,25 @@ fn indexes(folder: &Path) -> Vec<PathBuf> {
 #[test]
 fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
     let folder = tempfile::tempdir().unwrap();
-    let name_server = namesrv("namesrv-a");
-    let brokers = ["broker-a", "broker-b"].map(|name| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![name_server.address()];
-        options.more = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"]
-            .into_iter()
-            .chain(["--tail-cache-bytes=1 MiB"])
-            .map(str::to_owned)
-            .collect();
-        options
-    });
-    let mut running: Vec<Process> = brokers.iter().map(BrokerOptions::start).collect();
+    let small = ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB", "--tail-cache-bytes=1 MiB"];
+    let mut site =
+        Site::empty(folder.path(), &["namesrv-a"]).with_brokers(&["broker-a", "broker-b"], &small);
     let runtime = Runtime::new();
-    let address = name_server.address().to_string();
-    let connect = || async {
-        let client = Client::connect(address.as_str()).await.unwrap();
-        until("both brokers register", async || client.admin().brokers().await.unwrap().len() >= 2)
-            .await;
-        client
-    };
-    let mut world = runtime.block_on(async { World::fill(connect().await).await });
+    let mut world = runtime.block_on(async { World::fill(site.client().await).await });
     let sealed = indexes(folder.path());
     assert!(sealed.len() >= 8, "most lies in sealed segments: {sealed:?}");
     runtime.block_on(world.check());
     // Derived files may go.
-    running.into_iter().for_each(Process::kill);
+    (0..2).for_each(|number| site.kill(number));
     std::fs::remove_file(&sealed[0]).unwrap();
-    running = brokers.iter().map(restart).collect();
-    world.client = runtime.block_on(connect());
+    (0..2).for_each(|number| site.restart(number));
+    world.client = runtime.block_on(site.client());
     runtime.block_on(world.check());
     assert!(indexes(folder.path()).contains(&sealed[0]), "it was made again");
     // A clean stop leaves the same behind.
-    assert!(running.into_iter().all(|broker| broker.terminate() == Some(0)));
-    running = brokers.iter().map(BrokerOptions::start).collect();
-    world.client = runtime.block_on(connect());
+    (0..2).for_each(|number| site.stop(number));
+    (0..2).for_each(|number| site.start(number));
+    world.client = runtime.block_on(site.client());
     runtime.block_on(world.check());
-    assert!(running.into_iter().all(|broker| broker.terminate() == Some(0)));
+    site.end();
 }

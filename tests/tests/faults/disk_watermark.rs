@@ -3,13 +3,14 @@
 //! has made room.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, Message, TopicSpec};
+use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{Load, Producers, restart};
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::server::BrokerOptions;
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{Deadline, eventually, until_ok};
 use ringmq_tests::wire::{Wire, run};
 use std::path::{Path, PathBuf};
@@ -31,8 +32,7 @@ impl Drop for Mount {
 struct Full {
     load: Load,
     producers: Producers,
-    broker: Process,
-    namesrv: Process,
+    site: Site,
     _mount: Mount,
     _folder: tempfile::TempDir,
 }
@@ -59,45 +59,25 @@ impl Full {
     fn new() -> Full {
         let folder = tempfile::tempdir().unwrap();
         let mount = Mount::new(folder.path());
-        let namesrv = namesrv("names");
-        let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-        options.namesrv = vec![namesrv.address()];
-        for flag in [
-            "--segment-bytes=1 MiB",
-            "--unit-bytes=256 KiB",
-            "--disk-free-bytes=40 MiB",
-            "--disk-free-percent=99",
-        ] {
-            options.more.push(flag.to_owned());
-        }
-        let broker = options.start();
-        let load = Load::new(&broker, QUEUES, false);
+        let site = Site::new(&mount.0, &["--disk-free-bytes=40 MiB", "--disk-free-percent=99"]);
+        let broker = site.broker();
+        let load = Load::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
         load.wait_for_queues(&[0, 1, 2, 3], 50);
         // The group stands near the beginning of what will go.
-        consume(namesrv.address(), "readers", "orders", |got| got.len() >= 40);
+        consume(site.addresses[0], "readers", "orders", |got| got.len() >= 40);
         eventually("messages are refused", || load.refusals() > 100);
-        Full { load, producers, broker, namesrv, _mount: mount, _folder: folder }
-    }
-
-    fn admin(&self, work: impl AsyncFnOnce(Client)) {
-        let runtime = Runtime::new();
-        let address = self.namesrv.address().to_string();
-        runtime.block_on(async move {
-            let client = Client::connect(&address).await.unwrap();
-            work(client.clone()).await;
-            client.shutdown(Duration::from_secs(10)).await.unwrap();
-        });
+        Full { load, producers, site, _mount: mount, _folder: folder }
     }
 
     /// What is stored stays readable, and the broker is no failed one.
     fn reads_go_on(&self) {
-        self.load.verify(self.broker.address());
-        assert_eq!(self.broker.metric("ringmq_ready"), 1.0);
+        self.load.verify(self.site.broker().address());
+        assert_eq!(self.site.broker().metric("ringmq_ready"), 1.0);
     }
 
     fn end(self) {
-        assert_eq!(self.broker.terminate(), Some(0));
+        self.site.end();
         self.producers.join();
     }
 }
@@ -106,14 +86,14 @@ impl Full {
 fn retention_makes_room_and_a_consumer_that_is_late_goes_on_at_the_earliest() {
     let full = Full::new();
     full.reads_go_on();
-    full.admin(async |client| {
+    full.site.run(async |client| {
         let spec = TopicSpec::new("orders").queues(QUEUES).retention(Duration::from_secs(1));
         client.admin().alter_topic(spec).await.unwrap();
     });
     full.load.wait_for_queues(&[0, 1, 2, 3], 500);
     // Told where to go on, by the wire and by the client.
     let (topic, queue, shard) = full.load.target(0);
-    let mut wire = Wire::connect(full.broker.address(), shard).unwrap();
+    let mut wire = Wire::connect(full.site.broker().address(), shard).unwrap();
     let mut earliest = 0;
     eventually("the earliest offset moves", || {
         let answers = wire.fetch_queues(topic, shard, &[(queue, 0)], 0).unwrap();
@@ -121,10 +101,10 @@ fn retention_makes_room_and_a_consumer_that_is_late_goes_on_at_the_earliest() {
         earliest = told.map_or(0, |told| told.min);
         earliest > 0
     });
-    let address = full.namesrv.address();
+    let address = full.site.addresses[0];
     consume(address, "readers", "orders", move |got| got.keys().any(|place| place.1 >= earliest));
-    eventually("it is counted", || full.broker.metric("ringmq_out_of_range_total") > 0.0);
-    assert!(full.broker.metric("ringmq_segments_retired_total") > 0.0);
+    eventually("it is counted", || full.site.broker().metric("ringmq_out_of_range_total") > 0.0);
+    assert!(full.site.broker().metric("ringmq_segments_retired_total") > 0.0);
     full.end();
 }
 
@@ -132,7 +112,7 @@ fn retention_makes_room_and_a_consumer_that_is_late_goes_on_at_the_earliest() {
 fn a_deletion_makes_room() {
     let full = Full::new();
     full.reads_go_on();
-    full.admin(async |client| {
+    full.site.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("payments").queues(2)).await.unwrap();
         admin.delete_topic("orders").await.unwrap();
@@ -201,12 +181,9 @@ fn a_disk_without_room_for_a_segment_refuses_and_goes_on_when_there_is_some() {
 fn deletions_make_room_on_a_small_disk_with_usual_settings() {
     let folder = tempfile::tempdir().unwrap();
     let mount = Mount::of(folder.path(), 160);
-    let names = namesrv("names");
-    let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-    options.namesrv = vec![names.address()];
-    let broker = options.start();
+    let site = Site::of(&mount.0, &["broker-a"], &[]);
     Runtime::new().block_on(async {
-        let client = Client::connect(&names.address().to_string()).await.unwrap();
+        let client = site.connect().await;
         let producer = client.producer("sender").build().await.unwrap();
         let batch =
             |topic: &str| (0..500).map(|_| Message::new(topic, vec![7; 1000])).collect::<Vec<_>>();
@@ -228,5 +205,5 @@ fn deletions_make_room_on_a_small_disk_with_usual_settings() {
         }
         client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
-    assert_eq!(broker.terminate(), Some(0));
+    site.end();
 }

@@ -6,10 +6,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::disk_watermark::Mount;
-use ringmq::{Client, Message, MessageType, Producer, TopicSpec};
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, namesrv};
-use ringmq_tests::site::{read_topic, wait_for_topic};
+use ringmq::{Message, MessageType, Producer, TopicSpec};
+use ringmq_tests::site::{Site, read_topic, wait_for_topic};
 use std::time::{Duration, Instant};
 
 const RETENTION: Duration = Duration::from_secs(3);
@@ -48,14 +46,9 @@ fn a_small_disk_takes_messages_for_ever() {
         _ => (768, "16 MiB", Duration::from_secs(5)),
     };
     let mount = Mount::of(folder.path(), disk_mib);
-    let names = namesrv("names");
-    let mut options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-    options.namesrv = vec![names.address()];
-    options.more.push(format!("--segment-bytes={segment}"));
-    let broker = options.start();
-    let runtime = Runtime::new();
-    runtime.block_on(async {
-        let client = Client::connect(&names.address().to_string()).await.unwrap();
+    let site = Site::of(&mount.0, &["broker-a"], &[&format!("--segment-bytes={segment}")]);
+    site.runtime().block_on(async {
+        let client = site.connect().await;
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("brief").queues(4).retention(RETENTION)).await.unwrap();
         admin.create_topic(TopicSpec::new("lasting").queues(1)).await.unwrap();
@@ -104,5 +97,5 @@ fn a_small_disk_takes_messages_for_ever() {
             "small disk: {taken} messages in {seconds} s, {few} kept, none taken for at most {longest:?}"
         ));
     });
-    assert_eq!(broker.terminate(), Some(0));
+    site.end();
 }

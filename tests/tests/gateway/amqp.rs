@@ -2,45 +2,21 @@
 //! tested in `interop.rs`.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::gateway_site;
 use ringmq::{ConsumeFrom, Filter, Message};
 use ringmq_gateway::tables::Table;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
 use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, text};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::rounds;
-use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-struct Rig {
-    site: Site,
-    gateway: Process,
-    _folder: tempfile::TempDir,
-}
-
-fn start(site: &Site) -> Process {
-    gateway(&site.namesrv(), &[])
-}
-
-impl Rig {
-    fn new() -> Rig {
-        let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-        site.run(async |_| {});
-        let gateway = start(&site);
-        Rig { site, gateway, _folder: folder }
-    }
-
-    fn connect(&self, client: &str) -> Amqp {
-        Amqp::connect(self.gateway.value("amqp").parse().unwrap(), client)
-    }
-
-    fn end(self) {
-        assert_eq!(self.gateway.terminate(), Some(0));
-        self.site.end();
-    }
+fn connect(site: &Site, client: &str) -> Amqp {
+    Amqp::connect(site.gateway().value("amqp").parse().unwrap(), client)
 }
 
 fn is(state: &Value, kind: u64) -> bool {
@@ -49,13 +25,13 @@ fn is(state: &Value, kind: u64) -> bool {
 
 #[test]
 fn a_queue_is_a_topic_for_other_programs() {
-    let rig = Rig::new();
-    let mut client = rig.connect("a");
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
     let orders = client.producer("orders.eu");
     let properties = [("amount", Value::Long(12)), ("region", text("eu"))];
     let stored = client.send(orders, "from JMS", &properties, None).unwrap();
     assert!(is(&stored, ACCEPTED), "{stored:?}");
-    rig.site.run(async |service| {
+    site.run(async |service| {
         // A dot is escaped, because topics have none.
         let consumer = service.pull_consumer("service").from(ConsumeFrom::First);
         let wanted = Filter::sql("amount > 11 AND region = 'eu'");
@@ -80,13 +56,13 @@ fn a_queue_is_a_topic_for_other_programs() {
     }
     assert!(bodies.contains(&text("from JMS")) && bodies.contains(&text("from Rust")));
     client.close();
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn messages_come_again_until_a_client_accepts_or_rejects_them() {
-    let rig = Rig::new();
-    let mut client = rig.connect("a");
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
     let queue = client.producer("work");
     client.send(queue, "x", &[], None).unwrap();
     let consumer = client.consumer("work", 1);
@@ -101,17 +77,17 @@ fn messages_come_again_until_a_client_accepts_or_rejects_them() {
     client.flow(consumer, came, 1, true);
     assert!(client.receive().is_none(), "a rejected message came again");
     client.close();
-    rig.site.run(async |service| {
+    site.run(async |service| {
         let dead = service.pull_consumer("operator").from(ConsumeFrom::First);
         let mut dead = dead.subscribe("%DLQ%work", Filter::all()).build().await.unwrap();
         assert_eq!(dead.poll(PATIENCE).await.unwrap()[0].body(), b"x");
     });
-    rig.end();
+    site.end();
 }
 
 /// Everything in a queue at the moment.
-fn all(rig: &Rig, queue: &str) -> Vec<Value> {
-    let mut client = rig.connect("reader");
+fn all(site: &Site, queue: &str) -> Vec<Value> {
+    let mut client = connect(site, "reader");
     let consumer = client.consumer(queue, 0);
     client.flow(consumer, 0, 1_000, true);
     let mut bodies = Vec::new();
@@ -125,10 +101,10 @@ fn all(rig: &Rig, queue: &str) -> Vec<Value> {
 
 #[test]
 fn a_transaction_counts_as_a_whole_if_its_gateway_is_killed() {
-    let mut rig = Rig::new();
+    let mut site = gateway_site(&[]);
     let (mut committed, mut consumed) = (0, HashSet::new());
     for round in 0..rounds("AMQP_KILLS", 6, 60) {
-        let mut client = rig.connect("worker");
+        let mut client = connect(&site, "worker");
         let [left, right, input] = ["left", "right", "input"].map(|queue| client.producer(queue));
         for number in 0..2 {
             client.send(input, &format!("{round}-{number}"), &[], None).unwrap();
@@ -149,7 +125,7 @@ fn a_transaction_counts_as_a_whole_if_its_gateway_is_killed() {
             client.send(left, &body, &[], Some(&id)).unwrap();
             client.send(right, &body, &[], Some(&id)).unwrap();
         }
-        let Rig { site, gateway, _folder } = rig;
+        let gateway = site.gateways.remove(0);
         let killing = std::thread::spawn(move || {
             // Somewhere in the commit, which has several steps.
             std::thread::sleep(Duration::from_micros(round * 7_000 % 45_000));
@@ -158,9 +134,8 @@ fn a_transaction_counts_as_a_whole_if_its_gateway_is_killed() {
         let answer = client.discharge(coordinator, &id, false);
         killing.join().unwrap();
         // It first finishes what the other one decided.
-        let gateway = start(&site);
-        rig = Rig { site, gateway, _folder };
-        let parts = ["left", "right"].map(|queue| all(&rig, queue).len());
+        site = site.with_gateway(&[]);
+        let parts = ["left", "right"].map(|queue| all(&site, queue).len());
         assert!(matches!(parts, [0, 0] | [3, 3]), "a part of round {round} is missing: {parts:?}");
         assert!(answer != Some(true) || parts == [3, 3], "an answered commit is lost");
         if parts == [3, 3] {
@@ -169,17 +144,17 @@ fn a_transaction_counts_as_a_whole_if_its_gateway_is_killed() {
         }
     }
     ringmq_tests::say(format!("{committed} transactions were committed"));
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
-    let rig = Rig::new();
-    let mut client = rig.connect("worker");
+    let mut site = gateway_site(&[]);
+    let mut client = connect(&site, "worker");
     let input = client.producer("input");
     client.send(input, "consumed", &[], None).unwrap();
     // A gateway has decided, and died. The broker was away until the message was available again.
-    rig.site.run(async |service| {
+    site.run(async |service| {
         let consumer = service.simple_consumer("input").subscribe("input", Filter::all());
         let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
         let message = consumer.receive(1, PATIENCE).await.unwrap().remove(0);
@@ -191,38 +166,37 @@ fn a_message_that_a_committed_transaction_consumed_reaches_no_other_consumer() {
     });
     client.send(input, "next", &[], None).unwrap();
     client.close();
-    let Rig { site, gateway, _folder } = rig;
-    gateway.kill();
-    let rig = Rig { gateway: start(&site), site, _folder };
-    assert_eq!(all(&rig, "input"), [text("next")]);
-    rig.end();
+    site.gateways.remove(0).kill();
+    let site = site.with_gateway(&[]);
+    assert_eq!(all(&site, "input"), [text("next")]);
+    site.end();
 }
 
 #[test]
 fn a_consumer_with_all_messages_that_it_may_have_hears_that_there_are_no_more() {
-    let mut rig = Rig::new();
-    rig.gateway = gateway(&rig.site.namesrv(), &["--amqp-unsettled-max=2"]);
-    let mut client = rig.connect("worker");
+    let mut site = gateway_site(&[]);
+    site.gateways[0] = gateway(&site.namesrv(), &["--amqp-unsettled-max=2"]);
+    let mut client = connect(&site, "worker");
     let queue = client.producer("queue");
     (0..3).for_each(|_| drop(client.send(queue, "x", &[], None)));
     let consumer = client.consumer("queue", 0);
     client.flow(consumer, 0, 10, true);
     assert_eq!(std::iter::from_fn(|| client.receive()).count(), 2);
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn transactions_use_the_keys_of_their_decisions_again() {
-    let rig = Rig::new();
-    let mut client = rig.connect("worker");
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "worker");
     let (queue, coordinator) = (client.producer("queue"), client.coordinator());
     for _ in 0..20 {
         let id = client.declare(coordinator);
         (0..2).for_each(|_| drop(client.send(queue, "x", &[], Some(&id))));
         assert_eq!(client.discharge(coordinator, &id, false), Some(true));
     }
-    let records = rig.site.run(async |service| read_topic(&service, AMQP_COMMIT_TOPIC).await);
+    let records = site.run(async |service| read_topic(&service, AMQP_COMMIT_TOPIC).await);
     let keys: HashSet<_> = records.values().flatten().map(|one| one.keys().concat()).collect();
     assert_eq!(keys.len(), 1, "brokers remember each key for a day");
-    rig.end();
+    site.end();
 }

@@ -12,3 +12,14 @@ mod mqtt_sessions;
 mod remoting;
 mod signatures;
 mod tool_settings;
+
+use ringmq_tests::site::Site;
+
+/// A broker that creates topics on demand, and a gateway with these flags.
+fn gateway_site(flags: &[&str]) -> Site {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
+    // The gateway's port for the broker is then open when the gateway has started.
+    site.run(async |_| {});
+    site.owning(folder).with_gateway(flags)
+}

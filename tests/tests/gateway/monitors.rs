@@ -103,18 +103,16 @@ const RATES: [&str; 6] =
 /// a running consumer.
 struct Rig {
     site: Site,
-    gateway: Process,
     /// Connected to the port of the name server's questions, and to that of the broker.
     names: Remoting,
     broker: Remoting,
     consumer: Remoting,
-    _folder: tempfile::TempDir,
 }
 
 impl Rig {
     fn new(host: u8) -> Rig {
         let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(folder.path(), &["--shards=2"]);
+        let mut site = Site::new(folder.path(), &["--shards=2"]).owning(folder);
         site.run(async |client| {
             let topic = TopicSpec::new("orders").queues(QUEUES);
             client.admin().create_topic(topic).await.unwrap();
@@ -133,8 +131,8 @@ impl Rig {
             "--grpc-port=0".to_owned(),
             format!("--namesrv={}", site.namesrv()),
         ];
-        let gateway = Process::start("gateway", "ringmq-gateway", &arguments);
-        let mut names = Remoting::connect(gateway.address());
+        site.gateways.push(Process::start("gateway", "ringmq-gateway", &arguments));
+        let mut names = Remoting::connect(site.gateway().address());
         let address = names.broker_of("orders");
         assert_eq!(address, SocketAddr::new(ip, BROKER_PORT));
         let mut consumer = Remoting::connect(address);
@@ -156,7 +154,7 @@ impl Rig {
             ok(&mut consumer, UPDATE_CONSUMER_OFFSET, &commit, b"");
         }
         let broker = Remoting::connect(address);
-        let mut rig = Rig { site, gateway, names, broker, consumer, _folder: folder };
+        let mut rig = Rig { site, names, broker, consumer };
         eventually("the brokers know the consumer", || {
             let of = [("consumerGroup", "billing")];
             rig.broker.call(GET_CONSUMER_CONNECTION_LIST, &of, b"").code == 0
@@ -177,11 +175,6 @@ impl Rig {
             scope.spawn(move || consumer.answer(code, answer.to_string().as_bytes()));
             ok(broker, code, fields, b"").json()
         })
-    }
-
-    fn end(self) {
-        assert_eq!(self.gateway.terminate(), Some(0));
-        self.site.end();
     }
 }
 
@@ -361,7 +354,7 @@ fn the_exporter_gets_all_that_it_reads() {
     let of = [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1"), ("jstackEnable", "false")];
     let info = rig.through_the_consumer((GET_CONSUMER_RUNNING_INFO, &of), &running_info(), None);
     assert_eq!(info["statusTable"]["orders"]["consumeOKTPS"], 1.5);
-    rig.end();
+    rig.site.end();
 }
 
 #[test]
@@ -519,5 +512,5 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         !topics.iter().any(|topic| topic.contains("idle") || *topic == "refunds"),
         "{topics:?}"
     );
-    rig.end();
+    rig.site.end();
 }

@@ -1,12 +1,13 @@
 //! `docs/internals/guarantees.md`, "MQTT": devices and services on real processes.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::gateway_site;
 use crate::access::users::{Guarded, password};
 use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
 use ringmq_tests::mqtt::packet::{Packet, Qos, v3_1_1};
 use ringmq_tests::mqtt::{Arrived, Mqtt, Version};
 use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::BTreeSet;
@@ -15,34 +16,16 @@ use std::net::SocketAddr;
 const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
 const RULES: &str = "--mqtt-topics=#=mqtt;orders/#=orders;devices/+/cmd=device-commands";
 
-struct Rig {
-    site: Site,
-    gateway: Process,
-    _folder: tempfile::TempDir,
+fn mqtt_site(flags: &[&str]) -> Site {
+    gateway_site(&[&[RULES, "--http-listen=127.0.0.1:0"], flags].concat())
 }
 
-impl Rig {
-    fn new(flags: &[&str]) -> Rig {
-        let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-        site.run(async |_| {});
-        let gateway =
-            gateway(&site.namesrv(), &[&[RULES, "--http-listen=127.0.0.1:0"], flags].concat());
-        Rig { site, gateway, _folder: folder }
-    }
+fn address(site: &Site) -> SocketAddr {
+    site.gateway().value("mqtt").parse().unwrap()
+}
 
-    fn address(&self) -> SocketAddr {
-        self.gateway.value("mqtt").parse().unwrap()
-    }
-
-    fn connect(&self, version: Version, client: &str) -> Mqtt {
-        Mqtt::connect(self.address(), version, client)
-    }
-
-    fn end(self) {
-        assert_eq!(self.gateway.terminate(), Some(0));
-        self.site.end();
-    }
+fn connect(site: &Site, version: Version, client: &str) -> Mqtt {
+    Mqtt::connect(address(site), version, client)
 }
 
 async fn records(client: &Client, topic: &str, filter: Filter, count: usize) -> Vec<Record> {
@@ -59,12 +42,12 @@ async fn records(client: &Client, topic: &str, filter: Filter, count: usize) -> 
 
 #[test]
 fn devices_and_services_meet_on_the_same_topics() {
-    let rig = Rig::new(&[]);
+    let site = mqtt_site(&[]);
     for (version, paid) in VERSIONS.into_iter().zip(["paid", "paid-5"]) {
-        let mut device = rig.connect(version, "device-17");
+        let mut device = connect(&site, version, "device-17");
         device.publish(&format!("orders/{paid}"), b"from a device");
         assert_eq!(device.subscribe("devices/17/cmd", 1), 1);
-        rig.site.run(async |client| {
+        site.run(async |client| {
             let found = records(&client, "orders", Filter::tags(paid), 1).await;
             assert_eq!(found[0].body(), b"from a device");
             assert_eq!(
@@ -86,16 +69,16 @@ fn devices_and_services_meet_on_the_same_topics() {
         assert_eq!(device.arrived(), Some(expected));
         device.leave();
     }
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn order_wildcards_and_large_messages() {
-    let rig = Rig::new(&[]);
-    let mut all = rig.connect(Version::V5_0, "all");
-    let mut some = rig.connect(Version::V3_1_1, "some");
+    let site = mqtt_site(&[]);
+    let mut all = connect(&site, Version::V5_0, "all");
+    let mut some = connect(&site, Version::V3_1_1, "some");
     assert_eq!((all.subscribe("#", 1), some.subscribe("a/+", 0)), (1, 0));
-    let mut device = rig.connect(Version::V3_1_1, "device");
+    let mut device = connect(&site, Version::V3_1_1, "device");
     // Without waiting for each.
     for number in 0..500_u32 {
         device.begin_publish("a/b", 1, &number.to_le_bytes());
@@ -119,13 +102,13 @@ fn order_wildcards_and_large_messages() {
         some.arrived().map(|arrived| (arrived.name, arrived.qos)),
         Some(("a/c".to_owned(), 0))
     );
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_restart_of_the_broker_costs_no_acknowledged_message() {
-    let Rig { mut site, gateway, _folder } = Rig::new(&[]);
-    let address = gateway.value("mqtt").parse().unwrap();
+    let mut site = mqtt_site(&[]);
+    let address = site.gateway().value("mqtt").parse().unwrap();
     let mut subscriber = Mqtt::connect(address, Version::V5_0, "subscriber");
     assert_eq!(subscriber.subscribe("t", 1), 1);
     let mut device = Mqtt::connect(address, Version::V3_1_1, "device");
@@ -144,17 +127,17 @@ fn a_restart_of_the_broker_costs_no_acknowledged_message() {
     for number in 0..published {
         assert_eq!(subscriber.arrived().unwrap().body, number.to_le_bytes());
     }
-    Rig { site, gateway, _folder }.end();
+    site.end();
 }
 
 #[test]
 fn a_client_that_reads_nothing_for_a_while_gets_everything_later() {
-    let rig = Rig::new(&["--mqtt-waiting-max=10", "--mqtt-unacknowledged-max=5"]);
-    let mut slow = rig.connect(Version::V5_0, "slow");
+    let site = mqtt_site(&["--mqtt-waiting-max=10", "--mqtt-unacknowledged-max=5"]);
+    let mut slow = connect(&site, Version::V5_0, "slow");
     assert_eq!(slow.subscribe("a/#", 1), 1);
-    let mut quick = rig.connect(Version::V5_0, "quick");
+    let mut quick = connect(&site, Version::V5_0, "quick");
     assert_eq!(quick.subscribe("a/#", 1), 1);
-    let mut device = rig.connect(Version::V5_0, "device");
+    let mut device = connect(&site, Version::V5_0, "device");
     for number in 0..200_u32 {
         device.publish("a/b", &number.to_le_bytes());
         // The slow one delays nobody.
@@ -165,16 +148,16 @@ fn a_client_that_reads_nothing_for_a_while_gets_everything_later() {
     }
     device.publish("a/b", b"now");
     assert_eq!(slow.arrived().unwrap().body, b"now");
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_lost_client_leaves_its_will_and_a_newer_connection_takes_over() {
-    let rig = Rig::new(&[]);
-    let mut watcher = rig.connect(Version::V5_0, "watcher");
+    let mut site = mqtt_site(&[]);
+    let mut watcher = connect(&site, Version::V5_0, "watcher");
     assert_eq!(watcher.subscribe("gone/+", 1), 1);
     let with_will = || {
-        let mut device = Mqtt::open(rig.address(), Version::V3_1_1);
+        let mut device = Mqtt::open(address(&site), Version::V3_1_1);
         let connect = v3_1_1::Connect::builder().client_id("device").unwrap();
         let will = connect.will_message("gone/device", b"", Qos::AtLeastOnce, false).unwrap();
         device.send(will.build().unwrap());
@@ -190,30 +173,31 @@ fn a_lost_client_leaves_its_will_and_a_newer_connection_takes_over() {
     drop(newer);
     assert_eq!(watcher.arrived().unwrap().name, "gone/device");
     // Version 5 is told why.
-    let mut second = rig.connect(Version::V5_0, "watcher");
+    let mut second = connect(&site, Version::V5_0, "watcher");
     let Some(Packet::V5_0Disconnect(disconnect)) = watcher.read() else { panic!("a DISCONNECT") };
     assert_eq!(disconnect.reason_code().unwrap() as u8, 0x8e);
     assert_eq!(second.subscribe("gone/+", 1), 1);
     eventually("the others are gone", || {
-        rig.gateway.metric("ringmq_gateway_connections") == 1.0
-            && rig.gateway.metric("ringmq_gateway_mqtt_messages_in_total") == 2.0
+        site.gateway().metric("ringmq_gateway_connections") == 1.0
+            && site.gateway().metric("ringmq_gateway_mqtt_messages_in_total") == 2.0
     });
     // A gateway that stops says so, and publishes no wills.
-    assert_eq!(rig.gateway.terminate(), Some(0));
+    assert_eq!(site.gateways.remove(0).terminate(), Some(0));
     let Some(Packet::V5_0Disconnect(disconnect)) = second.read() else { panic!("a DISCONNECT") };
     assert_eq!(disconnect.reason_code().unwrap() as u8, 0x8b);
-    rig.site.end();
+    site.end();
 }
 
 #[test]
 fn workers_share_the_messages_of_a_subscription() {
-    let rig = Rig::new(&[]);
+    let site = mqtt_site(&[]);
     let filter = "$share/workers/jobs/+";
-    let mut workers = VERSIONS.map(|version| rig.connect(version, &format!("worker-{version:?}")));
+    let mut workers =
+        VERSIONS.map(|version| connect(&site, version, &format!("worker-{version:?}")));
     for worker in &mut workers {
         assert_eq!(worker.subscribe(filter, 1), 1);
     }
-    let mut device = rig.connect(Version::V5_0, "device");
+    let mut device = connect(&site, Version::V5_0, "device");
     for number in 0..100_u32 {
         device.publish("jobs/a", &number.to_le_bytes());
     }
@@ -227,10 +211,10 @@ fn workers_share_the_messages_of_a_subscription() {
     // What came while nobody was there waits for the next one.
     second.leave();
     device.publish("jobs/b", b"later");
-    let mut third = rig.connect(Version::V5_0, "third");
+    let mut third = connect(&site, Version::V5_0, "third");
     assert_eq!(third.subscribe(filter, 0), 0);
     while third.arrived().unwrap().name != "jobs/b" {}
-    rig.end();
+    site.end();
 }
 
 #[test]
@@ -267,8 +251,8 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     for action in ["publish", "subscribe"] {
         cluster.ok(&["acl", "create", "shop", "--allow", action, "--topic", "orders"]);
     }
-    let key = format!("--cluster-key-file={}", cluster.folder.path().join("key").display());
-    let gateway = gateway(&cluster.names.address().to_string(), &["--access=on", &key, RULES]);
+    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
+    let gateway = gateway(&cluster.site.namesrv(), &["--access=on", &key, RULES]);
     let address = gateway.value("mqtt").parse().unwrap();
     let greet = |version, user| {
         let mut client = Mqtt::open(address, version);
@@ -276,7 +260,7 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     };
     let (right, wrong) = (password("shop"), password("root"));
     // Nobody, and somebody with the password of another user. Servers connect in another way.
-    let cluster_key = std::fs::read_to_string(cluster.folder.path().join("key")).unwrap();
+    let cluster_key = std::fs::read_to_string(cluster.site.folder().join("key")).unwrap();
     for (user, codes) in [
         (None, [5, 0x87]),
         (Some(("shop", &*wrong)), [4, 0x86]),

@@ -2,14 +2,14 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::gateway::mqtt_sessions::{address, resumed, site};
-use ringmq::{Client, ConnectedClient};
+use ringmq::ConnectedClient;
 use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
-use ringmq_tests::site::{Site, wait_for_brokers};
+use ringmq_tests::server::Process;
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::eventually;
 use std::collections::BTreeSet;
 use std::net::TcpStream;
@@ -210,42 +210,32 @@ fn operators_see_clients_of_mqtt_and_jms() {
     end([one], site);
 }
 
-/// A name server, how the first broker is started, and both brokers.
-fn two_brokers(folder: &tempfile::TempDir) -> (Process, BrokerOptions, [Process; 2]) {
-    let names = namesrv("names");
-    let options = ["a", "b"].map(|name| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        options.with("--auto-create-topics", "true")
-    });
-    let running = options.each_ref().map(BrokerOptions::start);
-    let [first, _] = options;
-    (names, first, running)
+fn two_brokers(folder: &tempfile::TempDir) -> Site {
+    Site::of(folder.path(), &["a", "b"], &["--auto-create-topics", "true"])
 }
 
 #[test]
 fn a_gateway_that_starts_while_a_broker_is_away_loses_no_session_and_no_retained_message() {
     let folder = tempfile::tempdir().unwrap();
-    let (names, options, [a, _b]) = two_brokers(&folder);
+    let mut site = two_brokers(&folder);
     let runtime = Runtime::new();
-    let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
-    runtime.block_on(wait_for_brokers(&client, 2));
-    let first = gateway(&names.address().to_string(), &[]);
+    let client = runtime.block_on(site.client());
+    let first = gateway(&site.namesrv(), &[]);
     let mut device = resumed(&first, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp", 1), 1);
     device.leave();
     Mqtt::connect(address(&first), Version::V5_0, "service").retain("lamp", b"on");
     assert_eq!(first.terminate(), Some(0));
-    a.kill();
+    site.kill(0);
     eventually("it is away", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
-    let second = gateway(&names.address().to_string(), &["--mqtt-send-timeout=1s"]);
+    let second = gateway(&site.namesrv(), &["--mqtt-send-timeout=1s"]);
     for _ in 0..2 {
         let mut device = Mqtt::open(address(&second), Version::V5_0);
         assert_eq!(device.resume("device", false), None, "it is refused");
     }
     let mut late = Mqtt::connect(address(&second), Version::V5_0, "late");
     assert_eq!(late.subscribe("lamp", 1), 1);
-    let _a = options.start();
+    site.start(0);
     assert_eq!(late.arrived().unwrap().body, b"on");
     let mut device = Mqtt::open(address(&second), Version::V5_0);
     eventually("the session goes on", || {
@@ -258,11 +248,10 @@ fn a_gateway_that_starts_while_a_broker_is_away_loses_no_session_and_no_retained
 #[test]
 fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
     let folder = tempfile::tempdir().unwrap();
-    let (names, _, _brokers) = two_brokers(&folder);
+    let site = two_brokers(&folder);
     let runtime = Runtime::new();
-    let client = runtime.block_on(Client::connect(names.address().to_string())).unwrap();
-    runtime.block_on(wait_for_brokers(&client, 2));
-    let first = gateway(&names.address().to_string(), &[]);
+    let client = runtime.block_on(site.client());
+    let first = gateway(&site.namesrv(), &[]);
     let mut device = resumed(&first, Version::V5_0, "device", false);
     (0..20).for_each(|number| device.retain(&format!("lamp/{number}"), b"on"));
     for (broker, deleted) in [("a", 0..9), ("b", 9..19)] {
@@ -284,7 +273,7 @@ fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
         let brokers: BTreeSet<_> = queues.iter().map(|of| &*of.queue.broker).collect();
         assert_eq!(brokers, BTreeSet::from(["a"]), "{table}");
     }
-    let second = gateway(&names.address().to_string(), &[]);
+    let second = gateway(&site.namesrv(), &[]);
     let mut device = resumed(&second, Version::V5_0, "device", true);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
     assert_eq!(device.arrived().unwrap().name, "lamp/19");

@@ -1,41 +1,21 @@
 //! `docs/internals/guarantees.md`, "MQTT": messages that are kept for later subscribers, on real processes.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::gateway_site;
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, RetainHandling, SubOpts};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
-use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::eventually;
 
 const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
 
-struct Rig {
-    site: Site,
-    gateways: [Process; 2],
-    _folder: tempfile::TempDir,
+fn two_gateways(flags: &[&str]) -> Site {
+    gateway_site(flags).with_gateway(flags)
 }
 
-impl Rig {
-    fn new(flags: &[&str]) -> Rig {
-        let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-        site.run(async |_| {});
-        let gateways = [(); 2].map(|()| gateway(&site.namesrv(), flags));
-        Rig { site, gateways, _folder: folder }
-    }
-
-    fn connect(&self, gateway: usize, version: Version, client: &str) -> Mqtt {
-        let address = self.gateways[gateway].value("mqtt").parse().unwrap();
-        Mqtt::connect(address, version, client)
-    }
-
-    fn end(self) {
-        for gateway in self.gateways {
-            assert_eq!(gateway.terminate(), Some(0));
-        }
-        self.site.end();
-    }
+fn connect(site: &Site, gateway: usize, version: Version, client: &str) -> Mqtt {
+    Mqtt::connect(site.gateways[gateway].value("mqtt").parse().unwrap(), version, client)
 }
 
 /// The next messages, sorted: their names, bodies and flags.
@@ -51,18 +31,18 @@ fn kept(name: &str, body: &[u8]) -> (String, Vec<u8>, bool) {
 
 #[test]
 fn later_subscribers_get_the_newest_message_of_each_name_at_every_gateway() {
-    let mut rig = Rig::new(&[]);
+    let mut site = two_gateways(&[]);
     let large = vec![7; 100_000];
     for (version, room) in VERSIONS.into_iter().zip(["r3", "r5"]) {
         let name = |rest: &str| format!("{room}/{rest}");
-        let mut device = rig.connect(0, version, "device");
+        let mut device = connect(&site, 0, version, "device");
         device.retain(&name("a/lamp"), b"off");
         device.retain(&name("a/lamp"), b"on");
         device.retain(&name("b/lamp"), &large);
         device.retain(&name("b/door"), b"open");
         device.publish(&name("b/lamp"), b"not kept");
         for (gateway, client) in [(0, "here"), (1, "there")] {
-            let mut client = rig.connect(gateway, version, client);
+            let mut client = connect(&site, gateway, version, client);
             assert_eq!(client.subscribe(&name("+/lamp"), 1), 1);
             let lamps = [kept(&name("a/lamp"), b"on"), kept(&name("b/lamp"), &large)];
             assert_eq!(arrived(&mut client, 2), lamps);
@@ -77,12 +57,11 @@ fn later_subscribers_get_the_newest_message_of_each_name_at_every_gateway() {
         device.retain(&name("b/lamp"), b"");
         device.leave();
     }
-    rig.site = rig.site.kill_and_restart();
-    let [first, second] = rig.gateways;
-    first.kill();
-    rig.gateways = [gateway(&rig.site.namesrv(), &[]), second];
+    site = site.kill_and_restart();
+    site.gateways.remove(0).kill();
+    site.gateways.insert(0, gateway(&site.namesrv(), &[]));
     for gateway in 0..2 {
-        let mut client = rig.connect(gateway, Version::V5_0, "after a crash");
+        let mut client = connect(&site, gateway, Version::V5_0, "after a crash");
         assert_eq!(client.subscribe("#", 1), 1);
         let names = [("r3/a/lamp", "on"), ("r3/b/door", "open"), ("r5/a/lamp", "on")];
         let mut expected: Vec<_> = names.map(|(name, body)| kept(name, body.as_bytes())).into();
@@ -90,19 +69,19 @@ fn later_subscribers_get_the_newest_message_of_each_name_at_every_gateway() {
         assert_eq!(arrived(&mut client, 4), expected);
         client.leave();
     }
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn subscribers_of_version_5_choose_when_they_get_kept_messages_and_how() {
-    let rig = Rig::new(&[]);
-    let mut device = rig.connect(0, Version::V5_0, "device");
+    let site = two_gateways(&[]);
+    let mut device = connect(&site, 0, Version::V5_0, "device");
     device.retain("a", b"1");
     let brief = MessageExpiryInterval::new(1).unwrap().into();
     device.begin_retained("b", b"brief", vec![brief]);
     assert_eq!(device.acknowledged(), Some(0));
     let options = |handling| SubOpts::new().set_qos(Qos::AtLeastOnce).set_rh(handling);
-    let mut client = rig.connect(1, Version::V5_0, "client");
+    let mut client = connect(&site, 1, Version::V5_0, "client");
     client.subscribe_as("a", options(RetainHandling::DoNotSendRetained));
     client.subscribe_as("a", options(RetainHandling::SendRetainedIfNotExists));
     device.publish("a", b"2");
@@ -114,7 +93,7 @@ fn subscribers_of_version_5_choose_when_they_get_kept_messages_and_how() {
     assert_eq!(arrived(&mut client, 1), [kept("a", b"3")]);
     let mut round = 0;
     eventually("the message expires", || {
-        let mut late = rig.connect(1, Version::V5_0, "late");
+        let mut late = connect(&site, 1, Version::V5_0, "late");
         late.subscribe("#", 1);
         // The gateway may read the mark of the last round only now.
         let first = std::iter::from_fn(|| late.arrived()).find(|one| one.retain).unwrap();
@@ -126,13 +105,13 @@ fn subscribers_of_version_5_choose_when_they_get_kept_messages_and_how() {
         let mut rest = std::iter::from_fn(|| late.arrived());
         rest.find(|one| one.retain || one.body == mark.as_bytes()).unwrap().name == "c"
     });
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn kept_messages_have_limits_and_operators_may_keep_none() {
-    let rig = Rig::new(&["--mqtt-retained-max=2", "--mqtt-retained-bytes-max=10 B"]);
-    let mut device = rig.connect(0, Version::V5_0, "device");
+    let site = two_gateways(&["--mqtt-retained-max=2", "--mqtt-retained-bytes-max=10 B"]);
+    let mut device = connect(&site, 0, Version::V5_0, "device");
     device.retain("a", b"1");
     device.retain("b", b"1");
     for (name, body, code) in [("c", &b"1"[..], 0x97), ("a", &[0; 11], 0x97), ("a", b"2", 0)] {
@@ -141,10 +120,10 @@ fn kept_messages_have_limits_and_operators_may_keep_none() {
     }
     device.retain("b", b"");
     device.retain("c", b"1");
-    let forgetful = gateway(&rig.site.namesrv(), &["--mqtt-forget-retained=true"]);
+    let forgetful = gateway(&site.namesrv(), &["--mqtt-forget-retained=true"]);
     let address = forgetful.value("mqtt").parse().unwrap();
     let mut device = Mqtt::connect(address, Version::V3_1_1, "device");
-    let mut client = rig.connect(0, Version::V3_1_1, "client");
+    let mut client = connect(&site, 0, Version::V3_1_1, "client");
     assert_eq!(client.subscribe("d", 1), 1);
     device.retain("d", b"delivered");
     assert_eq!(client.arrived().unwrap().body, b"delivered");
@@ -152,5 +131,5 @@ fn kept_messages_have_limits_and_operators_may_keep_none() {
     assert_eq!(client.subscribe("+", 1), 1);
     assert_eq!(arrived(&mut client, 3), [kept("a", b"2"), kept("c", b"1"), kept("c", b"1")]);
     assert_eq!(forgetful.terminate(), Some(0));
-    rig.end();
+    site.end();
 }

@@ -1,10 +1,11 @@
 //! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as they see it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::gateway_site;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Queue, Record, TopicSpec};
 use ringmq_tests::certificates::Certificates;
 use ringmq_tests::remoting::{Answer, Remoting, Stored, gateway, stored};
-use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic, wait_for_brokers};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::net::SocketAddr;
@@ -29,36 +30,15 @@ const CONSUMERS: i64 = 38;
 const IDS_CHANGED: i64 = 40;
 const LOCK: i64 = 41;
 
-struct Rig {
-    site: Site,
-    gateway: Process,
-    folder: tempfile::TempDir,
+fn connect(site: &Site) -> Remoting {
+    Remoting::connect(site.gateway().address())
 }
 
-impl Rig {
-    fn new(flags: &[&str]) -> Rig {
-        let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-        // Its port for the broker is open when it has started.
-        site.run(async |_| {});
-        let gateway = gateway(&site.namesrv(), flags);
-        Rig { site, gateway, folder }
-    }
-
-    fn connect(&self) -> Remoting {
-        Remoting::connect(self.gateway.address())
-    }
-
-    fn topic(&self, name: &str, queues: u32) -> Remoting {
-        let spec = TopicSpec::new(name).queues(queues);
-        self.site.run(async |client| client.admin().create_topic(spec).await.unwrap());
-        self.connect().of_topic(name)
-    }
-
-    fn end(self) {
-        assert_eq!(self.gateway.terminate(), Some(0));
-        self.site.end();
-    }
+/// Creates a topic, and connects to its broker.
+fn topic(site: &Site, name: &str, queues: u32) -> Remoting {
+    let spec = TopicSpec::new(name).queues(queues);
+    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    connect(site).of_topic(name)
 }
 
 pub(crate) fn beat(client: &str, group: &str, topic: &str) -> Vec<u8> {
@@ -92,9 +72,9 @@ async fn all(client: &Client, topic: &str) -> Vec<Record> {
 
 #[test]
 fn messages_of_the_java_client_reach_rust_consumers_whole() {
-    let rig = Rig::new(&[]);
+    let site = gateway_site(&[]);
     // The clients' first send creates the topic.
-    let template = rig.connect().call(105, &[("topic", "TBW102")], b"").json();
+    let template = connect(&site).call(105, &[("topic", "TBW102")], b"").json();
     let address = template["brokerDatas"][0]["brokerAddrs"]["0"].as_str().unwrap();
     let mut broker = Remoting::connect(address.parse().unwrap());
     let mut sent = None;
@@ -108,7 +88,7 @@ fn messages_of_the_java_client_reach_rust_consumers_whole() {
     assert_eq!(sent.fields["msgId"].as_str().unwrap().len(), 32);
     broker.send_raw(SEND_BINARY);
     broker.send_raw(HEARTBEAT);
-    rig.site.run(async |client| {
+    site.run(async |client| {
         let records = until_ok("both are stored", async || {
             let records = all(&client, "T").await;
             if records.len() >= 2 { Ok(records) } else { Err(format!("{records:?}")) }
@@ -121,15 +101,15 @@ fn messages_of_the_java_client_reach_rust_consumers_whole() {
             assert!(record.born_host().unwrap().starts_with("127.0.0.1:"));
         }
     });
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
     let large = "a line that repeats itself\n".repeat(1_000);
-    rig.site.run(async |client| {
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let small =
             Message::new("t", "small").tag("paid").keys(["1", "2"]).property("region", "eu");
@@ -153,13 +133,13 @@ fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
     assert_eq!(second.properties["__SHARDINGKEY"], "g");
     let view = broker.call(VIEW, &[("offset", &first.physical.to_string())], b"");
     assert_eq!(stored(&view.body), [first]);
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
     let unknown = pull(&mut broker, "t", 0, 0, 0);
     assert_eq!(unknown.code, 24, "no heartbeat came yet: {unknown:?}");
     broker.call(BEAT, &[], &beat("c", "g", "t"));
@@ -167,7 +147,7 @@ fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
     let beyond = pull(&mut broker, "t", 0, 5, 60_000);
     assert_eq!((beyond.code, beyond.number("nextBeginOffset")), (21, 0));
     broker.send(PULL, &pull_fields(), b"");
-    rig.site.run(async |client| {
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("t", "awaited")).await.unwrap();
     });
@@ -176,7 +156,7 @@ fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
     // The retry topic of a group may not exist yet.
     let retry = pull(&mut broker, "%RETRY%g", 0, 0, 1);
     assert_eq!(retry.code, 24, "{retry:?}");
-    rig.end();
+    site.end();
 }
 
 /// A long poll on the first queue of `t`.
@@ -194,9 +174,9 @@ fn pull_fields() -> [(&'static str, &'static str); 7] {
 
 #[test]
 fn offsets_are_those_of_the_group_for_all_clients() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
-    rig.site.run(async |client| {
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ =
             producer.send_batch((0..10).map(|n| Message::new("t", n.to_string()))).await.unwrap();
@@ -208,21 +188,21 @@ fn offsets_are_those_of_the_group_for_all_clients() {
     let commit = [&of[..], &[("commitOffset", "7")]].concat();
     assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
     assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), 7);
-    rig.site.run(async |client| {
+    site.run(async |client| {
         let consumer = client.pull_consumer("g").from(ConsumeFrom::First);
         let mut consumer = consumer.subscribe("t", Filter::all()).build().await.unwrap();
         let records = consumer.poll(PATIENCE).await.unwrap();
         assert_eq!(records[0].offset(), 7);
         assert_eq!(records[0].queue(), &Queue::new("t", "broker-a", 0));
     });
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
-    rig.site.run(async |client| {
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send_batch((0..10).map(|_| Message::new("t", "x"))).await.unwrap();
     });
@@ -230,7 +210,7 @@ fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
     let of = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0")];
     let commit = [&of[..], &[("commitOffset", "7")]].concat();
     for moved in [9, 2] {
-        rig.site.run(async |client| {
+        site.run(async |client| {
             let (admin, queue) = (client.admin(), [Queue::new("t", "broker-a", 0)]);
             admin.reset_queues("g", &queue, ringmq::ResetTo::Offset(7)).await.ok();
             broker.call(COMMITTED, &of, b"");
@@ -243,14 +223,14 @@ fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
         assert_eq!((told.code, told.number("nextBeginOffset")), (21, moved));
         assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), moved);
     }
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn expressions_select_by_the_keys_and_the_id_of_a_message() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
-    rig.site.run(async |client| {
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let all = [Message::new("t", "plain"), Message::new("t", "keyed").key("a").key("b")];
         let _ = producer.send_batch(all).await.unwrap();
@@ -262,14 +242,14 @@ fn expressions_select_by_the_keys_and_the_id_of_a_message() {
         let bodies: Vec<_> = stored(&pulled.body).into_iter().map(|one| one.body).collect();
         assert_eq!(bodies, [body], "{expression}");
     }
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_returned_message_is_delivered_again_and_becomes_a_dead_letter_at_last() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
-    rig.site.run(async |client| {
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("t", "poison").key("k")).await.unwrap();
     });
@@ -295,19 +275,19 @@ fn a_returned_message_is_delivered_again_and_becomes_a_dead_letter_at_last() {
     assert_eq!(again.properties["RETRY_TOPIC"], "t");
     assert_eq!(again.properties["UNIQ_KEY"], first.properties["UNIQ_KEY"]);
     back(&mut broker, &again, "-1");
-    rig.site.run(async |client| {
+    site.run(async |client| {
         let letters = all(&client, "%DLQ%g").await;
         assert_eq!((letters.len(), letters[0].body()), (1, &b"poison"[..]));
         assert_eq!(letters[0].topic(), "%DLQ%g");
         assert_eq!(&*letters[0].origin().unwrap().queue.topic, "t");
     });
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn members_of_a_group_are_told_of_each_other_and_lock_queues() {
-    let rig = Rig::new(&[]);
-    let (mut a, mut b) = (rig.topic("t", 1), rig.topic("t", 1));
+    let site = gateway_site(&[]);
+    let (mut a, mut b) = (topic(&site, "t", 1), topic(&site, "t", 1));
     a.call(BEAT, &[], &beat("a", "g", "t"));
     let ids = |from: &mut Remoting| {
         from.call(CONSUMERS, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
@@ -326,14 +306,14 @@ fn members_of_a_group_are_told_of_each_other_and_lock_queues() {
     let (header, told) = b.read().unwrap();
     assert_eq!((told.code, &told.fields["consumerGroup"]), (IDS_CHANGED, &"g".into()), "{header}");
     eventually("a is gone", || ids(&mut b) == serde_json::json!(["b"]));
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_rocketmq_client_needs_only_the_name_server() {
-    let rig = Rig::new(&[]);
-    let namesrv: SocketAddr = rig.site.namesrv().parse().unwrap();
-    rig.topic("t", 1);
+    let site = gateway_site(&[]);
+    let namesrv: SocketAddr = site.namesrv().parse().unwrap();
+    topic(&site, "t", 1);
     let mut code = None;
     eventually("the gateway has registered", || {
         let mut client = Remoting::connect(namesrv);
@@ -345,7 +325,7 @@ fn a_rocketmq_client_needs_only_the_name_server() {
     assert_eq!(code, Some(0));
     let mut broker = Remoting::connect(namesrv).of_topic("t");
     assert_eq!(broker.call(30, &[("topic", "t"), ("queueId", "0")], b"").number("offset"), 0);
-    rig.end();
+    site.end();
 }
 
 /// The first half of a transaction.
@@ -368,8 +348,8 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
         "--clients-max=1",
         "--transaction-groups-max=0",
     ];
-    let rig = Rig::new(&flags);
-    let mut good = rig.topic("t", 1);
+    let site = gateway_site(&flags);
+    let mut good = topic(&site, "t", 1);
     let unknown = good.call(9_999, &[], b"");
     assert_eq!((unknown.code, &*unknown.remark), (3, " request type 9999 not supported"));
     let bad = good.call(PULL, &[("topic", "t")], b"");
@@ -383,7 +363,7 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
         &[0, 0, 0x80, 0, 0, 0, 0x10, 1],
         b"\0\0\0\x08\0\0\0\x04null",
     ] {
-        let mut other = rig.connect();
+        let mut other = connect(&site);
         other.send_raw(bytes);
         assert!(other.read().is_none(), "{bytes:?}");
     }
@@ -397,16 +377,16 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
     }
     let (_, busy) = good.read().unwrap();
     assert!(busy.code == 2 && busy.remark.contains("2 requests under way"), "{busy:?}");
-    let mut others: Vec<Remoting> = (0..2).map(|_| rig.connect()).collect();
+    let mut others: Vec<Remoting> = (0..2).map(|_| connect(&site)).collect();
     assert_eq!(others[1].call(105, &[("topic", "t")], b"").code, 0);
-    assert!(rig.connect().read().is_none(), "a fourth connection");
+    assert!(connect(&site).read().is_none(), "a fourth connection");
     others.clear();
     eventually("there is room again", || {
-        let mut other = rig.connect();
+        let mut other = connect(&site);
         other.send(105, &[("topic", "t")], b"");
         other.read().is_some()
     });
-    rig.end();
+    site.end();
 }
 
 #[test]
@@ -415,10 +395,10 @@ fn clients_can_encrypt_all_connections() {
     let made = Certificates::new(&folder.path().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let rig = Rig::new(&files.each_ref().map(String::as_str));
+    let site = gateway_site(&files.each_ref().map(String::as_str));
     // One of the others.
-    let mut plain = rig.topic("t", 1);
-    let address = Remoting::encrypted(rig.gateway.address(), &made).broker_of("t");
+    let mut plain = topic(&site, "t", 1);
+    let address = Remoting::encrypted(site.gateway().address(), &made).broker_of("t");
     let mut broker = Remoting::encrypted(address, &made);
     let body = vec![b'x'; 1 << 20];
     let sent = [("a", "p"), ("b", "t"), ("c", "TBW102"), ("d", "1"), ("e", "0"), ("f", "0")];
@@ -430,26 +410,26 @@ fn clients_can_encrypt_all_connections() {
         let pulled = pull(client, "t", 0, 0, 10_000);
         assert!(stored(&pulled.body)[0].body == body, "{}", pulled.remark);
     }
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_silent_client_is_closed() {
-    let rig = Rig::new(&["--idle-timeout=50 ms"]);
+    let site = gateway_site(&["--idle-timeout=50 ms"]);
     let begun = Instant::now();
-    assert!(rig.connect().read().is_none());
+    assert!(connect(&site).read().is_none());
     assert!(begun.elapsed() >= Duration::from_millis(50));
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn members_of_ringmqs_own_clients_keep_their_queues() {
-    let rig = Rig::new(&[]);
-    let mut broker = rig.topic("t", 1);
+    let site = gateway_site(&[]);
+    let mut broker = topic(&site, "t", 1);
     let of = [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0"), ("commitOffset", "1")];
     // Its id is behind those of members: the only queue is theirs.
     broker.call(BEAT, &[], &beat("~", "g", "t"));
-    rig.site.run(async |client| {
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ =
             producer.send_batch((0..5).map(|n| Message::new("t", n.to_string()))).await.unwrap();
@@ -472,14 +452,14 @@ fn members_of_ringmqs_own_clients_keep_their_queues() {
     let moved = moved.unwrap();
     assert_eq!((moved.code, moved.number("nextBeginOffset")), (21, 5));
     assert_eq!(broker.call(COMMITTED, &of, b"").number("offset"), 5);
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn members_at_two_gateways_know_each_other() {
-    let rig = Rig::new(&[]);
-    let other = gateway(&rig.site.namesrv(), &[]);
-    let mut a = rig.topic("t", 1);
+    let site = gateway_site(&[]);
+    let other = gateway(&site.namesrv(), &[]);
+    let mut a = topic(&site, "t", 1);
     let mut b = Remoting::connect(other.address()).of_topic("t");
     a.call(BEAT, &[], &beat("a", "g", "t"));
     b.call(BEAT, &[], &beat("b", "g", "t"));
@@ -490,14 +470,14 @@ fn members_at_two_gateways_know_each_other() {
     eventually("both know both", || ids(&mut a) == both && ids(&mut b) == both);
     assert_eq!(other.terminate(), Some(0));
     eventually("b is gone with its gateway", || ids(&mut a) == serde_json::json!(["a"]));
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_client_that_takes_nothing_is_closed_and_delays_nobody() {
-    let rig = Rig::new(&["--answer-bytes-max=1 KiB", "--write-timeout=200 ms"]);
-    let (mut slow, mut good) = (rig.topic("t", 1), rig.topic("t", 1));
-    rig.site.run(async |client| {
+    let site = gateway_site(&["--answer-bytes-max=1 KiB", "--write-timeout=200 ms"]);
+    let (mut slow, mut good) = (topic(&site, "t", 1), topic(&site, "t", 1));
+    site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let noise: Vec<u8> =
             (0..1 << 20).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -517,18 +497,18 @@ fn a_client_that_takes_nothing_is_closed_and_delays_nobody() {
     let taken = std::iter::from_fn(|| slow.read()).count();
     assert!(taken < 100, "it was closed before it took all");
     assert_eq!(stored(&pull(&mut good, "t", 0, 0, 0).body).len(), 1);
-    rig.end();
+    site.end();
 }
 
 #[test]
 fn a_message_for_a_broker_that_is_away_can_go_to_another() {
-    let rig = Rig::new(&["--send-timeout=1 h"]);
-    let mut options = rig.site.options.clone();
+    let site = gateway_site(&["--send-timeout=1 h"]);
+    let mut options = site.options[0].clone();
     options.name = "broker-b".to_owned();
-    options.data_dir = rig.folder.path().join("other");
+    options.data_dir = site.folder().join("other");
     let other = options.start();
-    rig.site.run(async |client| wait_for_brokers(&client, 2).await);
-    let mut a = rig.topic("t", 1);
+    site.run(async |client| wait_for_brokers(&client, 2).await);
+    let mut a = topic(&site, "t", 1);
     let send = |to: &mut Remoting, broker: &str| {
         let fields = [("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0"), ("n", broker)];
         to.call(SEND_MESSAGE_V2, &fields, b"hello")
@@ -537,7 +517,7 @@ fn a_message_for_a_broker_that_is_away_can_go_to_another() {
     other.kill();
     let route = |from: &mut Remoting| from.call(105, &[("topic", "t")], b"").json();
     eventually("the route is without it", || {
-        route(&mut rig.connect())["queueDatas"].as_array().unwrap().len() == 1
+        route(&mut connect(&site))["queueDatas"].as_array().unwrap().len() == 1
     });
     let mut refused = None;
     eventually("the gateway has heard of it", || {
@@ -547,5 +527,5 @@ fn a_message_for_a_broker_that_is_away_can_go_to_another() {
     let refused = refused.unwrap();
     assert!(refused.code == 14 && refused.remark.contains("other queues do"), "{refused:?}");
     assert_eq!(send(&mut a, "broker-a").code, 0);
-    rig.end();
+    site.end();
 }

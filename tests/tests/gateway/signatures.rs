@@ -64,9 +64,9 @@ fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
 }
 
 fn guarded_gateway(cluster: &Guarded, more: &[&str]) -> Process {
-    let key = format!("--cluster-key-file={}", cluster.folder.path().join("key").display());
+    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
     gateway(
-        &cluster.names.address().to_string(),
+        &cluster.site.namesrv(),
         &[&["--access=on", &key, "--send-timeout=30 s"][..], more].concat(),
     )
 }
@@ -75,7 +75,7 @@ fn guarded_gateway(cluster: &Guarded, more: &[&str]) -> Process {
 fn connect(cluster: &Guarded) -> Remoting {
     let mut found = None;
     eventually("the name server passes clients on", || {
-        let mut client = Remoting::connect(cluster.names.address());
+        let mut client = Remoting::connect(cluster.site.addresses[0]);
         client.send(106, &[], b"");
         let is_there = client.read_code() == Some(NO_PERMISSION);
         found = Some(client).filter(|_| is_there);
@@ -102,7 +102,7 @@ fn rocketmq_clients_have_the_rights_of_the_user_whose_secret_they_sign_with() {
     let text = |field: &str| made["access_keys"][0][field].as_str().unwrap().to_owned();
     let key = (text("access_key"), text("secret"));
     // A program brings its own from RocketMQ.
-    let file = cluster.folder.path().join("keys");
+    let file = cluster.site.folder().join("keys");
     std::fs::write(&file, "RocketMQ\n12345678\n").unwrap();
     let path = file.to_str().unwrap();
     cluster.ok(&["user", "key", "create", "shop", "--from-file", path]);

@@ -30,36 +30,36 @@ fn paho(gateways: &[&Process], scenarios: &[&str]) -> Child {
 fn paho_gets_what_it_publishes() {
     let rig = Rig::new();
     let other = gateway(&rig.site.namesrv(), &[]);
-    finish(Path::new("paho"), paho(&[&rig.gateway, &other], &[]), |_| {});
+    finish(Path::new("paho"), paho(&[rig.site.gateway(), &other], &[]), |_| {});
     assert_eq!(other.terminate(), Some(0));
     rig.end();
 }
 
 #[test]
 fn a_restart_of_the_broker_costs_paho_nothing() {
-    restart(Path::new("paho"), |rig| paho(&[&rig.gateway], &["restart"]));
+    restart(Path::new("paho"), |rig| paho(&[rig.site.gateway()], &["restart"]));
 }
 
 #[test]
 fn sessions_of_paho_go_on_when_their_gateway_is_killed() {
     for scenario in ["take_over:3.1.1", "take_over:5"] {
-        let Rig { site, gateway: first, folder } = Rig::new();
-        let second = gateway(&site.namesrv(), &[]);
-        let program = paho(&[&first, &second], &[scenario]);
+        let mut site = Rig::new().site.with_gateway(&[]);
+        let (first, second) = (site.gateways.remove(0), site.gateway());
+        let program = paho(&[&first, second], &[scenario]);
         let mut first = Some(first);
         finish(Path::new("paho"), program, |line| {
             if line == "half" {
                 first.take().unwrap().kill();
             }
         });
-        Rig { site, gateway: second, folder }.end();
+        site.end();
     }
 }
 
 #[test]
 fn mosquittos_tools_use_tls_on_both_ports_and_nothing_else_on_that_for_tls() {
     let rig = Rig::new();
-    let made = Certificates::new(&rig.folder.path().join("tls"), &[]);
+    let made = Certificates::new(&rig.site.folder().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
     let secured = gateway(&rig.site.namesrv(), &files.each_ref().map(String::as_str));
@@ -79,7 +79,7 @@ fn mosquittos_tools_use_tls_on_both_ports_and_nothing_else_on_that_for_tls() {
 
 /// A tool of mosquitto.
 fn mosquitto(rig: &Rig, tool: &str, version: &str, arguments: &[&str]) -> Command {
-    let port = port(&rig.gateway, "mqtt");
+    let port = port(rig.site.gateway(), "mqtt");
     // Otherwise it keeps back lines for a pipe.
     let mut command = Command::new("stdbuf");
     command
@@ -92,7 +92,7 @@ fn mosquitto(rig: &Rig, tool: &str, version: &str, arguments: &[&str]) -> Comman
 #[test]
 fn mosquittos_tools_and_services_exchange_messages() {
     let rig = Rig::new();
-    let large = rig.folder.path().join("large");
+    let large = rig.site.folder().join("large");
     std::fs::write(&large, vec![7; 1 << 20]).unwrap();
     for version in ["mqttv311", "mqttv5"] {
         // -d says when the subscription is there. The name of each message has the version.

@@ -3,7 +3,6 @@
 use super::{Rig, Secured, clients, finish, is_grpc, restart};
 use ringmq::{ConsumeFrom, Filter, Message, Record, TopicSpec};
 use ringmq_tests::certificates::Certificates;
-use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::{PATIENCE, Process};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,14 +34,14 @@ fn run(address: &str, scenarios: &[&str]) {
 #[test]
 fn jms_programs_do_what_they_do_with_other_servers() {
     let rig = Rig::new();
-    run(&amqp(&rig.gateway), &[]);
+    run(&amqp(rig.site.gateway()), &[]);
     rig.end();
 }
 
 #[test]
 fn jms_leaves_poison_to_the_dead_letters() {
     let rig = Rig::new();
-    run(&amqp(&rig.gateway), &["dead-letter"]);
+    run(&amqp(rig.site.gateway()), &["dead-letter"]);
     rig.expect_dead_letters(&["dead-letter"]);
     rig.end();
 }
@@ -51,7 +50,7 @@ fn jms_leaves_poison_to_the_dead_letters() {
 fn jms_and_other_programs_exchange_messages() {
     let rig = Rig::new();
     let mut sent = Vec::new();
-    let writer = program(&amqp(&rig.gateway), &["to-others"]).spawn().unwrap();
+    let writer = program(&amqp(rig.site.gateway()), &["to-others"]).spawn().unwrap();
     finish(Path::new(NAME), writer, |line| {
         sent.extend(line.strip_prefix("sent ").map(str::to_owned));
     });
@@ -76,7 +75,7 @@ fn jms_and_other_programs_exchange_messages() {
     let official = clients().into_iter().rfind(|client| !is_grpc(client)).unwrap();
     let mut received = BTreeMap::<String, u32>::new();
     finish(&official, rig.java(&official, &["to-rust"]), |_| {});
-    let reader = program(&amqp(&rig.gateway), &["from-others"]).spawn().unwrap();
+    let reader = program(&amqp(rig.site.gateway()), &["from-others"]).spawn().unwrap();
     finish(Path::new(NAME), reader, |line| {
         if let Some(line) = line.strip_prefix("received ") {
             *received.entry(line.to_owned()).or_default() += 1;
@@ -91,62 +90,63 @@ fn jms_and_other_programs_exchange_messages() {
 
 #[test]
 fn a_restart_of_the_broker_costs_jms_nothing() {
-    restart(Path::new(NAME), |rig| program(&amqp(&rig.gateway), &["restart"]).spawn().unwrap());
+    restart(Path::new(NAME), |rig| {
+        program(&amqp(rig.site.gateway()), &["restart"]).spawn().unwrap()
+    });
 }
 
 #[test]
 fn a_gateway_takes_over_from_one_that_was_killed() {
-    let Rig { site, gateway: first, folder } = Rig::new();
-    let second = gateway(&site.namesrv(), &["--send-timeout=30 s"]);
-    let both = format!("failover:({},{})?failover.randomize=false", amqp(&first), amqp(&second));
+    let mut site = Rig::new().site.with_gateway(&["--send-timeout=30 s"]);
+    let (first, second) = (site.gateways.remove(0), site.gateway());
+    let both = format!("failover:({},{})?failover.randomize=false", amqp(&first), amqp(second));
     let mut first = Some(first);
     finish(Path::new(NAME), program(&both, &["take-over"]).spawn().unwrap(), |line| {
         if line == "half" {
             first.take().unwrap().kill();
         }
     });
-    Rig { site, gateway: second, folder }.end();
+    site.end();
 }
 
 #[test]
 fn messages_of_a_killed_jms_program_go_to_the_next() {
     let rig = Rig::new();
-    let mut holder = program(&amqp(&rig.gateway), &["holds"]).spawn().unwrap();
+    let mut holder = program(&amqp(rig.site.gateway()), &["holds"]).spawn().unwrap();
     let output = holder.stdout.take().unwrap();
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(output));
     assert!(lines.any(|line| line.unwrap() == "it has them"));
     holder.kill().unwrap();
     let _ = holder.wait().unwrap();
-    run(&amqp(&rig.gateway), &["inherits"]);
+    run(&amqp(rig.site.gateway()), &["inherits"]);
     rig.end();
 }
 
 #[test]
 fn jms_users_have_their_rights() {
     let cluster = Secured::new();
-    let mut program = program(&amqp(&cluster.gateway), &["secured"]);
+    let mut program = program(&amqp(cluster.site.gateway()), &["secured"]);
     program.env("INTEROP_USER", "programs").env("INTEROP_PASSWORD", "a good password");
     finish(Path::new(NAME), program.spawn().unwrap(), |_| {});
-    assert_eq!(cluster.gateway.terminate(), Some(0));
-    assert_eq!(cluster.broker.terminate(), Some(0));
+    cluster.site.end();
 }
 
 #[test]
 fn jms_uses_tls() {
-    let Rig { site, gateway: plain, folder } = Rig::new();
-    assert_eq!(plain.terminate(), Some(0));
-    let made = Certificates::new(&folder.path().join("tls"), &[]);
+    let mut site = Rig::new().site;
+    assert_eq!(site.gateways.remove(0).terminate(), Some(0));
+    let made = Certificates::new(&site.folder().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let gateway = gateway(&site.namesrv(), &files.each_ref().map(String::as_str));
+    let site = site.with_gateway(&files.each_ref().map(String::as_str));
     // As docs/clients/jms.md says.
-    let store = folder.path().join("trust.p12");
+    let store = site.folder().join("trust.p12");
     let mut keytool = Command::new("keytool");
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);
     keytool.arg(made.path("ca.pem")).arg("-keystore").arg(&store);
     assert!(keytool.status().unwrap().success());
-    let port = gateway.value("amqps").rsplit(':').next().unwrap();
+    let port = site.gateway().value("amqps").rsplit(':').next().unwrap();
     let trust = "transport.trustStorePassword=changeit&transport.trustStoreLocation";
     run(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
-    Rig { site, gateway, folder }.end();
+    site.end();
 }

@@ -11,7 +11,7 @@ mod stock;
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};
 use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::say;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary};
+use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::{Site, read_topic, wait_for_topic};
 use ringmq_tests::wait::{eventually, eventually_ok, until};
 use std::collections::BTreeSet;
@@ -24,8 +24,6 @@ use std::time::{Duration, Instant};
 /// A cluster of its own with a gateway. Clients know only the name server.
 struct Rig {
     site: Site,
-    gateway: Process,
-    folder: tempfile::TempDir,
 }
 
 impl Rig {
@@ -34,19 +32,19 @@ impl Rig {
         let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
         site.run(async |_| {});
         // The machine may be busy: a message whose answer is late would be sent twice.
-        let gateway = gateway(&site.namesrv(), &["--send-timeout=30 s"]);
+        let site = site.owning(folder).with_gateway(&["--send-timeout=30 s"]);
         eventually("the name server knows the gateway", || {
             let mut client = Remoting::connect(site.namesrv().parse().unwrap());
             client.send(106, &[], b"");
             client.read_code() == Some(0)
         });
-        Rig { site, gateway, folder }
+        Rig { site }
     }
 
     /// Ends the gateway. Another one takes its place.
     fn next_gateway(&mut self) {
         let next = gateway(&self.site.namesrv(), &[]);
-        assert_eq!(std::mem::replace(&mut self.gateway, next).terminate(), Some(0));
+        assert_eq!(std::mem::replace(&mut self.site.gateways[0], next).terminate(), Some(0));
     }
 
     /// Creates a topic that takes these messages.
@@ -102,19 +100,18 @@ impl Rig {
 
     /// Starts scenarios with the client in this folder.
     fn java(&self, client: &Path, scenarios: &[&str]) -> Child {
-        let grpc = || self.gateway.value("grpc").to_owned();
+        let grpc = || self.site.gateway().value("grpc").to_owned();
         let address = if is_grpc(client) { grpc() } else { self.site.namesrv() };
         let classes =
             format!("{}:{}", client.join("classes").display(), client.join("lib/*").display());
         let mut java = Command::new("java");
         // Clients write logs and offsets into the home directory.
-        java.arg(format!("-Duser.home={}", self.folder.path().display()));
+        java.arg(format!("-Duser.home={}", self.site.folder().display()));
         java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", &address]);
         java.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
     }
 
     fn end(self) {
-        assert_eq!(self.gateway.terminate(), Some(0));
         self.site.end();
     }
 }
@@ -163,7 +160,7 @@ fn official_grpc_clients_do_what_they_do_with_rocketmq() {
 fn go(rig: &Rig, scenarios: &[&str]) -> Child {
     let program = std::env::var_os("INTEROP_GO").expect("run this by cargo xtask interop");
     let mut command = Command::new(program);
-    command.env("HOME", rig.folder.path()).arg(rig.site.namesrv()).args(scenarios);
+    command.env("HOME", rig.site.folder()).arg(rig.site.namesrv()).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }
 
@@ -179,8 +176,8 @@ fn node(rig: &Rig, scenarios: &[&str]) -> Child {
     let modules = std::env::var_os("INTEROP_NODE").expect("run this by cargo xtask interop");
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/node/interop.js");
     let mut command = Command::new("node");
-    command.env("NODE_PATH", modules).env("HOME", rig.folder.path());
-    command.arg(program).arg(rig.gateway.value("grpc")).args(scenarios);
+    command.env("NODE_PATH", modules).env("HOME", rig.site.folder());
+    command.arg(program).arg(rig.site.gateway().value("grpc")).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }
 
@@ -197,7 +194,7 @@ fn official_node_clients_do_what_they_do_with_rocketmq() {
 fn rust(rig: &Rig, scenarios: &[&str]) -> Child {
     let program = std::env::var_os("INTEROP_RUST").expect("run this by cargo xtask interop");
     let mut command = Command::new(program);
-    command.arg(rig.gateway.value("grpc")).args(scenarios).stdout(Stdio::piped());
+    command.arg(rig.site.gateway().value("grpc")).args(scenarios).stdout(Stdio::piped());
     command.stderr(Stdio::null()).spawn().unwrap()
 }
 
@@ -216,7 +213,7 @@ fn python(rig: &Rig, scenarios: &[&str]) -> Child {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/python/interop.py");
     let mut command = Command::new(python);
     // The client writes its log into the home directory.
-    command.env("HOME", rig.folder.path()).arg(program).arg(rig.gateway.value("grpc"));
+    command.env("HOME", rig.site.folder()).arg(program).arg(rig.site.gateway().value("grpc"));
     command.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
 }
 
@@ -343,14 +340,14 @@ fn restart(client: &Path, start: impl FnOnce(&Rig) -> Child) {
     let rig = Rig::new();
     rig.topic("restart", MessageType::Normal);
     let program = start(&rig);
-    let Rig { site, gateway, folder } = rig;
-    let mut site = Some(site);
+    let mut site = rig.site;
     finish(client, program, |line| {
         if line == "half" {
-            site = site.take().map(Site::kill_and_restart);
+            site.kill(0);
+            site.restart(0);
         }
     });
-    Rig { site: site.unwrap(), gateway, folder }.end();
+    site.end();
 }
 
 #[test]
@@ -384,11 +381,11 @@ impl Tools {
         let classes =
             format!("{}:{}", folder.join("classes").display(), folder.join("lib/*").display());
         let mut java = Command::new("java");
-        java.arg(format!("-Duser.home={}", rig.folder.path().display()));
+        java.arg(format!("-Duser.home={}", rig.site.folder().display()));
         java.arg(format!("-Drocketmq.namesrv.addr={names}"));
         java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Tools", &names]);
         // Some commands write files there.
-        java.current_dir(rig.folder.path());
+        java.current_dir(rig.site.folder());
         let mut program = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let commands = program.stdin.take().unwrap();
         let output = BufReader::new(program.stdout.take().unwrap()).lines();
@@ -498,7 +495,7 @@ fn official_tools_show_and_change_the_cluster() {
     tools.check(&format!("wipeWritePerm -b {broker}"), &["OK"]);
     tools.check(&format!("addWritePerm -b {broker}"), &["OK"]);
     for kind in ["Metadata", "Configs", "Metrics"] {
-        let folder = rig.folder.path().display();
+        let folder = rig.site.folder().display();
         tools.check(&format!("export{kind} -c {cluster} -f {folder}"), &["success"]);
     }
     for clean in ["cleanUnusedTopic", "cleanExpiredCQ", "deleteExpiredCommitLog"] {
@@ -544,10 +541,7 @@ fn official_tools_show_and_change_the_cluster() {
 /// A cluster with access control and a gateway. The user "programs" may do everything but use the topic
 /// "secrets".
 struct Secured {
-    folder: tempfile::TempDir,
-    names: Process,
-    broker: Process,
-    gateway: Process,
+    site: Site,
     access_key: String,
     secret: String,
 }
@@ -562,14 +556,11 @@ impl Secured {
         let guarded = ["--access=on".to_owned(), format!("--cluster-key-file={}", file("key"))];
         let listen = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0"].map(str::to_owned);
         let names = Process::start("names", "ringmq-namesrv", &[&listen[..], &guarded].concat());
-        let namesrv = names.address().to_string();
-        let mut options = BrokerOptions::new("a", &folder.path().join("a"));
-        options.namesrv = vec![names.address()];
-        options.more.extend(guarded.clone());
-        options.more.push("--auto-create-topics=true".to_owned());
-        let broker = options.start();
         let guarded = guarded.each_ref().map(String::as_str);
-        let gateway = gateway(&namesrv, &[&guarded[..], &["--send-timeout=30 s"]].concat());
+        let site = Site::around(folder.path(), vec![names])
+            .with_brokers(&["a"], &[&guarded[..], &["--auto-create-topics=true"]].concat())
+            .with_gateway(&[&guarded[..], &["--send-timeout=30 s"]].concat());
+        let namesrv = site.namesrv();
 
         let password = file("password");
         let run = |user: &[&str], arguments: &[&str]| {
@@ -600,13 +591,13 @@ impl Secured {
         let key: serde_json::Value = serde_json::from_str(&key).unwrap();
         let text = |field: &str| key["access_keys"][0][field].as_str().unwrap().to_owned();
         let (access_key, secret) = (text("access_key"), text("secret"));
-        Secured { folder, names, broker, gateway, access_key, secret }
+        Secured { site: site.owning(folder), access_key, secret }
     }
 
     /// Runs scenarios of a program, which signs with the access key.
     fn run(&self, name: &Path, command: &mut Command, scenarios: &[&str]) {
         command.env("INTEROP_ACCESS_KEY", &self.access_key).env("INTEROP_SECRET", &self.secret);
-        command.env("HOME", self.folder.path()).args(scenarios).stdout(Stdio::piped());
+        command.env("HOME", self.site.folder()).args(scenarios).stdout(Stdio::piped());
         finish(name, command.spawn().unwrap(), |_| {});
     }
 
@@ -614,7 +605,7 @@ impl Secured {
         let classes =
             format!("{}:{}", client.join("classes").display(), client.join("lib/*").display());
         let mut java = Command::new("java");
-        java.arg(format!("-Duser.home={}", self.folder.path().display()));
+        java.arg(format!("-Duser.home={}", self.site.folder().display()));
         java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", address]);
         java
     }
@@ -623,13 +614,13 @@ impl Secured {
 #[test]
 fn official_clients_sign_what_they_send() {
     let cluster = Secured::new();
-    let namesrv = cluster.names.address().to_string();
+    let namesrv = cluster.site.namesrv();
     eventually("the name server knows the gateway", || {
-        let mut client = Remoting::connect(cluster.names.address());
+        let mut client = Remoting::connect(cluster.site.addresses[0]);
         client.send(106, &[], b"");
         client.read_code().is_some()
     });
-    let grpc = cluster.gateway.value("grpc").to_owned();
+    let grpc = cluster.site.gateway().value("grpc").to_owned();
     // They share the cluster, so each has topics of its own.
     let mut own = ["tags", "orderly"].into_iter();
     std::thread::scope(|scope| {
@@ -650,6 +641,5 @@ fn official_clients_sign_what_they_send() {
         let mut python = Command::new(std::env::var_os("INTEROP_PYTHON").unwrap());
         cluster.run(Path::new("python"), python.arg(program).arg(&grpc), &["simple"]);
     });
-    assert_eq!(cluster.gateway.terminate(), Some(0));
-    assert_eq!(cluster.broker.terminate(), Some(0));
+    cluster.site.end();
 }

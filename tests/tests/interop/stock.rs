@@ -38,7 +38,7 @@ fn java(folder: &Path, variable: &str, class: &str, arguments: &[&str]) -> Child
 fn the_exporter_collects_everything_with_its_own_classes() {
     let rig = Rig::new();
     let names = rig.site.namesrv();
-    let program = java(rig.folder.path(), "INTEROP_EXPORTER", "Exporter", &[&names]);
+    let program = java(rig.site.folder(), "INTEROP_EXPORTER", "Exporter", &[&names]);
     finish(Path::new("exporter"), program, |_| {});
     rig.end();
 }
@@ -57,7 +57,7 @@ fn the_dashboard_shows_and_changes_everything_with_its_own_classes() {
     ];
     let gateway = Process::start("gateway", "ringmq-gateway", &arguments);
     let names = gateway.address().to_string();
-    let program = java(rig.folder.path(), "INTEROP_TOOLS", "Dashboard", &[&names]);
+    let program = java(rig.site.folder(), "INTEROP_TOOLS", "Dashboard", &[&names]);
     finish(Path::new("dashboard"), program, |_| {});
     assert_eq!(gateway.terminate(), Some(0));
     rig.end();
@@ -82,7 +82,7 @@ impl Benchmark {
         let names = rig.site.namesrv();
         // More threads than CPUs would only make the answers late.
         let arguments = ["-n", &names, "-t", topic, "-w", "2", "-ri", "1000"];
-        let program = java(rig.folder.path(), "INTEROP_BENCHMARK", &class, &arguments);
+        let program = java(rig.site.folder(), "INTEROP_BENCHMARK", &class, &arguments);
         Benchmark { name, program }
     }
 

@@ -10,7 +10,7 @@ use std::process::Command;
 
 fn start(cluster: &Guarded, more: &[&str]) -> Process {
     let mut command = Command::new(binary("ringmq"));
-    command.env_remove("RINGMQ_USER").args(["--namesrv", &cluster.names.address().to_string()]);
+    command.env_remove("RINGMQ_USER").args(["--namesrv", &cluster.site.namesrv()]);
     command.args(["dashboard", "--port=0"]).args(more);
     Process::try_run("dashboard", command).unwrap()
 }
@@ -155,7 +155,7 @@ fn a_dashboard_takes_the_new_password_of_its_user_from_its_file() {
     let dashboard = start(&cluster, &["--user=viewer", "--password-file", path]);
     eventually("guests see the topic", || get(&dashboard, "/topics", "").2.contains("orders"));
 
-    let new = cluster.folder.path().join("new");
+    let new = cluster.site.folder().join("new");
     std::fs::write(&new, "another password\n").unwrap();
     cluster.ok(&["user", "alter", "viewer", "--new-password-file", new.to_str().unwrap()]);
     eventually("guests are sent away", || get(&dashboard, "/topics", "").0 == 303);

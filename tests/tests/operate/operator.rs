@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Message, TopicSpec};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary};
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, until};
 use std::os::unix::net::UnixDatagram;
@@ -35,9 +35,9 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
     let (code, text) = status(&site);
     assert!(code == Some(0) && text.contains(" ok "), "{text}");
     // No disk is as empty as this wants it.
-    let usual = site.options.more.clone();
-    site.options.more.push("--disk-free-bytes=1000 TiB".to_owned());
-    site.options.more.push("--disk-free-percent=99".to_owned());
+    let usual = site.options[0].more.clone();
+    site.options[0].more.push("--disk-free-bytes=1000 TiB".to_owned());
+    site.options[0].more.push("--disk-free-percent=99".to_owned());
     let mut site = site.stop_and_restart();
     eventually("it is not ready", || site.broker().http("/readyz").0 == 503);
     let (_, why) = site.broker().http("/readyz");
@@ -55,7 +55,7 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
         let (code, text) = status(&site);
         code == Some(1) && text.contains("refuses messages: the disk")
     });
-    site.options.more = usual;
+    site.options[0].more = usual;
     let site = site.stop_and_restart();
     eventually("it is ready", || site.broker().http("/readyz").0 == 200);
     site.end();
@@ -78,19 +78,13 @@ fn the_connections_of_each_shard_are_counted() {
 #[test]
 fn doctor_names_what_is_away_full_and_late_the_most_urgent_first() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let broker = |name: &str| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        options
-    };
-    let full = broker("full").with("--disk-free-bytes", "1000 TiB");
-    let (lost, full) = (broker("lost").start(), full.start());
-    let namesrv = names.address().to_string();
+    let mut site = Site::of(folder.path(), &["lost"], &[])
+        .with_brokers(&["full"], &["--disk-free-bytes", "1000 TiB"]);
+    let namesrv = site.namesrv();
     eventually("both are known", || {
         ringmq(&namesrv, &["cluster", "brokers"]).1.lines().count() == 3
     });
-    lost.kill();
+    site.kill(0);
     // No disk is as empty as this wants it. It counts at once, and without a restart.
     let set = ["config", "set", "full", "disk_free_percent=99", "--timeout", "10s"];
     assert_eq!(ringmq(&namesrv, &set).0, Some(0));
@@ -101,7 +95,7 @@ fn doctor_names_what_is_away_full_and_late_the_most_urgent_first() {
             lines.next().is_some_and(|line| line.starts_with("CRITICAL  lost: away for"));
         code == Some(1) && is_first && text.contains("CRITICAL  full: takes no messages")
     });
-    assert_eq!(full.terminate(), Some(0));
+    site.end();
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! `docs/internals/guarantees.md`, "idempotence": what is sent again is stored once, over `kill -9` too.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, ErrorKind, Message, TopicSpec};
-use ringmq_tests::durability::restart;
+use ringmq::{ErrorKind, Message, TopicSpec};
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
-use ringmq_tests::site::{read_topic, wait_for_brokers, wait_for_topic};
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::site::{Site, read_topic, wait_for_topic};
 use ringmq_tests::wait::eventually;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,16 +16,10 @@ use std::time::Duration;
 fn an_idempotent_producer_leaves_no_duplicates_over_kills() {
     let kills = ringmq_tests::rounds("RINGMQ_IDEMPOTENT_KILLS", 8, 100);
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let mut options = BrokerOptions::new("broker-a", folder.path());
-    options.namesrv = vec![names.address()];
-    let mut broker = options.start();
-    // The client finds it again where it was.
-    options.port = broker.address().port();
+    let mut site = Site::of(folder.path(), &["broker-a"], &[]).keeping_ports();
     let runtime = Runtime::new();
     let client = runtime.block_on(async {
-        let client = Client::connect(names.address().to_string()).await.unwrap();
-        wait_for_brokers(&client, 1).await;
+        let client = site.client().await;
         client.admin().create_topic(TopicSpec::new("orders").queues(4)).await.unwrap();
         wait_for_topic(&client, "orders").await;
         client
@@ -56,11 +49,10 @@ fn an_idempotent_producer_leaves_no_duplicates_over_kills() {
     for kill in 0..kills {
         let until = sent.load(Ordering::Relaxed) + 100 + kill * 37 % 500;
         eventually("messages are stored", || sent.load(Ordering::Relaxed) >= until);
-        broker.kill();
-        broker = restart(&options);
+        site = site.kill_and_restart();
     }
     is_over.store(true, Ordering::Relaxed);
-    let repeated = broker.metric("ringmq_repeated_batches_total");
+    let repeated = site.broker().metric("ringmq_repeated_batches_total");
     runtime.block_on(async {
         let mut expected = BTreeSet::new();
         for task in tasks {
@@ -79,22 +71,16 @@ fn an_idempotent_producer_leaves_no_duplicates_over_kills() {
         "idempotence: {kills} kills, {} messages stored once each; {repeated} batches came again since the last kill",
         sent.load(Ordering::Relaxed)
     ));
-    assert_eq!(broker.terminate(), Some(0));
+    site.end();
 }
 
 #[test]
 fn what_became_of_an_idempotent_send_may_stay_unknown() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let mut brokers = ["broker-a", "broker-b"].map(|name| {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![names.address()];
-        Some(options.start())
-    });
+    let mut site = Site::of(folder.path(), &["broker-a", "broker-b"], &[]);
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let client = Client::connect(names.address().to_string()).await.unwrap();
-        wait_for_brokers(&client, 2).await;
+        let client = site.client().await;
         client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();
         wait_for_topic(&client, "orders").await;
         let producer = client.producer("shop").idempotent(true).timeout(Duration::from_secs(2));
@@ -105,7 +91,7 @@ fn what_became_of_an_idempotent_send_may_stay_unknown() {
             let _stored = producer.send(message).await.unwrap();
         }
         // The broker takes these and does not answer before it dies.
-        let frozen = brokers[0].take().unwrap();
+        let frozen = site.take(0);
         frozen.freeze();
         let queue = queues.iter().find(|queue| &*queue.broker == "broker-a").unwrap();
         let message = Message::new("orders", "lost").queue(queue.clone());

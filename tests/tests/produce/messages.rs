@@ -80,7 +80,7 @@ fn a_body_of_four_mebibytes_is_taken_and_one_more_byte_is_not() {
     let folder = tempfile::tempdir().unwrap();
     let more = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
     let mut site = Site::new(folder.path(), &[]);
-    site.options.more = more.map(str::to_owned).to_vec();
+    site.options[0].more = more.map(str::to_owned).to_vec();
     let site = site.stop_and_restart();
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();

@@ -100,7 +100,7 @@ fn names_outside_the_rules_are_refused_by_client_and_broker_before_they_reach_di
         assert!(client.admin().topics("").await.unwrap().is_empty());
         assert!(client.admin().groups("").await.unwrap().is_empty());
     });
-    let data = site.options.data_dir.clone();
+    let data = site.options[0].data_dir.clone();
     site.end();
     assert!(!lies_on_disk(&data, MARK.as_bytes()));
 }
@@ -127,7 +127,7 @@ fn reserved_names_are_the_systems() {
             assert!(error.kind() == ErrorKind::Invalid, "{error}");
         });
     }
-    let data = site.options.data_dir.clone();
+    let data = site.options[0].data_dir.clone();
     site.end();
     assert!(!lies_on_disk(&data, MARK.as_bytes()));
 }

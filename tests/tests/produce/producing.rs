@@ -45,7 +45,7 @@ fn a_batch_has_one_topic_and_at_most_four_mebibytes() {
     let folder = tempfile::tempdir().unwrap();
     let mut site = Site::new(folder.path(), &[]);
     let more = ["--segment-bytes=32 MiB", "--unit-bytes=1 MiB"];
-    site.options.more = more.map(str::to_owned).to_vec();
+    site.options[0].more = more.map(str::to_owned).to_vec();
     let site = site.stop_and_restart();
     site.run(async |client| {
         for topic in ["orders", "others"] {

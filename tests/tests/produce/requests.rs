@@ -6,8 +6,8 @@ use ringmq::{
 };
 use ringmq_tests::durability::restart;
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
-use ringmq_tests::site::{Site, wait_for_brokers};
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
 use std::time::{Duration, Instant};
 
@@ -101,14 +101,10 @@ fn a_request_without_a_reply_ends_in_time_and_the_late_reply_is_counted() {
 #[test]
 fn a_reply_arrives_although_the_broker_dies_after_the_request() {
     let folder = tempfile::tempdir().unwrap();
-    let names = namesrv("names");
-    let mut options = BrokerOptions::new("broker-a", &folder.path().join("data"));
-    options.namesrv = vec![names.address()];
-    let broker = options.start();
+    let mut site = Site::of(folder.path(), &["broker-a"], &[]);
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let client = Client::connect(names.address().to_string()).await.unwrap();
-        wait_for_brokers(&client, 1).await;
+        let client = site.client().await;
         let mut consumer = reader(&client).await;
         let producer = client.producer("customer").build().await.unwrap();
         let asking =
@@ -116,6 +112,7 @@ fn a_reply_arrives_although_the_broker_dies_after_the_request() {
                 async move { producer.request(Message::new("prices", "?"), PATIENCE).await },
             );
         let record = next(&mut consumer).await;
+        let (broker, options) = (site.take(0), site.options[0].clone());
         let broker = tokio::task::spawn_blocking(move || {
             broker.kill();
             restart(&options)

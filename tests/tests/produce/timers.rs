@@ -6,8 +6,7 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Producer, PullConsumer,
     RecallHandle, Record, SendReceipt, TopicSpec,
 };
-use ringmq_tests::durability::restart;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
+use ringmq_tests::site::Site;
 use ringmq_tests::wait::{Deadline, eventually};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,44 +15,20 @@ use std::time::{Duration, Instant, SystemTime};
 /// A machine with other things to do may be late; never early.
 const LATE: Duration = Duration::from_secs(20);
 
-struct Cluster {
-    names: Process,
-    options: BrokerOptions,
-    broker: Process,
+fn cluster(folder: &Path) -> Site {
+    Site::of(folder, &["broker-a"], &["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"])
+        .keeping_ports()
 }
 
-impl Cluster {
-    fn start(folder: &Path) -> Cluster {
-        let names = namesrv("names");
-        let mut options = BrokerOptions::new("broker-a", folder);
-        options.namesrv = vec![names.address()];
-        let options = options.with("--segment-bytes=1 MiB", "--unit-bytes=256 KiB");
-        let broker = options.start();
-        // The clients find it again where it was.
-        let options = BrokerOptions { port: broker.address().port(), ..options };
-        Cluster { names, options, broker }
+/// A client, once the topic is there.
+async fn connect(site: &Site) -> Client {
+    let client = site.connect().await;
+    let spec = || TopicSpec::new("orders").queues(4).message_type(MessageType::Unspecified);
+    let deadline = Deadline::after(Duration::from_secs(30), "the topic is created");
+    while let Err(error) = client.admin().create_topic(spec()).await {
+        deadline.pause(&error).await;
     }
-
-    async fn client(&self) -> Client {
-        let client = Client::connect(&self.names.address().to_string()).await.unwrap();
-        let spec = || TopicSpec::new("orders").queues(4).message_type(MessageType::Unspecified);
-        let deadline = Deadline::after(Duration::from_secs(30), "the topic is created");
-        while let Err(error) = client.admin().create_topic(spec()).await {
-            deadline.pause(&error).await;
-        }
-        client
-    }
-
-    /// Ends it, by SIGTERM or by kill -9, and starts it again.
-    fn again(self, clean: bool) -> Cluster {
-        let Cluster { names, options, broker } = self;
-        match clean {
-            true => assert_eq!(broker.terminate(), Some(0)),
-            false => broker.kill(),
-        }
-        let broker = restart(&options);
-        Cluster { names, options, broker }
-    }
+    client
 }
 
 async fn consumer(client: &Client) -> PullConsumer {
@@ -98,8 +73,8 @@ fn check_time(record: &Record) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_message_arrives_not_before_its_time() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(folder.path());
-    let client = cluster.client().await;
+    let site = cluster(folder.path());
+    let client = connect(&site).await;
     let producer = client.producer("shop").build().await.unwrap();
     for n in 0..40_u64 {
         let _ = send(&producer, &format!("delayed {n}"), Duration::from_millis(100 + n * 50)).await;
@@ -132,17 +107,17 @@ async fn a_delayed_message_arrives_not_before_its_time() {
     }
     // Figures are published each second.
     eventually("42 were delivered, and counted", || {
-        cluster.broker.metric("ringmq_timers_fired_total") == 42.0
+        site.broker().metric("ringmq_timers_fired_total") == 42.0
     });
-    assert_eq!(cluster.broker.metric("ringmq_timer_lateness_seconds_count"), 42.0);
+    assert_eq!(site.broker().metric("ringmq_timer_lateness_seconds_count"), 42.0);
     client.shutdown(Duration::from_secs(5)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_is_delayed_for_at_most_40_days() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(folder.path());
-    let client = cluster.client().await;
+    let site = cluster(folder.path());
+    let client = connect(&site).await;
     let producer = client.producer("shop").build().await.unwrap();
     let days = |days: u64| Duration::from_secs(days * 86_400);
     let far = Message::new("orders", "far").deliver_after(days(41));
@@ -161,10 +136,10 @@ async fn a_message_is_delayed_for_at_most_40_days() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_message_can_be_taken_back_before_its_delivery() {
     let folder = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(folder.path());
+    let mut site = cluster(folder.path());
     let mut handles = Vec::new();
     {
-        let client = cluster.client().await;
+        let client = connect(&site).await;
         let producer = client.producer("shop").build().await.unwrap();
         // Together in batches, and so at several places of a batch.
         let messages = (0..20_u64)
@@ -179,8 +154,8 @@ async fn a_delayed_message_can_be_taken_back_before_its_delivery() {
         }
         client.shutdown(Duration::from_secs(5)).await.unwrap();
     }
-    cluster = cluster.again(false);
-    let client = cluster.client().await;
+    site = site.kill_and_restart();
+    let client = connect(&site).await;
     let admin = client.admin();
     // By its text, and after the broker was killed.
     for handle in handles.iter().skip(1).step_by(4) {
@@ -201,10 +176,10 @@ async fn a_delayed_message_can_be_taken_back_before_its_delivery() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delayed_messages_survive_kill_nine_and_restarts() {
     let folder = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(folder.path());
+    let mut site = cluster(folder.path());
     let mut sent = 0_u64;
     for round in 0..4_u64 {
-        let client = cluster.client().await;
+        let client = connect(&site).await;
         let producer = client.producer("shop").build().await.unwrap();
         let mut deliveries = Vec::new();
         // Over several segments; some are due while nobody is there to deliver them.
@@ -219,9 +194,9 @@ async fn delayed_messages_survive_kill_nine_and_restarts() {
             let _receipt = delivery.await.unwrap();
         }
         client.shutdown(Duration::from_secs(5)).await.unwrap();
-        cluster = cluster.again(round % 2 == 1);
+        site = if round % 2 == 1 { site.stop_and_restart() } else { site.kill_and_restart() };
     }
-    let client = cluster.client().await;
+    let client = connect(&site).await;
     let found = take(&client, sent as usize).await;
     assert_eq!(found.len(), sent as usize);
     assert_eq!(client.admin().pending_messages(None, 10).await.unwrap().total, 0);

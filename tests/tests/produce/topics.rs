@@ -7,8 +7,6 @@ use ringmq::{
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce;
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, Process, namesrv};
 use ringmq_tests::site::{Site, bounds, read_queues, read_topic, send_all, wait_for_brokers};
 use ringmq_tests::wait::{until, until_ok};
 use ringmq_tests::wire::{Wire, run};
@@ -140,10 +138,7 @@ fn sending_creates_a_topic_where_the_brokers_want_that() {
 fn sending_creates_no_topic_while_a_broker_is_away() {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::new(folder.path(), &["--auto-create-topics=true"]);
-    let mut options = BrokerOptions::new("broker-b", &folder.path().join("b"));
-    options.namesrv = site.options.namesrv.clone();
-    options.more = vec!["--auto-create-topics=true".to_owned()];
-    let other = options.start();
+    let other = site.broker_options("broker-b", &["--auto-create-topics=true"]).start();
     site.run(async |client| {
         wait_for_brokers(&client, 2).await;
         other.kill();
@@ -362,18 +357,8 @@ fn a_topic_made_again_shows_nothing_of_the_one_before() {
 #[test]
 fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
     let folder = tempfile::tempdir().unwrap();
-    let namesrv = namesrv("names");
-    let start = |name: &str| -> Process {
-        let mut options = BrokerOptions::new(name, &folder.path().join(name));
-        options.namesrv = vec![namesrv.address()];
-        options.start()
-    };
-    let brokers = [start("broker-a"), start("broker-b")];
-    let runtime = Runtime::new();
-    let address = namesrv.address().to_string();
-    runtime.block_on(async {
-        let client = Client::connect(address).await.unwrap();
-        wait_for_brokers(&client, 2).await;
+    let site = Site::of(folder.path(), &["broker-a", "broker-b"], &[]);
+    site.run(async |client| {
         let admin = client.admin();
         let spec = || TopicSpec::new("orders").queues(2);
         admin.create_topic(spec()).await.unwrap();
@@ -414,9 +399,8 @@ fn a_broker_without_write_permission_is_avoided_and_stays_readable() {
         admin.alter_topic(spec().on_broker("broker-a")).await.unwrap();
         // A broker that answered late is avoided for seconds, whatever the route says.
         until("it is used again", async || count(10_000).await.contains_key("broker-a")).await;
-        client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
-    assert!(brokers.into_iter().all(|broker| broker.terminate() == Some(0)));
+    site.end();
 }
 
 /// As RocketMQ's proxy has it: see the table at `MessageType`.

@@ -181,8 +181,11 @@ fn kill_nine_of_brokers_and_producers_decides_nothing() {
     drop(producer);
     let producer = start(&site, 0, 0);
     site.run(async |client| {
-        until_ok("all transactions end", async || { let open = open(&client).await;
-if open.is_empty() { Ok(()) } else { Err(format!("{open:?} are stuck")) } }).await;
+        until_ok("all transactions end", async || {
+            let open = open(&client).await;
+            if open.is_empty() { Ok(()) } else { Err(format!("{open:?} are stuck")) }
+        })
+        .await;
         let mut found: BTreeMap<u64, Vec<_>> = BTreeMap::new();
         for record in read_topic(&client, "orders").await.into_values().flatten() {
             let number: u64 = std::str::from_utf8(record.body()).unwrap().parse().unwrap();

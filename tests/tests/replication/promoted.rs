@@ -1,7 +1,7 @@
 //! What waits in a set when its master is lost: offsets, popped and delayed messages, transactions.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replication::replicas::{SET, Set, TOPIC};
+use crate::replication::replicas::{SET, TOPIC, in_sync, replica_set};
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, PullConsumer, Resolution, TopicSpec,
 };
@@ -33,13 +33,13 @@ async fn read(consumer: &mut PullConsumer) -> Vec<String> {
 #[test]
 fn what_waits_goes_on_at_the_next_master() {
     let folder = tempfile::tempdir().unwrap();
-    let mut set = Set::new(folder.path(), "sync_master");
+    let mut set = replica_set(folder.path(), "sync_master");
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let client = set.client().await;
+        let client = set.connect().await;
         let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
         client.admin().create_topic(topic).await.unwrap();
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         // After a promotion there is one copy.
         let producer = client.producer("p").accept_weaker(true);
         let producer = producer.transactional(|_| async { Resolution::Unknown });
@@ -57,7 +57,7 @@ fn what_waits_goes_on_at_the_next_master() {
         let transaction = producer.begin(Message::new(TOPIC, "paid")).await.unwrap();
         let late = Message::new(TOPIC, "late").deliver_after(Duration::from_secs(3));
         let _ = producer.send(late).await.unwrap();
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
 
         set.kill(0);
         client.admin().promote(SET, Some(1), true).await.unwrap();

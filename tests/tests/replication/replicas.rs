@@ -2,9 +2,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Message, Record, TopicSpec};
-use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
-use ringmq_tests::site::read_topic;
+use ringmq_tests::server::{BrokerOptions, PATIENCE, binary};
+use ringmq_tests::site::{Site, read_topic};
 use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
@@ -16,104 +15,70 @@ use std::sync::{Arc, Mutex};
 pub(crate) const SET: &str = "broker-a";
 pub(crate) const TOPIC: &str = "orders";
 
-pub(crate) struct Set {
-    names: Process,
-    options: [BrokerOptions; 2],
-    running: [Option<Process>; 2],
-    runtime: Runtime,
+/// A master in this role, and its slave.
+pub(crate) fn replica_set(folder: &Path, role: &str) -> Site {
+    replica_set_with(folder, role, |options| options)
 }
 
-impl Set {
-    pub(crate) fn new(folder: &Path, role: &str) -> Set {
-        Set::with(folder, role, |options| options)
+pub(crate) fn replica_set_with(
+    folder: &Path,
+    role: &str,
+    change: impl Fn(BrokerOptions) -> BrokerOptions,
+) -> Site {
+    let mut set = Site::empty(folder, &["names"]);
+    for (id, role) in [("0", role), ("1", "slave")] {
+        let options = BrokerOptions { data_dir: folder.join(id), ..set.broker_options(SET, &[]) };
+        let options = change(options)
+            .with("--role", role)
+            .with("--broker-id", id)
+            .with("--segment-bytes", "1 MiB")
+            .with("--scrub-rate", "200 MiB")
+            .with("--unit-bytes", "256 KiB")
+            // A slave that had no CPU for this long is promoted by force only.
+            .with("--replica-silence", "10 s");
+        set.add_broker(options);
     }
+    set.keeping_ports()
+}
 
-    pub(crate) fn with(
-        folder: &Path,
-        role: &str,
-        set: impl Fn(BrokerOptions) -> BrokerOptions,
-    ) -> Set {
-        let names = namesrv("names");
-        let options = [0, 1].map(|number: usize| {
-            let mut options = BrokerOptions::new(SET, &folder.join(number.to_string()));
-            options.namesrv = vec![names.address()];
-            set(options)
-                .with("--role", if number == 0 { role } else { "slave" })
-                .with("--broker-id", &number.to_string())
-                .with("--segment-bytes", "1 MiB")
-                .with("--scrub-rate", "200 MiB")
-                .with("--unit-bytes", "256 KiB")
-                // A slave that had no CPU for this long is promoted by force only.
-                .with("--replica-silence", "10 s")
-        });
-        let running = [None, None];
-        let runtime = Runtime::new();
-        let mut set = Set { names, options, running, runtime };
-        set.start(0);
-        set.start(1);
-        set
-    }
-
-    pub(crate) fn start(&mut self, number: usize) {
-        let broker = self.options[number].start();
-        // Whoever finds it later finds it at the same address.
-        self.options[number].port = broker.address().port();
-        self.running[number] = Some(broker);
-    }
-
-    pub(crate) fn kill(&mut self, number: usize) {
-        self.running[number].take().unwrap().kill();
-    }
-
-    pub(crate) async fn client(&self) -> Client {
-        Client::connect(self.names.address().to_string()).await.unwrap()
-    }
-
-    pub(crate) fn broker(&self, number: usize) -> &Process {
-        self.running[number].as_ref().unwrap()
-    }
-
-    /// Waits until the master counts its slave as a member of the set, on all shards.
-    pub(crate) async fn in_sync(client: &Client) {
-        until_ok("the slave catches up", async || {
-            let shards = client.admin().shards(SET).await.unwrap_or_default();
-            let is_whole = |shard: &ringmq::ShardStatus| {
-                shard.slaves.iter().any(|slave| slave.is_in_sync && slave.lacks == 0)
-            };
-            if !shards.is_empty() && shards.iter().all(is_whole) {
-                Ok(())
-            } else {
-                Err(format!("{shards:?}"))
-            }
-        })
-        .await;
-    }
-
-    /// Exit code and output of `ringmq log`.
-    fn log(&self, arguments: &[&str]) -> (Option<i32>, String) {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["--namesrv", &self.names.address().to_string(), "log"]).args(arguments);
-        let output = command.output().unwrap();
-        let text = [output.stdout, output.stderr].concat();
-        (output.status.code(), String::from_utf8_lossy(&text).into_owned())
-    }
-
-    fn directory(&self, number: usize) -> &str {
-        self.options[number].data_dir.to_str().unwrap()
-    }
-
-    /// Ends both brokers. Their logs are equal.
-    pub(crate) fn end(mut self) {
-        eventually_ok("the logs are equal", || {
-            match self.log(&["diff", self.directory(0), self.directory(1)]) {
-                (Some(0), _) => Ok(()),
-                (_, text) => Err(text),
-            }
-        });
-        for broker in self.running.iter_mut().filter_map(Option::take) {
-            assert_eq!(broker.terminate(), Some(0));
+/// Waits until the master counts its slave as a member of the set, on all shards.
+pub(crate) async fn in_sync(client: &Client) {
+    until_ok("the slave catches up", async || {
+        let shards = client.admin().shards(SET).await.unwrap_or_default();
+        let is_whole = |shard: &ringmq::ShardStatus| {
+            shard.slaves.iter().any(|slave| slave.is_in_sync && slave.lacks == 0)
+        };
+        if !shards.is_empty() && shards.iter().all(is_whole) {
+            Ok(())
+        } else {
+            Err(format!("{shards:?}"))
         }
-    }
+    })
+    .await;
+}
+
+/// Exit code and output of `ringmq log`.
+fn log(set: &Site, arguments: &[&str]) -> (Option<i32>, String) {
+    let mut command = Command::new(binary("ringmq"));
+    command.args(["--namesrv", &set.namesrv(), "log"]).args(arguments);
+    let output = command.output().unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
+}
+
+fn directory(set: &Site, number: usize) -> &str {
+    set.options[number].data_dir.to_str().unwrap()
+}
+
+/// Ends both brokers. Their logs are equal.
+pub(crate) fn end_with_equal_logs(set: Site) {
+    eventually_ok("the logs are equal", || {
+        match log(&set, &["diff", directory(&set, 0), directory(&set, 1)]) {
+            (Some(0), _) => Ok(()),
+            (_, text) => Err(text),
+        }
+    });
+    set.end();
 }
 
 pub(crate) fn number(record: &Record) -> u64 {
@@ -146,14 +111,14 @@ async fn produce(client: Client, stops: Arc<AtomicBool>, kept: Arc<Mutex<BTreeSe
 fn what_two_brokers_have_survives_the_loss_of_each_master() {
     let rounds = ringmq_tests::rounds("RINGMQ_PROMOTIONS", 3, 50);
     let folder = tempfile::tempdir().unwrap();
-    let mut set = Set::new(folder.path(), "sync_master");
+    let mut set = replica_set(folder.path(), "sync_master");
     let (stops, kept) = (Arc::new(AtomicBool::new(false)), Arc::default());
-    let (client, producing) = set.runtime.block_on(async {
-        let client = set.client().await;
+    let (client, producing) = set.runtime().block_on(async {
+        let client = set.connect().await;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(4)).await.unwrap();
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         let producing = produce(client.clone(), stops.clone(), Arc::clone(&kept));
-        (client, set.runtime.spawn(producing))
+        (client, set.runtime().spawn(producing))
     });
     for round in 0..rounds {
         let (master, slave) = (round as usize % 2, (round as usize + 1) % 2);
@@ -163,18 +128,18 @@ fn what_two_brokers_have_survives_the_loss_of_each_master() {
             now => Err(format!("{now} after {before}")),
         });
         eventually("the slave may be promoted", || {
-            let metric = |name| set.broker(slave).metric(name);
+            let metric = |name| set.running(slave).metric(name);
             metric("ringmq_replica_follows") == 2.0 && metric("ringmq_replica_in_doubt") == 0.0
         });
         set.kill(master);
-        set.runtime.block_on(async {
+        set.runtime().block_on(async {
             client.admin().promote(SET, Some(slave as u32), false).await.unwrap();
         });
         set.start(master);
-        set.runtime.block_on(Set::in_sync(&client));
+        set.runtime().block_on(in_sync(&client));
     }
     stops.store(true, Ordering::Relaxed);
-    set.runtime.block_on(async {
+    set.runtime().block_on(async {
         producing.await.unwrap();
         let found = read_topic(&client, TOPIC).await.into_values().flatten();
         let found: BTreeSet<u64> = found.map(|record| number(&record)).collect();
@@ -187,17 +152,17 @@ fn what_two_brokers_have_survives_the_loss_of_each_master() {
         ));
         client.shutdown(PATIENCE).await.unwrap();
     });
-    set.end();
+    end_with_equal_logs(set);
 }
 
 #[test]
 fn a_master_is_demoted_and_its_slave_leads_without_a_loss() {
     let folder = tempfile::tempdir().unwrap();
-    let set = Set::new(folder.path(), "async_master");
-    set.runtime.block_on(async {
-        let client = set.client().await;
+    let set = replica_set(folder.path(), "async_master");
+    set.runtime().block_on(async {
+        let client = set.connect().await;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(2)).await.unwrap();
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         let producer = client.producer("p").build().await.unwrap();
         let error = client.admin().promote(SET, None, false).await.unwrap_err();
         assert!(error.to_string().contains("demote it first"), "{error}");
@@ -211,11 +176,11 @@ fn a_master_is_demoted_and_its_slave_leads_without_a_loss() {
         let found = read_topic(&client, TOPIC).await.into_values().flatten();
         let found: BTreeSet<u64> = found.map(|record| self::number(&record)).collect();
         assert_eq!(found, (0..300).collect());
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         producer.close(PATIENCE).await.unwrap();
         client.shutdown(PATIENCE).await.unwrap();
     });
-    set.end();
+    end_with_equal_logs(set);
 }
 
 /// Large messages, so that the first segment of one shard is full.
@@ -223,14 +188,14 @@ const LARGE: u64 = 40;
 
 async fn send_large(client: &Client) {
     client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
-    Set::in_sync(client).await;
+    in_sync(client).await;
     let plain = client.producer("p").compression(ringmq::Compression::None);
     let producer = plain.build().await.unwrap();
     for number in 0..LARGE {
         let body = format!("{number:0>60000}");
         let _ = producer.send(Message::new(TOPIC, body)).await.unwrap();
     }
-    Set::in_sync(client).await;
+    in_sync(client).await;
     producer.close(PATIENCE).await.unwrap();
 }
 
@@ -249,51 +214,51 @@ fn damage(data_dir: &Path) {
 #[test]
 fn a_damaged_log_is_repaired_from_the_other_broker() {
     let folder = tempfile::tempdir().unwrap();
-    let mut set = Set::new(folder.path(), "sync_master");
-    set.runtime.block_on(async {
-        let client = set.client().await;
+    let mut set = replica_set(folder.path(), "sync_master");
+    set.runtime().block_on(async {
+        let client = set.connect().await;
         send_large(&client).await;
         client.shutdown(PATIENCE).await.unwrap();
     });
-    assert_eq!(set.running[0].take().unwrap().terminate(), Some(0));
+    set.stop(0);
     damage(&set.options[0].data_dir);
-    let (code, text) = set.log(&["verify", set.directory(0)]);
+    let (code, text) = log(&set, &["verify", directory(&set, 0)]);
     assert!(code == Some(1) && text.contains("damaged"), "{text}");
-    let other = set.running[1].as_ref().unwrap().address().to_string();
-    let (code, text) = set.log(&["repair", set.directory(0), "--from", &other]);
+    let other = set.running(1).address().to_string();
+    let (code, text) = log(&set, &["repair", directory(&set, 0), "--from", &other]);
     assert!(code == Some(0) && text.contains("repaired"), "{text}");
-    let (code, text) = set.log(&["verify", set.directory(0)]);
+    let (code, text) = log(&set, &["verify", directory(&set, 0)]);
     assert_eq!(code, Some(0), "{text}");
     set.start(0);
-    set.runtime.block_on(async {
-        let client = set.client().await;
-        Set::in_sync(&client).await;
+    set.runtime().block_on(async {
+        let client = set.connect().await;
+        in_sync(&client).await;
         let found = read_topic(&client, TOPIC).await.into_values().flatten();
         assert!(found.map(|record| number(&record)).eq(0..LARGE));
         client.shutdown(PATIENCE).await.unwrap();
     });
-    set.end();
+    end_with_equal_logs(set);
 }
 
 #[test]
 fn brokers_find_damage_and_repair_it_while_they_run() {
     let folder = tempfile::tempdir().unwrap();
-    let mut set = Set::new(folder.path(), "sync_master");
-    let client = set.runtime.block_on(async {
-        let client = set.client().await;
+    let mut set = replica_set(folder.path(), "sync_master");
+    let client = set.runtime().block_on(async {
+        let client = set.connect().await;
         send_large(&client).await;
         client
     });
-    let repaired = |set: &Set, number: usize| {
+    let repaired = |set: &Site, number: usize| {
         eventually_ok("the damage is repaired", || {
-            let broker = set.running[number].as_ref().unwrap();
+            let broker = set.running(number);
             let bytes = broker.metric("ringmq_repaired_bytes_total");
             match broker.metric("ringmq_unrepaired_bytes") {
                 0.0 if bytes >= 30_000.0 => Ok(()),
                 left => Err(format!("{bytes} bytes repaired, {left} left")),
             }
         });
-        let (code, text) = set.log(&["verify", set.directory(number)]);
+        let (code, text) = log(set, &["verify", directory(set, number)]);
         assert_eq!(code, Some(0), "{text}");
     };
     for number in [0, 1] {
@@ -301,17 +266,17 @@ fn brokers_find_damage_and_repair_it_while_they_run() {
         repaired(&set, number);
     }
     // The same with a broker that was stopped meanwhile.
-    assert_eq!(set.running[0].take().unwrap().terminate(), Some(0));
+    set.stop(0);
     damage(&set.options[0].data_dir);
     set.start(0);
     repaired(&set, 0);
-    set.runtime.block_on(async {
-        Set::in_sync(&client).await;
+    set.runtime().block_on(async {
+        in_sync(&client).await;
         let found = read_topic(&client, TOPIC).await.into_values().flatten();
         assert!(found.map(|record| self::number(&record)).eq(0..LARGE));
         let shards = client.admin().shards(SET).await.unwrap();
         assert!(shards.iter().all(|s| (s.damaged_bytes, s.damaged_messages) == (0, 0)));
         client.shutdown(PATIENCE).await.unwrap();
     });
-    set.end();
+    end_with_equal_logs(set);
 }

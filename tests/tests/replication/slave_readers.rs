@@ -1,7 +1,9 @@
 //! Consumers that read from the slave of a set: because their master is gone, or because it sends them there.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::replication::replicas::{SET, Set, TOPIC, number};
+use crate::replication::replicas::{
+    SET, TOPIC, end_with_equal_logs, in_sync, number, replica_set, replica_set_with,
+};
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
@@ -45,20 +47,20 @@ async fn member(client: &Client) -> PullConsumer {
 #[test]
 fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
     let folder = tempfile::tempdir().unwrap();
-    let mut set = Set::new(folder.path(), "sync_master");
+    let mut set = replica_set(folder.path(), "sync_master");
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let client = set.client().await;
+        let client = set.connect().await;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(4)).await.unwrap();
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         send(&client, 0..1000).await;
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         let (mut consumer, mut found) = (member(&client).await, BTreeSet::new());
         read(&mut consumer, &mut found, 100).await;
         // The slave has this, so it has heard that all messages before it are everywhere.
         consumer.commit().await.unwrap();
         send(&client, 1000..1004).await;
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
 
         set.kill(0);
         read(&mut consumer, &mut found, 1000).await;
@@ -81,7 +83,7 @@ fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
         client.shutdown(PATIENCE).await.unwrap();
     });
     set.start(0);
-    set.end();
+    end_with_equal_logs(set);
 }
 
 async fn eventually_commits(consumer: &mut PullConsumer) {
@@ -91,16 +93,16 @@ async fn eventually_commits(consumer: &mut PullConsumer) {
 #[test]
 fn a_consumer_that_is_far_behind_reads_from_the_slave() {
     let folder = tempfile::tempdir().unwrap();
-    let set = Set::with(folder.path(), "async_master", |options| {
+    let set = replica_set_with(folder.path(), "async_master", |options| {
         options.with("--read-from-slaves", "true").with("--tail-cache-bytes", "1 MiB")
     });
     let runtime = Runtime::new();
     runtime.block_on(async {
-        let client = set.client().await;
+        let client = set.connect().await;
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(2)).await.unwrap();
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         send(&client, 0..5000).await;
-        Set::in_sync(&client).await;
+        in_sync(&client).await;
         let (mut consumer, mut found) = (member(&client).await, BTreeSet::new());
         read(&mut consumer, &mut found, 5000).await;
         consumer.commit().await.unwrap();
@@ -108,11 +110,11 @@ fn a_consumer_that_is_far_behind_reads_from_the_slave() {
         client.shutdown(PATIENCE).await.unwrap();
     });
     eventually_ok("the slave has sent old messages", || {
-        match set.broker(1).metric("rocketmq_messages_out_total") {
+        match set.running(1).metric("rocketmq_messages_out_total") {
             // The consumer returns to the master when the slave has nothing more for it.
             sent if sent > 0.0 => Ok(()),
             sent => Err(format!("{sent}")),
         }
     });
-    set.end();
+    end_with_equal_logs(set);
 }

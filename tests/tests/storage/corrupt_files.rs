@@ -10,7 +10,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{Load, restart};
-use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv};
+use ringmq_tests::server::{BrokerOptions, Process, binary};
 use ringmq_tests::site::{Site, read_queues, read_topic, send_all, wait_for_brokers};
 use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::{Wire, base_offset, run};
@@ -29,26 +29,21 @@ const QUEUES: u32 = 4;
 struct Left {
     options: BrokerOptions,
     load: Load,
-    namesrv: Process,
-    folder: tempfile::TempDir,
+    site: Site,
 }
 
 impl Left {
     fn new() -> Left {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let namesrv = namesrv("names");
-        let mut options = BrokerOptions::new("broker-a", &folder.path().join("data"));
-        options.more =
-            ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB"].map(str::to_owned).to_vec();
-        options.namesrv = vec![namesrv.address()];
-        let broker = options.start();
-        let load = Load::new(&broker, QUEUES, false);
+        let mut site = Site::new(folder.path(), &[]).owning(folder);
+        let broker = site.broker();
+        let load = Load::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
         load.wait_for_queues(&[0, 1, 2, 3], 1200);
         eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
-        assert_eq!(broker.terminate(), Some(0));
+        site.stop(0);
         producers.join();
-        Left { options, load, namesrv, folder }
+        Left { options: site.options[0].clone(), load, site }
     }
 
     fn shard(&self, shard: u16) -> PathBuf {
@@ -126,7 +121,7 @@ fn damage_in_a_segment_costs_what_lies_there_and_is_reported() {
     let place = format!("queue=orders/broker-a/{queue} from=50 to=51");
     let damaged = "these messages are damaged on the broker's disk, and are left out";
     assert!(said.lines().any(|l| l.contains(damaged) && l.contains(&place)), "{place}: {said}");
-    let got = consume(left.namesrv.address(), "readers", "orders", move |got| got.len() >= there);
+    let got = consume(left.site.addresses[0], "readers", "orders", move |got| got.len() >= there);
     assert!(missing.iter().all(|place| !got.contains_key(place)), "{missing:?}");
     assert_eq!(got.len(), there);
     eventually("it is counted", || broker.metric("ringmq_corrupt_records_total") > 0.0);
@@ -151,7 +146,7 @@ fn says_while_reading(left: &Left, queue: u32, end: u64) -> String {
     let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
     // One thread, so that all that the client does is heard.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let namesrv = left.namesrv.address().to_string();
+    let namesrv = left.site.namesrv();
     tracing::subscriber::with_default(log.finish(), || {
         runtime.block_on(async {
             let client = ringmq::Client::connect(namesrv).await.unwrap();
@@ -226,7 +221,7 @@ fn a_segment_that_was_cut_short_costs_what_lay_behind_the_cut() {
 #[test]
 fn a_segment_that_is_missing_is_asked_for_and_nothing_is_written() {
     let left = Left::new();
-    let (mine, kept) = (left.files(1, ".log"), left.folder.path().join("kept"));
+    let (mine, kept) = (left.files(1, ".log"), left.site.folder().join("kept"));
     fs::rename(&mine[1], &kept).unwrap();
     let error = Process::try_start("broker-a", "ringmq-broker", &left.options.args()).unwrap_err();
     assert!(error.contains("a segment at 1048576 should come before it"), "{error}");
@@ -328,7 +323,7 @@ fn a_directory_of_a_newer_version_is_refused_untouched() {
 fn a_segment_of_another_log_is_refused_untouched() {
     let left = Left::new();
     let (mine, others) = (left.files(1, ".log"), left.files(0, ".log"));
-    let kept = left.folder.path().join("kept");
+    let kept = left.site.folder().join("kept");
     fs::copy(&mine[1], &kept).unwrap();
     fs::copy(&others[1], &mine[1]).unwrap();
     is_refused(&left.options, &["another log", "00000000000001048576.log"]);
@@ -369,7 +364,7 @@ fn a_topic_whose_record_is_damaged_in_one_shard_is_served_by_all_again() {
         send(client, 0..60).await;
     });
     // Only what is durable is replayed in spite of damage: a stop writes that down, and a snapshot as well.
-    let log = site.options.data_dir.join("shard-0001/00000000000000000000.log");
+    let log = site.options[0].data_dir.join("shard-0001/00000000000000000000.log");
     site = site.kill_with_damage(|| {
         let bytes = fs::read(&log).unwrap();
         for name in ["damaged-first", "damaged-last"] {
@@ -414,7 +409,7 @@ fn a_topic_that_home_lost_to_damage_leaves_nothing_to_the_next() {
     };
     let ids = site
         .run(async |client| [make(&client, "stays", 60).await, make(&client, "goes", 60).await]);
-    let log = site.options.data_dir.join("shard-0000/00000000000000000000.log");
+    let log = site.options[0].data_dir.join("shard-0000/00000000000000000000.log");
     site = site.kill_with_damage(|| {
         let bytes = fs::read(&log).unwrap();
         let found = bytes.windows(4).position(|part| part == b"goes");
