@@ -37,9 +37,9 @@ pub struct Member {
 }
 
 impl Member {
-    /// Starts `ringmq-test-consumer` (at `binary`) with these arguments.
-    pub fn start(binary: &str, args: &[&str]) -> Member {
-        let mut command = Command::new(binary);
+    /// Starts `ringmq-test-consumer` with these arguments.
+    pub fn start(args: &[&str]) -> Member {
+        let mut command = Command::new(crate::server::example("ringmq-test-consumer"));
         command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("a process starts");
         let stdin = child.stdin.take();

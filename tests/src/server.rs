@@ -5,38 +5,39 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Once;
+use std::sync::LazyLock;
 
 pub use crate::wait::{PATIENCE, eventually};
 
-/// Path of a binary of this workspace, built first in the profile of the test that asks.
-///
-/// `cargo test -p ringmq-tests` does not build other packages' binaries by itself.
+/// Path of a binary of this workspace, in the profile of the test that asks.
 pub fn binary(name: &str) -> PathBuf {
-    static BUILT: Once = Once::new();
-    let folder = build_folder();
-    let servers = ["-p", "ringmq-broker", "-p", "ringmq-namesrv", "-p", "ringmq-gateway"];
-    let programs = ["-p", "ringmq-cli", "-p", "ringmq-bench", "--bins"];
-    BUILT.call_once(|| build(&folder, &[servers.as_slice(), &programs].concat()));
-    folder.join(name)
+    built().join(name)
 }
 
-/// Where cargo puts what it builds in the profile of this test.
-fn build_folder() -> PathBuf {
-    let test = std::env::current_exe().expect("a test has a path");
-    test.parent().and_then(Path::parent).expect("target/PROFILE/deps/test").to_owned()
+/// Path of an example of the client, or of a program in `tests/examples`.
+pub fn example(name: &str) -> PathBuf {
+    built().join("examples").join(name)
 }
 
-fn build(folder: &Path, what: &[&str]) {
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    forget_package(&mut cargo);
-    cargo.args(["build", "--quiet"]).args(what);
-    if folder.ends_with("release") {
-        cargo.arg("--release");
-    }
-    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-    let status = cargo.status().expect("cargo runs");
-    assert!(status.success(), "the programs do not build");
+/// The folder with all programs. They are built first: cargo builds for a test only those of its own
+/// package.
+fn built() -> &'static Path {
+    static FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
+        let test = std::env::current_exe().expect("a test has a path");
+        let folder = test.parent().and_then(Path::parent).expect("target/PROFILE/deps/test");
+        let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        forget_package(&mut cargo);
+        // With these targets every dependency has the features that `cargo test --workspace` gave it,
+        // so nothing is compiled again.
+        cargo.args(["build", "--quiet", "--workspace", "--bins", "--examples"]);
+        if folder.ends_with("release") {
+            cargo.arg("--release");
+        }
+        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+        assert!(cargo.status().expect("cargo runs").success(), "the programs do not build");
+        folder.to_owned()
+    });
+    &FOLDER
 }
 
 /// Removes what cargo tells a program of its package. The build script of `ring` watches these
@@ -48,16 +49,6 @@ fn forget_package(cargo: &mut Command) {
             cargo.env_remove(name);
         }
     }
-}
-
-/// Path of an example of the client, built first: `cargo test --workspace` has built it.
-pub fn example(name: &str) -> PathBuf {
-    static BUILT: Once = Once::new();
-    let folder = build_folder();
-    // The whole workspace: for the client alone, cargo would compile it with fewer features once
-    // more.
-    BUILT.call_once(|| build(&folder, &["--workspace", "--examples"]));
-    folder.join("examples").join(name)
 }
 
 /// A process that is killed when it is dropped.

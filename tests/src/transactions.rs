@@ -58,15 +58,9 @@ pub struct TransactionProducer {
 }
 
 impl TransactionProducer {
-    /// Starts `ringmq-test-transactions` (at `binary`), which numbers its transactions from `first` on.
-    pub fn start(
-        binary: &str,
-        namesrv: &str,
-        first: u64,
-        tasks: u32,
-        told: &Arc<Mutex<Told>>,
-    ) -> Self {
-        let mut command = Command::new(binary);
+    /// Starts `ringmq-test-transactions`, which numbers its transactions from `first` on.
+    pub fn start(namesrv: &str, first: u64, tasks: u32, told: &Arc<Mutex<Told>>) -> Self {
+        let mut command = Command::new(crate::server::example("ringmq-test-transactions"));
         command.args([namesrv, &first.to_string(), &tasks.to_string()]);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a process starts");

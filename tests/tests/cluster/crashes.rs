@@ -16,8 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 fn consumer(namesrv: &str, group: &str) -> Member {
-    let binary = env!("CARGO_BIN_EXE_ringmq-test-consumer");
-    Member::start(binary, &[namesrv, group, "orders", "orderly", "0"])
+    Member::start(&[namesrv, group, "orders", "orderly", "0"])
 }
 
 #[derive(Default)]

@@ -43,10 +43,9 @@ impl Group {
     }
 
     fn join(&mut self, namesrv: &str) {
-        let binary = env!("CARGO_BIN_EXE_ringmq-test-consumer");
         let args = [namesrv, self.name, "orders", self.order, PAUSE_US];
         self.present.push(self.members.len());
-        self.members.push(Member::start(binary, &args));
+        self.members.push(Member::start(&args));
     }
 
     /// The oldest one, as each has had its time by then.

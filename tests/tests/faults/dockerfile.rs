@@ -109,7 +109,7 @@ impl Image {
              mount --rbind /sys {root}/sys; mount --rbind /dev {root}/dev; \
              exec env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin \"$@\""
         );
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringmq-test-confined"));
+        let mut command = Command::new(ringmq_tests::server::example("ringmq-test-confined"));
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/samples/without-io-uring.json"));
         command.args([
             "unshare",

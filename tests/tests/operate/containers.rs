@@ -1,12 +1,13 @@
 //! Containers: the seccomp profiles that they run with, and the one in `deploy/`.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_tests::server::example;
 use ringmq_tests::server::{BrokerOptions, Process, binary};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-const CONFINED: &str = env!("CARGO_BIN_EXE_ringmq-test-confined");
+const CONFINED: &str = "ringmq-test-confined";
 
 fn profile_path() -> String {
     format!("{}/../deploy/seccomp.json", env!("CARGO_MANIFEST_DIR"))
@@ -14,7 +15,7 @@ fn profile_path() -> String {
 
 /// Starts a broker under a profile.
 fn broker_under(profile: &Path, data: &Path, runtime: &str) -> Result<Process, String> {
-    let mut command = Command::new(CONFINED);
+    let mut command = Command::new(example(CONFINED));
     command.arg(profile).arg(binary("ringmq-broker"));
     command.args(BrokerOptions::new("broker-a", data).with("--runtime", runtime).args());
     Process::try_run("broker-a", command)
@@ -60,7 +61,7 @@ fn where_io_uring_is_denied_the_broker_serves_without_it() {
         let error = broker_under(&profile, &data, "io_uring").err().unwrap();
         assert!(error.contains("seccomp") && error.contains("--runtime auto"), "{error}");
 
-        let output = Command::new(CONFINED)
+        let output = Command::new(example(CONFINED))
             .arg(&profile)
             .arg(binary("ringmq"))
             .args(["quickstart", "--count", "20000", "--calm", "0s", "--dir"])

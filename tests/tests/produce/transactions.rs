@@ -162,8 +162,7 @@ fn kill_nine_of_brokers_and_producers_decides_nothing() {
     let told: Arc<Mutex<Told>> = Arc::default();
     let count = || told.lock().unwrap().count();
     let start = |site: &Site, first, tasks| {
-        let binary = env!("CARGO_BIN_EXE_ringmq-test-transactions");
-        TransactionProducer::start(binary, &site.namesrv(), first, tasks, &told)
+        TransactionProducer::start(&site.namesrv(), first, tasks, &told)
     };
     let mut producer = start(&site, 0, 8);
     for kill in 0..kills {

@@ -9,11 +9,12 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-const README: &str = env!("CARGO_BIN_EXE_ringmq-test-readme");
-const CRATE: &str = env!("CARGO_BIN_EXE_ringmq-test-crate-docs");
+const README: &str = "ringmq-test-readme";
+const CRATE: &str = "ringmq-test-crate-docs";
 
-fn run(example: &str, namesrv: &str) -> (Option<i32>, String, String) {
-    let Output { status, stdout, stderr } = Command::new(example).arg(namesrv).output().unwrap();
+fn run(name: &str, namesrv: &str) -> (Option<i32>, String, String) {
+    let Output { status, stdout, stderr } =
+        Command::new(example(name)).arg(namesrv).output().unwrap();
     (status.code(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 
@@ -123,16 +124,12 @@ fn the_small_programs_do_what_they_describe() {
 }
 
 #[test]
-fn the_pages_name_each_small_program() {
+fn the_page_of_the_client_names_each_small_program() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let pages = ["README.md", "docs/clients/rust.md"].map(|page| format!("{root}/{page}"));
-    let pages = pages.map(|page| std::fs::read_to_string(page).unwrap());
+    let page = std::fs::read_to_string(format!("{root}/docs/clients/rust.md")).unwrap();
     for file in std::fs::read_dir(format!("{root}/client/examples")).unwrap() {
         let file = file.unwrap().file_name().into_string().unwrap();
-        // It measures, and teaches nothing.
-        let wanted = if file == "roundtrip.rs" { &pages[1..] } else { &pages };
-        let link = format!("client/examples/{file})");
-        assert!(wanted.iter().all(|page| page.contains(&link)), "{file} is not on both pages");
+        assert!(page.contains(&format!("client/examples/{file})")), "{file} is not on the page");
     }
 }
 

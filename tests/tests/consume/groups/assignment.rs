@@ -68,12 +68,13 @@ fn queues_stay_with_who_comes_back_and_go_from_who_leaves_or_dies() {
         assert!(stopped < Duration::from_secs(5), "not only after the session: {stopped:?}");
 
         // A process that dies says nothing, but its connection closes: it might come back for a moment.
-        let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_ringmq-test-consumer"))
-            .args([&site.namesrv(), "billing", "orders", "concurrent", "0"])
-            .stdin(std::process::Stdio::piped())
-            .stdout(std::process::Stdio::null())
-            .spawn()
-            .unwrap();
+        let mut child =
+            std::process::Command::new(ringmq_tests::server::example("ringmq-test-consumer"))
+                .args([&site.namesrv(), "billing", "orders", "concurrent", "0"])
+                .stdin(std::process::Stdio::piped())
+                .stdout(std::process::Stdio::null())
+                .spawn()
+                .unwrap();
         until("they share", async || shares()).await;
         child.kill().unwrap();
         child.wait().unwrap();

@@ -10,14 +10,12 @@ use ringmq_tests::wait::until;
 fn a_member_that_was_killed_gives_way_to_another_subscription() {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::new(folder.path(), &[]);
-    let binary = env!("CARGO_BIN_EXE_ringmq-test-consumer");
     site.run(async |client| {
         topic(&client, "orders", 2).await;
         let producer = client.producer("tests").build().await.unwrap();
         let paid = |body: &str| Message::new("orders", body.to_owned()).tag("paid");
         send_all(&producer, [paid("one")]).await;
-        let mut killed =
-            Member::start(binary, &[&site.namesrv(), "billing", "orders", "orderly", "0"]);
+        let mut killed = Member::start(&[&site.namesrv(), "billing", "orders", "orderly", "0"]);
         until("it has a queue", async || killed.has_seen()).await;
         killed.kill();
         // It subscribed to everything, and never left.
