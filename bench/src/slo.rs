@@ -44,8 +44,8 @@ impl Slo {
         (!names.is_empty()).then(|| {
             let names = names.join(", ");
             format!(
-                "{samples} messages in a step at the answer: fewer than 10 lie beyond {names}; use \
-                 a longer --step-duration"
+                "{samples} messages per step at the resulting rate: fewer than 10 lie beyond \
+                 {names}; use a longer --step-duration"
             )
         })
     }
@@ -76,7 +76,8 @@ impl FromStr for Slo {
 }
 
 fn bound(text: &str) -> Result<Bound, String> {
-    let shape = || format!("\"{text}\" is no bound: write one as p99.9<10ms, p50<=1ms or max<1s");
+    let shape =
+        || format!("\"{text}\" is not a valid bound: write one as p99.9<10ms, p50<=1ms or max<1s");
     let (name, rest) = text.trim().split_once('<').ok_or_else(shape)?;
     let (may_equal, limit) = match rest.strip_prefix('=') {
         Some(limit) => (true, limit),
@@ -107,7 +108,7 @@ fn latency(text: &str) -> Result<Duration, String> {
     match text.strip_suffix("us").or_else(|| text.strip_suffix("µs")) {
         Some(number) => {
             let us: f64 =
-                number.trim().parse().map_err(|_| format!("\"{text}\" is no duration"))?;
+                number.trim().parse().map_err(|_| format!("\"{text}\" is not a valid duration"))?;
             Duration::try_from_secs_f64(us / 1e6).map_err(|error| error.to_string())
         }
         None => ringmq_units::duration(text),

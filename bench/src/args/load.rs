@@ -54,7 +54,7 @@ pub struct Watch {
 /// What is sent, and how.
 #[derive(Debug, Clone, Args, Serialize)]
 pub struct Load {
-    /// Messages per second (open loop: sent when due, however slow the answers), or `max`
+    /// Messages per second (open loop: sent when due, however slow the responses), or `max`
     #[arg(long, default_value = "max", value_parser = rate)]
     #[serde(serialize_with = "rate_as_text")]
     pub rate: Rate,
@@ -68,7 +68,7 @@ pub struct Load {
     #[arg(long, value_parser = duration)]
     #[serde(rename = "duration_ms", serialize_with = "as_ms")]
     pub duration: Option<Duration>,
-    /// Leave messages that are due in this time out of the figures [default: 1s, with --count 0s]
+    /// Warm-up time, excluded from the results [default: 1s, with --count 0s]
     #[arg(long, value_parser = duration)]
     #[serde(rename = "warmup_ms", serialize_with = "as_ms")]
     pub warmup: Option<Duration>,
@@ -76,8 +76,8 @@ pub struct Load {
     #[arg(long, default_value_t = 1024, value_parser = body_bytes)]
     #[serde(rename = "size_bytes")]
     pub size: usize,
-    /// Messages in a request: 1 sends single messages (the client may still gather them), more
-    /// sends batches
+    /// Messages in a request: 1 sends single messages (the client may still batch them), more sends
+    /// batches
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub batch: u32,
     /// Durability asked for: `sync` survives power loss

@@ -43,7 +43,7 @@ pub enum Verb {
     Workload(Workload),
     /// Compare result B with result A; exits with 1 if B is worse
     Compare(Compare),
-    /// Measure disk and loopback alone: what the other figures are compared with
+    /// Measure the raw disk and loopback: the baseline for the other results
     Limits(Limits),
     /// Measure the goals of RingMQ again, in a checkout, and write the page of results
     Reproduce(Reproduce),

@@ -25,7 +25,7 @@ pub struct Produce {
     /// Do not read back what was stored
     #[arg(long)]
     pub no_check: bool,
-    /// Measure raw disk and loopback in turns with the load, and print the shares
+    /// Measure raw disk and loopback interleaved with the load, and print the ratios
     #[arg(long)]
     pub with_limits: bool,
     /// What is measured besides.
@@ -47,7 +47,7 @@ pub struct Consume {
     /// Consumer group [default: a new one]
     #[arg(long)]
     pub group: Option<String>,
-    /// Listener calls at a time (push)
+    /// Concurrent listener calls (push)
     #[arg(long, default_value_t = 64)]
     pub concurrency: usize,
     /// Stop after this many messages [default: at the end of the topic]
@@ -73,10 +73,10 @@ pub struct EndToEnd {
     /// Members of the consuming group
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub consumers: u32,
-    /// Listener calls at a time, each consumer
+    /// Concurrent listener calls per consumer
     #[arg(long, default_value_t = 64)]
     pub concurrency: usize,
-    /// Measure raw disk and loopback in turns with the load, and print the shares
+    /// Measure raw disk and loopback interleaved with the load, and print the ratios
     #[arg(long)]
     pub with_limits: bool,
     /// What is measured besides.
@@ -105,7 +105,7 @@ pub struct Sweep {
     /// Highest rate, messages per second
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub max_rate: u64,
-    /// Resolution of the answer
+    /// Resolution of the result
     #[arg(long, default_value = "5%", value_parser = percent)]
     #[serde(rename = "resolution_ratio")]
     pub resolution: f64,
@@ -113,11 +113,11 @@ pub struct Sweep {
     #[arg(long, default_value = "10s", value_parser = duration)]
     #[serde(rename = "step_duration_ms", serialize_with = "in_ms")]
     pub step_duration: Duration,
-    /// Duration of the step that confirms the answer [default: twice a step]
+    /// Duration of the step that confirms the result [default: twice a step]
     #[arg(long, value_parser = duration)]
     #[serde(rename = "confirm_duration_ms", serialize_with = "as_ms")]
     pub confirm_duration: Option<Duration>,
-    /// Leave messages that are due in this time out of the figures of each step
+    /// Warm-up time of each step, excluded from the results
     #[arg(long, default_value = "1s", value_parser = duration)]
     #[serde(rename = "warmup_ms", serialize_with = "in_ms")]
     pub warmup: Duration,
@@ -249,7 +249,7 @@ pub struct Limits {
     /// Directory on the disk to measure
     #[arg(long, default_value = ".", value_name = "DIR")]
     pub dir: PathBuf,
-    /// Duration of each figure
+    /// Duration of each measurement
     #[arg(long, default_value = "3s", value_parser = duration)]
     pub duration: Duration,
     /// Directory for limits.json

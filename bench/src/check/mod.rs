@@ -96,7 +96,7 @@ impl Checker {
                     self.faults.note(
                         |f| &mut f.duplicated,
                         1,
-                        || format!("{} came again at {broker}/{queue}@{offset}", name(&stamp)),
+                        || format!("{} was duplicated at {broker}/{queue}@{offset}", name(&stamp)),
                     );
                     Arrival::Again(stamp)
                 }
@@ -165,7 +165,8 @@ impl Checker {
                     count,
                     || {
                         format!(
-                            "message {sequence} of stream {stream} was acknowledged and never came"
+                            "message {sequence} of stream {stream} was acknowledged but never \
+                             received"
                         )
                     },
                 );

@@ -20,7 +20,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<u8> {
     }
     let comparison = Comparison::of(&before, &after, args.tolerance);
     if comparison.rows.is_empty() {
-        return Err(Usage("the results have no figure in common".to_owned()).into());
+        return Err(Usage("the results have no metric in common".to_owned()).into());
     }
     let list = |names: &[String]| names.join(", ");
     println!("A  {}\nB  {}\n", list(&comparison.before), list(&comparison.after));

@@ -81,7 +81,7 @@ pub(super) fn closing_lines(report: &Report) -> Vec<String> {
     if let Some(generator) = report.generator.as_ref().filter(|generator| generator.saturated) {
         lines.push(format!(
             "generator saturated: {} of {} requests started over 1 ms late, at worst {:.1} ms; \
-             these are not the broker's figures. Lower --rate, or use more --producers",
+             these results do not measure the broker. Lower --rate, or use more --producers",
             grouped(generator.late_requests),
             grouped(generator.requests),
             generator.late_us_max / 1e3

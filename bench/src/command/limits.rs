@@ -25,7 +25,7 @@ pub(super) fn run(args: &Limits) -> anyhow::Result<()> {
     for (name, rate) in rates {
         match rate {
             Some(rate) => println!("{name:<30}{:.2} GB/s", rate / 1e9),
-            None => println!("{name:<30}refused here"),
+            None => println!("{name:<30}not available here"),
         }
     }
     let document = Document::new(environment, limits);

@@ -108,7 +108,7 @@ impl Comparison {
 
     /// For people.
     pub fn table(&self) -> String {
-        let head = ["figure", "A", "B", "B / A", "95 % interval", "verdict"];
+        let head = ["metric", "A", "B", "B / A", "95 % interval", "verdict"];
         table(head, self.rows.iter().map(Row::words), 1..5)
     }
 }

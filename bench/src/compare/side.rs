@@ -87,7 +87,7 @@ impl Side {
             }
             0 => None,
             3 => Some(format!("{name}: the generator was saturated")),
-            _ => Some(format!("{name}: messages were at fault or sends failed")),
+            _ => Some(format!("{name}: messages failed verification or sends failed")),
         };
         self.runs.iter().filter_map(unfit).collect()
     }

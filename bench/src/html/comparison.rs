@@ -25,14 +25,14 @@ pub fn compare_page(
     let mut sections = vec![Section {
         title: "Ratios",
         note: format!(
-            "B / A with 95 % bootstrap intervals; drawn again: {}. Of latencies, left of 1 is better; of \
-             rates, right of it. Worse by up to {:.1} % is no regression. A percentile with fewer than 10 \
-             samples beyond it is not judged.",
+            "B / A with 95 % bootstrap intervals; resampled: {}. Of latencies, left of 1 is \
+             better; of rates, right of it. Worse by up to {:.1} % is no regression. A percentile \
+             with fewer than 10 samples beyond it is not judged.",
             comparison.resampled,
             comparison.tolerance_ratio * 100.0
         ),
         plots: ratios(&comparison.rows).into_iter().collect(),
-        head: vec!["figure", "A", "B", "B / A", "95 % interval", "verdict"],
+        head: vec!["metric", "A", "B", "B / A", "95 % interval", "verdict"],
         rows: comparison.rows.iter().map(|row| row.words().to_vec()).collect(),
         numbers: true,
         words_last: true,

@@ -57,13 +57,13 @@ fn title(report: &Report) -> String {
 fn badges(report: &Report) -> Vec<Badge> {
     let correctness = &report.correctness;
     let mut badges = vec![match (correctness.checked, correctness.is_clean()) {
-        (_, false) => badge("bad", "messages at fault"),
-        (true, true) => badge("good", "nothing lost, duplicated, out of order or damaged"),
+        (_, false) => badge("bad", "messages failed verification"),
+        (true, true) => badge("good", "nothing lost, duplicated, out of order or corrupt"),
         (false, true) => badge("warn", "not read back"),
     }];
     if let Some(generator) = &report.generator {
         badges.push(if generator.saturated {
-            badge("bad", "generator saturated: not the system's figures")
+            badge("bad", "generator saturated: the results do not measure the system")
         } else {
             badge("good", "schedule kept")
         });
@@ -167,8 +167,8 @@ fn rates(report: &Report) -> Option<Section> {
     Some(Section {
         title: "Rate and errors over time",
         note: match failed {
-            0 => "Messages a second; no send failed.".to_owned(),
-            failed => format!("Messages a second; {} failed.", grouped(failed)),
+            0 => "Messages per second; no send failed.".to_owned(),
+            failed => format!("Messages per second; {} failed.", grouped(failed)),
         },
         plots: vec![plot],
         ..Section::default()
@@ -197,8 +197,8 @@ fn cpu(report: &Report) -> Option<Section> {
 fn limits(report: &Report) -> Section {
     let title = "Shares of what disk and loopback do by themselves";
     let Some(limits) = &report.limits else {
-        let note =
-            "Not measured: `ringmq-bench limits` measures them, --with-limits in turns with a run.";
+        let note = "Not measured: `ringmq-bench limits` measures them, --with-limits interleaved \
+                    with a run.";
         return Section { title, note: note.to_owned(), ..Section::default() };
     };
     let row = |share: &Share| {
@@ -207,9 +207,9 @@ fn limits(report: &Report) -> Section {
     };
     Section {
         title,
-        note: format!("Bare figures {}.", limits.words()),
+        note: format!("Baseline {}.", limits.words()),
         plots: share_bars(&report.shares).into_iter().collect(),
-        head: vec!["figure", "RingMQ", "bare", "ratio", "bare is"],
+        head: vec!["metric", "RingMQ", "bare", "ratio", "bare is"],
         rows: report.shares.iter().map(row).collect(),
         numbers: true,
         words_last: true,
@@ -221,7 +221,7 @@ fn sweep(report: &Report) -> Option<Section> {
     Some(Section {
         title: "Steps of the search",
         note: format!(
-            "It ended so: {}. {}What follows is of the last step.",
+            "Result: {}. {}The sections below show the last step.",
             sweep.ended,
             sweep.remark.as_ref().map_or_else(String::new, |remark| format!("{remark}. "))
         ),

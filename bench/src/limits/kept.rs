@@ -68,7 +68,7 @@ impl Used {
     /// Where the figures are from and how old they are.
     pub fn words(&self) -> String {
         if self.source == INTERLEAVED {
-            return "measured in turns with the run".to_owned();
+            return "measured interleaved with the run".to_owned();
         }
         let minutes = since_epoch_ms().saturating_sub(self.measured_at_ms) / 60_000;
         let age = match minutes {

@@ -64,7 +64,7 @@ impl Correctness {
                 grouped(self.acknowledged),
                 grouped(self.received),
                 if self.faults.is_clean() {
-                    "nothing lost, duplicated, out of order or damaged".to_owned()
+                    "nothing lost, duplicated, out of order or corrupt".to_owned()
                 } else {
                     self.faults.to_string()
                 }

@@ -111,8 +111,7 @@ fn ended(answer: Answer) -> String {
             (--min-rate); use more --producers, a larger --batch, or another host"
             .to_owned(),
         Answer::Faulty => {
-            "messages were lost, duplicated, out of order or damaged: no rate is an answer"
-                .to_owned()
+            "messages were lost, duplicated, out of order or corrupt: no rate is valid".to_owned()
         }
     }
 }

@@ -1,6 +1,6 @@
 # Alerts for RingMQ. Made by `ringmq generate prometheus-rules`.
 #
-# They expect that Prometheus collects /metrics of every broker and name server. `manual` names the page and
+# They expect that Prometheus scrapes /metrics of every broker and name server. `manual` names the page and
 # heading that say what an alert means and what to do. `ringmq doctor` finds the same without Prometheus.
 groups:
   - name: ringmq
@@ -9,21 +9,21 @@ groups:
         expr: ringmq_shard_failed > 0
         labels: {severity: critical}
         annotations:
-          summary: A shard of {{ $labels.instance }} does not write after an error of its disk.
+          summary: A shard of {{ $labels.instance }} has stopped writing after a disk error.
           manual: docs/runbook.md#ringmqstopped
       - alert: RingmqRefusesMessages
         expr: ringmq_shard_refuses_messages > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} takes no messages: its disk is full, or it lacks its slaves."
+          summary: "{{ $labels.instance }} rejects messages: its disk is full, or too few replicas are in sync."
           manual: docs/runbook.md#ringmqrefusesmessages
       - alert: RingmqBrokerAway
         expr: max(ringmq_namesrv_brokers_away) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Brokers that are away: {{ $value }}. Messages that only they have are not delivered."
+          summary: "Offline brokers: {{ $value }}. Messages that only they have are not delivered."
           manual: docs/runbook.md#ringmqbrokeraway
       - alert: RingmqSilent
         expr: |-
@@ -32,27 +32,27 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer Prometheus: it stopped, or cannot be reached."
+          summary: "{{ $labels.instance }} cannot be scraped: it is down or unreachable."
           manual: docs/runbook.md#ringmqsilent
       - alert: RingmqTooFewCopies
         expr: sum by (instance) (increase(ringmq_stored_weaker_total[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} stores messages with fewer copies than min_in_sync, or late."
+          summary: "{{ $labels.instance }} stores messages under-replicated (below min_in_sync) or not flushed in time."
           manual: docs/runbook.md#ringmqtoofewcopies
       - alert: RingmqSlaveBehind
         expr: max by (instance) (ringmq_replica_lag_seconds) > 30
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A slave lacks messages for {{ $value }} s, says {{ $labels.instance }}.
+          summary: A slave is {{ $value }} s behind, as reported by {{ $labels.instance }}.
           manual: docs/runbook.md#ringmqslavebehind
       - alert: RingmqDamage
         expr: sum by (instance) (ringmq_unrepaired_bytes) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} bytes on the disk of {{ $labels.instance }} are damaged, and no other broker has them."
+          summary: "{{ $value }} bytes on the disk of {{ $labels.instance }} are corrupt, and no other broker has them."
           manual: docs/runbook.md#ringmqdamage
       - alert: RingmqCertificateExpires
         expr: min by (instance) (ringmq_certificate_expiry_seconds > 0) - time() < 14 * 86400
@@ -65,7 +65,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No majority of the name servers is connected, so no broker is elected if a master is lost.
+          summary: The controller has no quorum of name servers, so no master can be elected if one fails.
           manual: docs/runbook.md#ringmqnoelections
       - alert: RingmqDiskNearlyFull
         expr: ringmq_disk_free_bytes < 2 * ringmq_disk_watermark_bytes
@@ -79,7 +79,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: One in a hundred durable writes of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer.
+          summary: The p99 flush latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqslowdisk
       - alert: RingmqGroupLate
         expr: max by (consumer_group) (ringmq_consumer_lag_seconds) > 600
@@ -92,20 +92,20 @@ groups:
         expr: sum(increase(ringmq_dead_letters_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Messages used up their attempts and went to the dead letters.
+          summary: Messages exhausted their retries and moved to a dead-letter topic.
           manual: docs/runbook.md#ringmqdeadletters
       - alert: RingmqOpenTransactions
         expr: sum(increase(ringmq_transactions_given_up_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: No producer knows how some transactions end.
+          summary: Some transactions are still unresolved after the last check-back.
           manual: docs/runbook.md#ringmqopentransactions
       - alert: RingmqClock
         expr: max by (instance) (ringmq_clock_ahead_seconds) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The clock of {{ $labels.instance }} leapt ahead by {{ $value | humanizeDuration }}.
+          summary: The clock of {{ $labels.instance }} jumped ahead by {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqclock
       - alert: RingmqFault
         expr: sum by (instance) (increase(ringmq_stalled_fetches_total[10m])) > 0

@@ -92,15 +92,17 @@ fn advise(kind: ErrorKind) -> (Exit, &'static str) {
             Exit::NotFound,
             "`ringmq topic ls` and `ringmq group ls` list what exists, `ringmq topic create` creates a topic",
         ),
-        K::Denied => (Exit::Denied, "ask the administrator of the cluster for this right"),
+        K::Denied => (Exit::Denied, "ask the administrator of the cluster for this permission"),
         // `connect` has other advice when there is no cluster at all.
         K::Unreachable => (
             Exit::Unreachable,
-            "`ringmq cluster status` shows which brokers answer; repeat the command when all do",
+            "`ringmq cluster status` shows which brokers are reachable; repeat the command when \
+             all are",
         ),
         K::Timeout | K::Unknown => (
             Exit::Unreachable,
-            "repeat the command with a longer --timeout; `ringmq cluster status` shows which brokers answer",
+            "repeat the command with a longer --timeout; `ringmq cluster status` shows which \
+             brokers are reachable",
         ),
         K::Busy | K::WindowFull => (
             Exit::Failed,
@@ -117,7 +119,8 @@ fn advise(kind: ErrorKind) -> (Exit, &'static str) {
         ),
         K::BadFilter => (
             Exit::Usage,
-            "put strings in single quotes and names of properties in none: \"region = 'eu' AND amount > 100\"",
+            "put strings in single quotes, and do not quote property names: \"region = 'eu' AND \
+             amount > 100\"",
         ),
         K::Fenced => (
             Exit::Failed,

@@ -24,7 +24,7 @@ pub enum Form {
     Table,
     /// All columns
     Wide,
-    /// JSON with raw numbers, for programs
+    /// JSON with raw numbers, for scripts
     Json,
 }
 

@@ -45,7 +45,7 @@ pub fn new(user: &str, file: Option<&Path>) -> Result<String, Failure> {
         Some(file) => read(file)?,
         None => {
             let password = typed(&format!("New password of {user}: "))?;
-            if typed("The same again: ")? != password {
+            if typed("Repeat the password: ")? != password {
                 return Err(Failure::new("the two passwords differ", "repeat the command"));
             }
             password

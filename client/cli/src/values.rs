@@ -158,7 +158,9 @@ fn limit<T: Default + PartialEq>(
         return Ok(T::default());
     }
     match read(text)? {
-        zero if zero == T::default() => Err("a limit is above 0; `none` takes it away".to_owned()),
+        zero if zero == T::default() => {
+            Err("a limit must be above 0; `none` removes it".to_owned())
+        }
         limit => Ok(limit),
     }
 }

@@ -543,7 +543,7 @@ fn a_pop_that_waits_takes_only_what_it_prints() {
     dev.produce_lines("t", "one\n", &[]);
     let output = dev.run(&["group", "pop", "g", "--topic", "t"]);
     let told = String::from_utf8(output.stderr).expect("text");
-    assert!(told.contains("1 message will go to the dead letters after 30s"), "{told}");
+    assert!(told.contains("1 message will go to the dead-letter topic after 30s"), "{told}");
     dev.stop(Signal::TERM);
 }
 
@@ -669,7 +669,7 @@ fn a_second_dev_on_the_same_data_or_port_is_refused() {
 
 #[test]
 fn a_taken_port_of_the_gateway_costs_a_warning() {
-    warns("--gateway-port", "RocketMQ clients cannot connect");
+    warns("--gateway-port", "RocketMQ, MQTT and JMS clients cannot connect");
     warns("--grpc-port", "RocketMQ's gRPC clients cannot connect");
     warns("--mqtt-port", "MQTT clients cannot connect");
     warns("--amqp-port", "JMS clients cannot connect");

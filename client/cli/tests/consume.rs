@@ -159,7 +159,7 @@ async fn the_end_is_found_behind_messages_that_a_filter_leaves_out() {
     let output = ended(child).await;
     assert!(output.status.success() && output.stdout.is_empty());
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("left out count as consumed for the group g"), "{said}");
+    assert!(said.contains("do not match the filter count as consumed for the group g"), "{said}");
     assert_eq!(committed(&fake), Some(10));
 }
 
@@ -182,7 +182,7 @@ async fn what_was_missed_is_a_line_for_each_range_and_damage_is_a_failure() {
     assert_eq!(
         said,
         "t/a/0: offsets 40 to 99 are damaged on the broker's disk\n\
-         error: missed 60 damaged messages in 1 range\n"
+         error: missed 60 corrupt messages in 1 range\n"
     );
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 20);
 }
@@ -290,7 +290,7 @@ async fn messages_on_a_broker_that_is_away_are_said_to_be_missing() {
     let output = ended(consume(&fake, &["-q"]).spawn().unwrap()).await;
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{said}");
-    assert_eq!(said, "b is away: messages of t there are not shown\n");
+    assert_eq!(said, "b is offline: messages of t there are not shown\n");
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 10);
 }
 

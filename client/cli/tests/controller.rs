@@ -99,7 +99,7 @@ fn the_controller_is_shown_and_another_master_asked_for() {
     assert!(text(&refused.stderr).contains("--accept-loss"), "{}", text(&refused.stderr));
     let unknown = run(address, &["failover", "nope"]);
     assert_eq!(unknown.status.code(), Some(3));
-    assert!(text(&unknown.stderr).contains("lists the sets"), "{}", text(&unknown.stderr));
+    assert!(text(&unknown.stderr).contains("lists the replica sets"), "{}", text(&unknown.stderr));
 
     // The master has sent nothing since.
     let silent = |what: &str| {
@@ -113,7 +113,7 @@ fn the_controller_is_shown_and_another_master_asked_for() {
             std::thread::sleep(Duration::from_millis(100));
         }
     };
-    silent("its master is silent, and no other broker is in sync");
+    silent("its master is unreachable, and no other broker is in sync");
     register(address, 1, 0);
     register(address, 0, 7);
     ask(address, Opcode::ChangeInSync, |fbb| {
@@ -121,7 +121,7 @@ fn the_controller_is_shown_and_another_master_asked_for() {
         let args = ChangeInSyncArgs { set, epoch: 7, version: 1, replica: 1, id: 6, add: true };
         ChangeInSync::create(fbb, &args)
     });
-    silent("its master is silent, and replica 1, which is in sync, does not answer");
+    silent("its master is unreachable, and replica 1, which is in sync, is unreachable");
     server.stop().expect("it stops");
 }
 

@@ -183,7 +183,7 @@ fn a_flipped_bit_is_named_and_a_torn_tail_forgiven() {
     assert_eq!(ringmq(&["log", "inspect", left.data()]).status.code(), Some(0), "no payloads read");
     let dump = ringmq(&["log", "dump", left.segment()]);
     assert_eq!(dump.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&dump.stdout).contains("(in a damaged unit)"));
+    assert!(String::from_utf8_lossy(&dump.stdout).contains("(in a corrupt unit)"));
 }
 
 #[test]

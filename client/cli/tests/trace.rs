@@ -60,7 +60,7 @@ fn a_traced_message_shows_its_way() {
     let produced = dev.run(&["topic", "produce", "orders", "--count", "1", "--trace"]);
     let text = String::from_utf8_lossy(&produced.stderr);
     assert!(
-        produced.status.success() && text.contains("1 report for `message trace` dropped"),
+        produced.status.success() && text.contains("1 trace event for `message trace` dropped"),
         "{text}"
     );
     dev.stop(Signal::TERM);

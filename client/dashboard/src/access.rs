@@ -77,11 +77,11 @@ pub(crate) async fn visitor(headers: &HeaderMap, app: &App) -> Result<Visitor, R
     if !is_guarded && has_strangers(config) {
         return Err(Refusal::Denied(match seen.snapshot {
             Some(_) => Trouble::denied(
-                "This cluster asks nobody for a password",
-                "Others can reach this dashboard, so it serves only users: set access = \"on\" on the servers, \
-                 or start the dashboard with --insecure.",
+                "This cluster does not require authentication",
+                "Others can reach this dashboard, so it requires authentication: set access = \
+                 \"on\" on the servers, or start the dashboard with --insecure.",
             ),
-            None => Trouble::away("The cluster does not answer", "Try again in a moment."),
+            None => Trouble::away("The cluster is unreachable", "Try again in a moment."),
         }));
     }
     Ok(Visitor {
@@ -111,7 +111,7 @@ impl Visitor {
         }
         Err(Trouble::new(
             StatusCode::FORBIDDEN,
-            "Nothing was changed: the page was too old",
+            "Nothing was changed: the page has expired",
             "Go back, load the page again, and repeat the change.",
         ))
     }

@@ -115,7 +115,7 @@ fn find(known: &Known<'_>) -> Cause {
         .unwrap_or_else(|| {
             Cause::new(
                 "The cause is not visible from here".to_owned(),
-                "is late, and the cause is not visible from here",
+                "is lagging, and the cause is not visible from here",
                 "Check the consumers' logs.",
             )
             .look("See consumers", consumers_of(known))

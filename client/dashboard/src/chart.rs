@@ -113,7 +113,7 @@ impl Chart {
             _ => None,
         };
         if let Some(limit) = limit {
-            let name = format!("late after {}", text::span(limit));
+            let name = format!("lag threshold {}", text::span(limit));
             keys.push(Key { name, tone: "limit", now: String::new() });
         }
         let limit = limit.map(|limit| limit.as_secs_f64());

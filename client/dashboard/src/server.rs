@@ -171,12 +171,13 @@ pub async fn start(mut config: Config) -> anyhow::Result<Running> {
     let listen = config.listen;
     ensure!(
         listen.ip().is_loopback() || config.insecure || config.certificate.is_some(),
-        "everybody on the network could read messages and passwords on their way to {listen}: listen on 127.0.0.1, \
-         name a certificate with --https-cert and --https-key, or add --insecure if the network is trusted"
+        "anyone on the network could read messages and passwords in transit to {listen}: listen \
+         on 127.0.0.1, name a certificate with --https-cert and --https-key, or add --insecure if \
+         the network is trusted"
     );
-    ensure!(!config.late_after.is_zero(), "groups are late after more than no time: --late-after");
-    ensure!(!config.idle.is_zero(), "visitors stay signed in for more than no time: --idle");
-    ensure!(config.sessions_max > 0, "at least one visitor can sign in: --sessions");
+    ensure!(!config.late_after.is_zero(), "--late-after must be greater than 0");
+    ensure!(!config.idle.is_zero(), "--idle must be greater than 0");
+    ensure!(config.sessions_max > 0, "--sessions must be at least 1");
     config.base_path = match config.base_path.trim_matches('/') {
         "" => String::new(),
         path => format!("/{path}"),
@@ -184,7 +185,7 @@ pub async fn start(mut config: Config) -> anyhow::Result<Running> {
     let tls = match config.certificate.clone() {
         Some((cert, key)) => {
             let files = TlsFiles { cert: Some(cert), key: Some(key), ..TlsFiles::default() };
-            tls::Tls::load(files).context("browsers cannot be served with https")?
+            tls::Tls::load(files).context("cannot serve HTTPS")?
         }
         None => None,
     };
@@ -242,7 +243,7 @@ async fn answer(app: &App, request: Request, takes_gzip: bool) -> Response {
     let (parts, body) = request.into_parts();
     let is_post = parts.method == Method::POST;
     let read_only = || {
-        let text = "this dashboard only reads: use GET, or start it with --writable\n";
+        let text = "this dashboard is read-only: use GET, or start it with --writable\n";
         (StatusCode::METHOD_NOT_ALLOWED, text).into_response()
     };
     if !is_post && ![Method::GET, Method::HEAD].contains(&parts.method) {

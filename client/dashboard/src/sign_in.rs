@@ -64,7 +64,7 @@ fn note(app: &App) -> String {
         None => "Start the dashboard again with the right one.",
     };
     let since = text::time(since);
-    format!("The cluster has refused this dashboard's own password since {since}. {advice}")
+    format!("The cluster has rejected this dashboard's own password since {since}. {advice}")
 }
 
 /// Takes what was typed.
@@ -72,7 +72,7 @@ pub(crate) async fn take(app: &App, ask: &Ask, headers: &HeaderMap, form: &Form)
     let name = form.get("user");
     if form.exact("token") != &*app.token {
         // A page from before a restart, or from elsewhere.
-        return page(app, ask, name, "This page was too old. Sign in again.");
+        return page(app, ask, name, "This page has expired. Sign in again.");
     }
     let login =
         Login { name: name.to_owned(), password: form.exact("password").to_owned(), file: None };
@@ -83,7 +83,7 @@ pub(crate) async fn take(app: &App, ask: &Ask, headers: &HeaderMap, form: &Form)
         },
         Err(Unknown::Wrong) => page(app, ask, name, "Wrong name or password"),
         Err(Unknown::Away(why)) => {
-            page(app, ask, name, &format!("Nobody can check your password at the moment: {why}"))
+            page(app, ask, name, &format!("Your password cannot be checked at the moment: {why}"))
         }
     }
 }

@@ -52,9 +52,9 @@ impl Strip {
         }
         let (all, count) = (delays.len(), delays.iter().filter(|delay| **delay > limit).count());
         let label = match (count, all) {
-            (0, 1) => "1 queue on time".to_owned(),
-            (0, _) => format!("{all} queues on time"),
-            _ => format!("{count} of {all} queues late"),
+            (0, 1) => "1 queue keeping up".to_owned(),
+            (0, _) => format!("{all} queues keeping up"),
+            _ => format!("{count} of {all} queues lagging"),
         };
         Strip { width: shown.len().max(1) * step, height, label, other, late }
     }
@@ -69,7 +69,7 @@ mod tests {
         let delays = [Duration::from_millis(20), Duration::from_secs(90)];
         let drawn = Strip::small(&delays, Duration::from_secs(60)).to_string();
         assert!(drawn.contains(r#"<path class="late" d="M7.5 16v-16"/>"#), "{drawn}");
-        assert!(drawn.contains("1 of 2 queues late"), "{drawn}");
+        assert!(drawn.contains("1 of 2 queues lagging"), "{drawn}");
         let many = Strip::small(&[Duration::ZERO; 100], Duration::from_secs(60));
         assert_eq!(many.width, BARS_MAX * 5);
     }

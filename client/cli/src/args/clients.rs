@@ -14,7 +14,7 @@ pub struct Clients {
     /// Only clients that are connected to this broker
     #[arg(long, value_name = "NAME")]
     pub broker: Option<String>,
-    /// Show at most this many
+    /// Maximum number of clients to show
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: u32,
 }

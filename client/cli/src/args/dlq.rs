@@ -8,11 +8,11 @@ use ringmq::MessageId;
 /// `dlq`.
 #[derive(Debug, Subcommand)]
 pub enum DlqVerb {
-    /// List the groups that have dead letters, with the number of letters
+    /// List the groups that have dead letters, with their counts
     Ls,
     /// Show a group's dead letters: where each came from, its attempts, and its last error
     Show(Show),
-    /// Send dead letters again to their original topic; they also stay among the dead letters
+    /// Resend dead letters to their original topic; they also stay in the dead-letter topic
     Resend(Resend),
     /// Write a group's dead letters as JSON, one per line
     Export(Export),
@@ -23,7 +23,7 @@ pub enum DlqVerb {
 pub struct Show {
     /// The group
     pub group: String,
-    /// Show at most this many, the newest ones
+    /// Maximum number of dead letters to show, the newest ones
     #[arg(long, default_value = "32", value_name = "N")]
     pub max: usize,
 }

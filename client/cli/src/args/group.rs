@@ -18,7 +18,7 @@ pub enum GroupVerb {
     },
     /// Create a group; consumers also create a group that does not exist
     Create(Change),
-    /// Change a group's settings; the ones you do not name stay
+    /// Change a group's settings; omitted settings are unchanged
     #[command(mut_args(super::without_default))]
     Alter(Change),
     /// Show a group's settings
@@ -33,20 +33,20 @@ pub enum GroupVerb {
         /// With an SQL filter, examine at most this many messages per queue [default: 10 million]
         #[arg(long, value_name = "N")]
         at_most: Option<u64>,
-        /// Say why the group is late if its oldest message has waited longer than this
+        /// Explain the lag if the oldest unconsumed message is older than this
         #[arg(long, value_name = "TIME", default_value = "1m", value_parser = values::duration)]
         late_after: Duration,
     },
-    /// Receive messages one by one, as one more member of the group
+    /// Pop messages one by one, as an additional member of the group
     Pop(Pop),
     /// Show a group's members, with their subscriptions and queues
     Members {
         /// The group
         group: String,
     },
-    /// Move a group's offsets, on one topic or on all topics that it consumes
+    /// Reset a group's offsets, on one topic or on all topics that it consumes
     Reset(Reset),
-    /// Delete a group, its offsets, and its messages that wait for another attempt
+    /// Delete a group, its offsets and its pending retries
     Rm {
         /// The group
         group: String,
@@ -64,20 +64,20 @@ pub struct Change {
     /// After this many failed attempts, a message becomes a dead letter [default: 16]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub max_attempts: Option<u16>,
-    /// Shortest time for which simple consumers hide a message, 1s to 12h [default: 10s]
+    /// Minimum invisible time for simple consumers, 1s to 12h [default: 10s]
     #[arg(long, value_parser = values::duration, value_name = "TIME")]
     pub shortest_invisible: Option<Duration>,
-    /// Pauses after failed attempts, as in 10s,30s,1m; the last one repeats [default:
+    /// Retry backoff after each failed attempt, as in 10s,30s,1m; the last one repeats [default:
     /// 10s,30s,1m,...,2h]
-    #[arg(long, value_parser = values::duration, value_delimiter = ',', value_name = "PAUSES")]
+    #[arg(long, value_parser = values::duration, value_delimiter = ',', value_name = "TIMES")]
     pub retry_pauses: Vec<Duration>,
-    /// Pause after the first failed attempt, if pauses are to grow by a factor
+    /// Initial backoff, for exponential backoff
     #[arg(long, value_parser = values::duration, conflicts_with = "retry_pauses", requires = "retry_longest")]
     pub retry_first: Option<Duration>,
-    /// Factor by which the pause grows, in percent: 200 doubles it
+    /// Backoff multiplier, in percent: 200 doubles it
     #[arg(long, default_value = "200", value_name = "PERCENT", requires = "retry_first")]
     pub retry_factor: u32,
-    /// Longest pause
+    /// Maximum backoff
     #[arg(long, value_parser = values::duration, requires = "retry_first")]
     pub retry_longest: Option<Duration>,
 }
@@ -102,8 +102,8 @@ pub struct Pop {
     /// Stop after this many messages
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub count: u64,
-    /// Hide the messages from the rest of the group for this long, then redeliver them unless
-    /// acknowledged; 10s to 12h, or less if the group's --shortest-invisible allows it
+    /// Invisible time, after which unacknowledged messages are redelivered; 10s to 12h, or less if
+    /// the group's --shortest-invisible allows it
     #[arg(long, value_name = "TIME", value_parser = values::duration, default_value = "30s")]
     pub invisible: Duration,
     /// Wait this long for the first message
@@ -123,7 +123,7 @@ pub struct Pop {
     /// others count as consumed
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "tags")]
     pub sql: Option<String>,
-    /// Leave messages that the filter does not select to members with other filters, instead of
+    /// Leave messages that do not match the filter to members with other filters, instead of
     /// counting them as consumed
     #[arg(long)]
     pub keep_unwanted: bool,

@@ -12,25 +12,25 @@ pub enum LogVerb {
         /// A broker's data directory, or one shard's folder in it
         dir: PathBuf,
     },
-    /// Read and check every byte; exits with 1 if durable data is damaged
+    /// Verify all checksums; exits with 1 if durable data is corrupt
     Verify {
         /// A broker's data directory, or one shard's folder in it
         dir: PathBuf,
     },
-    /// Back up a broker's data directory, also while the broker runs, and check every byte
+    /// Back up and verify a broker's data directory, even while the broker is running
     Copy(Copy),
-    /// Compare the logs of two brokers of a set; exits with 1 if they differ
+    /// Compare the logs of two brokers of a replica set; exits with 1 if they differ
     Diff {
         /// Data directory of one broker, or one shard's folder in it
         first: PathBuf,
-        /// The same of the other
+        /// Data directory or shard folder of the other broker
         second: PathBuf,
     },
-    /// Take what is damaged in a stopped broker's log from another broker of its set
+    /// Repair corrupt ranges in a stopped broker's log from another broker of its replica set
     Repair {
         /// The broker's data directory
         dir: PathBuf,
-        /// HOST:PORT of a broker with the same name that runs
+        /// HOST:PORT of a running broker of the same replica set
         #[arg(long, value_name = "HOST:PORT")]
         from: String,
     },
@@ -43,7 +43,7 @@ pub enum LogVerb {
 pub struct Copy {
     /// A broker's data directory
     pub from: PathBuf,
-    /// Directory for the copy: a new or an empty one
+    /// Destination directory; must be new or empty
     pub to: PathBuf,
 }
 

@@ -11,12 +11,11 @@ use crate::values::{self, Place};
 pub enum MessageVerb {
     /// Show one message
     Get(Get),
-    /// Show when a traced message was sent, stored and delivered, to whom and with which result
-    #[command(
-        after_help = "Clients report a message only if they trace it: ClientBuilder::trace(0.01) in a program,
+    /// Show the trace of a message: when it was sent, stored and delivered, and with which result
+    #[command(after_help = "Clients trace messages only if tracing is on: \
+                      ClientBuilder::trace(0.01) in an application,
 \
-                      or --trace for `topic produce` and `topic consume`."
-    )]
+                      or --trace for `topic produce` and `topic consume`.")]
     Trace {
         /// Id of the message, or its stored id as in broker-a/0003-00000000000a1b2c
         #[arg(value_parser = values::message)]
@@ -24,7 +23,7 @@ pub enum MessageVerb {
     },
     /// Show a topic's messages with a certain key, the newest first
     Find(Find),
-    /// Send a message again to its original topic, under the same id
+    /// Resend a message to its original topic, with the same id
     Resend {
         /// Id of the message, or its stored id as in broker-a/0003-00000000000a1b2c
         #[arg(value_parser = values::message)]
@@ -86,7 +85,7 @@ pub struct Find {
     /// Only messages stored before this time
     #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]
     pub until: Option<Place>,
-    /// Show at most this many, the newest ones
+    /// Maximum number of messages to show, the newest ones
     #[arg(long, default_value = "32", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub max: u32,
     /// Format of each message, as for `topic consume` [default: a table]

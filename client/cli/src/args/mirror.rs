@@ -7,13 +7,13 @@ use clap::Args;
 pub struct Mirror {
     /// Name servers of the RocketMQ cluster: host:port, separated by `;`
     pub from: String,
-    /// Topic to copy; may be repeated. Without it: all, but those that RocketMQ keeps for itself
+    /// Topic to copy; may be repeated [default: all except RocketMQ's system topics]
     #[arg(long = "topic", value_name = "TOPIC")]
     pub topics: Vec<String>,
-    /// End when everything is copied that is there at the start
+    /// Exit after copying all messages that exist at the start
     #[arg(long)]
     pub until_end: bool,
-    /// Leave out messages that are beyond the limits of this cluster, and name each
+    /// Skip messages that exceed the limits of this cluster, and report each one
     #[arg(long)]
     pub skip_invalid: bool,
 }

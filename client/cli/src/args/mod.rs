@@ -77,17 +77,17 @@ pub struct Global {
     /// Connect as this user [env: RINGMQ_USER]
     #[arg(id = "connect_as", long = "user", global = true, value_name = "NAME")]
     pub user: Option<String>,
-    /// File with its password in the first line; `-`: stdin; without it you are asked [env:
+    /// File with the password on its first line, or `-` for stdin; prompts if omitted [env:
     /// RINGMQ_PASSWORD_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
     /// Format of the output
     #[arg(short, long, global = true, value_enum, default_value_t = Form::Table, value_name = "FORM")]
     pub output: Form,
-    /// Encrypt connections: file with the authorities of the servers, or `system` [env: RINGMQ_TLS_CA]
+    /// Use TLS: file with the CA certificates to trust, or `system` [env: RINGMQ_TLS_CA]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// File with this client's certificate, for servers that ask for one [env: RINGMQ_TLS_CERT]
+    /// Client certificate file, for mutual TLS [env: RINGMQ_TLS_CERT]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
     /// File with the private key of that certificate [env: RINGMQ_TLS_KEY]
@@ -141,9 +141,9 @@ pub enum Noun {
     /// Find what needs attention in the cluster, and say what to do first
     #[command(after_help = "Exits with 1 if something needs attention.")]
     Doctor,
-    /// Show topics, groups and shards by load, again and again
+    /// Live view of topics, groups and shards by load
     Top(Top),
-    /// Write one file for a report of a fault: state, settings and figures, without messages
+    /// Write a support bundle for a bug report: state, settings and metrics, without messages
     Bundle(Bundle),
     /// Show and change the settings of running brokers
     #[command(subcommand)]
@@ -157,22 +157,22 @@ pub enum Noun {
     /// Create, show, change and reset consumer groups
     #[command(subcommand)]
     Group(GroupVerb),
-    /// Find messages by id, key or queue, and send them again
+    /// Find, trace and resend messages by id, key or queue
     #[command(subcommand)]
     Message(MessageVerb),
-    /// Show, resend and export dead letters: messages that used up their attempts
+    /// Show, resend and export dead letters: messages that exhausted their attempts
     #[command(subcommand)]
     Dlq(DlqVerb),
     /// List and recall delayed messages
     #[command(subcommand)]
     Timer(TimerVerb),
-    /// List open transactions, and end those that no producer ends
+    /// List open transactions, and commit or roll them back
     #[command(subcommand)]
     Tx(TxVerb),
     /// Create, change and delete users
     #[command(subcommand)]
     User(UserVerb),
-    /// Say what users may do
+    /// Manage ACLs: the permissions of users
     #[command(subcommand)]
     Acl(AclVerb),
     /// Inspect, verify and back up a broker's files
@@ -183,17 +183,17 @@ pub enum Noun {
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
     Bench(Bench),
-    /// Find settings of this host that cost latency
+    /// Find host settings that increase latency
     #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Tune(TuneVerb),
-    /// Serve web pages that show which groups are late, why, and where messages are
+    /// Serve the web dashboard: consumer lag and its causes, topics, messages and brokers
     Dashboard(Dashboard),
     /// Copy topics of a RocketMQ cluster into this one, while both are in use
     #[cfg(target_os = "linux")]
-    #[command(after_help = "Start it again after any interruption: it continues where it was.")]
+    #[command(after_help = "Run it again after an interruption: it resumes where it stopped.")]
     Mirror(Mirror),
-    /// Generate files for other programs: settings, certificates, systemd, Prometheus, shells, man
+    /// Generate files: settings, certificates, systemd units, alerts, completions, man pages
     #[command(subcommand)]
     Generate(GenerateVerb),
 }
@@ -215,47 +215,50 @@ impl Noun {
 /// `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterVerb {
-    /// Show the state and figures of every broker
+    /// Show the state and statistics of every broker
     #[command(
-        after_help = "Exit codes: 0 all brokers take messages, 1 a broker refuses messages or cannot write,
+        after_help = "Exit codes: 0 all brokers accept messages, 1 a broker rejects messages or \
+                      cannot write,
 \
-                      5 a broker is away or does not answer."
+                      5 a broker is offline or unreachable."
     )]
     Status,
     /// List the brokers that are connected to the name servers
     Brokers,
-    /// Show who is connected: producers, consumers, their groups and what they consume
+    /// List connected clients: producers, consumers, their groups and subscriptions
     Clients(Clients),
-    /// Show the controller: its name servers, and which broker of each set leads
+    /// Show the controller: its name servers, and the master of each replica set
     #[command(
-        after_help = "Exit codes: 0 the controller can elect masters, 5 it has no majority of its name servers."
+        after_help = "Exit codes: 0 the controller can elect masters, 5 it has no quorum of \
+                      name servers."
     )]
     Controller,
-    /// Let another broker of a set lead
+    /// Fail over to another broker of a replica set
     Failover {
-        /// Name of the set, which is the name of its brokers
+        /// Name of the replica set, which is the name of its brokers
         set: String,
-        /// Number of the replica that is to lead [default: the best one]
+        /// Number of the replica that becomes the master [default: the best one]
         #[arg(long, value_name = "REPLICA")]
         to: Option<u32>,
-        /// Also take a replica that may lack acknowledged messages, if no other can lead
+        /// Allow a replica that may be missing acknowledged messages, if no other can be elected
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Show which brokers of a set are in sync: they have every acknowledged message
+    /// Show the in-sync replicas of a replica set: those with every acknowledged message
     #[command(
-        after_help = "--alone is for the case that a slave and a majority of the name servers are lost at the same time: \
-                      nobody can take the slave out of the set then, and its master waits for it. Use it only if the \
-                      other brokers are down. New messages have one copy until the name servers run again."
+        after_help = "Use --alone when a slave and a majority of the name servers are lost at the \
+                      same time: the controller cannot remove the slave from the in-sync \
+                      replicas, so the master waits for it. Use it only if the other brokers are \
+                      down. New messages are not replicated until the name servers are back."
     )]
     Isr {
-        /// Name of the set, which is the name of its brokers
+        /// Name of the replica set, which is the name of its brokers
         set: String,
-        /// Let the master go on without its slaves, while the controller has no majority
+        /// Let the master continue without its slaves while the controller has no quorum
         #[arg(long)]
         alone: bool,
     },
-    /// Take a broker out of service: it takes no new messages or topics, and can still be read
+    /// Take a broker out of service: it accepts no new messages or topics, and can still be read
     Drain {
         /// Name of the broker
         broker: String,
@@ -265,28 +268,28 @@ pub enum ClusterVerb {
         /// Name of the broker
         broker: String,
     },
-    /// Make the master of a set a slave, after its slaves have everything
+    /// Demote the master of a replica set to a slave, after its slaves have caught up
     Demote {
-        /// Name of the set
+        /// Name of the replica set
         broker: String,
     },
-    /// Make a slave the master of its set
+    /// Promote a slave to master of its replica set
     Promote {
-        /// Name of the set
+        /// Name of the replica set
         broker: String,
-        /// Number of the slave, as `cluster status` shows it (default: the one that has most of the
+        /// Number of the slave, as `cluster status` shows it (default: the one with the longest
         /// log)
         #[arg(long, value_name = "N")]
         number: Option<u32>,
-        /// Promote it even if another broker may have more messages, which are lost then
+        /// Promote it even if another broker may have more messages; those messages are lost
         #[arg(long)]
         force: bool,
     },
-    /// Forget a broker that is away and will not return, so that clients stop waiting for it
+    /// Forget an offline broker that will not return, so that clients stop waiting for it
     Forget {
         /// Name of the broker
         broker: String,
-        /// Only this replica of its set, as `cluster controller` shows it
+        /// Only this replica of the replica set, as `cluster controller` shows it
         #[arg(long, value_name = "N")]
         number: Option<u32>,
     },
@@ -300,17 +303,17 @@ pub enum GenerateVerb {
         /// The shell
         shell: clap_complete::Shell,
     },
-    /// Make an authority, and certificates for servers and clients: for tests and first steps
+    /// Generate a CA, and server and client certificates, for tests and getting started
     Certificates(Certificates),
-    /// Make the secret by which the servers of a cluster know each other (cluster_key_file)
+    /// Generate the shared secret with which servers authenticate each other (cluster_key_file)
     #[cfg(target_os = "linux")]
     ClusterKey {
         /// The file, which must not exist; give each server a copy
         file: PathBuf,
     },
-    /// Print alerts for Prometheus, as in `ringmq generate prometheus-rules > ringmq.yml`
+    /// Print Prometheus alerting rules, as in `ringmq generate prometheus-rules > ringmq.yml`
     PrometheusRules,
-    /// Print a dashboard for Grafana, for its `Import`
+    /// Print a Grafana dashboard, ready to import
     GrafanaDashboard,
     /// Print a systemd unit for a server
     Systemd {
@@ -345,7 +348,7 @@ pub enum Server {
 pub struct Certificates {
     /// Directory for the files; none is overwritten
     pub dir: PathBuf,
-    /// Sign with the ca.pem and ca.key in this directory, instead of a new authority
+    /// Sign with the ca.pem and ca.key in this directory, instead of a new CA
     #[arg(long, value_name = "DIR")]
     pub authority: Option<PathBuf>,
     /// Host name or IP address by which servers are reached, besides localhost; may be repeated

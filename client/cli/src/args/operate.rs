@@ -13,10 +13,10 @@ pub struct Top {
     /// Show one table and exit
     #[arg(long)]
     pub once: bool,
-    /// Time between two looks, from which the rates follow
+    /// Refresh interval, over which rates are calculated
     #[arg(long, default_value = "2s", value_parser = values::duration)]
     pub every: Duration,
-    /// Most rows of each kind
+    /// Maximum number of rows in each table
     #[arg(long, default_value_t = 10, value_name = "N")]
     pub rows: usize,
 }
@@ -30,7 +30,7 @@ pub struct Bundle {
     /// Add the end of this log file; may be repeated
     #[arg(long, value_name = "FILE")]
     pub log: Vec<PathBuf>,
-    /// Data directory of a broker on this host, whose disk is looked at
+    /// Data directory of a broker on this host, to include checks of its disk
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
 }
@@ -49,9 +49,10 @@ pub enum ConfigVerb {
         #[arg(long)]
         set: bool,
     },
-    /// Change settings of a running broker, and keep the changes over restarts
+    /// Change settings of a running broker; the changes persist across restarts
     #[command(
-        after_help = "The value `default` takes a change back. With several brokers of this name, all of them change.\n\
+        after_help = "The value `default` reverts a change. A change applies to all brokers of \
+                      the replica set.\n\
                       A time needs its unit. If messages would be kept for much less time, the command asks first.\n\
                       `ringmq config show BROKER -o wide` says which settings can change while a broker runs."
     )]
@@ -65,7 +66,7 @@ pub enum ConfigVerb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Turn a broker.conf of RocketMQ into settings for ringmq-broker, and name what has no equal
+    /// Convert a RocketMQ broker.conf to ringmq-broker settings, and list keys with no equivalent
     #[cfg(target_os = "linux")]
     Import {
         /// The file

@@ -14,7 +14,7 @@ use crate::values;
 pub enum Flush {
     /// When it survives power loss
     Sync,
-    /// When the device has taken it
+    /// When it is written to the device, before the flush
     Async,
 }
 
@@ -58,7 +58,7 @@ pub struct Dev {
     /// Address to listen on; any other than loopback needs --insecure
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST), value_name = "IP")]
     pub listen: IpAddr,
-    /// Serve everyone who can reach the address, without authentication
+    /// Allow non-loopback addresses without authentication
     #[arg(long)]
     pub insecure: bool,
     /// HOST or HOST:PORT at which clients reach the broker [default: the host at which they reach
@@ -68,8 +68,8 @@ pub struct Dev {
     /// Port of the name server; 0 picks a free one
     #[arg(long, default_value_t = 9876)]
     pub namesrv_port: u16,
-    /// Number of brokers, each a process of its own with a copy of every message. If one is killed,
-    /// another leads
+    /// Number of brokers, each a separate process that replicates every message. If the master is
+    /// killed, another broker takes over
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=5), value_name = "N")]
     pub brokers: u16,
     /// Port of the broker; 0 picks a free one. More brokers take the next ports
@@ -89,7 +89,7 @@ pub struct Dev {
     /// Port for MQTT clients; 0 switches it off [default: 1883, or a free one with --broker-port 0]
     #[arg(long)]
     pub mqtt_port: Option<u16>,
-    /// Topics for names of MQTT, as in 'orders/#=orders;#=mqtt'
+    /// Mapping of MQTT topics to RingMQ topics, as in 'orders/#=orders;#=mqtt'
     #[arg(long, value_name = "PATTERNS", default_value = "#=mqtt")]
     pub mqtt_topics: String,
     /// Port for JMS clients (AMQP 1.0); 0 switches it off [default: 5672, or a free one with

@@ -8,7 +8,7 @@ use crate::values;
 /// `timer`.
 #[derive(Debug, Subcommand)]
 pub enum TimerVerb {
-    /// List the delayed messages that wait, the next one to be delivered first
+    /// List pending delayed messages, in order of delivery time
     Ls(Pending),
     /// Recall delayed messages before they are delivered
     Recall(Recall),
@@ -20,7 +20,7 @@ pub struct Pending {
     /// List only messages of this topic
     #[arg(long)]
     pub topic: Option<String>,
-    /// Show at most this many, the next ones
+    /// Maximum number of messages to show, the earliest due
     #[arg(long, default_value = "100", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub max: u32,
 }

@@ -29,9 +29,9 @@ pub enum TopicVerb {
         /// The topic
         topic: String,
     },
-    /// Change a topic's settings; the ones you do not name stay
+    /// Change a topic's settings; omitted settings are unchanged
     ///
-    /// Of a group's dead letters (%DLQ%GROUP), only the retention can change.
+    /// For a group's dead-letter topic (%DLQ%GROUP), only the retention can change.
     ///
     /// When the number of queues changes, the next messages of a message group may go to another
     /// queue and be consumed before earlier ones.
@@ -101,24 +101,23 @@ pub struct Settings {
     /// Number of queues that can be read, if more than --queues, as while a topic shrinks
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub read_queues: Option<u32>,
-    /// Type of messages that the topic takes [default: normal]
+    /// Type of messages that the topic accepts [default: normal]
     #[arg(long = "type", value_enum, value_name = "TYPE")]
     pub kind: Option<Kind>,
     /// Whether the topic can be read and written [default: read-write]
     #[arg(long, value_enum)]
     pub permission: Option<Rights>,
-    /// Keep messages for this long, as in 72h; `broker` means the broker's setting [default:
-    /// broker]
+    /// Retention time, as in 72h; `broker` means the broker's setting [default: broker]
     #[arg(long, value_parser = values::retention)]
     pub retention: Option<Duration>,
-    /// Keep this many bytes of messages, as in 10GiB [default: the broker's setting]
+    /// Retention size, as in 10GiB [default: the broker's setting]
     #[arg(long, value_parser = values::byte_count)]
     pub retention_bytes: Option<u64>,
     /// Acknowledge messages once they are durable (sync) or once the device has them (async)
     /// [default: the broker's setting]
     #[arg(long, value_enum)]
     pub flush: Option<Flush>,
-    /// Keep the latest message of each key forever, as a table
+    /// Make it a compacted topic: keep the latest message of each key forever
     #[arg(long)]
     pub latest_per_key: bool,
     /// Only on this broker; may be repeated [default: all brokers]
@@ -137,7 +136,7 @@ pub enum Kind {
     Fifo,
     /// Messages with a delivery time
     Delay,
-    /// Messages of transactions
+    /// Transactional messages
     Transaction,
 }
 
@@ -217,7 +216,7 @@ pub struct Produce {
     /// waiting ones
     #[arg(long, value_parser = values::duration, value_name = "TIME", allow_hyphen_values = true)]
     pub delay: Option<std::time::Duration>,
-    /// Report every message, for `message trace`
+    /// Trace every message, for `message trace`
     #[arg(long)]
     pub trace: bool,
 }
@@ -262,7 +261,7 @@ pub struct Consume {
     /// does
     #[arg(long, value_name = "TEXT")]
     pub reply: Option<String>,
-    /// Report every delivery, for `message trace`
+    /// Trace every delivery, for `message trace`
     #[arg(long)]
     pub trace: bool,
 }

@@ -16,16 +16,16 @@ pub enum TxVerb {
         #[arg(value_parser = values::transaction)]
         id: StoredMessageId,
     },
-    /// Deliver the messages of transactions
+    /// Commit transactions: deliver their messages
     Commit(TransactionIds),
-    /// Drop the messages of transactions
+    /// Roll back transactions: discard their messages
     Rollback(TransactionIds),
 }
 
 /// `tx ls`.
 #[derive(Debug, Args)]
 pub struct OpenTransactions {
-    /// Show at most this many, the oldest ones
+    /// Maximum number of transactions to show, the oldest ones
     #[arg(long, default_value = "100", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub max: u32,
 }

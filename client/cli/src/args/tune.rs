@@ -10,7 +10,7 @@ use crate::values;
 /// `tune`.
 #[derive(Debug, Subcommand)]
 pub enum TuneVerb {
-    /// Name what costs latency on this host, why, and what to do
+    /// Check this host for settings that increase latency, and suggest fixes
     #[command(
         after_help = "Exits with 1 if a broker would not work here, or would break its guarantees.\n\n\
                       Limits and permissions are those of this process. To check a running broker, run this where it runs:\n\
@@ -22,7 +22,7 @@ pub enum TuneVerb {
 /// `tune check`.
 #[derive(Debug, Args)]
 pub struct TuneCheck {
-    /// The broker's data directory, or the place for a new one
+    /// The broker's data directory, or the location of a new one
     #[arg(long, default_value = ".", value_name = "DIR")]
     pub dir: PathBuf,
     /// CPUs that the broker uses, as in 0-3,8 [default: all]

@@ -19,7 +19,7 @@ pub enum UserVerb {
     },
     /// Create a user; the first one must be an administrator
     Create(UserChange),
-    /// Show a user, its limits and its rules
+    /// Show a user, its limits and its ACLs
     Describe {
         /// The user
         name: String,
@@ -32,7 +32,7 @@ pub enum UserVerb {
         /// The user
         name: String,
     },
-    /// Access keys of a user, with which its clients of RocketMQ sign their requests
+    /// Manage a user's access keys, with which RocketMQ clients sign their requests
     #[command(subcommand)]
     Key(KeyVerb),
 }
@@ -45,15 +45,16 @@ pub enum KeyVerb {
         /// The user
         user: String,
     },
-    /// Make an access key, and print it with its secret, which nobody can see again
+    /// Create an access key and print it with its secret, which is shown only once
     Create {
         /// The user
         user: String,
-        /// Take over a key that programs have: its first line is the access key, the second the secret; `-`: from stdin
+        /// Import an existing key: access key on the first line, secret on the second; `-`: from
+        /// stdin
         #[arg(long, value_name = "FILE")]
         from_file: Option<PathBuf>,
     },
-    /// Delete an access key; gateways refuse it within two seconds
+    /// Delete an access key; gateways reject it within two seconds
     Rm {
         /// The user
         user: String,
@@ -67,7 +68,7 @@ pub enum KeyVerb {
 pub struct UserChange {
     /// The user
     pub name: String,
-    /// Whether the user may do everything [default: no]
+    /// Whether the user is an administrator, with all permissions [default: no]
     #[arg(long, value_enum, value_name = "YES|NO")]
     pub administrator: Option<YesNo>,
     /// Ask for a new password; a new user always gets one
@@ -76,18 +77,16 @@ pub struct UserChange {
     /// Read the new password from the first line of this file instead; `-`: from stdin
     #[arg(long, value_name = "FILE")]
     pub new_password_file: Option<PathBuf>,
-    /// Give the user no password: it is known by its certificate (certificate_users of the servers)
+    /// Set no password: the user authenticates by certificate (certificate_users of the servers)
     #[arg(long, conflicts_with_all = ["new_password", "new_password_file"])]
     pub no_password: bool,
-    /// Most connections to each broker, or `none` [default: none]
+    /// Maximum number of connections to each broker, or `none` [default: none]
     #[arg(long, value_name = "NUMBER", value_parser = values::count_limit)]
     pub max_connections: Option<u32>,
-    /// Most bytes of messages that the user may send to each broker in a second, as in 10MiB, or
-    /// `none` [default: none]
+    /// Produce quota: bytes per second to each broker, as in 10MiB, or `none` [default: none]
     #[arg(long, value_name = "SIZE", value_parser = values::byte_limit)]
     pub max_bytes_in: Option<u64>,
-    /// Most bytes of messages that the user may read from each broker in a second, or `none`
-    /// [default: none]
+    /// Consume quota: bytes per second from each broker, or `none` [default: none]
     #[arg(long, value_name = "SIZE", value_parser = values::byte_limit)]
     pub max_bytes_out: Option<u64>,
 }
@@ -95,33 +94,33 @@ pub struct UserChange {
 /// Yes or no.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum YesNo {
-    /// It is so
+    /// Yes
     Yes,
-    /// It is not so
+    /// No
     No,
 }
 
 /// `acl`.
 #[derive(Debug, Subcommand)]
 pub enum AclVerb {
-    /// List the rules of all users, or of one
+    /// List the ACLs of all users, or of one
     Ls {
-        /// Only of this user
+        /// Only this user
         user: Option<String>,
     },
-    /// Allow a user something, or deny it; a denial beats all that is allowed
+    /// Create an ACL that allows or denies actions; deny takes precedence over allow
     #[command(after_help = "Examples:\n  \
                       ringmq acl create shop --allow publish --topic 'orders-*'\n  \
                       ringmq acl create billing --allow subscribe --topic orders-eu\n  \
                       ringmq acl create billing --allow subscribe --group billing --from 10.0.0.0/8\n\
-                      Consumers need the topic and their group. A user with any right to a topic or group may also see \
-                      it.")]
+                      Consumers need ACLs for the topic and their group. Any permission on a topic \
+                      or group also allows viewing it.")]
     Create(NewRule),
-    /// Delete a rule
+    /// Delete an ACL
     Rm {
         /// The user
         user: String,
-        /// Number of the rule, as `acl ls` shows it
+        /// Number of the ACL, as `acl ls` shows it
         rule: usize,
     },
 }
@@ -144,13 +143,13 @@ pub struct NewRule {
         required_unless_present = "allow"
     )]
     pub deny: Vec<Verb>,
-    /// With this topic; `*` at the end stands for any rest
+    /// On this topic; a trailing `*` matches any suffix
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,
-    /// With this consumer group; `*` at the end stands for any rest
+    /// On this consumer group; a trailing `*` matches any suffix
     #[arg(long, value_name = "NAME", conflicts_with = "topic")]
     pub group: Option<String>,
-    /// With the cluster: its brokers, their state and their clients
+    /// On the cluster: its brokers, their state and their clients
     #[arg(long, conflicts_with_all = ["topic", "group"], required_unless_present_any = ["topic", "group"])]
     pub cluster: bool,
     /// Only from this network, as in 10.0.0.0/8; may be repeated
@@ -171,9 +170,9 @@ pub enum Verb {
     Alter,
     /// Delete them
     Delete,
-    /// See them
+    /// View them
     Get,
-    /// Find them in lists
+    /// List them
     List,
     /// All of these
     All,

@@ -80,7 +80,7 @@ impl Away {
     }
 
     fn text(&self) -> String {
-        format!("{} {} away", self.0.join(", "), if self.0.len() == 1 { "is" } else { "are" })
+        format!("{} {} offline", self.0.join(", "), if self.0.len() == 1 { "is" } else { "are" })
     }
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn ask<T>(
     let mut has_said = global.quiet;
     let mut may_be_dropped = true;
     let waited_for =
-        || format!("the brokers' answers, each at most {} (--timeout)", age(global.timeout));
+        || format!("responses from the brokers, each at most {} (--timeout)", age(global.timeout));
     loop {
         let error = match patiently(global, PATIENCE, waited_for, asking()).await {
             Err(error) if is_silence(error.kind()) => error,
@@ -113,7 +113,7 @@ pub(super) async fn ask<T>(
         }
         if !std::mem::replace(&mut has_said, true) {
             let names = silent.join(", ");
-            eprintln!("no answer from {names}: waiting until the name servers drop it");
+            eprintln!("no response from {names}: waiting until the name servers drop it");
         }
         while !silent.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(NOTICE_PAUSE).await;

@@ -40,7 +40,7 @@ struct Part {
 const PARTS: &[Column<Part>] = &[
     Column::text("FILE", |part: &Part| part.name.clone()),
     Column::number("SIZE", |part: &Part| bytes(part.bytes)),
-    Column::text("WHAT IT HAS", |part: &Part| part.about.to_owned()),
+    Column::text("CONTENTS", |part: &Part| part.about.to_owned()),
 ];
 
 impl Archive {
@@ -98,7 +98,7 @@ async fn fill(archive: &mut Archive, args: &Bundle, global: &Global) -> Result<(
     let admin = match reach(&servers, global, false).await {
         Ok(client) => client.admin(),
         Err(failure) => {
-            return archive.add("cluster.txt", &failure.message, "why the cluster cannot be asked");
+            return archive.add("cluster.txt", &failure.message, "why the cluster is unreachable");
         }
     };
     match cluster::states(&admin).await {
@@ -122,7 +122,7 @@ fn report(archive: &mut Archive, broker: &Known) -> Result<(), Failure> {
     let report = match &broker.report {
         Ok(report) => report,
         Err(why) => {
-            return archive.add(&format!("{folder}/error.txt"), why, "why it did not answer");
+            return archive.add(&format!("{folder}/error.txt"), why, "why it did not respond");
         }
     };
     let settings = report
@@ -137,7 +137,7 @@ fn report(archive: &mut Archive, broker: &Known) -> Result<(), Failure> {
         settings.collect::<String>()
     );
     archive.add(&format!("{folder}/settings.toml"), &settings, "version and settings")?;
-    archive.add(&format!("{folder}/metrics.txt"), &report.metrics, "all figures")
+    archive.add(&format!("{folder}/metrics.txt"), &report.metrics, "all metrics")
 }
 
 /// The last lines of a file.

@@ -52,10 +52,10 @@ pub(super) fn run(args: &Certificates) -> Result<(), Failure> {
     let shown = folder.display();
     let key = match args.authority {
         Some(_) => String::new(),
-        None => format!("{shown}/ca.key          its private key: keep it away from servers\n"),
+        None => format!("{shown}/ca.key          its private key: do not copy it to servers\n"),
     };
     output::print(&format!(
-        "{shown}/ca.pem          the authority: RINGMQ_TLS_CA or --tls-ca of clients, tls_client_ca of servers\n\
+        "{shown}/ca.pem          the CA certificate: RINGMQ_TLS_CA or --tls-ca of clients, tls_client_ca of servers\n\
          {key}\
          {shown}/server.pem      tls_cert of brokers and name servers\n\
          {shown}/server.key      tls_key\n\
@@ -96,7 +96,7 @@ fn new_authority(days: u16) -> Result<Authority, rcgen::Error> {
 }
 
 fn read_authority(folder: &Path) -> Result<Authority, Failure> {
-    let advice = "name a directory with the ca.pem and ca.key of an authority";
+    let advice = "name a directory with the ca.pem and ca.key of a CA";
     let read = |name: &str| {
         let path = folder.join(name);
         fs::read_to_string(&path).map_err(|error| {
@@ -106,7 +106,7 @@ fn read_authority(folder: &Path) -> Result<Authority, Failure> {
     let (pem, key) = (read("ca.pem")?, read("ca.key")?);
     let issuer = KeyPair::from_pem(&key).and_then(|key| Issuer::from_ca_cert_pem(&pem, key));
     let issuer = issuer.map_err(|error| {
-        Failure::new(format!("{} has no usable authority: {error}", folder.display()), advice)
+        Failure::new(format!("{} has no usable CA: {error}", folder.display()), advice)
     })?;
     Ok(Authority { issuer, pem, is_new: false })
 }

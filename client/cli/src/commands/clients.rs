@@ -61,7 +61,7 @@ const COLUMNS: &[Column<ClientRow>] = &[
     Column::number("CONNECTED", |row: &ClientRow| age(Duration::from_millis(row.connected_ms))),
     Column::text("LANGUAGE", |row: &ClientRow| or_dash(row.language.as_deref())),
     Column::text("VERSION", |row: &ClientRow| or_dash(row.version.as_deref())),
-    Column::text("PRODUCES AS", |row: &ClientRow| listed(&row.producer_groups)),
+    Column::text("PRODUCER GROUPS", |row: &ClientRow| listed(&row.producer_groups)),
     Column::text("CONSUMES", |row: &ClientRow| consumes(&row.subscriptions)),
     Column::number("QUEUES", |row: &ClientRow| {
         row.memberships.iter().map(|member| member.queues.len()).sum::<usize>().to_string()

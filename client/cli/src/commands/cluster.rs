@@ -31,7 +31,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
         ClusterVerb::Undrain { broker } => {
             admin.undrain(broker).await.map_err(no_broker)?;
             if !global.quiet {
-                eprintln!("{broker} takes new messages and topics again");
+                eprintln!("{broker} accepts new messages and topics again");
             }
             Ok(())
         }
@@ -56,8 +56,9 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
                 if has_controller || failure.exit == Exit::Denied {
                     failure.advice = String::new();
                 } else if failure.exit != Exit::NotFound && !force {
-                    failure.advice =
-                        "add --force only if no other broker of the set will return: what it has is lost".to_owned();
+                    failure.advice = "add --force only if no other broker of the replica set will \
+                                      return: messages that only they have are lost"
+                        .to_owned();
                 }
                 failure
             })?;
@@ -99,7 +100,8 @@ async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failu
     admin.drain(broker).await.map_err(no_broker)?;
     if !global.quiet {
         eprintln!(
-            "{broker} takes no new messages or topics; `ringmq cluster status` shows how much is left to consume"
+            "{broker} accepts no new messages or topics; `ringmq cluster status` shows how much \
+             is left to consume"
         );
     }
     Ok(())
@@ -249,6 +251,20 @@ impl From<&SlaveStatus> for SlaveRow {
     }
 }
 
+/// A state as tables and errors show it. JSON keeps the released prefixes, which scripts compare.
+fn displayed(state: &str) -> String {
+    const PREFIXES: [(&str, &str); 4] = [
+        ("away", "offline"),
+        ("copies nothing", "not replicating"),
+        ("messages are damaged", "messages are corrupt"),
+        ("refuses messages", "rejects messages"),
+    ];
+    PREFIXES
+        .iter()
+        .find_map(|&(json, term)| state.strip_prefix(json).map(|rest| format!("{term}{rest}")))
+        .unwrap_or_else(|| state.to_owned())
+}
+
 const STATUS_COLUMNS: &[Column<StatusRow>] = &[
     Column::text("BROKER", |row: &StatusRow| row.broker.broker.clone()),
     Column::text("ROLE", |row: &StatusRow| match row.broker.number {
@@ -256,7 +272,7 @@ const STATUS_COLUMNS: &[Column<StatusRow>] = &[
         None => row.broker.role.to_owned(),
     }),
     Column::text("ADDRESS", |row: &StatusRow| row.broker.address.clone()),
-    Column::text("STATE", |row: &StatusRow| row.state.clone()),
+    Column::text("STATE", |row: &StatusRow| displayed(&row.state)),
     Column::number("SHARDS", |row: &StatusRow| row.broker.shards.to_string()),
     Column::number("TOPICS", |row: &StatusRow| row.broker.topics.to_string()),
     Column::number("IN", |row: &StatusRow| row.messages_in.to_string()),
@@ -314,7 +330,7 @@ pub(super) async fn states(admin: &Admin) -> Result<States, Failure> {
                 refusal = Some(error);
                 return "shows its state to other users only".to_owned();
             }
-            silent.push(format!("{} does not answer", broker.broker));
+            silent.push(format!("{} does not respond", broker.broker));
             chain(&error)
         });
         rows.push(status_row(&broker, asked));
@@ -325,7 +341,7 @@ pub(super) async fn states(admin: &Admin) -> Result<States, Failure> {
             0 => broker.broker.clone(),
             slave => format!("slave {} of {}", slave - 1, broker.broker),
         };
-        silent.push(format!("{which} is {state}"));
+        silent.push(format!("{which} is {}", displayed(&state)));
         let mut row = status_row(&broker, Err(state));
         row.away_ms = Some(milliseconds(broker.idle));
         rows.push(row);
@@ -362,7 +378,7 @@ async fn complete(rows: &mut Vec<StatusRow>, silent: &mut Vec<String>, admin: &A
             if !rows.iter().any(is_it) {
                 let state =
                     replica.idle.map_or("away".to_owned(), |i| format!("away for {}", age(i)));
-                silent.push(format!("slave {number} of {name} is {state}"));
+                silent.push(format!("slave {number} of {name} is {}", displayed(&state)));
                 rows.push(StatusRow::away(name, replica, state));
             }
         }
@@ -399,19 +415,22 @@ async fn status(admin: &Admin, global: &Global) -> Result<(), Failure> {
     if refusing.is_empty() {
         return Ok(());
     }
-    let name = |row: &&StatusRow| format!("{} {}", row.broker.broker, row.state);
+    let name = |row: &&StatusRow| format!("{} {}", row.broker.broker, displayed(&row.state));
     let message = refusing.iter().map(name).collect::<Vec<_>>().join("; ");
     let has_slaves =
         |row: &&&StatusRow| row.shard_states.iter().any(|shard| !shard.slaves.is_empty());
     let full = refusing.iter().filter(|row| row.is_full).find(has_slaves);
     let advice = full.map_or_else(
         || {
-            "its log says more; `ringmq cluster controller` shows whether name servers are missing"
+            "see its log; `ringmq cluster controller` shows whether name servers are missing"
                 .to_owned()
         },
         |row| {
             let name = &row.broker.broker;
-            format!("`ringmq cluster failover {name}` makes a slave the master, whose disk may have room")
+            format!(
+                "`ringmq cluster failover {name}` makes a slave the master, which may have free \
+                 disk space"
+            )
         },
     );
     Err(Failure::new(message, advice))
@@ -514,11 +533,12 @@ fn status_row(broker: &BrokerStatus, asked: Result<Vec<ShardStatus>, String>) ->
                     format!("drained, {} left to consume", output::count(left, "message"))
                 }
                 (0, 0) if broker.topics_lost > 0 => format!(
-                    "came back without the messages of {}: its data directory is another",
+                    "came back without the messages of {}: it has a different data directory",
                     output::count(broker.topics_lost.into(), "topic")
                 ),
                 (0, 0) if set_back > 0 => format!(
-                    "lost the newest messages of {set_back} queues: its data directory is an older copy"
+                    "lost the newest messages of {set_back} queues: its data directory is out of \
+                     date"
                 ),
                 (0, 0) => "ok".to_owned(),
                 (0, _) => format!("messages are damaged in {damaged} of {} shards", shards.len()),

@@ -174,7 +174,9 @@ impl Printer<'_> {
         let is_filtered = self.args.sql.is_some() || self.args.tags != "*";
         let Some(group) = self.args.group.as_ref().filter(|_| is_filtered) else { return };
         if !self.global.quiet {
-            eprintln!("messages that the filter left out count as consumed for the group {group}");
+            eprintln!(
+                "messages that do not match the filter count as consumed for the group {group}"
+            );
         }
     }
 

@@ -91,9 +91,9 @@ pub(super) fn fault(set: &BrokerSetStatus) -> Option<(String, String)> {
         return leaderless(set);
     };
     let what = if !master.in_sync {
-        "its master has another data directory"
+        "its master has a different data directory"
     } else if is_silent(master) {
-        "its master is silent"
+        "its master is unreachable"
     } else {
         return None;
     };
@@ -101,21 +101,22 @@ pub(super) fn fault(set: &BrokerSetStatus) -> Option<(String, String)> {
     let others = set.replicas.iter().filter(|other| other.in_sync && other.number != master.number);
     let (away, here): (Vec<_>, Vec<_>) = others.partition(|other| is_silent(other));
     if let Some(other) = here.first() {
-        let fault = format!("{what}, and replica {} can lead", other.number);
+        let fault = format!("{what}, and replica {} can become the master", other.number);
         let advice = format!(
-            "wait for the election; if none begins, `ringmq cluster failover {name} --to {}` asks for it",
+            "wait for the election; if none begins, `ringmq cluster failover {name} --to {}` \
+             starts one",
             other.number
         );
         return Some((fault, advice));
     }
-    let without = format!("`ringmq cluster failover {name} --accept-loss` does without");
+    let without = format!("`ringmq cluster failover {name} --accept-loss` continues without");
     let Some(other) = away.first() else {
-        let advice = format!("start the broker that led with its data; {without} it");
+        let advice = format!("start the previous master with its data; {without} it");
         return Some((format!("{what}, and no other broker is in sync"), advice));
     };
     let (number, more) = (other.number, away.len() - 1);
     let others = if more > 0 { format!(" (and {more} more)") } else { String::new() };
-    let fault = format!("{what}, and replica {number}{others}, which is in sync, does not answer");
+    let fault = format!("{what}, and replica {number}{others}, which is in sync, is unreachable");
     Some((fault, format!("start one of them with its data; {without} them")))
 }
 
@@ -124,9 +125,10 @@ fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
     let name = &set.name;
     if !set.rivals.is_empty() {
         let advice = format!(
-            "`ringmq cluster failover {name} --to N` chooses one; the others need an empty data directory then"
+            "`ringmq cluster failover {name} --to N` chooses one; the others then need an empty \
+             data directory"
         );
-        return Some(("two brokers claim to lead it".to_owned(), advice));
+        return Some(("two brokers claim to be its master".to_owned(), advice));
     }
     let mut members = set.replicas.iter().filter(|replica| replica.in_sync);
     if members.any(|member| !is_silent(member)) {
@@ -138,12 +140,12 @@ fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
     let without = format!("`ringmq cluster failover {name} --accept-loss`");
     Some(match numbers.is_empty() {
         true => (
-            "it has no master: no broker has the data that the set had last".to_owned(),
-            format!("after a restore, {without} lets the restored data lead"),
+            "it has no master: no broker has the latest data of the replica set".to_owned(),
+            format!("after a restore, {without} elects a master from the restored data"),
         ),
         false => (
             format!("it has no master, and waits for replica {numbers}"),
-            format!("start it with its data; {without} does without"),
+            format!("start it with its data; {without} continues without it"),
         ),
     })
 }
@@ -153,7 +155,7 @@ fn leaderless(set: &BrokerSetStatus) -> Option<(String, String)> {
     let here = set.replicas.iter().filter(|replica| !is_silent(replica));
     let longest = here.max_by_key(|replica| replica.log_end)?;
     let (name, number) = (&set.name, longest.number);
-    let fault = format!("it has no master; replica {number} has most of the log");
+    let fault = format!("it has no master; replica {number} has the longest log");
     let advice = format!(
         "if all of its brokers run, `ringmq cluster failover {name} --to {number} --accept-loss`"
     );
@@ -165,7 +167,7 @@ impl From<&BrokerSetStatus> for SetRow {
         let rivals: Vec<_> = set.rivals.iter().map(u32::to_string).collect();
         let state = match set.electing {
             _ if !rivals.is_empty() => {
-                format!("replicas {} both claim to lead", rivals.join(" and "))
+                format!("replicas {} both claim to be the master", rivals.join(" and "))
             }
             Some(epoch) => match fault(set) {
                 Some((fault, _)) => fault,
@@ -188,10 +190,22 @@ impl From<&BrokerSetStatus> for SetRow {
     }
 }
 
+/// A name server's state as the table shows it. JSON keeps the released values, which scripts
+/// compare.
+fn displayed(state: &str) -> &str {
+    match state {
+        "leads" => "leader",
+        "follows" => "follower",
+        "does not answer" => "unreachable",
+        "no answer; is it named in --namesrv?" => "unreachable; is it named in --namesrv?",
+        other => other,
+    }
+}
+
 const SERVER_COLUMNS: &[Column<ServerRow>] = &[
     Column::number("NAME SERVER", |row: &ServerRow| row.number.to_string()),
     Column::text("ADDRESS", |row: &ServerRow| row.address.clone()),
-    Column::text("STATE", |row: &ServerRow| row.state.clone()),
+    Column::text("STATE", |row: &ServerRow| displayed(&row.state).to_owned()),
 ];
 
 /// A replica in a table.
@@ -219,11 +233,11 @@ impl SetRow {
 }
 
 const REPLICA_COLUMNS: &[Column<Line>] = &[
-    Column::text("SET", |line: &Line| line.set.clone()),
+    Column::text("REPLICA SET", |line: &Line| line.set.clone()),
     Column::number("REPLICA", |line: &Line| line.replica.replica.to_string()),
     Column::text("ADDRESS", |line: &Line| line.replica.address.clone()),
     Column::text("ROLE", |line: &Line| line.role.to_owned()),
-    Column::number("HEARD", |line: &Line| {
+    Column::number("HEARTBEAT", |line: &Line| {
         age_or_dash(line.replica.last_heard_ms.map(Duration::from_millis))
     }),
     Column::number("LOG", |line: &Line| bytes(line.replica.log_end)),
@@ -259,9 +273,8 @@ fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
     if status.leader.is_some() {
         return Ok(());
     }
-    let message =
-        "no majority of the controller's name servers is connected, so no master can be elected";
-    let advice = "start the missing name servers; brokers that run go on meanwhile";
+    let message = "the controller has no quorum of name servers, so no master can be elected";
+    let advice = "start the missing name servers; running brokers keep working meanwhile";
     Err(Failure { exit: Exit::Unreachable, ..Failure::new(message.to_owned(), advice) })
 }
 
@@ -269,7 +282,7 @@ fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
 pub(super) async fn in_sync(admin: &Admin, set: &str, global: &Global) -> Result<(), Failure> {
     let status = admin.controller().await.map_err(no_controller)?;
     let Some(found) = status.sets.iter().find(|known| known.name == set) else {
-        let message = format!("the controller knows no broker set {set:?}");
+        let message = format!("the controller has no replica set {set:?}");
         let advice = "`ringmq cluster controller` lists them";
         return Err(Failure { exit: Exit::NotFound, ..Failure::new(message, advice) });
     };
@@ -279,12 +292,13 @@ pub(super) async fn in_sync(admin: &Admin, set: &str, global: &Global) -> Result
 
 pub(super) async fn go_on_alone(admin: &Admin, set: &str, global: &Global) -> Result<(), Failure> {
     let effect = format!(
-        "lets the master of {set} take messages alone, which are lost if another broker of the set leads"
+        "lets the master of {set} accept messages without replication; they are lost if another \
+         broker of the replica set becomes the master"
     );
     confirm::destructive(&effect, global.yes)?;
     admin.go_on_alone(set).await?;
     if !global.quiet {
-        eprintln!("the master of {set} takes messages again; start the name servers soon");
+        eprintln!("the master of {set} accepts messages again; start the name servers soon");
     }
     Ok(())
 }
@@ -306,18 +320,19 @@ pub(super) async fn fail_over(
             Some((epoch, Some(master))) if epoch > before => break master,
             _ if Instant::now() > deadline => {
                 let message = format!("no broker of {set} was elected within {:?}", global.timeout);
-                let advice = "`ringmq cluster controller` shows which brokers are there";
+                let advice = "`ringmq cluster controller` shows which brokers are online";
                 return Err(Failure { exit: Exit::Unreachable, ..Failure::new(message, advice) });
             }
             _ => tokio::time::sleep(LOOK).await,
         }
     };
     if let Some(to) = to.filter(|to| *to != leads) {
-        let message = format!("replica {leads} leads {set}: replica {to} did not answer in time");
+        let message =
+            format!("replica {leads} is the master of {set}: replica {to} did not respond in time");
         return Err(Failure::new(message, "try again"));
     }
     if !global.quiet {
-        eprintln!("replica {leads} leads {set}");
+        eprintln!("replica {leads} is the master of {set}");
     }
     Ok(())
 }
@@ -333,7 +348,7 @@ fn no_controller(error: ringmq::Error) -> Failure {
         ErrorKind::Unsupported => Some(
             "start three name servers with --controller; docs/operating/replication.md says how",
         ),
-        ErrorKind::NotFound => Some("`ringmq cluster controller` lists the sets"),
+        ErrorKind::NotFound => Some("`ringmq cluster controller` lists the replica sets"),
         _ => None,
     };
     let mut failure = Failure::from(error);

@@ -117,8 +117,8 @@ pub(super) async fn start_gateway(
         }
         Err(error) => {
             eprintln!(
-                "warning: RocketMQ clients cannot connect, and MQTT and JMS clients neither: {error:#} (--gateway-port \
-                 chooses another port)"
+                "warning: RocketMQ, MQTT and JMS clients cannot connect: {error:#} \
+                 (--gateway-port chooses another port)"
             );
             None
         }

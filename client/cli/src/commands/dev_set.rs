@@ -47,7 +47,7 @@ struct Member {
 impl Member {
     /// Starts a broker and waits until it is ready.
     fn start(number: u16, arguments: Vec<String>) -> anyhow::Result<Member> {
-        let program = std::env::current_exe().context("finding this program")?;
+        let program = std::env::current_exe().context("finding the ringmq executable")?;
         let mut command = Command::new(program);
         command.arg("dev-broker").args(&arguments).stdout(Stdio::piped()).stdin(Stdio::null());
         if std::env::var_os("RINGMQ_LOG").is_none() {
@@ -77,7 +77,8 @@ impl Member {
         let Ok(Some(_)) = self.child.try_wait() else { return };
         let ended = *self.ended.get_or_insert_with(|| {
             eprintln!(
-                "broker {} has ended. Another one leads if it was the master. It starts again in {} s",
+                "broker {} has exited. If it was the master, another broker takes over. It \
+                 restarts in {} s",
                 self.number,
                 RETURN.as_secs()
             );
@@ -92,7 +93,7 @@ impl Member {
         match Member::start(self.number, arguments) {
             Ok(member) => {
                 eprintln!(
-                    "broker {} runs again, and copies what it missed: pid {}",
+                    "broker {} has restarted and is catching up: pid {}",
                     self.number,
                     member.child.id()
                 );
@@ -210,7 +211,7 @@ async fn wait_for_copies(members: &[Member], namesrv: SocketAddr) {
         }
         tokio::time::sleep(LOOK).await;
     }
-    eprintln!("warning: a broker still copies the messages of the others");
+    eprintln!("warning: a broker is still catching up with the master");
 }
 
 fn greeting(
@@ -221,7 +222,7 @@ fn greeting(
 ) -> String {
     let ringmq = dev::command(namesrv);
     let brokers = members.iter().map(|member| {
-        let role = if member.number == 0 { "" } else { "copies the master" };
+        let role = if member.number == 0 { "" } else { "replicates the master" };
         let line = format!(
             "  broker {}     {}  pid {}  {role}",
             member.number,
@@ -242,7 +243,7 @@ fn greeting(
          \x20 seq 1000000 | {ringmq} topic produce demo\n\n\
          Kill one broker meanwhile. Nothing is lost, and no command fails. It returns by itself:\n\
          \x20 kill -9 {}\n\
-         \x20 {ringmq} cluster controller    # who leads\n\n\
+         \x20 {ringmq} cluster controller    # shows the master\n\n\
          Ctrl-C stops; messages stay.\n",
         members.len(),
         brokers.collect::<String>(),

@@ -167,7 +167,7 @@ async fn resend(args: &Resend, client: &Client, global: &Global) -> Result<(), F
         output::json("resent", &Resent { group: args.group.clone(), messages })?;
     } else if !global.quiet {
         let sent = output::count(messages, "message");
-        eprintln!("sent {sent} again; the dead letters stay too");
+        eprintln!("resent {sent}; the dead letters are kept");
     }
     losses.end()
 }

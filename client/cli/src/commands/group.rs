@@ -206,7 +206,7 @@ const SETTINGS_COLUMNS: &[Column<SettingsRow>] = &[
     Column::text("INVISIBLE", |row: &SettingsRow| {
         format!("{} or more", age(Duration::from_millis(row.shortest_invisible_ms)))
     }),
-    Column::text("PAUSES", |row: &SettingsRow| {
+    Column::text("BACKOFF", |row: &SettingsRow| {
         let shown = |ms: u64| age(Duration::from_millis(ms));
         match (row.retry_first_ms, row.retry_factor_percent, row.retry_longest_ms) {
             (Some(first), Some(factor), Some(longest)) => {
@@ -483,7 +483,7 @@ const MEMBER_COLUMNS: &[Column<MemberRow>] = &[
     .wide(),
     Column::text("LANGUAGE", |row: &MemberRow| or_dash(row.language.as_deref())).wide(),
     Column::text("VERSION", |row: &MemberRow| or_dash(row.version.as_deref())).wide(),
-    Column::text("PRODUCES AS", |row: &MemberRow| listed(&row.producer_groups)).wide(),
+    Column::text("PRODUCER GROUPS", |row: &MemberRow| listed(&row.producer_groups)).wide(),
     Column::text("OWNS", |row: &MemberRow| {
         let name = |q: &OwnedRow| format!("{}/{}/{}", q.topic, q.broker, q.queue);
         row.queues.iter().map(name).collect::<Vec<_>>().join(" ")
@@ -554,7 +554,7 @@ async fn members(group: &str, admin: &Admin, global: &Global) -> Result<(), Fail
     output::list(global.output, "members", &rows, MEMBER_COLUMNS)?;
     if let (Some(left), false) = (last_left, global.quiet) {
         let client = line(&left.client, TEXT_MAX);
-        eprintln!("the last one that is gone, {client}, {} {} ago", left.how, age(left.ago));
+        eprintln!("the last member to leave, {client}, {} {} ago", left.how, age(left.ago));
     }
     Ok(())
 }

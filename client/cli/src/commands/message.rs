@@ -30,7 +30,7 @@ pub(super) async fn run(verb: &MessageVerb, global: &Global) -> Result<(), Failu
             send_again(&client, std::slice::from_ref(&record), global).await?;
             client.shutdown(CLOSE_LIMIT).await?;
             if !global.quiet {
-                eprintln!("sent {} again", record.message_id());
+                eprintln!("resent {}", record.message_id());
             }
             Ok(())
         }
@@ -91,7 +91,7 @@ async fn find(args: &Find, admin: &Admin, global: &Global) -> Result<(), Failure
             )),
             unreadable => Failure::new(
                 incomplete(unreadable),
-                "`ringmq log verify` on the broker's host shows what is damaged",
+                "`ringmq log verify` on the broker's host shows the corrupt ranges",
             ),
         });
     }

@@ -267,7 +267,7 @@ fn silent(servers: &Cluster, global: &Global) -> Failure {
     Failure {
         exit: Exit::Unreachable,
         message: format!(
-            "no name server answers at {} within {}",
+            "no name server responds at {} within {}",
             servers.shown,
             age(global.timeout)
         ),

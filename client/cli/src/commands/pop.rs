@@ -118,7 +118,7 @@ async fn pop(
     }
     let is_filtered = args.sql.is_some() || args.tags != "*";
     if printed == 0 && is_filtered && !args.keep_unwanted && !global.quiet {
-        eprintln!("no message received; those that the filter leaves out count as consumed");
+        eprintln!("no message received; those that do not match the filter count as consumed");
     }
     Ok(unacknowledged)
 }
@@ -141,7 +141,8 @@ async fn say_what_follows(attempts: &[u32], args: &Pop, client: &Client) {
     if last > 0 {
         let messages = count(last, "message");
         eprintln!(
-            "not acknowledged at the last attempt: {messages} will go to the dead letters after {time}"
+            "not acknowledged at the last attempt: {messages} will go to the dead-letter topic \
+             after {time}"
         );
     }
 }

@@ -84,7 +84,7 @@ async fn keep_all(
     };
     let kept = match written {
         Ok(lines) => format!("{} not stored: see {path}", count(lines, "line")),
-        Err(fault) => format!("{path} lacks the rest of the input: {}", fault.message),
+        Err(fault) => format!("{path} is missing the rest of the input: {}", fault.message),
     };
     Failure { message: format!("{}; {kept}", failure.message), ..failure }
 }
@@ -221,7 +221,8 @@ impl<'a> Sender<'a> {
         if error.receipt().is_some() {
             self.note_stored(number);
             self.weaker += 1;
-            let advice = "the message is stored, in fewer copies than asked for; `ringmq cluster status` shows what is wrong";
+            let advice = "the message is stored, but under-replicated or not flushed; `ringmq \
+                          cluster status` shows what is wrong";
             return self.note_first(number, Failure { advice: advice.to_owned(), ..error.into() });
         }
         self.unknown += u64::from(error.kind() == ErrorKind::Unknown);
@@ -273,13 +274,13 @@ impl<'a> Sender<'a> {
         let is_within_a_line = source.is_within_a_line();
         let mut notes = vec![format!("{} stored", count(stored, "message"))];
         if self.weaker > 0 {
-            notes.push(format!("{} of them with weaker durability", self.weaker));
+            notes.push(format!("{} of them under-replicated or not flushed", self.weaker));
         }
         if self.failed + self.weaker > 1 && self.failed > 0 {
             notes.push(format!("{} failed", self.failed));
         }
         if self.unknown > 0 {
-            notes.push(format!("{} of the failed may be stored all the same", self.unknown));
+            notes.push(format!("{} of the failed may still have been stored", self.unknown));
         }
         if !self.waiting.is_empty() {
             notes.push(format!("{} more may be stored", self.waiting.len()));
@@ -310,7 +311,10 @@ impl<'a> Sender<'a> {
                     ));
                 }
                 Err(failure) => {
-                    notes.push(format!("{path} lacks the rest of the input: {}", failure.message));
+                    notes.push(format!(
+                        "{path} is missing the rest of the input: {}",
+                        failure.message
+                    ));
                 }
             }
         } else {

@@ -64,7 +64,7 @@ async fn list(args: &Pending, global: &Global) -> Result<(), Failure> {
     }
     away.warn("delayed messages there are not shown");
     if !global.quiet && global.output != Form::Json {
-        eprintln!("{} of {}", rows.len(), count(found.total, "waiting message"));
+        eprintln!("{} of {}", rows.len(), count(found.total, "pending message"));
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ async fn recall(args: &Recall, global: &Global) -> Result<(), Failure> {
         admin.recall(handle).await.map_err(|error| {
             let mut failure = Failure::from(error);
             if failure.exit == Exit::NotFound {
-                failure.advice = "`ringmq timer ls` lists the messages that still wait".to_owned();
+                failure.advice = "`ringmq timer ls` lists the pending messages".to_owned();
             }
             failure
         })?;

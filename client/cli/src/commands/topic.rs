@@ -248,7 +248,7 @@ const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
         let time = row.retention_ms.map(std::time::Duration::from_millis).map(output::age);
         let size = row.retention_bytes.map(bytes);
         match (time, size) {
-            _ if row.latest_per_key => "latest per key".to_owned(),
+            _ if row.latest_per_key => "compacted".to_owned(),
             (None, None) => "broker's".to_owned(),
             (time, size) => [time, size].into_iter().flatten().collect::<Vec<_>>().join(", "),
         }

@@ -19,17 +19,17 @@ pub(super) async fn run(id: &MessageRef, admin: &Admin, global: &Global) -> Resu
     let away = Away::anywhere(admin).await?;
     let traced = traced.map_err(|mut failure| {
         if failure.exit == Exit::NotFound {
-            failure.advice =
-                "switch the trace on before the message is sent: `ringmq topic produce --trace`, \
-                              or ClientBuilder::trace(0.01) in your programs for one message in 100"
-                    .to_owned();
+            failure.advice = "enable tracing before the message is sent: `ringmq topic produce \
+                              --trace`, or ClientBuilder::trace(0.01) in your application for one \
+                              message in 100"
+                .to_owned();
         }
         away.doubt(failure)
     })?;
-    away.warn("reports there are not shown");
+    away.warn("trace events there are not shown");
     if traced.unreadable > 0 {
         let parts = output::count(traced.unreadable, "part");
-        eprintln!("{parts} of the log could not be read: reports may be missing");
+        eprintln!("{parts} of the log could not be read: trace events may be missing");
     }
     let rows = rows(&traced);
     match global.output {
@@ -42,8 +42,8 @@ pub(super) async fn run(id: &MessageRef, admin: &Admin, global: &Global) -> Resu
 pub(super) fn warn_dropped(client: &Client) {
     let dropped = client.dropped_trace_reports();
     if dropped > 0 {
-        let reports = output::count(dropped, "report");
-        eprintln!("{reports} for `message trace` dropped: the brokers did not take them");
+        let reports = output::count(dropped, "trace event");
+        eprintln!("{reports} for `message trace` dropped: the brokers did not accept them");
     }
 }
 

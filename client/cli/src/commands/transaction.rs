@@ -33,7 +33,7 @@ const COLUMNS: &[Column<Row>] = &[
     Column::number("QUEUE", |row: &Row| row.queue.to_string()).wide(),
     Column::text("MESSAGE ID", |row: &Row| row.message_id.clone()).wide(),
     Column::number("BYTES", |row: &Row| bytes(row.stored_bytes as u64)).wide(),
-    Column::text("PRODUCERS ASKED", |row: &Row| match row.given_up {
+    Column::text("CHECK-BACKS", |row: &Row| match row.given_up {
         true => "given up".to_owned(),
         false => format!("{} times", row.checks),
     }),
@@ -98,7 +98,7 @@ async fn show(id: &StoredMessageId, global: &Global) -> Result<(), Failure> {
         return output::json("open", &transaction);
     }
     let asked = match one.is_given_up {
-        true => "no longer: end it with `ringmq tx commit` or `ringmq tx rollback`".to_owned(),
+        true => "stopped: run `ringmq tx commit` or `ringmq tx rollback`".to_owned(),
         false => count(u64::from(one.checks), "time"),
     };
     let producers = output::line(&one.producer_group, usize::MAX);
@@ -106,7 +106,7 @@ async fn show(id: &StoredMessageId, global: &Global) -> Result<(), Failure> {
     // It gets an offset when it is delivered.
     let message = message.lines().filter(|line| !line.starts_with("offset "));
     let message: String = message.map(|line| format!("{line}\n")).collect();
-    output::print(&format!("producers   {producers}\nasked       {asked}\n{message}"))
+    output::print(&format!("producers   {producers}\ncheck-backs {asked}\n{message}"))
 }
 
 /// Ends all of them, also if some cannot be ended.
@@ -132,7 +132,7 @@ async fn end(args: &TransactionIds, commits: bool, global: &Global) -> Result<()
         output::json("ended", &Ended { ended })?;
     }
     let Some(failure) = first else { return Ok(()) };
-    let message = format!("{ended} of {} ended", count(args.ids.len() as u64, "transaction"));
+    let message = format!("{ended} of {} resolved", count(args.ids.len() as u64, "transaction"));
     Err(Failure { message, ..failure })
 }
 
@@ -149,7 +149,7 @@ fn advised(error: ringmq::Error) -> Failure {
     let kind = error.kind();
     let mut failure = Failure::from(error);
     if kind == ErrorKind::Exists {
-        failure.advice = "the first end of a transaction decides".to_owned();
+        failure.advice = "the first commit or rollback of a transaction is final".to_owned();
     } else if failure.exit == Exit::NotFound {
         failure.advice = "`ringmq tx ls` lists the open transactions".to_owned();
     }

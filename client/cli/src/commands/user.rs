@@ -34,7 +34,7 @@ pub(super) async fn run(verb: &UserVerb, global: &Global) -> Result<(), Failure>
         UserVerb::Alter(args) => alter(args, &admin, global).await,
         UserVerb::Rm { name } => {
             let user = find(name, &admin).await?;
-            let rules = output::count(user.rules.len() as u64, "rule");
+            let rules = output::count(user.rules.len() as u64, "ACL");
             let effect = format!("deletes user {name} with {rules}, and ends its connections");
             confirm::destructive(&effect, global.yes)?;
             admin.delete_user(name).await?;
@@ -72,8 +72,9 @@ async fn run_key(verb: &KeyVerb, admin: &Admin, global: &Global) -> Result<(), F
             output::list(global.output, "access_keys", &[NewKeyRow { access_key, secret }], COLUMNS)
         }
         KeyVerb::Rm { user, access_key } => {
-            let effect =
-                format!("ends what programs do with the access key {access_key} of {user}");
+            let effect = format!(
+                "revokes the access key {access_key} of {user} for all clients that use it"
+            );
             confirm::destructive(&effect, global.yes)?;
             admin.delete_access_key(user, access_key).await?;
             say(global, &format!("deleted {access_key}"));
@@ -102,7 +103,7 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failu
             let mut user = find(&args.user, &admin).await?;
             let rule = new_rule(args)?;
             if user.rules.contains(&rule) {
-                say(global, &format!("{} has this rule already", args.user));
+                say(global, &format!("{} already has this ACL", args.user));
             } else {
                 user.rules.push(rule);
                 admin.alter_user(UserSpec::from(user.clone())).await?;
@@ -112,13 +113,13 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failu
         AclVerb::Rm { user: name, rule } => {
             let mut user = find(name, &admin).await?;
             let Some(at) = rule.checked_sub(1).filter(|at| *at < user.rules.len()) else {
-                let advice = format!("`ringmq acl ls {name}` shows the numbers of its rules");
-                return Err(Failure::not_found(format!("user {name} has no rule {rule}"), advice));
+                let advice = format!("`ringmq acl ls {name}` shows the numbers of its ACLs");
+                return Err(Failure::not_found(format!("user {name} has no ACL {rule}"), advice));
             };
             let RuleRow { effect, actions, resource, name: of, .. } =
                 row(name, at, &user.rules[at]);
             let effect = format!(
-                "deletes the rule of {name}: {effect} {} {resource} {of}",
+                "deletes the ACL of {name}: {effect} {} {resource} {of}",
                 actions.join(",")
             );
             confirm::destructive(effect.trim_end(), global.yes)?;
@@ -149,7 +150,10 @@ async fn create(args: &UserChange, admin: &Admin, global: &Global) -> Result<(),
     admin.create_user(with_limits(spec, args)).await?;
     say(global, &format!("created {}", args.name));
     if !is_administrator {
-        say(global, &format!("it may do nothing yet: `ringmq acl create {} --help`", args.name));
+        say(
+            global,
+            &format!("it has no permissions yet: `ringmq acl create {} --help`", args.name),
+        );
     }
     Ok(())
 }
@@ -226,7 +230,7 @@ fn show(users: &[User], global: &Global) -> Result<(), Failure> {
         Column::text("ADMINISTRATOR", |row: &UserRow| {
             if row.administrator { "yes" } else { "no" }.to_owned()
         }),
-        Column::number("RULES", |row: &UserRow| row.rules.to_string()),
+        Column::number("ACLS", |row: &UserRow| row.rules.to_string()),
         Column::number("CONNECTIONS MAX", |row: &UserRow| {
             row.max_connections.map_or_else(|| "-".to_owned(), |most| most.to_string())
         }),
@@ -268,7 +272,7 @@ fn row(user: &str, at: usize, rule: &Rule) -> RuleRow {
 fn show_rules(users: &[User], global: &Global) -> Result<(), Failure> {
     const COLUMNS: &[Column<RuleRow>] = &[
         Column::text("USER", |row: &RuleRow| row.user.clone()),
-        Column::number("RULE", |row: &RuleRow| row.rule.to_string()),
+        Column::number("ACL", |row: &RuleRow| row.rule.to_string()),
         Column::text("EFFECT", |row: &RuleRow| row.effect.to_owned()),
         Column::text("ACTIONS", |row: &RuleRow| row.actions.join(",")),
         Column::text("RESOURCE", |row: &RuleRow| row.resource.to_owned()),

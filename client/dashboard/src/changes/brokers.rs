@@ -12,13 +12,13 @@ pub(super) async fn drain(
 ) -> Result<Shown> {
     if !context.cluster.brokers.iter().any(|broker| broker.name == name) {
         let title = format!("There is no broker {name}");
-        return Err(Trouble::missing(title, "The page Brokers lists them."));
+        return Err(Trouble::missing(title, "The Brokers page lists them."));
     }
     let crumb = ("brokers", "Brokers");
     let change = match drains {
         true => Change::new(context, format!("Drain {name}"), crumb, "cluster status", format!("Drain {name}"))
             .effect(
-                format!("{name} takes no new messages and topics."),
+                format!("{name} stops accepting new messages and topics."),
                 "Consumers read what it has. Producers use the other brokers; without another one they fail. \
                  You can undo this at any time.",
             )
@@ -28,9 +28,9 @@ pub(super) async fn drain(
             format!("Put {name} back into service"),
             crumb,
             "cluster status",
-            "Take messages again",
+            "Accept messages again",
         )
-        .effect(format!("{name} takes new messages and topics again."), ""),
+        .effect(format!("{name} accepts new messages and topics again."), ""),
     };
     let made: Option<Result<String>> = match form {
         Some(_) => Some(

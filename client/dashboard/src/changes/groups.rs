@@ -20,8 +20,8 @@ pub(super) async fn consuming(
     let described = admin.describe_group(name).await?;
     let is_on = described.settings.consume_enabled;
     let (title, button) = match is_on {
-        true => ("Switch consuming off", format!("Stop {name}")),
-        false => ("Switch consuming on", format!("Let {name} consume")),
+        true => ("Disable consumption", format!("Stop {name}")),
+        false => ("Enable consumption", format!("Let {name} consume")),
     };
     let consumers = text::counted(described.members.len() as u64, "consumer");
     let (effect, detail) = match is_on {
@@ -77,10 +77,10 @@ pub(super) async fn delete(
         format!("Delete {name}"),
     )
     .effect(
-        format!("{name} forgets what it has consumed."),
+        format!("The committed offsets of {name} are deleted."),
         format!(
-            "{} wait for it, and messages that wait for another attempt are deleted.{consumers} Its dead letters \
-             stay. Nobody can undo this.",
+            "{} wait for it, and its pending retries are deleted.{consumers} Its dead letters \
+             stay. This cannot be undone.",
             text::counted(waiting, "message")
         ),
     )

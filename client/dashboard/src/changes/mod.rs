@@ -53,7 +53,7 @@ async fn change(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
         return Err(match context.app.config.writable && context.visitor.can_sign_in {
             true => Trouble::denied(
                 "Sign in to make changes",
-                "The link is below the places on the left.",
+                "The link is at the bottom of the sidebar.",
             ),
             false => Trouble::denied(
                 "This dashboard is read-only",

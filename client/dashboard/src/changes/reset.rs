@@ -121,7 +121,7 @@ impl Choice {
             }
             _ => {
                 let time = messages::time(&self.time, Timestamp::now()).ok_or_else(|| {
-                    let text = "is no time: write -10m, 14:02 or 2026-01-31T12:00:00Z";
+                    let text = "is not a valid time: write -10m, 14:02 or 2026-01-31T12:00:00Z";
                     wrong(format!("{} {text}", self.time))
                 })?;
                 (ResetTo::Time(time), None)

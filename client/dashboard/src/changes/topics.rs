@@ -67,8 +67,7 @@ pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result
     .field(Field::text("queues", "Queues on each broker", "8"))
     .field(Field::choice("type", "Messages", "normal", &TYPES))
     .field(
-        Field::text("retention", "Keep messages for", "")
-            .hint("As in 72h. Empty: as the brokers are set"),
+        Field::text("retention", "Retention", "").hint("As in 72h. Empty: the broker's setting"),
     );
     let made: Option<Result<String>> = match form {
         Some(form) => Some(
@@ -101,7 +100,7 @@ async fn described(admin: &Admin, name: &str) -> Result<TopicDescription> {
         [first, rest @ ..] if rest.iter().all(|other| of(other) == of(first)) => Ok(first.clone()),
         _ => Err(Trouble::new(
             StatusCode::CONFLICT,
-            format!("{name} has other settings on each broker"),
+            format!("{name} has different settings on different brokers"),
             "`ringmq topic alter --broker` changes them one by one.",
         )),
     }
@@ -120,17 +119,14 @@ pub(super) async fn alter(context: &Context<'_>, name: &str, form: Option<&Form>
         format!("Change {name}"),
     )
     .field(Field::text("queues", "Queues on each broker", now.write_queues.to_string()).hint(
-        "With another number, messages of a message group may go to another queue, and overtake",
+        "If the number changes, messages of a message group may move to another queue and be \
+         consumed out of order",
     ))
     .field(Field::choice("type", "Messages", now.message_type.to_string(), &TYPES))
     .field(Field::choice("permission", "Permission", now.permission.to_string(), &PERMISSIONS))
     .field(
-        Field::text(
-            "retention",
-            "Keep messages for",
-            now.retention.map(text::span).unwrap_or_default(),
-        )
-        .hint("As in 72h. Empty: as the brokers are set"),
+        Field::text("retention", "Retention", now.retention.map(text::span).unwrap_or_default())
+            .hint("As in 72h. Empty: the broker's setting"),
     );
     let made: Option<Result<String>> = match form {
         Some(form) => Some(
@@ -185,7 +181,7 @@ pub(super) async fn delete(
     )
     .effect(
         format!("{name} and its {messages} are deleted."),
-        format!("{groups} Nobody can undo this."),
+        format!("{groups} This cannot be undone."),
     )
     .typed(name);
     let made: Option<Result<String>> = match form {

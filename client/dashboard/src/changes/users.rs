@@ -27,7 +27,7 @@ struct Page {
 async fn find(admin: &Admin, name: &str) -> Result<User> {
     let users = admin.users(name).await?;
     users.into_iter().find(|user| user.name == name).ok_or_else(|| {
-        Trouble::missing(format!("There is no user {name}"), "The page Access lists them.")
+        Trouble::missing(format!("There is no user {name}"), "The Access page lists them.")
     })
 }
 
@@ -45,12 +45,12 @@ pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result
     let change = Change::new(context, "Create a user", crumb, "user ls", "Create the user")
         .field(Field::text("user", "Name", ""))
         .field(Field::password("password", "Password"))
-        .field(Field::password("again", "The same again"))
+        .field(Field::password("again", "Repeat the password"))
         .field(Field::choice(
             "administrator",
-            "May do",
+            "Permissions",
             "no",
-            &[("no", "only what its rules allow"), ("yes", "everything")],
+            &[("no", "only what its ACLs allow"), ("yes", "everything")],
         ));
     let made: Option<Result<String>> = match form {
         Some(form) => Some(
@@ -79,7 +79,7 @@ pub(super) async fn password(
     let crumb = (&*format!("access/{}", text::encoded(name)), format!("Access / {name}"));
     let change = Change::new(context, "Set a new password", crumb, "user ls", "Set the password")
         .field(Field::password("password", "New password"))
-        .field(Field::password("again", "The same again"))
+        .field(Field::password("again", "Repeat the password"))
         .effect(format!("All connections of {name} end within a second."), "");
     let made: Option<Result<String>> = match form {
         Some(form) => Some(
@@ -108,7 +108,7 @@ pub(super) async fn delete(
             format!("{name} can no longer connect."),
             format!(
                 "Its {} are deleted, and its connections end within a second.",
-                text::counted(user.rules.len() as u64, "rule")
+                text::counted(user.rules.len() as u64, "ACL")
             ),
         )
         .typed(name);
@@ -152,7 +152,7 @@ fn change(user: &mut User, form: &Form) -> Result<()> {
         "delete" => {
             // Another administrator may have changed the list: the rule itself has to be there.
             let at = user.rules.iter().position(|rule| access::rule(rule) == form.get("rule"));
-            let at = at.ok_or_else(|| wrong("This rule is not there any more"))?;
+            let at = at.ok_or_else(|| wrong("This ACL no longer exists"))?;
             drop(user.rules.remove(at));
         }
         "administrator" => user.is_administrator = form.get("administrator") == "yes",
@@ -181,7 +181,7 @@ fn new_rule(form: &Form) -> Result<Rule> {
     let rule = match form.get("resource") {
         "cluster" => rule,
         _ if name.is_empty() => {
-            return Err(wrong("Name the topic or group; * stands for any rest"));
+            return Err(wrong("Name the topic or group; a trailing * matches any suffix"));
         }
         "group" => rule.groups(name),
         _ => rule.topics(name),

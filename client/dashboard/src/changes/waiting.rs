@@ -10,18 +10,18 @@ pub(super) async fn recall(context: &Context<'_>, form: Option<&Form>) -> Result
     let handle: RecallHandle = context.ask.get("handle").parse()?;
     let (topic, due) = (&handle.queue().topic, text::time(handle.deliver_at()));
     let crumb = ("delayed", "Delayed");
-    let change = Change::new(context, "Take a message back", crumb, "timer ls", "Take it back")
+    let change = Change::new(context, "Recall a delayed message", crumb, "timer ls", "Recall it")
         .effect(
             format!("{topic} never gets the message that is due at {due}."),
-            "Nobody can undo this.",
+            "This cannot be undone.",
         )
         .danger();
     let made: Option<Result<String>> = match form {
         Some(_) => Some(match context.admin()?.recall(&handle).await {
             Ok(()) => Ok(format!("{}delayed", context.ask.root)),
             Err(error) if error.kind() == ErrorKind::NotFound => Err(Trouble::missing(
-                "This message waits no longer",
-                "It was delivered, or somebody else took it back.",
+                "This message is no longer pending",
+                "It was already delivered or recalled.",
             )),
             Err(error) => Err(error.into()),
         }),
@@ -43,7 +43,7 @@ pub(super) async fn end(context: &Context<'_>, form: &Form) -> Result<Shown> {
             admin.rollback_transaction(&one.id).await?;
             format!("{}transactions", context.ask.root)
         }
-        _ => return Err(wrong("Nothing was changed: deliver the message, or drop it")),
+        _ => return Err(wrong("Nothing was changed: choose commit or roll back")),
     };
     Ok(Shown::Redirect(to))
 }

@@ -291,7 +291,7 @@ async fn ask(
     };
     let (shards, progress, topics, upkeep) = match tokio::time::timeout(PATIENCE, asking).await {
         Ok(answered) => answered.map_err(|error: ringmq::Error| error.to_string())?,
-        Err(_) => return Err(format!("no answer within {PATIENCE:?}")),
+        Err(_) => return Err(format!("no response within {PATIENCE:?}")),
     };
     let address = broker.address.clone();
     let at = Some(Instant::now());
@@ -334,7 +334,7 @@ impl Looker {
             match told {
                 Ok(told) => _ = self.brokers.insert(broker.broker.clone(), told),
                 Err(error) => {
-                    tracing::debug!(%error, broker = broker.broker, "a broker does not answer");
+                    tracing::debug!(%error, broker = broker.broker, "a broker does not respond");
                     let known = self.brokers.entry(broker.broker.clone()).or_default();
                     known.silent_since.get_or_insert(now);
                 }

@@ -142,7 +142,7 @@ impl Watch {
                 Err(error) if is_refusal(&error) => {
                     let since = self.refused_since();
                     if let (None, Some(login)) = (since, &self.login) {
-                        tracing::warn!(%error, user = login.name, "the cluster refuses this user");
+                        tracing::warn!(%error, user = login.name, "the cluster rejects this user");
                     }
                     // The next client may have another password.
                     *lock(&self.client) = None;
@@ -151,7 +151,7 @@ impl Watch {
                     self.last.send_replace(Seen { refused_since, ..Seen::default() });
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the cluster does not answer");
+                    tracing::debug!(%error, "the cluster is unreachable");
                     self.last.send_modify(|seen| {
                         let since = seen.lost.as_ref().map_or_else(SystemTime::now, |(at, _)| *at);
                         seen.lost = Some((since, error.to_string()));

@@ -21,14 +21,17 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         }
     }
     let summary = match (users.len(), context.cluster.is_guarded) {
-        (0, false) => "Access control is off: everybody may do everything.".to_owned(),
-        (_, false) => "Access control is off: nobody is asked for a password yet.".to_owned(),
+        (0, false) => "Access control is off: all clients have full access.".to_owned(),
+        (_, false) => "Access control is off: clients are not authenticated yet.".to_owned(),
         (count, true) => {
-            format!("{}. What no rule allows is denied.", text::counted(count as u64, "user"))
+            format!(
+                "{}. Anything that no ACL allows is denied.",
+                text::counted(count as u64, "user")
+            )
         }
     };
     let pager = Pager::cut(context, &mut users);
-    let heads = [("User", ""), ("May do", ""), ("Connected", "n"), ("Programs", "opt")];
+    let heads = [("User", ""), ("Permissions", ""), ("Connected", "n"), ("Clients", "opt")];
     let mut table = Table::new("users", &heads);
     for user in &users {
         let name = Cell::link(&*user.name, context.link("access", &user.name));
@@ -58,7 +61,7 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
 pub(super) async fn user(context: &Context<'_>, name: &str) -> Result<Shown> {
     let users = context.admin()?.users(name).await?;
     let user = users.into_iter().find(|user| user.name == name).ok_or_else(|| {
-        Trouble::missing(format!("There is no user {name}"), "The page Access lists them.")
+        Trouble::missing(format!("There is no user {name}"), "The Access page lists them.")
     })?;
     let f = context.frame(name, &format!("acl ls {}", text::quoted(name)));
     listed(f, may_do(&user), rules(&user, false), Some("access"))
@@ -81,7 +84,7 @@ pub(crate) fn rule(rule: &Rule) -> String {
     let all = ringmq::access::Action::ALL.len();
     let actions: Vec<&str> = rule.actions().map(|action| action.name()).collect();
     let actions = if actions.len() == all { "all".to_owned() } else { actions.join(", ") };
-    let denies = if rule.denies() { "not " } else { "" };
+    let denies = if rule.denies() { "deny " } else { "" };
     let mut text = format!("{denies}{actions} {} {}", rule.resource(), rule.pattern());
     text.truncate(text.trim_end().len());
     match rule.networks() {
@@ -92,7 +95,7 @@ pub(crate) fn rule(rule: &Rule) -> String {
 
 /// The rules of a user, each with a button that deletes it if the page can make changes.
 pub(crate) fn rules(user: &User, may_change: bool) -> Table {
-    let heads = [("Rule", ""), ("", "n")];
+    let heads = [("ACL", ""), ("", "n")];
     let mut table = Table::new("rules", &heads);
     for one in &user.rules {
         let text = rule(one);
@@ -106,8 +109,8 @@ pub(crate) fn rules(user: &User, may_change: bool) -> Table {
         table.push(text, cells);
     }
     table.empty = match user.is_administrator {
-        true => "No rules. An administrator needs none.".to_owned(),
-        false => "No rules yet: this user may do nothing.".to_owned(),
+        true => "No ACLs. An administrator needs none.".to_owned(),
+        false => "No ACLs yet: this user has no permissions.".to_owned(),
     };
     table
 }

@@ -54,14 +54,14 @@ pub(super) fn notes(context: &Context<'_>) -> Vec<Note> {
             note(1, "brokers", format!("{name} stopped storing messages"), format!("{reason}."));
         } else if let Some(reason) = statuses().find_map(|status| status.refuses.as_ref()) {
             let reason = format!("{reason}. Reading still works.");
-            note(1, "brokers", format!("{name} refuses new messages"), reason);
+            note(1, "brokers", format!("{name} rejects new messages"), reason);
         } else if let Some(left) = broker.full_in.filter(|left| *left < DISK_SOON) {
             let title = format!("{name}'s disk is full in {}", text::about(left));
-            note(3, "brokers", title, "Then it refuses new messages.".to_owned());
+            note(3, "brokers", title, "Then it rejects new messages.".to_owned());
         } else if let Some((full, limit, _)) =
             disk.filter(|(full, limit, _)| full + DISK_NEAR >= *limit)
         {
-            let detail = format!("At {limit}% it refuses new messages.");
+            let detail = format!("At {limit}% it rejects new messages.");
             note(3, "brokers", format!("{name}'s disk is {full}% full"), detail);
         }
         let damaged: u64 = statuses().map(|status| status.damaged_bytes).sum();
@@ -92,8 +92,8 @@ pub(super) fn notes(context: &Context<'_>) -> Vec<Note> {
     }
     for (name, number, since) in &cluster.lost_copies {
         let title =
-            format!("Replica {number} of {name} has been away since {}", text::time(*since));
-        note(2, "brokers", title, format!("{name} has one copy less."));
+            format!("Replica {number} of {name} has been offline since {}", text::time(*since));
+        note(2, "brokers", title, format!("{name} has one replica fewer."));
     }
     let answering = cluster.brokers.iter().filter(|broker| broker.silent_since.is_none());
     if let Some((ahead, behind, by)) = clocks(answering.map(|b| (b.name.as_str(), b.upkeep))) {
@@ -129,7 +129,8 @@ pub(super) fn notes(context: &Context<'_>) -> Vec<Note> {
             1 => detail,
             _ => format!("{detail} The last one at {}.", text::time(last)),
         };
-        let title = format!("{} failed for good", text::counted(cluster.dead_letters, "message"));
+        let title =
+            format!("{} became dead letters", text::counted(cluster.dead_letters, "message"));
         note(4, "dead-letters", title, detail);
     }
     notes.sort_by_key(|(rank, _)| *rank);

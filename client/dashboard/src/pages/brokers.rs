@@ -41,13 +41,13 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     let away = brokers.iter().filter(|broker| broker.is_away).count();
     let masters = text::counted(brokers.len() as u64, "master");
     let mut summary = match away {
-        0 if brokers.len() == 1 => format!("{masters}. It answers."),
-        0 => format!("{masters}. All of them answer."),
-        _ => format!("{masters}, {away} away."),
+        0 if brokers.len() == 1 => format!("{masters}, online."),
+        0 => format!("{masters}, all online."),
+        _ => format!("{masters}, {away} offline."),
     };
     let lost = context.cluster.lost_copies.len() as u64;
     if lost > 0 {
-        summary.push_str(&format!(" {} away.", text::counted(lost, "replica")));
+        summary.push_str(&format!(" {} offline.", text::counted(lost, "replica")));
     }
     let f = context.frame("Brokers", "cluster brokers").with_charts();
     shown(&Page { f, summary, busy: busy(context), brokers })
@@ -107,8 +107,8 @@ fn broker(context: &Context<'_>, broker: &BrokerRow) -> Broker {
         ];
         table.push(format!("{}/{}", broker.name, status.shard), cells);
     }
-    table.empty = "It has not answered since this dashboard was started.".to_owned();
-    let heads = [("Replica", ""), ("Address", ""), ("Lacks", "n"), ("Behind", "n")];
+    table.empty = "It has not responded since this dashboard was started.".to_owned();
+    let heads = [("Replica", ""), ("Address", ""), ("Bytes behind", "n"), ("Behind", "n")];
     let mut copies = Table::new("replicas", &heads);
     for slave in replicas(broker) {
         let tone = if slave.is_in_sync { "" } else { "warn" };
@@ -127,7 +127,7 @@ fn broker(context: &Context<'_>, broker: &BrokerRow) -> Broker {
     let disk = attention::disk(broker).map(|(full, limit, all)| {
         let text = match broker.full_in {
             Some(left) => format!("{full}% of {}, full in {}", text::bytes(all), text::about(left)),
-            None => format!("{full}% of {}, refuses messages at {limit}%", text::bytes(all)),
+            None => format!("{full}% of {}, rejects messages at {limit}%", text::bytes(all)),
         };
         (Bar::new(full, limit), text)
     });

@@ -77,11 +77,11 @@ pub(super) async fn messages(context: &Context<'_>) -> Result<Shown> {
         ];
         table.push(handle.message_id().to_string(), cells);
     }
-    table.empty = "No message waits for its time.".to_owned();
+    table.empty = "No delayed messages are pending.".to_owned();
     let summary = match pending.total {
         0 => String::new(),
         total => {
-            format!("{} wait for their time, the next ones first.", text::counted(total, "message"))
+            format!("{} pending, in order of delivery time.", text::counted(total, "message"))
         }
     };
     let f = context.frame("Delayed", "timer ls");
@@ -94,7 +94,7 @@ pub(super) async fn transactions(context: &Context<'_>) -> Result<Shown> {
         ("Open for", "n"),
         ("Topic", ""),
         ("Producer", ""),
-        ("Asked", "n min"),
+        ("Check-backs", "n min"),
         ("Transaction", "opt"),
         ("State", ""),
     ];
@@ -103,7 +103,7 @@ pub(super) async fn transactions(context: &Context<'_>) -> Result<Shown> {
         let id = one.id.to_string();
         let link = format!("{}transactions/open?id={}", context.ask.root, text::encoded(&id));
         let state = match one.is_given_up {
-            true => Cell::from("no producer ends it").tone("warn"),
+            true => Cell::from("unresolved").tone("warn"),
             false => Cell::quiet("open"),
         };
         let cells = vec![
@@ -134,7 +134,7 @@ pub(super) async fn clients(context: &Context<'_>) -> Result<Shown> {
         ("Address", "opt"),
         ("Library", "min"),
         ("Consumes", ""),
-        ("Produces as", "opt"),
+        ("Producer groups", "opt"),
         ("Connected", "n min"),
     ];
     let mut table = Table::new("clients", &heads);

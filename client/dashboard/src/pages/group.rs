@@ -79,7 +79,8 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
             format!("Its offsets were reset at {}{by}.", text::time(undo.at))
         }),
         consumes: described.as_ref().is_none_or(|group| group.settings.consume_enabled),
-        title: cause.map_or_else(|| "This group is late".to_owned(), |cause| cause.title.clone()),
+        title: cause
+            .map_or_else(|| "This group is lagging".to_owned(), |cause| cause.title.clone()),
         detail: cause.map(|cause| cause.detail.clone()).unwrap_or_default(),
         message: cause
             .and_then(|cause| cause.message.as_ref())
@@ -98,7 +99,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
 }
 
 fn gone() -> Trouble {
-    Trouble::away("The brokers do not answer", "The page works again when they do.")
+    Trouble::away("The brokers do not respond", "The page works again when they do.")
 }
 
 /// The delay of each queue: late ones have a name and a colour, the others are one line.
@@ -257,7 +258,7 @@ fn facts(
     let mut facts = vec![
         ("Retrying", text::count(group.retrying)),
         ("Dead letters", text::count(group.dead_letters)),
-        ("Late after", text::span(context.app.config.late_after)),
+        ("Lag threshold", text::span(context.app.config.late_after)),
     ];
     let Some(GroupDescription { settings, .. }) = described else { return facts };
     let pauses = match &settings.retry {
@@ -272,6 +273,6 @@ fn facts(
     };
     facts.push(("Consuming", if settings.consume_enabled { "on" } else { "off" }.to_owned()));
     facts.push(("Attempts", settings.max_attempts.to_string()));
-    facts.push(("Pauses between them", pauses));
+    facts.push(("Retry backoff", pauses));
     facts
 }

@@ -133,8 +133,8 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     };
     let tabs = [
         ("All", "", None),
-        ("Late", "late", Some(State::Late)),
-        ("On time", "on-time", Some(State::OnTime)),
+        ("Lagging", "late", Some(State::Late)),
+        ("Keeping up", "on-time", Some(State::OnTime)),
         ("No consumer", "unused", Some(State::Forgotten)),
     ];
     let tabs = tabs.map(tab).into();

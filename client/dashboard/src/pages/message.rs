@@ -217,12 +217,12 @@ async fn standing(admin: &Admin, record: &Record, group: &GroupRow) -> Option<St
         let letters = format!("%DLQ%{name}");
         if let Ok(letter) = admin.message(Some(&letters), record.message_id()).await {
             let error = letter.last_error().unwrap_or("no error was given").to_owned();
-            let title = format!("{name} gave it up: it is among the dead letters");
+            let title = format!("{name} moved it to the dead-letter topic");
             return step("held", title, format!("“{error}”"));
         }
     }
     let detail = match group.topics.get(record.topic()).and_then(Option::as_ref) {
-        Some(filter) => format!("or skipped it: it takes only {filter}"),
+        Some(filter) => format!("or skipped it: its filter is {filter}"),
         None if group.retrying > 0 => "or tries it again: some messages failed".to_owned(),
         None => String::new(),
     };

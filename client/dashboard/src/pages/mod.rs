@@ -226,7 +226,7 @@ fn frame(
         link,
         is_here: here == link,
         count: match link {
-            "groups" if late > 0 => format!("{late} late"),
+            "groups" if late > 0 => format!("{late} lagging"),
             "dead-letters" if cluster.dead_letters > 0 => text::count(cluster.dead_letters),
             _ => String::new(),
         },
@@ -272,11 +272,11 @@ impl Frame {
 fn lost(seen: &Seen) -> Trouble {
     let (title, advice) = match &seen.lost {
         Some((since, error)) => (
-            format!("No name server has answered since {}", text::time(*since)),
-            format!("{error}. This page works as soon as one answers."),
+            format!("No name server has responded since {}", text::time(*since)),
+            format!("{error}. This page works as soon as one responds."),
         ),
         None => (
-            "The cluster has not answered yet".to_owned(),
+            "The cluster has not responded yet".to_owned(),
             "This page works as soon as it does.".to_owned(),
         ),
     };
@@ -327,7 +327,7 @@ pub(crate) async fn show(app: &App, ask: &Ask, visitor: &Visitor) -> Result<Show
 pub(crate) use delayed::listed_page as listed;
 
 pub(crate) fn no_page() -> Trouble {
-    Trouble::missing("There is no such page", "The places on the left are all that there are.")
+    Trouble::missing("There is no such page", "Choose a page from the sidebar.")
 }
 
 /// Leads to a page of this dashboard, and nowhere else: no host, no scheme.

@@ -88,9 +88,9 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     let headline = match (late, on_time) {
         (0, 0) if is_empty => "No topics yet".to_owned(),
         (0, 0) => "No group reads messages".to_owned(),
-        (0, _) => "Every group is on time".to_owned(),
-        (1, _) => "One group is late".to_owned(),
-        _ => format!("{late} groups are late"),
+        (0, _) => "No group is lagging".to_owned(),
+        (1, _) => "One group is lagging".to_owned(),
+        _ => format!("{late} groups are lagging"),
     };
     let slowest = cluster.groups.iter().find(|group| group.state == State::OnTime);
     let mut detail = match (late, slowest) {
@@ -99,8 +99,8 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
             format!("The slowest of {on_time}, {}, is {behind} behind.", slowest.name)
         }
         (0, _) => String::new(),
-        (_, _) if on_time == 1 => "1 group is on time.".to_owned(),
-        _ => format!("{on_time} groups are on time."),
+        (_, _) if on_time == 1 => "1 group is keeping up.".to_owned(),
+        _ => format!("{on_time} groups are keeping up."),
     };
     match forgotten {
         0 => {}
@@ -112,7 +112,7 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         Late {
             title: match cause {
                 Some(cause) => format!("{} {}", group.name, cause.summary),
-                None => format!("{} is late", group.name),
+                None => format!("{} is lagging", group.name),
             },
             detail: cause.map(|cause| cause.detail.clone()).unwrap_or_default(),
             link: context.link("groups", &group.name),
@@ -136,7 +136,7 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         more: late.saturating_sub(LATE_MAX),
         is_empty,
         program: context.app.config.command.clone(),
-        rates: Chart::rates("rates", "Messages a second", &at, lines),
+        rates: Chart::rates("rates", "Messages per second", &at, lines),
         notes: attention::notes(context),
         shows_brokers: cluster.sees.brokers,
         brokers: brokers(context),
@@ -188,7 +188,7 @@ fn brokers(context: &Context<'_>) -> Table {
         for slave in replicas(broker) {
             let tone = if slave.is_in_sync { "quiet" } else { "warn" };
             let state = match slave.is_in_sync {
-                true => "in step".to_owned(),
+                true => "in sync".to_owned(),
                 false => format!("{} behind", text::age(slave.behind)),
             };
             let name = format!("{}, replica {}", broker.name, slave.number);
@@ -225,7 +225,7 @@ fn state(broker: &BrokerRow) -> Cell {
         return Cell::from(format!("no response since {}", text::time(since))).tone("late");
     }
     if statuses().any(|status| status.failed.is_some() || status.refuses.is_some()) {
-        return Cell::from("refuses messages").tone("late");
+        return Cell::from("rejects messages").tone("late");
     }
     if statuses().any(|status| status.drained) {
         return Cell::from("drained").tone("warn");

@@ -36,7 +36,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
                 format!("There is no topic {name}"),
                 "It may have been deleted. The list of topics shows what exists.",
             ),
-            _ => Trouble::away(error.to_string(), "The page works again when a broker answers."),
+            _ => Trouble::away(error.to_string(), "The page works again when a broker responds."),
         });
     }
     let (described, known) = (described.unwrap_or_default(), known.unwrap_or_default());
@@ -59,9 +59,9 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         let usual = context.cluster.usual_retention();
         let retention = first.retention.or(usual);
         let retention = match retention {
-            _ if first.latest_per_key => "the latest of each key".to_owned(),
+            _ if first.latest_per_key => "compacted: the latest of each key".to_owned(),
             Some(retention) => text::span(retention),
-            None => "as the broker is set".to_owned(),
+            None => "the broker's setting".to_owned(),
         };
         facts.push(("Type", first.message_type.to_string()));
         facts.push(("Queues", format!("{queues} on {brokers}")));
@@ -81,7 +81,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         f: context.frame(name, &format!("topic describe {name}")).with_charts(),
         name: name.to_owned(),
         link: context.link("topics", name),
-        rates: Chart::rates("rates", "Messages a second", &at, vec![line]),
+        rates: Chart::rates("rates", "Messages per second", &at, vec![line]),
         groups: groups(context, name),
         messages,
         trouble,

@@ -22,7 +22,7 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         is_here: wants_system != value.is_empty(),
         is_late: false,
     };
-    let tabs = vec![tab("Topics", "", &own), tab("Of the system", "system", &system)];
+    let tabs = vec![tab("Topics", "", &own), tab("System", "system", &system)];
     let mut rows = if wants_system { system } else { own };
     let heads = [
         ("Topic", ""),

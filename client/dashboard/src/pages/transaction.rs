@@ -23,7 +23,7 @@ pub(crate) async fn find(context: &Context<'_>) -> Result<(OpenTransaction, Reco
     let missing = || {
         Trouble::missing(
             "This transaction is no longer open",
-            "Its producer has ended it, or somebody else. The page Transactions lists those that are open.",
+            "It was already committed or rolled back. The Transactions page lists the open ones.",
         )
     };
     let id: StoredMessageId = context.ask.get("id").parse().map_err(|_| missing())?;
@@ -39,10 +39,11 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let asked = text::counted(one.checks.into(), "time");
     let summary = match one.is_given_up {
         true => format!(
-            "Open since {begun}. Its producers did not say how it ends, and are asked no more."
+            "Open since {begun}. Its producers did not commit or roll back, and check-backs have \
+             stopped."
         ),
         false if one.checks == 0 => format!("Open since {begun}."),
-        false => format!("Open since {begun}. Its producers were asked {asked}."),
+        false => format!("Open since {begun}. The broker checked back {asked}."),
     };
     let mut facts = vec![("Producers".to_owned(), one.producer_group.clone())];
     facts.extend(message::facts(&record));

@@ -39,7 +39,7 @@ enum Equal {
     Not(&'static str),
 }
 
-const OTHER: &str = "there is no equal; `ringmq generate config broker` lists all settings";
+const OTHER: &str = "there is no equivalent; `ringmq generate config broker` lists all settings";
 
 fn equal(key: &str) -> Equal {
     use Equal::{Not, Same, With, Word};
@@ -67,9 +67,9 @@ fn equal(key: &str) -> Equal {
         "maxMessageSize" => Not("a body has at most 4 MiB"),
         "messageDelayLevel" => Not("a message can have any delay"),
         "haListenPort" | "haMasterAddress" => Not("slaves find their master at the name servers"),
-        "waitTimeMillsInSendQueue" => Not("see max_request_wait, which needs another value"),
+        "waitTimeMillsInSendQueue" => Not("see max_request_wait, which needs a different value"),
         "storePathRootDir" | "storePathCommitLog" => {
-            Not("RingMQ has other files: choose an empty directory as data_dir")
+            Not("RingMQ has a different storage format: choose an empty directory as data_dir")
         }
         "aclEnable" | "authenticationEnabled" | "authorizationEnabled" | "tlsEnable" => {
             Not("see \"Secure\" in docs/operating/operations.md")
@@ -94,11 +94,11 @@ pub(super) fn run(file: &Path, global: &Global) -> Result<(), Failure> {
     }
     output::print(&settings)?;
     for LeftOut { key, value, why } in &left_out {
-        eprintln!("left out: {key}={}: {why}", output::line(value, 80));
+        eprintln!("skipped: {key}={}: {why}", output::line(value, 80));
     }
     if !global.quiet {
         let (taken, left) = (taken.len() as u64, left_out.len());
-        eprintln!("{}, {left} without an equal", count(taken, "setting"));
+        eprintln!("{}, {left} without an equivalent", count(taken, "setting"));
     }
     Ok(())
 }

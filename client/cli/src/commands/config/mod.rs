@@ -53,7 +53,7 @@ const SHOW: &[Column<Row>] = &[
     Column::text("VALUE", |row: &Row| row.value.clone()),
     Column::text("FROM", |row: &Row| row.source.clone()),
     Column::text("CHANGES", |row: &Row| {
-        if row.changeable { "at once" } else { "at the next start" }.to_owned()
+        if row.changeable { "immediately" } else { "at the next start" }.to_owned()
     })
     .wide(),
 ];
@@ -164,7 +164,7 @@ async fn change(
     output::list(global.output, "settings", &rows, SET)?;
     let away = admin.brokers_away().await?;
     if !dry_run && away.iter().any(|broker| broker.broker == name) {
-        eprintln!("a broker of {name} is away: repeat the command when it is back");
+        eprintln!("a broker of {name} is offline: repeat the command when it is back");
     }
     Ok(())
 }

@@ -87,7 +87,7 @@ impl Ends {
             Err(error) if self.answered.max(self.moved).elapsed() >= self.timeout => {
                 return Err(self.failure(printed, &error.to_string()));
             }
-            Err(error) => tracing::info!(%error, "the brokers are waited for"),
+            Err(error) => tracing::info!(%error, "still waiting for the brokers"),
         }
         let standstill = (self.timeout * 3).max(STANDSTILL_MIN);
         if self.moved.elapsed() >= standstill {
@@ -165,7 +165,8 @@ impl Ends {
         Failure {
             exit: Exit::Unreachable,
             message: format!("after {}: {why}; {}", count(printed, "message"), left.join(", ")),
-            advice: "`ringmq cluster status` shows which brokers answer; a longer --timeout waits longer"
+            advice: "`ringmq cluster status` shows which brokers are reachable; a longer \
+                     --timeout waits longer"
                 .to_owned(),
         }
     }

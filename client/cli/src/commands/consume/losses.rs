@@ -78,10 +78,10 @@ impl Losses {
             return Err(Failure::new(
                 format!(
                     "missed {} in {}",
-                    count(damaged, "damaged message"),
+                    count(damaged, "corrupt message"),
                     count(damaged_ranges, "range")
                 ),
-                "`ringmq log verify` on the broker's host shows what is damaged",
+                "`ringmq log verify` on the broker's host shows the corrupt ranges",
             ));
         }
         Ok(())

@@ -55,18 +55,17 @@ impl Unready {
         };
         let mut findings = Vec::new();
         if !self.clients.is_empty() {
-            let (number, names) =
-                (count(self.clients.len() as u64, "program"), some(&self.clients));
+            let (number, names) = (count(self.clients.len() as u64, "client"), some(&self.clients));
             findings.push(note(
-                format!("it is off, and would refuse {number} without a user or its password: {names}"),
+                format!("it is off, and would reject {number} without valid credentials: {names}"),
                 "give them a name and password; `ringmq cluster clients -o wide` shows the user of each",
             ));
         }
         if !self.users.is_empty() {
             let (number, names) = (count(self.users.len() as u64, "user"), some(&self.users));
             findings.push(note(
-                format!("it is off, and {number} could do nothing with it: {names}"),
-                "`ringmq acl create USER --help` says how to allow something",
+                format!("it is off, and {number} would have no permissions with it on: {names}"),
+                "`ringmq acl create USER --help` shows how to grant permissions",
             ));
         }
         findings

@@ -72,8 +72,8 @@ pub(crate) fn check(facts: &Facts) -> Vec<Finding> {
             Err(why) => found.add(
                 Critical,
                 &name,
-                format!("does not say how it is: {why}"),
-                "look at its log; a broker of an older version does not know the question",
+                format!("does not report its status: {why}"),
+                "check its log; brokers of older versions do not support this request",
                 "RingmqBrokerAway",
             ),
             Ok(report) => {
@@ -95,11 +95,11 @@ pub(crate) fn check(facts: &Facts) -> Vec<Finding> {
 
 fn name_servers(facts: &Facts, found: &mut Findings) {
     for (address, why) in &facts.silent_name_servers {
-        let advice = "start it again, or take it off the list that clients and brokers have";
+        let advice = "restart it, or remove it from the name server list of clients and brokers";
         found.add(
             Warning,
             address,
-            format!("this name server does not answer: {why}"),
+            format!("this name server is unreachable: {why}"),
             advice,
             None,
         );
@@ -108,7 +108,8 @@ fn name_servers(facts: &Facts, found: &mut Findings) {
         found.add(
             Critical,
             "controller",
-            "no majority of the name servers is connected, so no broker is elected if a master is lost",
+            "the controller has no quorum of name servers, so no master can be elected if one \
+             fails",
             "`ringmq cluster controller` shows which are missing: start them again",
             "RingmqNoElections",
         );
@@ -124,11 +125,11 @@ fn away(facts: &Facts, found: &mut Findings) {
             0 => (Critical, broker.broker.clone()),
             slave => (Warning, format!("{} (slave {})", broker.broker, slave - 1)),
         };
-        let text = format!("away for {}", age(broker.idle));
+        let text = format!("offline for {}", age(broker.idle));
         let is_electing = facts.has_elections == Some(true) && broker.idle < ELECTION;
         if broker.broker_id == 0 && is_electing {
-            let advice =
-                "look again in a few seconds: if another replica is in sync, it leads then";
+            let advice = "check again in a few seconds: if another replica is in sync, it becomes \
+                          the master";
             found.add(Warning, &name, text, advice, "RingmqBrokerAway");
             continue;
         }
@@ -138,7 +139,8 @@ fn away(facts: &Facts, found: &mut Findings) {
             (slave, Some(_)) => format!("{} --number {}", broker.broker, slave - 1),
         };
         let advice = format!(
-            "start it again, its messages are still there; `ringmq cluster forget {which}` gives it up"
+            "start it again, its messages are still there; `ringmq cluster forget {which}` \
+             removes it"
         );
         found.add(urgency, &name, text, advice, "RingmqBrokerAway");
     }
@@ -152,8 +154,9 @@ fn clock(name: &str, ahead_ms: i64, took_ms: u64, found: &mut Findings) {
         found.add(
             Warning,
             name,
-            format!("its clock is {by} {side} the one here"),
-            "synchronise the clocks of all hosts, as with chrony: delays and retention go by them",
+            format!("its clock is {by} {side} the local clock"),
+            "synchronise the clocks of all hosts, as with chrony: delays and retention depend on \
+             them",
             None,
         );
     }
@@ -179,21 +182,21 @@ fn writes(name: &str, broker: &Known, found: &mut Findings) {
         found.add(
             Critical,
             name,
-            "a shard does not write after an error of its disk",
+            "a shard has stopped writing after a disk error",
             "look at its log and the disk, then restart the broker",
             "RingmqStopped",
         );
     } else if figures.sum("ringmq_shard_refuses_messages") > 0.0 {
         let advice =
             "`ringmq cluster status` says why: free space on its disk, or start its slaves";
-        found.add(Critical, name, "takes no messages", advice, "RingmqRefusesMessages");
+        found.add(Critical, name, "rejects all messages", advice, "RingmqRefusesMessages");
     }
     let damaged = figures.sum("ringmq_unrepaired_bytes") as u64;
     if damaged > 0 {
         found.add(
             Critical,
             name,
-            format!("{} of its log are damaged, and no other broker has them", bytes(damaged)),
+            format!("{} of its log are corrupt, and no other broker has them", bytes(damaged)),
             "`ringmq log verify DIR` on its host names the messages",
             "RingmqDamage",
         );
@@ -204,14 +207,14 @@ fn writes(name: &str, broker: &Known, found: &mut Findings) {
             Warning,
             name,
             format!("it lost the newest messages of {}", count(set_back, "queue")),
-            "its data directory is an older copy: start it with the right one, if that exists",
+            "its data directory is out of date: start it with the right one, if that exists",
             None,
         );
     }
     if figures.sum("ringmq_drained") > 0.0 {
         let advice =
             format!("`ringmq cluster undrain {}` returns it to service", broker.status.broker);
-        found.add(Note, name, "drained: it takes no new messages", advice, None);
+        found.add(Note, name, "drained: it accepts no new messages", advice, None);
     }
 }
 
@@ -219,7 +222,8 @@ fn disk(name: &str, broker: &Known, facts: &Facts, found: &mut Findings) {
     let ((free, least), set) = (broker.room(), &broker.status.broker);
     if broker.status.broker_id > 0 {
         if let Some(why) = broker.lacks_room() {
-            let advice = "free space there: it continues by itself. It cannot lead meanwhile";
+            let advice = "free disk space there: it resumes automatically. Until then it cannot \
+                          become the master";
             found.add(Critical, name, why, advice, "RingmqDiskNearlyFull");
         }
         return;
@@ -227,14 +231,11 @@ fn disk(name: &str, broker: &Known, facts: &Facts, found: &mut Findings) {
     if free >= least * WATERMARKS_FREE {
         return;
     }
-    let text = format!(
-        "{} of its disk are free; below {} it takes no messages",
-        bytes(free),
-        bytes(least)
-    );
+    let text =
+        format!("{} of its disk are free; below {} it rejects messages", bytes(free), bytes(least));
     let mut advice = format!(
-        "delete what is not needed there, or keep messages for a shorter time: \
-         `ringmq config set {set} retention=24h`"
+        "delete unneeded files there, or shorten the retention: `ringmq config set {set} \
+         retention=24h`"
     );
     let has_room = |other: &&Known| {
         let (free, least) = other.room();
@@ -245,7 +246,7 @@ fn disk(name: &str, broker: &Known, facts: &Facts, found: &mut Findings) {
             Some(_) => format!("`ringmq cluster failover {set}`"),
             None => format!("`ringmq cluster demote {set}`, then `ringmq cluster promote {set}`"),
         };
-        advice = format!("{lead}: a slave with room becomes the master. Then {advice}");
+        advice = format!("{lead}: a slave with free space becomes the master. Then {advice}");
     }
     let urgency = if free < least { Critical } else { Warning };
     found.add(urgency, name, text, advice, "RingmqDiskNearlyFull");
@@ -262,14 +263,15 @@ fn copies(name: &str, broker: &Known, found: &mut Findings) {
         found.add(
             Critical,
             name,
-            format!("messages have {} of the {wanted} copies that they should have", copies),
-            "start its slaves, or replace them; `ringmq cluster status` shows what they lack",
+            format!("only {} of the required {wanted} replicas are in sync", copies),
+            "start its slaves, or replace them; `ringmq cluster status` shows how far behind they \
+             are",
             "RingmqTooFewCopies",
         );
     }
     let behind = figures.max("ringmq_replica_lag_seconds") as u64;
     if behind > SLAVE_BEHIND_S {
-        let text = format!("a slave lacks messages for {}", age(Duration::from_secs(behind)));
+        let text = format!("a slave is {} behind", age(Duration::from_secs(behind)));
         let advice = "`ringmq cluster status` names it: look at its disk and its network";
         found.add(Warning, name, text, advice, "RingmqSlaveBehind");
     }
@@ -310,7 +312,7 @@ pub(super) fn late(facts: &Facts) -> BTreeMap<&str, (u64, u64)> {
 fn groups(facts: &Facts, found: &mut Findings) {
     for (group, (seconds, messages)) in late(facts) {
         let (messages, waits) = (count(messages, "message"), age(Duration::from_secs(seconds)));
-        let mut text = format!("this group is late: {messages} wait, the oldest for {waits}");
+        let mut text = format!("this group is lagging: {messages} wait, the oldest for {waits}");
         if let Some(cause) = facts.causes.get(group) {
             text += &format!(". {cause}");
         }
@@ -353,8 +355,8 @@ mod tests {
         };
         let found = found(&facts);
         let expected = [
-            (Critical, "controller: no majority"),
-            (Warning, "a:1: this name server does not answer: refused"),
+            (Critical, "controller: the controller has no quorum"),
+            (Warning, "a:1: this name server is unreachable: refused"),
             (Warning, "new: 1 dead letter, the last 1h 0m ago"),
             (Note, "old: 1 dead letter"),
         ];
@@ -373,7 +375,7 @@ mod tests {
             found.0.pop().map(|finding| finding.found)
         };
         assert_eq!(found(1_500, 2_000), None);
-        assert_eq!(found(-61_000, 0).as_deref(), Some("its clock is 1m 1s behind the one here"));
+        assert_eq!(found(-61_000, 0).as_deref(), Some("its clock is 1m 1s behind the local clock"));
         assert!(found(i64::MAX, u64::MAX).is_none() && found(i64::MIN + 1, 0).is_some());
     }
 }

@@ -62,7 +62,7 @@ impl Known {
         let is_full = self.report.is_ok() && free < needs;
         is_full.then(|| {
             let (free, needs) = (bytes(free), bytes(needs));
-            format!("its disk is full: {free} are free, and the next file of its log needs {needs}")
+            format!("its disk is full: {free} are free, and its next log segment needs {needs}")
         })
     }
 

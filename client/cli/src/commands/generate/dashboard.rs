@@ -32,7 +32,7 @@ const PANELS: &[Panel] = &[
         ],
     ),
     Panel(
-        "Time until a message is acknowledged",
+        "Acknowledgement latency",
         "s",
         &[
             (
@@ -46,7 +46,7 @@ const PANELS: &[Panel] = &[
         ],
     ),
     Panel(
-        "Time of a durable write",
+        "Flush latency",
         "s",
         &[
             (
@@ -60,7 +60,7 @@ const PANELS: &[Panel] = &[
         ],
     ),
     Panel(
-        "Refused requests",
+        "Rejected requests",
         "ops",
         &[(
             "sum by (node_id) (rate(ringmq_requests_refused_total[$__rate_interval]))",
@@ -68,7 +68,7 @@ const PANELS: &[Panel] = &[
         )],
     ),
     Panel(
-        "Messages that groups have not consumed",
+        "Consumer lag, in messages",
         "short",
         &[(
             "topk(10, sum by (consumer_group) (rocketmq_consumer_lag_messages))",
@@ -76,7 +76,7 @@ const PANELS: &[Panel] = &[
         )],
     ),
     Panel(
-        "Age of the oldest of them",
+        "Consumer lag, in time",
         "s",
         &[(
             "topk(10, max by (consumer_group) (ringmq_consumer_lag_seconds))",
@@ -87,20 +87,20 @@ const PANELS: &[Panel] = &[
         "Failed messages",
         "ops",
         &[
-            ("sum(rate(ringmq_retries_total[$__rate_interval]))", "tried again"),
+            ("sum(rate(ringmq_retries_total[$__rate_interval]))", "retried"),
             ("sum(rate(ringmq_dead_letters_total[$__rate_interval]))", "dead letters"),
         ],
     ),
     Panel(
-        "Free on the disk, and the least",
+        "Free disk space and its minimum",
         "bytes",
         &[
             ("ringmq_disk_free_bytes", "{{node_id}}"),
-            ("ringmq_disk_watermark_bytes", "{{node_id}}: messages are refused below"),
+            ("ringmq_disk_watermark_bytes", "{{node_id}}: minimum free space"),
         ],
     ),
     Panel(
-        "What slaves lack",
+        "Replication lag",
         "bytes",
         &[("max by (node_id) (ringmq_replica_lag_bytes)", "{{node_id}}")],
     ),

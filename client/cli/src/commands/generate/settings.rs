@@ -18,7 +18,7 @@ pub(super) fn file(server: Server) -> String {
 fn of<C: Config>(program: &str) -> String {
     let mut text = format!(
         "# Settings of {program}, each with its default. Remove the # in front of a setting to change it.\n\
-         # Flags and variables of the environment ({}NAME) win over this file.\n",
+         # Flags and environment variables ({}NAME) override this file.\n",
         C::PREFIX
     );
     let defaults = C::default();

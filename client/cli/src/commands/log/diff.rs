@@ -39,7 +39,8 @@ const COLUMNS: &[Column<Row>] = &[
         (Some(why), Some(at)) => format!("differs at {at}: {why}"),
         (Some(why), None) => why.clone(),
         _ if row.first_lacks_bytes + row.second_lacks_bytes > 0 => format!(
-            "equal where both have it; {} in one only: `ringmq log verify` tells holes from damage",
+            "equal where both have it; {} in one only: `ringmq log verify` shows whether that is \
+             corruption",
             bytes(row.first_lacks_bytes + row.second_lacks_bytes)
         ),
         _ if row.first_end == row.second_end => "equal".to_owned(),
@@ -52,7 +53,10 @@ pub(super) fn run(first: &Path, second: &Path, global: &Global) -> Result<(), Fa
     let (a, b) = (Directory::open(first, global)?, Directory::open(second, global)?);
     if a.shards.len() != b.shards.len() {
         let message = format!("{} shards are compared with {}", a.shards.len(), b.shards.len());
-        return Err(Failure::usage(message, "name the data directories of two brokers of a set"));
+        return Err(Failure::usage(
+            message,
+            "name the data directories of two brokers of a replica set",
+        ));
     }
     let rows = a.shards.iter().zip(&b.shards).map(|(a, b)| shard(a, b));
     let rows = rows.collect::<Result<Vec<Row>, Failure>>()?;
@@ -61,7 +65,7 @@ pub(super) fn run(first: &Path, second: &Path, global: &Global) -> Result<(), Fa
         0 => Ok(()),
         count => Err(Failure::new(
             format!("the logs of {} differ", output::count(count as u64, "shard")),
-            "the broker that does not lead cuts its log when it follows the other",
+            "the slave truncates its log when it next replicates from the master",
         )),
     }
 }

@@ -184,13 +184,13 @@ fn identity(path: &Path) -> Result<Option<Identity>, Failure> {
     };
     let advice = "restore it from a backup; the folder of a single shard can be read without it";
     let damaged =
-        |why: String| Failure::new(format!("{} is damaged: {why}", file.display()), advice);
+        |why: String| Failure::new(format!("{} is corrupt: {why}", file.display()), advice);
     // The format is read first, because all else may differ in a newer one.
     let table: toml::Table = toml::from_str(&text).map_err(|e| damaged(e.message().to_owned()))?;
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
     if format > i64::from(FORMAT) {
         let message = format!(
-            "{} has format {format}, and this program knows formats up to {FORMAT}",
+            "{} has format {format}, and this version of ringmq supports formats up to {FORMAT}",
             file.display()
         );
         return Err(Failure::new(message, "use the ringmq of the same version as the broker"));

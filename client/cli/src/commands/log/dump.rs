@@ -97,7 +97,7 @@ pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
     Err(Failure::new(
         format!(
             "{} below the durable end {}",
-            output::count(interior as u64, "damaged place"),
+            output::count(interior as u64, "corrupt range"),
             walk.flushed()
         ),
         "`ringmq log verify` on the folder of the shard says what is lost",
@@ -234,5 +234,5 @@ fn write(out: &mut impl io::Write, form: Form, line: &Line) -> io::Result<()> {
         )?,
         None => write!(out, " - - - {stored} - -")?,
     }
-    out.write_all(if line.in_damage { b" (in a damaged unit)\n" } else { b"\n" })
+    out.write_all(if line.in_damage { b" (in a corrupt unit)\n" } else { b"\n" })
 }

@@ -71,7 +71,7 @@ const COLUMNS: &[Column<SegmentRow>] = &[
     }),
     Column::text("STATE", |row: &SegmentRow| row.state.to_owned()),
     Column::number("PADDING", |row: &SegmentRow| format!("{:.1} %", row.padding_share * 100.0)),
-    Column::number("DAMAGES", |row: &SegmentRow| row.damages.to_string()),
+    Column::number("CORRUPTIONS", |row: &SegmentRow| row.damages.to_string()),
 ];
 
 pub(super) fn run(path: &Path, global: &Global) -> Result<(), Failure> {

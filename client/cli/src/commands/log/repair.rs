@@ -53,7 +53,7 @@ pub(super) async fn run(path: &Path, from: &str, global: &Global) -> Result<(), 
         return Ok(());
     }
     let message = format!("not repaired: {}", left.join("; "));
-    Err(Failure::new(message, "name another broker of the set, or keep the log as it is"))
+    Err(Failure::new(message, "name another broker of the replica set, or keep the log as it is"))
 }
 
 /// Joins ranges that adjoin in one file: what follows a range must be whole on both sides.
@@ -79,7 +79,7 @@ async fn range(
         file.base <= begin && begin < file.base + file.bytes
     };
     let Some((file, path)) = folder.segments.iter().find(mine) else {
-        return Err(Failure::new("no file has it", ""));
+        return Err(Failure::new("no segment contains it", ""));
     };
     let block = BLOCK_BYTES as u64;
     // One block more shows that both logs are the same there.
@@ -96,10 +96,10 @@ async fn range(
     let mut next = vec![0; bytes.len() - length];
     open.read_exact_at(&mut next, end - file.base).map_err(|error| failure(path, &error))?;
     if next != bytes[length..] {
-        return Err(Failure::new(format!("{from} has another log after it"), ""));
+        return Err(Failure::new(format!("{from} has a different log after it"), ""));
     }
     if !is_whole(folder.log, begin, &bytes[..length]) {
-        return Err(Failure::new(format!("{from} does not have it whole either"), ""));
+        return Err(Failure::new(format!("{from} has no intact copy either"), ""));
     }
     let written = open.write_all_at(&bytes[..length], begin - file.base);
     written.and_then(|()| open.sync_data()).map_err(|error| failure(path, &error))?;

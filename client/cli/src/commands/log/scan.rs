@@ -173,7 +173,7 @@ pub(super) fn verdict(all: &[Scanned]) -> Result<(), Failure> {
     if interior > 0 {
         parts.push(format!(
             "{} below the durable end",
-            output::count(interior as u64, "damaged place")
+            output::count(interior as u64, "corrupt range")
         ));
     }
     if missing > 0 {
@@ -184,7 +184,7 @@ pub(super) fn verdict(all: &[Scanned]) -> Result<(), Failure> {
     }
     Err(Failure::new(
         parts.join(", "),
-        "first copy the directory; then `ringmq log verify` says what is lost, and \
-         `ringmq log dump SEGMENT --from POSITION` shows the records around a place",
+        "first copy the directory; then `ringmq log verify` says what is lost, and `ringmq log \
+         dump SEGMENT --from POSITION` shows the records around a position",
     ))
 }

@@ -206,7 +206,7 @@ fn unreadable(error: LineError) -> Failure {
         ),
         LineError::Io(error) => Failure::new(
             format!("the input cannot be read: {error}"),
-            "check the file or program that writes the input",
+            "check the file or command that writes the input",
         ),
     }
 }

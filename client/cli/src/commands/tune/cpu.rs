@@ -18,7 +18,7 @@ pub(super) fn checks(host: &Host, broker: Option<&Cpus>) -> Vec<Finding> {
 fn governor(host: &Host) -> Finding {
     let finding = Finding::new(
         "CPU governor",
-        "a CPU that lowers its clock when idle answers the next message late",
+        "a CPU that lowers its frequency when idle adds latency to the next message",
     );
     let cpus = host.names("sys/devices/system/cpu");
     let is_cpu =

@@ -35,7 +35,7 @@ pub(super) fn checks(host: &Host, mount: Option<&Mount>, directory: &Path) -> Ve
 fn file_system(mount: Option<&Mount>) -> Finding {
     let finding = Finding::new(
         "file system",
-        "the log is written past the page cache into existing blocks, which ext4 and XFS do in place",
+        "the log is written with direct I/O into existing blocks, which ext4 and XFS do in place",
     );
     let Some(mount) = mount else { return finding.unknown("/proc/self/mountinfo cannot be read") };
     let found = format!("{} at {}", mount.kind, mount.point);
@@ -48,7 +48,7 @@ fn file_system(mount: Option<&Mount>) -> Finding {
             move_it,
         ),
         kind if kind.starts_with("nfs") || kind.starts_with("fuse") || kind == "cifs" => {
-            finding.bad(format!("{found}: every write waits for another program or machine"), move_it)
+            finding.bad(format!("{found}: every write waits for another process or host"), move_it)
         }
         "btrfs" | "zfs" | "bcachefs" => finding.warn(
             format!("{found}: it copies on write, so every write needs new blocks"),

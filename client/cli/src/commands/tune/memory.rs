@@ -18,7 +18,7 @@ pub(super) fn checks(host: &Host) -> Vec<Finding> {
 pub(super) fn kernel(host: &Host) -> Finding {
     let finding = Finding::new(
         "kernel",
-        "newer kernels have a faster io_uring with fewer faults; the broker needs 5.8 or newer",
+        "newer kernels have a faster io_uring with fewer bugs; the broker needs 5.8 or newer",
     );
     let Some(release) = host.text("proc/sys/kernel/osrelease") else {
         return finding.unknown("/proc/sys/kernel/osrelease cannot be read");
