@@ -157,7 +157,8 @@ fn each_user_does_what_its_rules_allow_on_all_brokers() {
     eventually_ok("the name server knows the user", || {
         let (code, out, error) = cluster.run("shop", &["cluster", "status"]);
         let says = error.contains("ringmq acl create shop --allow get --cluster");
-        let is_refused = code == Some(4) && says && !format!("{out}{error}").contains("not answer");
+        let is_refused =
+            code == Some(4) && says && !format!("{out}{error}").contains("not respond");
         if is_refused { Ok(()) } else { Err(format!("{out}{error}")) }
     });
     // The last administrator stays one.
@@ -374,7 +375,7 @@ fn a_cluster_moves_to_access_control_while_clients_run() {
         let doctor =
             Command::new(binary("ringmq")).args(["doctor", "--namesrv", &namesrv]).output();
         let text = String::from_utf8(doctor.unwrap().stdout).unwrap();
-        if text.contains("would refuse") && text.contains("old-shop") { Ok(()) } else { Err(text) }
+        if text.contains("would reject") && text.contains("old-shop") { Ok(()) } else { Err(text) }
     });
     drop(keep);
     let address = broker.address();

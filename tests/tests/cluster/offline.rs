@@ -84,7 +84,7 @@ fn changes_reach_brokers_that_were_away_frozen_or_are_new() {
     assert_eq!(running_b.terminate(), Some(0));
     let (code, out, error) = operator.run(&["cluster", "status"]);
     assert_eq!(code, Some(5), "{out}{error}");
-    assert!(out.contains("away for") && error.contains("b is away for"), "{out}{error}");
+    assert!(out.contains("offline for") && error.contains("b is offline for"), "{out}{error}");
     operator.ok(&["topic", "alter", "altered", "--retention", "2h"]);
     operator.ok(&["topic", "rm", "deleted"]);
     operator.ok(&["topic", "create", "new"]);
@@ -258,13 +258,13 @@ fn what_is_not_shown_while_a_broker_is_away_is_said() {
     let is_partial = |arguments: &[&str], code: i32| {
         let (ended, out, error) = operator.run(arguments);
         assert_eq!(ended, Some(code), "{arguments:?}: {out}{error}");
-        assert!(error.contains("b is away"), "{arguments:?}: {out}{error}");
+        assert!(error.contains("b is offline"), "{arguments:?}: {out}{error}");
         (out, error)
     };
     // While the name servers still take it for connected, too.
     kill_process(pid, Signal::STOP).unwrap();
     let (out, error) = is_partial(&["group", "describe", "g"], 0);
-    assert!(error.contains("no answer from b") && out.contains("\nt "), "{out}{error}");
+    assert!(error.contains("no response from b") && out.contains("\nt "), "{out}{error}");
     for shown in [
         &["topic", "stats", "t"][..],
         &["topic", "consume", "t"],

@@ -33,7 +33,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, shard: "0"}
             exp_annotations:
-              summary: A shard of a does not write after an error of its disk.
+              summary: A shard of a has stopped writing after a disk error.
               manual: docs/runbook.md#ringmqstopped
       - {eval_time: 13m, alertname: RingmqStopped}
       - {eval_time: 4m, alertname: RingmqRefusesMessages}
@@ -42,7 +42,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, shard: "0"}
             exp_annotations:
-              summary: "a takes no messages: its disk is full, or it lacks its slaves."
+              summary: "a rejects messages: its disk is full, or too few replicas are in sync."
               manual: docs/runbook.md#ringmqrefusesmessages
       - {eval_time: 13m, alertname: RingmqRefusesMessages}
       - {eval_time: 4m, alertname: RingmqTooFewCopies}
@@ -51,7 +51,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
-              summary: "a stores messages with fewer copies than min_in_sync, or late."
+              summary: "a stores messages under-replicated (below min_in_sync) or not flushed in time."
               manual: docs/runbook.md#ringmqtoofewcopies
       - {eval_time: 20m, alertname: RingmqTooFewCopies}
       - {eval_time: 4m, alertname: RingmqSlaveBehind}
@@ -60,7 +60,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: A slave lacks messages for 60 s, says a.
+              summary: A slave is 60 s behind, as reported by a.
               manual: docs/runbook.md#ringmqslavebehind
       - {eval_time: 13m, alertname: RingmqSlaveBehind}
       - {eval_time: 6m, alertname: RingmqDamage}
@@ -69,7 +69,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
-              summary: "4096 bytes on the disk of a are damaged, and no other broker has them."
+              summary: "4096 bytes on the disk of a are corrupt, and no other broker has them."
               manual: docs/runbook.md#ringmqdamage
       - {eval_time: 15m, alertname: RingmqDamage}
       - {eval_time: 4m, alertname: RingmqNoElections}
@@ -78,7 +78,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No majority of the name servers is connected, so no broker is elected if a master is lost.
+              summary: The controller has no quorum of name servers, so no master can be elected if one fails.
               manual: docs/runbook.md#ringmqnoelections
       - {eval_time: 13m, alertname: RingmqNoElections}
       - {eval_time: 4m, alertname: RingmqCertificateExpires}
@@ -96,7 +96,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "Brokers that are away: 1. Messages that only they have are not delivered."
+              summary: "Offline brokers: 1. Messages that only they have are not delivered."
               manual: docs/runbook.md#ringmqbrokeraway
       - {eval_time: 13m, alertname: RingmqBrokerAway}
       - {eval_time: 4m, alertname: RingmqSilent}
@@ -105,7 +105,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, job: ringmq}
             exp_annotations:
-              summary: "a does not answer Prometheus: it stopped, or cannot be reached."
+              summary: "a cannot be scraped: it is down or unreachable."
               manual: docs/runbook.md#ringmqsilent
       - {eval_time: 13m, alertname: RingmqSilent}
       - {eval_time: 4m, alertname: RingmqDiskNearlyFull}
@@ -123,7 +123,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: "One in a hundred durable writes of a takes 995ms or longer."
+              summary: "The p99 flush latency of a is 995ms."
               manual: docs/runbook.md#ringmqslowdisk
       - {eval_time: 30m, alertname: RingmqSlowDisk}
       - {eval_time: 4m, alertname: RingmqGroupLate}
@@ -141,7 +141,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "Messages used up their attempts and went to the dead letters."
+              summary: "Messages exhausted their retries and moved to a dead-letter topic."
               manual: docs/runbook.md#ringmqdeadletters
       - {eval_time: 20m, alertname: RingmqDeadLetters}
       - {eval_time: 4m, alertname: RingmqOpenTransactions}
@@ -150,7 +150,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "No producer knows how some transactions end."
+              summary: "Some transactions are still unresolved after the last check-back."
               manual: docs/runbook.md#ringmqopentransactions
       - {eval_time: 20m, alertname: RingmqOpenTransactions}
       - {eval_time: 4m, alertname: RingmqClock}
@@ -159,7 +159,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: "The clock of a leapt ahead by 1h 0m 0s."
+              summary: "The clock of a jumped ahead by 1h 0m 0s."
               manual: docs/runbook.md#ringmqclock
       - {eval_time: 13m, alertname: RingmqClock}
       - {eval_time: 4m, alertname: RingmqFault}

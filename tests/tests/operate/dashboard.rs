@@ -130,12 +130,12 @@ fn the_first_page_names_the_stuck_group_and_its_message() {
         let consumer = consumer.await.unwrap();
         tokio::task::block_in_place(|| {
             let html = wait_for(&dashboard, "/", "billing is stuck on one message from orders");
-            assert!(html.contains("One group is late") && html.contains("1 late"), "{html}");
+            assert!(html.contains("One group is lagging") && html.contains("1 lagging"), "{html}");
             // A proxy may leave its path in front, or take it off.
             let html = page(&dashboard, "/mq/groups/billing");
             let cause = "Queue broker-a/0 of orders is stuck on one message";
             assert!(html.contains(cause) && html.contains("href=\"../groups\""), "{html}");
-            assert!(html.contains("aria-label=\"1 of 1 queues late\""), "{html}");
+            assert!(html.contains("aria-label=\"1 of 1 queues lagging\""), "{html}");
             // The command says the same.
             let command = binary("ringmq");
             let mut command = Command::new(command);
@@ -158,7 +158,7 @@ fn the_first_page_names_the_stuck_group_and_its_message() {
         release.notify_waiters();
         consumer.close(PATIENCE).await.unwrap();
         tokio::task::block_in_place(|| {
-            wait_for(&dashboard, "/", "Every group is on time");
+            wait_for(&dashboard, "/", "No group is lagging");
         });
     });
     site.end();

@@ -160,11 +160,11 @@ fn a_dashboard_takes_the_new_password_of_its_user_from_its_file() {
     cluster.ok(&["user", "alter", "viewer", "--new-password-file", new.to_str().unwrap()]);
     eventually("guests are sent away", || get(&dashboard, "/topics", "").0 == 303);
     let (status, _, html) = get(&dashboard, "/sign-in?back=topics", "");
-    assert!(status == 200 && html.contains("refused this dashboard"), "{html}");
+    assert!(status == 200 && html.contains("rejected this dashboard"), "{html}");
     assert!(html.contains("password file") && html.contains("href=\"./topics\""), "{html}");
     std::fs::copy(&new, &file).unwrap();
     eventually("guests see the topic again", || {
         get(&dashboard, "/topics", "").2.contains("orders")
     });
-    assert!(!get(&dashboard, "/sign-in", "").2.contains("refused this dashboard"));
+    assert!(!get(&dashboard, "/sign-in", "").2.contains("rejected this dashboard"));
 }

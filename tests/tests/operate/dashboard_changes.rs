@@ -215,7 +215,7 @@ fn delayed_messages_are_taken_back_and_open_transactions_end() {
     let recall = links("/delayed", "delayed/recall").remove(0);
     assert!(page(&dashboard, &recall).contains("later never gets the message that is due at"));
     assert_eq!(submit(&dashboard, &recall, &[]).0, 303);
-    assert!(page(&dashboard, "/delayed").contains("No message waits"));
+    assert!(page(&dashboard, "/delayed").contains("No delayed messages are pending"));
     assert_eq!(submit(&dashboard, &recall, &[]).0, 404);
 
     let open = links("/transactions", "transactions/open");

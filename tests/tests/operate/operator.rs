@@ -53,7 +53,7 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
     eventually("refusals are counted", || metric("ringmq_produces_refused_total") > 0.0);
     eventually("the status says it", || {
         let (code, text) = status(&site);
-        code == Some(1) && text.contains("refuses messages: the disk")
+        code == Some(1) && text.contains("rejects messages: the disk")
     });
     site.options[0].more = usual;
     let site = site.stop_and_restart();
@@ -92,8 +92,8 @@ fn doctor_names_what_is_away_full_and_late_the_most_urgent_first() {
         let (code, text) = ringmq(&namesrv, &["doctor"]);
         let mut lines = text.lines().filter(|line| !line.starts_with(' '));
         let is_first =
-            lines.next().is_some_and(|line| line.starts_with("CRITICAL  lost: away for"));
-        code == Some(1) && is_first && text.contains("CRITICAL  full: takes no messages")
+            lines.next().is_some_and(|line| line.starts_with("CRITICAL  lost: offline for"));
+        code == Some(1) && is_first && text.contains("CRITICAL  full: rejects all messages")
     });
     site.end();
 }

@@ -223,7 +223,7 @@ fn a_damaged_log_is_repaired_from_the_other_broker() {
     set.stop(0);
     damage(&set.options[0].data_dir);
     let (code, text) = log(&set, &["verify", directory(&set, 0)]);
-    assert!(code == Some(1) && text.contains("damaged"), "{text}");
+    assert!(code == Some(1) && text.contains("corrupt range"), "{text}");
     let other = set.running(1).address().to_string();
     let (code, text) = log(&set, &["repair", directory(&set, 0), "--from", &other]);
     assert!(code == Some(0) && text.contains("repaired"), "{text}");
