@@ -36,8 +36,8 @@ fn own_address(listen: IpAddr) -> IpAddr {
     let found = reachable(listen, &all, default_interface(&routes));
     match &found[..] {
         [] => tracing::warn!(
-            "this machine has no address that others can reach, so only clients on it find the broker. Set one \
-             with --advertise"
+            "this machine has no externally reachable address, so only local clients can connect \
+             to the broker. Set one with --advertise"
         ),
         [_] => {}
         [first, others @ ..] => {

@@ -285,7 +285,9 @@ impl BrokerHandle {
         let is_elected = self.state.term.elected.is_some();
         let is_replaced = || !is_elected && self.state.control.is_replaced();
         if self.state.next_role().is_none() && is_replaced() {
-            tracing::warn!("another broker leads the set by now: this one follows it");
+            tracing::warn!(
+                "another broker is now the master of the replica set: this broker becomes its slave"
+            );
             self.state.change_role(Role::Slave);
         }
         self.state.next_role().is_some()
@@ -501,8 +503,8 @@ fn warn_of_strangers(config: &BrokerConfig) {
         && !config.insecure
     {
         tracing::warn!(
-            "everybody who reaches {address} can read metrics and health, because there is no authentication. \
-             Add --insecure if that is intended"
+            "anyone who can reach {address} can read metrics and health checks, because there is \
+             no authentication. Add --insecure if that is intended"
         );
     }
 }
@@ -573,7 +575,7 @@ fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle
                         free_mib = free,
                         watermark_mib = wanted,
                         room,
-                        "the free space on the disk crossed the watermark"
+                        "free disk space crossed the configured minimum"
                     );
                 }
             }

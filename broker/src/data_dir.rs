@@ -167,7 +167,7 @@ fn lock(path: &Path) -> anyhow::Result<File> {
 fn parse(text: &str, file: &Path) -> anyhow::Result<Identity> {
     // The format is read first, because a newer file may look different altogether.
     let table: toml::Table =
-        toml::from_str(text).with_context(|| format!("{} is damaged", file.display()))?;
+        toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))?;
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
     if format > i64::from(FORMAT) {
         bail!(
@@ -175,14 +175,14 @@ fn parse(text: &str, file: &Path) -> anyhow::Result<Identity> {
             file.display()
         );
     }
-    toml::from_str(text).with_context(|| format!("{} is damaged", file.display()))
+    toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))
 }
 
 fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity> {
     if let Some(found) = first_shard_folder(path)? {
         bail!(
-            "{} holds {found} but no {IDENTITY}: it belongs to a broker whose identity is lost. Restore \
-             the file from a copy, or choose another --data-dir",
+            "{} holds {found} but no {IDENTITY}: it belongs to a broker whose identity is lost. \
+             Restore the file from a backup, or choose another --data-dir",
             path.display()
         );
     }
@@ -246,8 +246,8 @@ fn check(
     }
     match wanted {
         Some(wanted) if wanted != identity.shards => bail!(
-            "the data directory {} has {} shards, for life; {wanted} were asked for: leave `shards` \
-             out (the number of cores may change at every start)",
+            "the data directory {} has {} shards, which cannot be changed, but {wanted} were \
+             requested: leave `shards` unset (the number of cores may change at every start)",
             path.display(),
             identity.shards
         ),

@@ -65,8 +65,8 @@ fn fate(file_system: u64) -> Option<&'static str> {
     match file_system {
         // tmpfs and ramfs.
         0x0102_1994 | 0x8584_58f6 => Some(
-            "is in memory: every message is lost when the machine restarts, acknowledged or not. Choose a data \
-             directory on a disk",
+            "is on a RAM disk: every message is lost when the machine restarts, acknowledged or \
+             not. Choose a data directory on a disk",
         ),
         // overlayfs.
         0x794c_7630 => Some(

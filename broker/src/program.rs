@@ -139,8 +139,8 @@ fn end_after(limit: Duration) -> anyhow::Result<()> {
     let end = move || {
         std::thread::sleep(limit);
         eprintln!(
-            "ringmq-broker: not stopped within {} s: a disk does not answer, or a client does not read; the \
-             process ends, acknowledged messages are on disk",
+            "ringmq-broker: not stopped within {} s: a disk is not responding, or a client does \
+             not read; the process ends, acknowledged messages are on disk",
             limit.as_secs()
         );
         std::process::exit(1);

@@ -171,14 +171,14 @@ fn a_check_of_settings_says_what_may_not_be_meant() {
     let (code, told) = check(&["--retention", "72"]);
     assert!(code == Some(0) && told.contains("72 is read as 72 seconds"), "{told}");
     let (code, told) = check(&["--namesrv", "127.0.0.1"]);
-    assert!(code == Some(2) && told.contains("lacks a port"), "{told}");
+    assert!(code == Some(2) && told.contains("not a valid host:port"), "{told}");
     assert_eq!(check(&["--namesrv", "[::1]:9876;names:9876"]).0, Some(0));
     assert_eq!(check(&["--namesrv", "http://config/names?a;b"]).0, Some(0));
     for (flag, value, reason) in [
-        ("--namesrv", "names:9876;http://config/", "stands alone"),
+        ("--namesrv", "names:9876;http://config/", "cannot be combined"),
         ("--cluster-key-file", "/nowhere/key", "/nowhere/key"),
         ("--namesrv", "https://config/", "TLS"),
-        ("--namesrv-url", "names:9876", "no URL"),
+        ("--namesrv-url", "names:9876", "not a URL"),
         ("--namesrv-poll", "0", "10 ms to 1 h"),
         ("--namesrv-url-timeout", "0", "above 0"),
     ] {

@@ -29,42 +29,44 @@ const PASSWORD: &str = "RINGMQ_PASSWORD";
 /// Longest password that is read from a file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
-/// What a user may do, or may not. A rule that denies beats all that allow, and what no rule allows
-/// is denied. Without a resource, a rule is about nothing.
+/// An ACL rule: what a user may or may not do. A deny rule overrides all allow rules, and anything
+/// that no rule allows is denied. A rule without a resource matches nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Rule(rules::Rule);
 
 impl Rule {
-    /// A rule that allows these actions with the cluster, until it names another resource.
+    /// An ACL rule that allows these actions on the cluster, unless another resource is set.
     pub fn allow(actions: impl IntoIterator<Item = Action>) -> Rule {
         let (subject, actions) = (rules::Subject::Cluster, actions.into_iter().collect());
         Rule(rules::Rule { denies: false, subject, actions, sources: Vec::new() })
     }
 
-    /// A rule that denies them.
+    /// An ACL rule that denies these actions.
     pub fn deny(actions: impl IntoIterator<Item = Action>) -> Rule {
         let Rule(rule) = Rule::allow(actions);
         Rule(rules::Rule { denies: true, ..rule })
     }
 
-    /// The rule is about this topic. `*` at the end stands for any rest.
+    /// Applies the rule to this topic. A trailing `*` matches any suffix.
     pub fn topics(mut self, pattern: &str) -> Rule {
         let (name, is_prefix) = read_pattern(pattern);
         self.0.subject = rules::Subject::Topic(name, is_prefix);
         self
     }
 
-    /// The rule is about this consumer group. `*` at the end stands for any rest.
+    /// Applies the rule to this consumer group. A trailing `*` matches any suffix.
     pub fn groups(mut self, pattern: &str) -> Rule {
         let (name, is_prefix) = read_pattern(pattern);
         self.0.subject = rules::Subject::Group(name, is_prefix);
         self
     }
 
-    /// The rule only counts from this network, as in `10.0.0.0/8`, or from others that are named.
+    /// Restricts the rule to clients in this network, such as `10.0.0.0/8`, or in any other network
+    /// that was added.
     pub fn from_network(mut self, network: &str) -> Result<Rule> {
-        let network = network.parse().map_err(|error| Error::invalid("make a rule", error))?;
+        let network =
+            network.parse().map_err(|error| Error::invalid("create an ACL rule", error))?;
         self.0.sources.push(network);
         Ok(self)
     }
@@ -185,7 +187,7 @@ impl AccessKey {
         AccessKey { name, secret }
     }
 
-    /// One that programs have already.
+    /// An existing access key that applications already use.
     pub fn new(name: impl Into<String>, secret: impl Into<String>) -> AccessKey {
         AccessKey { name: name.into(), secret: secret.into() }
     }
@@ -266,7 +268,7 @@ impl UserSpec {
         self
     }
 
-    /// Adds a rule.
+    /// Adds an ACL rule.
     pub fn rule(mut self, rule: Rule) -> UserSpec {
         self.rules.push(rule);
         self

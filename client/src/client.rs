@@ -142,9 +142,9 @@ pub struct ClientBuilder {
 impl Client {
     /// Connects to the cluster of these name servers, given as `host:port;host:port`.
     ///
-    /// The URL of a web server that answers with such a list works too, as in
-    /// `http://config.example/namesrv`. The client asks again every 2 minutes and follows the
-    /// changes. It does not follow redirects, and asks without TLS.
+    /// An HTTP URL that returns such a list works too, as in `http://config.example/namesrv`. The
+    /// client asks again every 2 minutes and follows the changes. It does not follow redirects, and
+    /// asks without TLS.
     pub async fn connect(name_servers: impl Into<String>) -> Result<Client> {
         Client::builder(name_servers).connect().await
     }
@@ -253,9 +253,9 @@ impl Client {
         Client { inner }
     }
 
-    /// Closes every producer and consumer of this client, then its connections. Messages on their
-    /// way are sent, offsets are committed, and groups are left. Anything still open after `limit`
-    /// is closed by force; the first failure is returned.
+    /// Closes every producer and consumer of this client, then its connections. Messages in flight
+    /// are sent, offsets are committed, and groups are left. Anything still open after `limit` is
+    /// closed by force; the first failure is returned.
     pub async fn shutdown(&self, limit: Duration) -> Result<()> {
         let begun = Instant::now();
         if self.inner.owner.is_some() {
@@ -278,7 +278,7 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Name of the program. Brokers show it where they list the members of a group.
+    /// Name of the application. Brokers show it where they list the members of a group.
     pub fn name(mut self, name: impl Into<String>) -> ClientBuilder {
         self.name = name.into();
         self
@@ -310,9 +310,9 @@ impl ClientBuilder {
         self
     }
 
-    /// How often a connection is pinged while no answer is due on it. If a firewall has forgotten the
-    /// connection, a new one is there after this time and 1.5 s, also if nothing was sent meanwhile.
-    /// Default: 3 s. From 100 ms to 20 s.
+    /// How often a connection is pinged while no response is due on it. If a firewall has forgotten
+    /// the connection, a new one is there after this time and 1.5 s, also if nothing was sent
+    /// meanwhile. Default: 3 s. From 100 ms to 20 s.
     ///
     /// A connection without any request for 5 minutes is pinged every 20 s.
     pub fn ping_interval(mut self, interval: Duration) -> ClientBuilder {
@@ -348,7 +348,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Connects to the name servers. Retries until one of them answers, or the limit is over.
+    /// Connects to the name servers. Retries until one of them responds, or the limit is over.
     pub async fn connect(self) -> Result<Client> {
         let ping = PingInterval::new(self.ping_interval)?;
         #[cfg(feature = "tls")]

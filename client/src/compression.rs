@@ -25,8 +25,8 @@ pub enum Compression {
     Lz4,
     /// Zstandard. Bodies become smaller than with LZ4, and take more CPU.
     ///
-    /// Consumers that were built before this crate could read it leave such messages out, and report
-    /// them as damaged. So update all consumers of a topic first.
+    /// Consumers that were built before this crate could read it leave such messages out, and
+    /// report them as corrupt. So update all consumers of a topic first.
     Zstd,
 }
 
@@ -92,7 +92,7 @@ fn check_length(bytes: u64) -> Result<(), String> {
 }
 
 fn damaged() -> String {
-    "its compressed body is damaged".to_owned()
+    "its compressed body is corrupt".to_owned()
 }
 
 #[cfg(test)]
@@ -162,7 +162,7 @@ mod tests {
                 }
             }
             let cut = &packed.body[..1 + next(packed.body.len() - 1)];
-            assert!(unpack(packed.compression, cut).unwrap_err().contains("damaged"));
+            assert!(unpack(packed.compression, cut).unwrap_err().contains("corrupt"));
         }
     }
 
@@ -172,12 +172,12 @@ mod tests {
         let packed = compress_prepend_size(&[7; 10_000]);
         assert!(lz4(&u32::MAX.to_le_bytes()).contains("4294967295 bytes; at most"));
         for damaged in [&packed[..3], &packed[..20], &[9, 0, 0, 0, 255, 255, 255]] {
-            assert!(lz4(damaged).contains("damaged"));
+            assert!(lz4(damaged).contains("corrupt"));
         }
         let (mut longer, mut shorter) = (packed.clone(), packed);
         longer[0] += 1;
         shorter[0] -= 1;
-        assert!(lz4(&longer).contains("damaged") && lz4(&shorter).contains("damaged"));
+        assert!(lz4(&longer).contains("corrupt") && lz4(&shorter).contains("corrupt"));
         assert!(unpack(FLAG_COMPRESSION_MASK, &[]).unwrap_err().contains("unknown way"));
     }
 
@@ -192,7 +192,7 @@ mod tests {
             writer.finish().unwrap()
         };
         assert!(zstd(&with_length(&long)).unwrap_err().contains("4194305 bytes; at most 4194304"));
-        assert!(zstd(&without(&long)).unwrap_err().contains("damaged"));
+        assert!(zstd(&without(&long)).unwrap_err().contains("corrupt"));
         for longest in [with_length(&long[1..]), without(&long[1..])] {
             assert!(zstd(&longest).unwrap().unwrap() == long[1..]);
         }

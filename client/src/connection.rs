@@ -241,7 +241,7 @@ impl Line {
         {
             Ok(answer) => answer,
             Err(cause) => {
-                let text = format!("no answer within {limit:?}");
+                let text = format!("no response within {limit:?}");
                 let error = Error::new(ErrorKind::Unknown, request.operation, text);
                 Err(error.on(&*self.address).because(cause))
             }

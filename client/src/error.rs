@@ -13,11 +13,11 @@ use std::time::Duration;
 /// Result of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Kind of an error. Programs decide by the kind; the text of the error is for people.
+/// Kind of an error. Applications decide by the kind; the text of the error is for people.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The request breaks a rule or a limit. It will never be accepted.
+    /// The request is invalid or exceeds a limit. It will never be accepted.
     Invalid,
     /// No such topic, queue, group, broker or message.
     NotFound,
@@ -26,7 +26,7 @@ pub enum ErrorKind {
     /// The user is unknown, or has no permission for this. Or client and server do not agree on TLS: one
     /// does not accept the certificate of the other, or only one of them encrypts.
     Denied,
-    /// No server answers at the address, or no server for the request is known.
+    /// No server responds at the address, or no server for the request is known.
     Unreachable,
     /// The deadline passed, and the request had no effect.
     Timeout,
@@ -38,7 +38,7 @@ pub enum ErrorKind {
     /// The producer's window is full. Only producers with
     /// [`fail_fast`](crate::ProducerBuilder::fail_fast) return this.
     WindowFull,
-    /// The message is stored, but with weaker durability than asked for. [`Error::receipt`] says
+    /// The message is stored, but is under-replicated or not flushed. [`Error::receipt`] says
     /// where.
     StoredWeaker,
     /// Another member owns the queue now.
@@ -52,7 +52,7 @@ pub enum ErrorKind {
     SubscriptionMismatch,
     /// The expression of a filter is invalid. The message shows the position of the mistake.
     BadFilter,
-    /// Stored data is damaged.
+    /// Stored data is corrupt.
     Corrupt,
     /// The server does not support this operation, or not in its role.
     Unsupported,

@@ -66,14 +66,13 @@ impl Filter {
     /// Messages for which an SQL92 expression is TRUE, as in `"region = 'eu' AND amount > 100"`.
     /// The names are those of the message's properties, and `TAGS` is its tag.
     ///
-    /// An expression may have `= <> < <= > >= AND OR NOT`, `[NOT] BETWEEN x AND y`,
-    /// `[NOT] IN ('a', 'b')`, `IS [NOT] NULL`, `[NOT] LIKE 'a_%'` with `ESCAPE`, `[NOT] CONTAINS`,
-    /// `STARTSWITH` and `ENDSWITH`, `+ - * /`, parentheses, numbers, strings in single quotes, `TRUE`
-    /// and `FALSE`. A property that is
-    /// compared with a number is read as a number. A comparison with a property that the message
-    /// lacks is unknown, which does not select the message. Subscribing with an invalid expression
-    /// fails with an error of kind [`ErrorKind::BadFilter`], which shows the position of the
-    /// mistake.
+    /// An expression may have `= <> < <= > >= AND OR NOT`, `[NOT] BETWEEN x AND y`, `[NOT] IN ('a',
+    /// 'b')`, `IS [NOT] NULL`, `[NOT] LIKE 'a_%'` with `ESCAPE`, `[NOT] CONTAINS`, `STARTSWITH` and
+    /// `ENDSWITH`, `+ - * /`, parentheses, numbers, strings in single quotes, `TRUE` and `FALSE`. A
+    /// property that is compared with a number is read as a number. A comparison with a property
+    /// that the message does not have is unknown, which does not select the message. Subscribing
+    /// with an invalid expression fails with an error of kind [`ErrorKind::BadFilter`], which shows
+    /// the position of the mistake.
     pub fn sql(expression: impl AsRef<str>) -> Filter {
         let text = expression.as_ref();
         let wanted = match Expression::parse(text) {

@@ -95,18 +95,19 @@
 //! # When something is away
 //!
 //! Every call ends within its limit. Until then it waits for outages to end: a broker that
-//! restarts, perhaps at another address, a server that does not answer, or name servers that have
+//! restarts, perhaps at another address, a server that does not respond, or name servers that have
 //! not started yet. A call fails with "does not exist" ([`ErrorKind::NotFound`]) only if a server
-//! has answered so.
+//! has reported this.
 //!
 //! - The limits are [`ProducerBuilder::timeout`] for sends, [`ClientBuilder::connect_timeout`] for
 //!   connecting, [`ClientBuilder::request_timeout`] for everything else.
-//! - A client asks all name servers at the same time. One answer is enough.
-//! - A message goes to another broker if its own is away or does not answer. Messages with a
+//! - A client asks all name servers at the same time. One response is enough.
+//! - A message goes to another broker if its own is offline or does not respond. Messages with a
 //!   message group, and those for a chosen queue, wait for their broker. The name of a message
 //!   group and the number of writable queues determine the group's queue. This number counts the
-//!   queues of all brokers that have the topic, connected or away. If queues are added or removed,
-//!   later messages of a group may go to another queue, and may be consumed before earlier ones.
+//!   queues of all brokers that have the topic, connected or offline. If queues are added or
+//!   removed, later messages of a group may go to another queue, and may be consumed before earlier
+//!   ones.
 //!
 //! Clients, producers and consumers are cheap handles. They need a tokio runtime with its I/O and
 //! time drivers. This crate verifies the checksums of every message before it hands the message

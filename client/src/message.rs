@@ -146,7 +146,7 @@ impl Message {
         }
     }
 
-    /// Sets the id; by default the producer makes one. Gateways and copies keep the ids of other
+    /// Sets the id; by default the producer makes one. Gateways and mirrors keep the ids of other
     /// systems with it. The id can be any text, and nothing checks that it is unique.
     /// [`Record::id`] returns it, and [`Admin::message`](crate::Admin::message) finds the message
     /// by it. Unless the text is a UUID in its usual form, it counts as a property.
@@ -168,7 +168,7 @@ impl Message {
         self
     }
 
-    /// Sets the time of birth, to the millisecond. Default: the time of the send.
+    /// Sets the born timestamp, to the millisecond. Default: the time of the send.
     pub fn born(mut self, at: SystemTime) -> Message {
         self.born_ms = Some(unix_ms(at));
         self

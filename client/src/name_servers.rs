@@ -37,8 +37,8 @@ const POLL_MIN: Duration = Duration::from_millis(10);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NameServers {
-    /// What [`Client::connect`](crate::Client::connect) takes: `host:port;host:port`, or the URL of
-    /// a web server that answers with such a list.
+    /// What [`Client::connect`](crate::Client::connect) takes: `host:port;host:port`, or an HTTP
+    /// URL that returns such a list.
     pub addresses: String,
     /// Where this was found: a variable of the environment, or a file.
     pub source: String,
@@ -62,7 +62,7 @@ impl NameServers {
         let url = variable(URL)?;
         match &url {
             Some(found) if !is_url(&found.addresses) => {
-                let text = format!("{:?} is no URL, as in http://host/path", found.addresses);
+                let text = format!("{:?} is not a URL, such as http://host/path", found.addresses);
                 Err(Error::new(ErrorKind::Invalid, "connect", text).on(URL))
             }
             _ => Ok(url),
@@ -76,8 +76,8 @@ impl NameServers {
                 format!(", write {KEY} = \"127.0.0.1:9876\" into {}", path.display())
             });
             let text = format!(
-                "{NAMESRV_ADDR} is not set; set it to the name servers, as in 127.0.0.1:9876{file}, or set \
-                 {URL} to the URL of a web server that answers with them"
+                "{NAMESRV_ADDR} is not set; set it to the name servers, as in \
+                 127.0.0.1:9876{file}, or set {URL} to an HTTP URL that returns them"
             );
             Error::new(ErrorKind::Invalid, "connect", text)
         })
@@ -126,7 +126,8 @@ fn file() -> Result<Option<NameServers>> {
 
 /// Returns the addresses in the text of a client's file, if it has some.
 fn read_file(text: &str) -> Result<Option<String>, String> {
-    let table: toml::Table = text.parse().map_err(|error| format!("it is no TOML: {error}"))?;
+    let table: toml::Table =
+        text.parse().map_err(|error| format!("it is not valid TOML: {error}"))?;
     if let Some(other) = table.keys().find(|key| *key != KEY) {
         return Err(format!("there is no setting {other:?}; a client's file has only {KEY:?}"));
     }
@@ -198,7 +199,7 @@ pub(crate) async fn first_answer(endpoint: &mut Poll, limit: Duration) -> Result
     match tokio::time::timeout(limit, endpoint.next()).await {
         Ok(found) => Ok(found.into_iter().map(Arc::from).collect()),
         Err(_) => {
-            let reason = endpoint.failure().unwrap_or("it does not answer");
+            let reason = endpoint.failure().unwrap_or("it is not responding");
             let text = format!("no name servers are known after {limit:.1?}: {reason}");
             let error = Error::new(ErrorKind::Unreachable, "connect", text);
             Err(error.on(endpoint.endpoint().to_string()))
@@ -227,7 +228,7 @@ mod tests {
             assert_eq!(read_file(text).unwrap().as_deref(), addresses, "{text}");
         }
         for (text, reason) in [
-            ("namesrv", "no TOML"),
+            ("namesrv", "not valid TOML"),
             ("port = 1", "no setting \"port\""),
             ("namesrv = \"\"", "names no server"),
             ("namesrv = []", "names no server"),

@@ -281,7 +281,7 @@ impl Shared {
         self.opened.send_modify(|opened| *opened += 1);
         if let Some(earlier) = earlier {
             let text = format!("the broker has moved to {}", connection.address());
-            let error = Error::new(ErrorKind::Unknown, "wait for an answer", text);
+            let error = Error::new(ErrorKind::Unknown, "wait for a response", text);
             earlier.close(error.on(&*earlier.address()));
         }
         Ok(connection)
@@ -386,7 +386,7 @@ impl Shared {
         }
         let replaced = self.open(&key.broker, key.shard).await;
         if let Err(error) = replaced.and_then(|connection| self.put(&slot, connection)) {
-            tracing::debug!(%error, %broker, "the broker does not answer at its new address yet");
+            tracing::debug!(%error, %broker, "the broker is not responding at its new address yet");
         }
     }
 
@@ -432,7 +432,7 @@ impl Shared {
         for slot in slots.into_values() {
             let current = slot.current.lock().expect("nothing panics with it locked").take();
             if let Some(connection) = current {
-                connection.close(Error::closed("wait for an answer"));
+                connection.close(Error::closed("wait for a response"));
             }
         }
     }

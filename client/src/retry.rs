@@ -32,7 +32,7 @@ impl Patience {
 
     /// The error for a server that was not reached within the limit.
     pub(crate) fn over(&self, operation: &'static str, target: &str) -> Error {
-        let text = format!("no answer within {:?}", self.limit);
+        let text = format!("no response within {:?}", self.limit);
         Error::new(ErrorKind::Unreachable, operation, text).on(target)
     }
 

@@ -84,8 +84,8 @@ fn about(operation: &'static str, topic: &str) -> Vec<KeyValue> {
 }
 
 impl Record {
-    /// The OpenTelemetry context that the message carries, for programs that pull messages. The spans of
-    /// listeners have it as their parent already.
+    /// The OpenTelemetry context that the message carries, for applications that pull messages. The
+    /// spans of listeners have it as their parent already.
     pub fn telemetry_context(&self) -> Context {
         global::get_text_map_propagator(|propagator| propagator.extract(&Properties(self)))
     }

@@ -20,18 +20,18 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Trusts the authorities that the system trusts.
+    /// Trusts the CAs in the system trust store.
     pub fn system() -> Tls {
         Tls::ca_file(SYSTEM)
     }
 
-    /// Trusts the authorities in this file (PEM).
+    /// Trusts the CA certificates in this file (PEM).
     pub fn ca_file(path: impl Into<PathBuf>) -> Tls {
         Tls { authorities: Some(path.into()), certificate: None, server_name: None }
     }
 
-    /// Shows this certificate to servers that ask for one (`tls_client_ca`): files with the
-    /// certificate, then those that vouch for it, and with its private key (PEM).
+    /// Presents this certificate to servers that ask for one (`tls_client_ca`): files with the
+    /// certificate, followed by its CA chain, and with its private key (PEM).
     pub fn client_certificate(
         mut self,
         certificate: impl Into<PathBuf>,
@@ -48,9 +48,10 @@ impl Tls {
         self
     }
 
-    /// Reads the environment, as [`Client::from_env`](crate::Client::from_env) does. `RINGMQ_TLS_CA` is
-    /// the file of the authorities, or `system`. `RINGMQ_TLS_CERT` and `RINGMQ_TLS_KEY` are the files of
-    /// the client's certificate. Returns `None` if none of them is set: then there is no TLS.
+    /// Reads the environment, as [`Client::from_env`](crate::Client::from_env) does.
+    /// `RINGMQ_TLS_CA` is the CA file, or `system`. `RINGMQ_TLS_CERT` and `RINGMQ_TLS_KEY` are the
+    /// files of the client's certificate. Returns `None` if none of them is set: then there is no
+    /// TLS.
     pub fn from_env() -> Result<Option<Tls>> {
         // An empty variable is as good as none.
         let named =
@@ -58,8 +59,8 @@ impl Tls {
         Tls::from_files(named("RINGMQ_TLS_CA"), named("RINGMQ_TLS_CERT"), named("RINGMQ_TLS_KEY"))
     }
 
-    /// With these files, of which each may be missing. Without authorities, the last certificate in the
-    /// client's own file is trusted. Returns `None` without any file.
+    /// With these files, of which each may be missing. Without a CA file, the last certificate in
+    /// the client's own file is trusted. Returns `None` without any file.
     pub fn from_files(
         authorities: Option<PathBuf>,
         certificate: Option<PathBuf>,

@@ -265,7 +265,7 @@ async fn sends_wait_for_a_broker_that_is_away() {
     let hasty = client.producer("h").timeout(Duration::from_millis(200)).build().await.unwrap();
     let error = hasty.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-    assert!(error.to_string().contains("broker a was away"), "{error}");
+    assert!(error.to_string().contains("broker a was offline"), "{error}");
     let patient = client.producer("p").timeout(Duration::from_secs(30)).build().await.unwrap();
     let waiting = patient.enqueue(Message::new("t", "x")).await.unwrap();
     fake.with(0, |broker| (broker.alive, broker.is_frozen) = (true, false));

@@ -258,76 +258,114 @@ macro_rules! keys {
 }
 
 keys! {
-    namesrv: String, "Name servers of the cluster, as in 127.0.0.1:9876; none: as for any client of this host";
-    cluster_tls_ca: String, "Encrypt connections to the cluster: file with its authorities (PEM), or \"system\"; none: as for any client of this host";
-    cluster_tls_cert: String, "File with the certificate that the gateway shows to the cluster (PEM)";
-    cluster_tls_key: String, "File with the private key of that certificate (PEM)";
-    access: Switch, "Whether only clients with an access key are served, with the rights of its user: off, on";
-    cluster_key_file: String, "File with the secret by which the servers of a cluster know each other; access = on needs it";
-    anonymous_user: String, "With access = on: the user for clients without an access key; none: they are refused";
-    listen: SocketAddr, "Address for what clients ask name servers; port 0 picks one";
-    broker_port: u16, "Port for the first broker, each further one is four above; 0 picks free ones";
-    grpc_port: Option<u16>, "Port for clients with gRPC; 0 switches it off, and any picks a free one";
-    mqtt_port: Option<u16>, "Port for clients with MQTT; 0 switches it off, and any picks a free one";
-    amqp_port: Option<u16>, "Port for clients with AMQP 1.0 (JMS); 0 switches it off, and any picks a free one";
-    mqtt_tls_port: Option<u16>, "With a tls_certificate: port for clients with MQTT that takes only TLS; 0 switches it off";
-    amqp_tls_port: Option<u16>, "With a tls_certificate: port for clients with AMQP 1.0 that takes only TLS; 0 switches it off";
-    http_listen: Option<SocketAddr>, "Address of metrics and health checks, or off; port 0 picks one";
-    tls_certificate: String, "File with the certificate that clients with TLS see (PEM); none: the gateway makes one";
-    tls_key: String, "File with the private key of the certificate (PEM)";
-    advertise: Option<IpAddr>, "IP address at which clients reach the gateway; none: the one that they connected to";
-    insecure: bool, "Allow other addresses than loopback, although clients need no password";
-    register: bool, "Let the name servers pass RocketMQ's clients on to this gateway";
-    connections_max: usize, "Most connections";
-    listed_max: usize, "Most clients with MQTT and AMQP that are shown in lists of clients";
-    frame_bytes_max: Bytes, "Longest frame that is accepted";
-    header_bytes_max: Bytes, "Longest header of a frame";
-    requests_max: usize, "Most requests of one connection at a time";
-    request_bytes_max: Bytes, "Most bytes of requests of one connection at a time";
-    answer_bytes_max: Bytes, "No messages are read for a client that has this much to take";
-    groups_max: usize, "Most groups whose numbers are remembered";
-    clients_max: usize, "Most clients that say what they consume and produce";
-    transaction_groups_max: usize, "Most groups whose producers begin transactions";
-    receivers_max: usize, "Most groups, topics and filters for which clients with gRPC receive";
-    held_max: usize, "Most messages that push consumers with gRPC have at a time";
-    locks_max: usize, "Most queues that orderly consumers have locked";
-    poll_max: Duration, "Longest wait for messages";
-    send_timeout: Duration, "Longest time for storing a message";
-    write_timeout: Duration, "A client that takes nothing for this long is closed";
-    idle_timeout: Duration, "A connection silent for this long is closed";
-    client_expiry: Duration, "A client without a heartbeat for this long is gone";
-    lock_time: Duration, "A queue that an orderly consumer locked is free after this time";
-    consume_timeout: Duration, "A push consumer with gRPC that has a message for this long loses it";
-    young_queue_messages: u64, "A new group reads a queue from its first message if it has at most this many";
-    mqtt_topics: String, "Topics for names of MQTT, as in orders/#=orders;devices/+/cmd=commands;#=mqtt";
-    mqtt_packet_bytes_max: Bytes, "Longest packet of an MQTT client";
-    mqtt_topic_bytes_max: Bytes, "Longest name or filter of an MQTT client";
-    mqtt_topic_levels_max: usize, "Most levels of one";
-    mqtt_client_id_bytes_max: Bytes, "Longest id of an MQTT client";
-    mqtt_subscriptions_max: usize, "Most subscriptions of an MQTT client";
-    mqtt_receive_max: u16, "Most messages that an MQTT client sends before the first is acknowledged";
-    mqtt_unacknowledged_max: usize, "Most messages that an MQTT client gets before it acknowledges the first";
-    mqtt_waiting_max: usize, "Most messages that wait for an MQTT client; it gets the others from the log";
-    mqtt_waiting_bytes_max: Bytes, "Most bytes of them, and of messages that it has not acknowledged";
-    mqtt_catching_up_max: usize, "Most MQTT clients that read the log at a time because they were too slow";
-    mqtt_connect_timeout: Duration, "An MQTT client must say who it is within this time";
-    mqtt_send_timeout: Duration, "Longest time for storing a message of an MQTT or AMQP client";
-    mqtt_session_expiry_max: Duration, "Longest time for which a session of an MQTT client outlives its connection";
-    mqtt_checkpoint_interval: Duration, "How often the gateway tells the others that it lives, and where its MQTT sessions are; the same for all gateways";
-    mqtt_drain_time: Duration, "A gateway that stops disconnects its MQTT clients within this time";
-    mqtt_retained_max: usize, "Most topics of MQTT of which a message is kept for later subscribers";
-    mqtt_retained_bytes_max: Bytes, "Longest message that is kept";
-    mqtt_forget_retained: bool, "Deliver messages with the retain flag of MQTT, and keep none for later subscribers";
-    amqp_frame_bytes_max: Bytes, "Longest frame of an AMQP client";
-    amqp_message_bytes_max: Bytes, "Longest message of an AMQP client, with its properties";
-    amqp_sessions_max: usize, "Most sessions of an AMQP connection";
-    amqp_links_max: usize, "Most producers and consumers of an AMQP connection";
-    amqp_receive_max: u16, "Most messages that an AMQP client sends on a link before the first is stored";
-    amqp_unsettled_max: usize, "Most messages that a consumer with AMQP gets before it settles the first";
-    amqp_waiting_bytes_max: Bytes, "No more messages are received for an AMQP connection that has this much to take";
-    amqp_transaction_timeout: Duration, "Longest time from the first message sent in a transaction to its commit";
-    amqp_connect_timeout: Duration, "An AMQP client must say who it is within this time";
-    amqp_idle_timeout: Duration, "An AMQP client that says nothing for this long is gone";
+    namesrv: String, "Name server addresses of the cluster, such as 127.0.0.1:9876; if not set, \
+                      the client configuration of this host is used";
+    cluster_tls_ca: String, "PEM file with the CA certificates of the cluster, or \"system\". \
+                             Enables TLS to the cluster; if not set, the client configuration of \
+                             this host is used";
+    cluster_tls_cert: String, "PEM file with the client certificate that the gateway presents to \
+                               the cluster";
+    cluster_tls_key: String, "PEM file with the private key for cluster_tls_cert";
+    access: Switch, "Access control: off or on. With on, clients must authenticate, and requests \
+                     are authorized by the ACLs of their user";
+    cluster_key_file: String, "File with the shared secret that the cluster's servers use to \
+                               authenticate each other; required with access = on";
+    anonymous_user: String, "User for clients without credentials when access = on; if not set, \
+                             such clients are rejected";
+    listen: SocketAddr, "Listen address that RocketMQ clients use as their name server; port 0 \
+                         picks a free port";
+    broker_port: u16, "RocketMQ remoting port for the first broker; the port of each further \
+                       broker is 4 higher. 0 picks free ports";
+    grpc_port: Option<u16>, "Port for gRPC clients; 0 disables it, \"any\" picks a free port";
+    mqtt_port: Option<u16>, "Port for MQTT clients; 0 disables it, \"any\" picks a free port";
+    amqp_port: Option<u16>, "Port for AMQP 1.0 (JMS) clients; 0 disables it, \"any\" picks a free \
+                             port";
+    mqtt_tls_port: Option<u16>, "TLS-only port for MQTT clients, opened if tls_certificate is set; \
+                                 0 disables it";
+    amqp_tls_port: Option<u16>, "TLS-only port for AMQP 1.0 clients, opened if tls_certificate is \
+                                 set; 0 disables it";
+    http_listen: Option<SocketAddr>, "Listen address for metrics and health checks, or off; port 0 \
+                                      picks a free port";
+    tls_certificate: String, "PEM file with the certificate presented to TLS clients; if not set, \
+                              the gateway generates a self-signed certificate";
+    tls_key: String, "PEM file with the private key for the server certificate";
+    advertise: Option<IpAddr>, "IP address advertised to clients; if not set, the address that the \
+                                client connected to";
+    insecure: bool, "Allow listening on a non-loopback address, even though clients may connect \
+                     without authentication or TLS";
+    register: bool, "Register with the name servers, so that they forward RocketMQ clients to this \
+                     gateway";
+    connections_max: usize, "Maximum number of connections";
+    listed_max: usize, "Maximum number of MQTT and AMQP clients shown in client listings";
+    frame_bytes_max: Bytes, "Maximum size of a request frame";
+    header_bytes_max: Bytes, "Maximum size of a remoting frame header";
+    requests_max: usize, "Maximum number of in-flight requests per connection";
+    request_bytes_max: Bytes, "Maximum total size of in-flight requests per connection";
+    answer_bytes_max: Bytes, "Maximum size of unsent responses per client; above it, no more \
+                              messages are fetched for that client";
+    groups_max: usize, "Maximum number of consumer groups whose IDs are cached";
+    clients_max: usize, "Maximum number of RocketMQ clients registered as producers or consumers";
+    transaction_groups_max: usize, "Maximum number of producer groups that use transactions";
+    receivers_max: usize, "Maximum number of (group, topic, filter) combinations that gRPC clients \
+                           receive from";
+    held_max: usize, "Maximum number of unacknowledged messages across all gRPC push consumers";
+    locks_max: usize, "Maximum number of queues locked by orderly consumers";
+    poll_max: Duration, "Maximum time that a long poll waits for messages";
+    send_timeout: Duration, "Timeout for storing a message on a broker";
+    write_timeout: Duration, "Time after which a connection is closed if the client does not read \
+                              any of the data sent to it";
+    idle_timeout: Duration, "Time after which an idle connection is closed";
+    client_expiry: Duration, "Time without a heartbeat after which a client is considered offline";
+    lock_time: Duration, "Time after which an orderly consumer's queue lock expires unless it is \
+                          renewed";
+    consume_timeout: Duration, "Maximum time that a gRPC push consumer may hold a message before \
+                                it is redelivered";
+    young_queue_messages: u64, "Maximum number of messages in a queue for a new consumer group to \
+                                start at its first message";
+    mqtt_topics: String, "Mapping of MQTT topic filters to RingMQ topics, such as \
+                          orders/#=orders;devices/+/cmd=commands;#=mqtt";
+    mqtt_packet_bytes_max: Bytes, "Maximum size of an MQTT packet";
+    mqtt_topic_bytes_max: Bytes, "Maximum length of an MQTT topic name or topic filter";
+    mqtt_topic_levels_max: usize, "Maximum number of levels in an MQTT topic name or topic filter";
+    mqtt_client_id_bytes_max: Bytes, "Maximum length of an MQTT client ID";
+    mqtt_subscriptions_max: usize, "Maximum number of subscriptions per MQTT client";
+    mqtt_receive_max: u16, "Maximum number of unacknowledged messages that an MQTT client may \
+                            publish (Receive Maximum)";
+    mqtt_unacknowledged_max: usize, "Maximum number of unacknowledged messages delivered to an \
+                                     MQTT client";
+    mqtt_waiting_max: usize, "Maximum number of messages buffered per MQTT client; further \
+                              messages are read from the log later";
+    mqtt_waiting_bytes_max: Bytes, "Maximum total size of buffered and unacknowledged messages per \
+                                    MQTT client";
+    mqtt_catching_up_max: usize, "Maximum number of lagging MQTT clients that catch up from the \
+                                  log concurrently";
+    mqtt_connect_timeout: Duration, "Time within which an MQTT client must send CONNECT";
+    mqtt_send_timeout: Duration, "Timeout for storing a message from an MQTT or AMQP client";
+    mqtt_session_expiry_max: Duration, "Maximum session expiry interval of a persistent MQTT \
+                                        session";
+    mqtt_checkpoint_interval: Duration, "Interval at which the gateway sends heartbeats to other \
+                                         gateways and checkpoints its MQTT sessions; must be the \
+                                         same on all gateways";
+    mqtt_drain_time: Duration, "Time within which the gateway disconnects its MQTT clients during \
+                                shutdown";
+    mqtt_retained_max: usize, "Maximum number of MQTT topics with a retained message";
+    mqtt_retained_bytes_max: Bytes, "Maximum size of a retained MQTT message";
+    mqtt_forget_retained: bool, "Deliver MQTT messages that have the retain flag, but do not \
+                                 retain them";
+    amqp_frame_bytes_max: Bytes, "Maximum size of an AMQP frame";
+    amqp_message_bytes_max: Bytes, "Maximum size of an AMQP message, including its properties";
+    amqp_sessions_max: usize, "Maximum number of sessions per AMQP connection";
+    amqp_links_max: usize, "Maximum number of links (producers and consumers) per AMQP connection";
+    amqp_receive_max: u16, "Maximum number of in-flight messages that an AMQP client may send per \
+                            link (link credit)";
+    amqp_unsettled_max: usize, "Maximum number of unsettled messages per AMQP consumer";
+    amqp_waiting_bytes_max: Bytes, "Maximum size of unsent data per AMQP connection; above it, no \
+                                    more messages are fetched for that connection";
+    amqp_transaction_timeout: Duration, "Maximum time from the first message sent in an AMQP \
+                                         transaction to its commit";
+    amqp_connect_timeout: Duration, "Time within which an AMQP client must authenticate and open \
+                                     its connection";
+    amqp_idle_timeout: Duration, "Time after which an idle AMQP connection is closed";
 }
 
 impl Config {
@@ -336,8 +374,8 @@ impl Config {
         let path = Some(&self.cluster_key_file).filter(|path| !path.is_empty());
         anyhow::ensure!(
             path.is_some() || !self.access,
-            "access = on needs the cluster key, to act for users: `ringmq generate cluster-key FILE` makes it, and \
-             cluster_key_file names it"
+            "access = on requires the cluster key to act on behalf of users: create it with \
+             `ringmq generate cluster-key FILE`, and set cluster_key_file"
         );
         let key = path.map(|path| cluster_key::read(Path::new(path))).transpose();
         key.map_err(|why| anyhow::anyhow!("cluster_key_file: {why}"))

@@ -167,7 +167,7 @@ pub(crate) async fn within<T>(
     limit: Duration,
     done: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let silent = || io::Error::new(io::ErrorKind::TimedOut, "the client is silent");
+    let silent = || io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle timeout");
     timeout(limit, done).await.unwrap_or_else(|_| Err(silent()))
 }
 
@@ -192,7 +192,8 @@ async fn write(
     mut frames: mpsc::UnboundedReceiver<Sent>,
 ) -> io::Result<()> {
     let limit = gateway.config.write_timeout;
-    let late = || io::Error::new(io::ErrorKind::TimedOut, "the client takes no answers");
+    let late =
+        || io::Error::new(io::ErrorKind::TimedOut, "the client is not reading its responses");
     let mut waiting = Vec::with_capacity(FRAMES_TOGETHER);
     while frames.recv_many(&mut waiting, FRAMES_TOGETHER).await > 0 {
         let parts = waiting.iter().flatten();
@@ -289,7 +290,7 @@ async fn answer_one(gateway: Arc<Gateway>, link: Arc<Link>, frame: Frame) {
     let Frame { header, body } = frame;
     let asked = header.without_fields();
     let answer = if count >= max {
-        let text = format!("the connection has {max} requests under way, which is the limit");
+        let text = format!("the connection has {max} requests in flight, which is the limit");
         Answer::from(Refusal::new(answer::SYSTEM_BUSY, text))
     } else {
         match sender_of(&gateway, &link, &header, &body).await {

@@ -95,7 +95,7 @@ impl fmt::Debug for Metric {
 pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_gateway_connections",
-        help: "Open connections of clients; the label protocol is remoting, grpc, mqtt or amqp.",
+        help: "Open client connections; the protocol label is remoting, grpc, mqtt or amqp.",
         is_counter: false,
         values: |figures| {
             let Figures { remoting, grpc, mqtt, amqp, .. } = figures;
@@ -105,13 +105,13 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_in",
-        help: "Messages of MQTT clients that were stored.",
+        help: "Messages from MQTT clients that were stored.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_in.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_refused",
-        help: "Messages of MQTT clients that were not stored.",
+        help: "Messages from MQTT clients that were rejected.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_refused.load(Relaxed))],
     },
@@ -123,31 +123,32 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_dropped",
-        help: "Messages that an MQTT client did not get: expired, too large for it, or with quality of service 0 while it was slow.",
+        help: "Messages not delivered to an MQTT client: expired, too large for the client, or QoS \
+               0 while the client was lagging.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_dropped.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_unnamed",
-        help: "Messages that MQTT clients cannot see, because their tag does not fit mqtt_topics.",
+        help: "Messages not visible to MQTT clients because their tag does not match mqtt_topics.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_unnamed.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_sessions_resumed",
-        help: "Sessions of MQTT clients that continued on a new connection.",
+        help: "MQTT sessions resumed on a new connection.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_resumed.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_amqp_messages_in",
-        help: "Messages of AMQP clients that were stored.",
+        help: "Messages from AMQP clients that were stored.",
         is_counter: true,
         values: |figures| vec![(None, figures.amqp_in.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_amqp_messages_refused",
-        help: "Messages of AMQP clients that were not stored.",
+        help: "Messages from AMQP clients that were rejected.",
         is_counter: true,
         values: |figures| vec![(None, figures.amqp_refused.load(Relaxed))],
     },

@@ -28,12 +28,12 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
 /// Its command line.
 pub fn command() -> Command {
     let command = Command::new("ringmq-gateway")
-        .about("RingMQ gateway: lets unmodified clients of RocketMQ, MQTT and JMS use the cluster")
+        .about("RingMQ gateway: lets unmodified RocketMQ, MQTT and JMS clients use the cluster")
         .version(env!("CARGO_PKG_VERSION"))
         .after_help(
-            "Every setting is also read from the environment (RINGMQ_GATEWAY_LISTEN, ...) and from the \
-             file given with --config; flags win over the environment, and the environment wins over the file. \
-             RINGMQ_LOG sets what is logged (default: info).",
+            "Every setting is also read from the environment (RINGMQ_GATEWAY_LISTEN, ...) and from \
+             the file given with --config; flags override the environment, and the environment \
+             overrides the file. RINGMQ_LOG sets the log level (default: info).",
         )
         .arg(Arg::new("config").long("config").value_name("FILE").help("TOML file with settings"))
         .arg(

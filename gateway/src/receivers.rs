@@ -89,7 +89,8 @@ impl Receivers {
             let Some(consumer) = receiver.consumer.get().cloned() else { continue };
             tokio::spawn(async move {
                 if let Err(error) = consumer.close(CLOSE_LIMIT).await {
-                    tracing::debug!(%error, "messages are delivered when their time is over");
+                    tracing::debug!(%error, "messages will be redelivered after their invisible \
+                                             time");
                 }
             });
         }

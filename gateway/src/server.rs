@@ -102,8 +102,8 @@ pub async fn start(config: Config) -> anyhow::Result<Running> {
     let listen = config.listen;
     ensure!(
         listen.ip().is_loopback() || config.insecure,
-        "everybody on the network could read what clients send to {listen}, and use it if access is off: \
-         listen on 127.0.0.1, or add --insecure if the network is trusted"
+        "anyone on the network could read what clients send to {listen}, and use it if access is \
+         off: listen on 127.0.0.1, or add --insecure if the network is trusted"
     );
     ensure!(
         config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
@@ -257,9 +257,9 @@ async fn finish_transactions(gateway: &Arc<Gateway>) {
     match tokio::time::timeout(FINISH_LIMIT, amqp::take_over(gateway)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "transactions are finished later"),
-        Err(_) => tracing::warn!(
-            "a server does not answer: transactions of JMS clients are finished later"
-        ),
+        Err(_) => {
+            tracing::warn!("a server is not responding: JMS transactions will be completed later")
+        }
     }
 }
 
@@ -273,19 +273,19 @@ async fn look_after(gateway: Arc<Gateway>) {
         gateway.forget_queues();
         gateway.receivers.expire(gateway.config.client_expiry);
         if let Err(error) = gateway.pairs.refresh(&gateway.admin).await {
-            tracing::debug!(%error, "settings of RocketMQ's tools stay as they were read");
+            tracing::debug!(%error, "the KV config of RocketMQ's tools could not be refreshed");
         }
         if let Err(error) = gateway.clients.look_elsewhere().await {
             tracing::debug!(%error, "consumers at other gateways are not known");
         }
         if let Err(error) = mqtt::recheck(&gateway).await {
-            tracing::debug!(%error, "the rights of MQTT clients are not known");
+            tracing::debug!(%error, "the permissions of MQTT clients could not be refreshed");
         }
         if gateway.config.amqp_port.is_some() {
             finish_transactions(&gateway).await;
         }
         if let Err(refusal) = gateway.transactions.take_over(&gateway).await {
-            tracing::debug!(error = refusal.remark, "open transactions are not asked for");
+            tracing::debug!(error = refusal.remark, "cannot poll for transaction check-backs");
         }
     }
 }

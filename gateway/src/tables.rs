@@ -402,7 +402,7 @@ async fn follow<T: Value>(table: Weak<Table<T>>, mut consumer: PullConsumer) {
         match polled {
             Ok(records) => table.take(&records, consumer.positions()),
             Err(error) => {
-                tracing::warn!(%error, topic = %table.topic, "a table cannot be read");
+                tracing::warn!(%error, topic = %table.topic, "a compacted topic cannot be read");
                 drop(table);
                 tokio::time::sleep(PAUSE).await;
             }

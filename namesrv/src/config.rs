@@ -98,13 +98,14 @@ impl NamesrvConfig {
         let key = key.map_err(|why| anyhow!("cluster_key_file: {why}"))?;
         ensure!(
             !self.certificates().count() || self.tls_client_ca.is_some(),
-            "tls_client_ca: certificates of clients are only asked for with it, and certificate_users or \
+            "tls_client_ca: required to request client certificates when certificate_users or \
              certificate_servers is set"
         );
         ensure!(
             key.is_some() || !self.certificate_servers.is_empty() || !self.access,
-            "the servers of a cluster with access control need a common secret: `ringmq generate cluster-key FILE` \
-             makes it, and cluster_key_file names it. With TLS, certificate_servers can stand for it"
+            "the servers of a cluster with access control need a shared secret: create it with \
+             `ringmq generate cluster-key FILE`, and set cluster_key_file. With TLS, \
+             certificate_servers can be used instead"
         );
         Ok(key.as_deref().map(Credentials::of_server))
     }

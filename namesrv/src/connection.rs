@@ -271,7 +271,9 @@ impl Connection {
         let written = timeout(wait, written).await;
         self.out.clear();
         self.out.shrink_to(OUT_BYTES / 16);
-        written.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "nothing taken")))
+        written.unwrap_or_else(|_| {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "the peer is not reading"))
+        })
     }
 
     async fn too_late(&mut self) -> io::Result<()> {
@@ -297,7 +299,7 @@ impl Connection {
 /// server connect elsewhere.
 fn gateway_at(from: SocketAddr, request: &Frame<'_>) -> Result<SocketAddr, &'static str> {
     let request = frame::read_table::<RegisterGateway<'_>>(request.table);
-    let port = request.map_err(|_| "the table of RegisterGateway does not verify")?.port();
+    let port = request.map_err(|_| "malformed RegisterGateway request")?.port();
     if port == 0 { Err("a gateway has a port") } else { Ok(SocketAddr::new(from.ip(), port)) }
 }
 

@@ -44,12 +44,8 @@ impl Collector for Figures {
         };
         let expiry = self.0.dial.tls().map_or(0, |tls| tls.expiry());
         let gauges: [(&str, &str, usize); 6] = [
-            ("ringmq_namesrv_brokers", "Brokers registered, slaves counted.", sizes.brokers),
-            (
-                "ringmq_namesrv_brokers_away",
-                "Brokers that are remembered and not connected.",
-                sizes.away,
-            ),
+            ("ringmq_namesrv_brokers", "Registered brokers, including slaves.", sizes.brokers),
+            ("ringmq_namesrv_brokers_away", "Known brokers that are offline.", sizes.away),
             ("ringmq_namesrv_topics", "Topics that at least one broker has.", sizes.topics),
             (
                 "ringmq_namesrv_subscriptions",
@@ -59,7 +55,7 @@ impl Collector for Figures {
             ("ringmq_namesrv_connections", "Connections open.", counters.connections),
             (
                 "ringmq_certificate_expiry_seconds",
-                "When the certificate expires, in seconds since 1970; 0: there is none.",
+                "Expiry time of the certificate as a Unix timestamp; 0 if there is none.",
                 usize::try_from(expiry).unwrap_or_default(),
             ),
         ];
@@ -72,12 +68,15 @@ impl Collector for Figures {
             let gauge = ConstGauge::new(i64::from(leads));
             let (name, help) = (
                 "ringmq_controller_is_leader",
-                "Whether this name server leads the controller. If none does, no master can be elected.",
+                "1 if this name server is the controller leader. Without a leader, no master can \
+                 be elected.",
             );
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
             let counter = ConstCounter::new(controller.table(|table| table.elections));
-            let (name, help) =
-                ("ringmq_controller_elections", "Masters elected since the controller began.");
+            let (name, help) = (
+                "ringmq_controller_elections",
+                "Master elections since the controller was first started.",
+            );
             counter.encode(encoder.encode_descriptor(
                 name,
                 help,
@@ -87,11 +86,11 @@ impl Collector for Figures {
         }
         let counts: [(&str, &str, u64); 4] = [
             ("ringmq_namesrv_requests", "Requests received.", counters.requests),
-            ("ringmq_namesrv_requests_refused", "Requests refused.", counters.refused),
+            ("ringmq_namesrv_requests_refused", "Requests rejected.", counters.refused),
             ("ringmq_namesrv_routes_pushed", "Routes sent to subscribers.", counters.pushed),
             (
                 "ringmq_namesrv_brokers_expired",
-                "Brokers dropped because they were silent.",
+                "Brokers marked offline after a heartbeat timeout.",
                 counters.expired,
             ),
         ];

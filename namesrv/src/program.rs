@@ -30,9 +30,9 @@ pub fn command() -> Command {
         .about("RingMQ name server: tells clients and brokers which broker has a topic")
         .version(env!("CARGO_PKG_VERSION"))
         .after_help(
-            "Every setting is also read from the environment (RINGMQ_NAMESRV_LISTEN, ...) and from the \
-             file given with --config; flags win over the environment, and the environment wins over the file. \
-             RINGMQ_LOG sets what is logged (default: info).",
+            "Every setting is also read from the environment (RINGMQ_NAMESRV_LISTEN, ...) and from \
+             the file given with --config; flags override the environment, and the environment \
+             overrides the file. RINGMQ_LOG sets the log level (default: info).",
         )
         .arg(Arg::new("config").long("config").value_name("FILE").help("TOML file with settings"))
         .arg(
@@ -45,7 +45,7 @@ pub fn command() -> Command {
             Arg::new("check-config")
                 .long("check-config")
                 .action(ArgAction::SetTrue)
-                .help("Check the settings and the files of certificates and keys, then exit"),
+                .help("Validate the settings and the certificate and key files, then exit"),
         );
     command.args(arguments::<NamesrvConfig>())
 }

@@ -252,7 +252,7 @@ impl Service {
                 session,
                 topics,
                 silent_s,
-                "a broker was silent for too long and was dropped"
+                "a broker missed its heartbeats and was marked offline"
             );
             self.wake(&changed);
         }
@@ -306,7 +306,7 @@ impl Service {
         }
         if !frame.run.is_empty() {
             let (name, bytes) = (opcode.name(), frame.run.len());
-            let message = format!("{name} has no records, but {bytes} bytes follow its table");
+            let message = format!("{name} has no records, but {bytes} bytes follow its metadata");
             return refused(Status::BadRequest, message);
         }
         let correlation = header.correlation.get();
@@ -558,13 +558,14 @@ impl Service {
         let (name, id) = &identity;
         if let Some((_, broker)) = self.table.holder(name, *id) {
             let message = format!(
-                "broker {name} (id {id}) is connected, from {}: only one that is away can be forgotten",
+                "broker {name} (id {id}) is connected, from {}: only an offline broker can be \
+                 forgotten",
                 broker.address
             );
             return refused(Status::BadRequest, message);
         }
         let Some(changed) = self.table.forget(&identity) else {
-            let message = format!("no broker {name} (id {id}) is away");
+            let message = format!("no broker {name} (id {id}) is offline");
             return refused(Status::NotFound, message);
         };
         tracing::info!(
@@ -606,7 +607,8 @@ impl Service {
             return Ok(());
         }
         let remedy = format!(
-            "the {what} would take {bytes} bytes, but an answer has at most {limit}: ask for fewer at once"
+            "the {what} would take {bytes} bytes, but a response has at most {limit}: ask for \
+             fewer at once"
         );
         refused(Status::TooMany, remedy)
     }
@@ -627,7 +629,7 @@ where
 }
 
 fn bad_table<T>(opcode: Opcode, error: &dyn std::fmt::Display) -> Result<T, Refused> {
-    refused(Status::BadRequest, format!("the table of {} does not verify: {error}", opcode.name()))
+    refused(Status::BadRequest, format!("malformed {} request: {error}", opcode.name()))
 }
 
 /// How to wake each session's connection. Kept outside the service, which knows no tasks.

@@ -32,37 +32,60 @@ macro_rules! keys {
 }
 
 keys! {
-    name: read_text, show_plain, "Name shown to clients";
-    listen: read_address, show_plain, "Address to listen on; port 0 picks one";
-    http_listen: read_address_or_off, show_optional, "Address of /metrics, /healthz and /readyz; \"off\": none";
-    insecure: read_number, show_plain, "Allow other addresses than loopback without TLS or access control";
-    tls_cert: read_file, show_file, "File with the certificate, then those that vouch for it (PEM). With it, all ports speak only TLS";
-    tls_key: read_file, show_file, "File with the private key of the certificate (PEM)";
-    tls_client_ca: read_file, show_file, "File with authorities: clients and brokers must show a certificate of one of them";
-    tls_client_optional: read_number, show_plain, "Clients may also connect without a certificate";
-    tls_ca: read_file, show_file, "File with the authorities of other name servers, or \"system\"; none: the last certificate in tls_cert";
-    access: read_switch, show_switch, "\"on\": only known users are served, and each may do what its rules allow";
-    cluster_key_file: read_file, show_file, "File with the secret by which the servers of a cluster know each other";
-    certificate_users: read_switch, show_switch, "\"on\": with access control, the name in a client's certificate is its user, who needs no password";
-    certificate_servers: read_names, show_names, "Names in the certificates of the cluster's servers, separated by ;. These are known without the cluster key";
-    connections_max: read_number, show_plain, "Most connections";
-    frame_bytes_max: read_bytes, show_bytes, "Longest frame that is accepted";
-    subscriptions_max: read_number, show_plain, "Most topics to which one connection may subscribe";
-    topics_per_query_max: read_number, show_plain, "Most topics in one route query";
-    brokers_max: read_number, show_plain, "Most brokers, including slaves";
-    topics_per_broker_max: read_number, show_plain, "Most topics of one broker";
-    expiry: read_duration, show_duration, "A broker silent for this long is dropped";
-    remember_brokers: read_duration, show_duration, "A broker that left is remembered for this long";
-    handshake_timeout: read_duration, show_duration, "Longest time until a new connection sends Hello";
-    frame_timeout: read_duration, show_duration, "Longest time for the rest of a frame to arrive";
-    idle_timeout: read_duration, show_duration, "A connection silent for this long is closed";
-    write_timeout: read_duration, show_duration, "A peer that takes nothing for this long is closed";
-    controller: read_number, show_plain, "Number of this name server in the controller, which elects masters; 0: none";
-    peers: read_peers, show_peers, "All name servers of the controller, as in 1=a:9876,2=b:9876,3=c:9876";
-    data_dir: read_path, show_path, "Directory of the controller's log";
-    election_timeout: read_duration, show_duration, "The controller's own leader is replaced after this silence; more for slow disks";
-    replica_silence: read_duration, show_duration, "The controller replaces a master silent for this long";
-    return_wait: read_duration, show_duration, "After a crash of all replicas, the first waits this long for the others";
+    name: read_text, show_plain, "Name of this name server, as shown to clients";
+    listen: read_address, show_plain, "Address to listen on; port 0 picks a free port";
+    http_listen: read_address_or_off, show_optional, "Listen address for /metrics, /healthz and \
+        /readyz; \"off\" disables the endpoints";
+    insecure: read_number, show_plain, "Allow listening on a non-loopback address without TLS or \
+                                        access control";
+    tls_cert: read_file, show_file, "PEM file with the server certificate, followed by its CA \
+                                     chain. Enables TLS on all ports";
+    tls_key: read_file, show_file, "PEM file with the private key for the server certificate";
+    tls_client_ca: read_file, show_file, "PEM file with the CA certificates for mutual TLS. \
+                                          Clients and brokers must present a certificate signed by \
+                                          one of these CAs";
+    tls_client_optional: read_number, show_plain, "Also accept clients without a certificate";
+    tls_ca: read_file, show_file, "PEM file with the CA certificates used to verify other name \
+                                   servers, or \"system\"; if not set, the last certificate in \
+                                   tls_cert";
+    access: read_switch, show_switch, "Access control. \"on\": clients must authenticate, and \
+                                       requests are authorized by ACLs";
+    cluster_key_file: read_file, show_file, "File with the shared secret that the cluster's \
+                                             servers use to authenticate each other";
+    certificate_users: read_switch, show_switch, "\"on\": with access control, authenticate a \
+        client as the user named in its certificate, without a password";
+    certificate_servers: read_names, show_names, "Certificate names of the cluster's servers, \
+        separated by \";\". A server that presents one of them is authenticated without the \
+        cluster key";
+    connections_max: read_number, show_plain, "Maximum number of connections";
+    frame_bytes_max: read_bytes, show_bytes, "Maximum size of a request frame";
+    subscriptions_max: read_number, show_plain, "Maximum number of topics whose routes one \
+        connection may subscribe to";
+    topics_per_query_max: read_number, show_plain, "Maximum number of topics per route query";
+    brokers_max: read_number, show_plain, "Maximum number of brokers, including slaves";
+    topics_per_broker_max: read_number, show_plain, "Maximum number of topics per broker";
+    expiry: read_duration, show_duration, "Time without a heartbeat after which a broker is \
+                                           considered offline";
+    remember_brokers: read_duration, show_duration, "How long an offline broker and its topics are \
+        remembered";
+    handshake_timeout: read_duration, show_duration, "Time within which a new connection must send \
+        its Hello request";
+    frame_timeout: read_duration, show_duration, "Timeout for receiving the rest of a partially \
+        received frame";
+    idle_timeout: read_duration, show_duration, "Time after which an idle connection is closed";
+    write_timeout: read_duration, show_duration, "Time after which a connection is closed if the \
+        peer does not read any of the data sent to it";
+    controller: read_number, show_plain, "Node ID of this name server in the controller quorum, \
+                                          which elects masters; 0 disables the controller";
+    peers: read_peers, show_peers, "All name servers in the controller quorum, such as \
+                                    1=a:9876,2=b:9876,3=c:9876";
+    data_dir: read_path, show_path, "Directory in which the controller's Raft log is stored";
+    election_timeout: read_duration, show_duration, "Time without a heartbeat from the controller \
+        leader after which a new leader is elected; increase it for slow disks";
+    replica_silence: read_duration, show_duration, "Time without a heartbeat from a master after \
+        which the controller starts a failover";
+    return_wait: read_duration, show_duration, "Time that the controller waits for the other \
+        replicas when the first one returns after all replicas of a replica set crashed";
 }
 
 impl Config for NamesrvConfig {
@@ -313,7 +336,7 @@ mod tests {
         assert!(settings.config.insecure);
         let text = settings.print();
         assert!(text.contains("# flag: Address to listen on"), "{text}");
-        assert!(text.contains("# a.toml: A broker silent"), "{text}");
+        assert!(text.contains("# a.toml: Time without a heartbeat after which a broker"), "{text}");
     }
 
     #[test]
@@ -358,6 +381,6 @@ mod tests {
         assert!(fault("peers = \"a:1\"").contains("as in 1=10.0.0.1:9876"));
         assert!(fault("peers = \"1=a\"").contains("host:port"));
         assert!(fault("peers = \"1=a:1,1=b:1\"").contains("twice"));
-        assert!(fault("listen").contains("no TOML"));
+        assert!(fault("listen").contains("not valid TOML"));
     }
 }

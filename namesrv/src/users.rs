@@ -75,7 +75,7 @@ impl Default for Visitor {
 pub(crate) type Refusal = (Status, String, u32);
 
 fn too_early() -> Refusal {
-    (Status::NotReady, "no broker has told its users yet".to_owned(), RETRY_AFTER_MS)
+    (Status::NotReady, "no broker has reported its users yet".to_owned(), RETRY_AFTER_MS)
 }
 
 /// See the module.
@@ -155,7 +155,7 @@ impl Users {
         let step = guard.step(&mut visitor.login, table, from, keys_of);
         let (message, user) = step.map_err(|error| {
             let (status, retry_after_ms) = error.status();
-            tracing::info!(address = %visitor.address, %error, "an authentication was refused");
+            tracing::info!(address = %visitor.address, %error, "authentication failed");
             (status, error.to_string(), retry_after_ms)
         })?;
         if let Some(user) = user {
@@ -199,9 +199,9 @@ impl Users {
                 return if self.is_complete { unknown(no_user(name)) } else { Err(too_early()) };
             }
             return unknown(
-                "access control is on: name a user with --user and --password-file, or with RINGMQ_USER and \
-                 RINGMQ_PASSWORD_FILE. On the host of the brokers, `ringmq user create NAME --administrator yes` \
-                 makes the first user"
+                "access control is on: name a user with --user and --password-file, or with \
+                 RINGMQ_USER and RINGMQ_PASSWORD_FILE. On the host of the brokers, `ringmq user \
+                 create NAME --administrator yes` creates the first user"
                     .to_owned(),
             );
         };
@@ -213,7 +213,7 @@ impl Users {
             return Err((Status::Denied, nobody(number), 0));
         };
         if number > 0 && !self.is_complete {
-            let text = "no broker has told its users yet";
+            let text = "no broker has reported its users yet";
             return Err((Status::NotReady, text.to_owned(), RETRY_AFTER_MS));
         }
         let has_keys = |user: &&Arc<User>| number > 0 || Some(&user.keys) == keys.as_ref();

@@ -67,7 +67,7 @@ fn tables_that_make_no_sense_are_refused() {
         let set = Some(fbb.create_string("a"));
         FailOver::create(fbb, &FailOverArgs { set, to: -7, accept_loss: true })
     });
-    assert!(refused.unwrap_err().contains("-7 is no replica number"));
+    assert!(refused.unwrap_err().contains("-7 is not a valid replica number"));
     let (_, table) = client.call(Opcode::Controller, |fbb| {
         let body = Some(fbb.create_vector(b"{\"to\":null,\"ask\":\"Nothing\"}"));
         PeerMessage::create(fbb, &PeerMessageArgs { body })

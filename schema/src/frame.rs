@@ -185,7 +185,7 @@ pub enum FrameError {
     },
     /// The header was damaged.
     #[error(
-        "the frame header is damaged: its checksum is {found:#010x} instead of {expected:#010x}"
+        "the frame header is corrupt: its checksum is {found:#010x} instead of {expected:#010x}"
     )]
     Checksum {
         /// The checksum in the header.
@@ -208,7 +208,7 @@ pub enum FrameError {
         limit: u32,
     },
     /// The lengths in the header contradict each other.
-    #[error("the frame has {length} bytes, which does not fit its table of {table_bytes} bytes")]
+    #[error("the frame has {length} bytes, which does not fit its metadata of {table_bytes} bytes")]
     Lengths {
         /// Length of the frame.
         length: u32,

@@ -20,7 +20,7 @@ use zerocopy::{Immutable, IntoBytes, Unaligned};
 
 /// The offsets of a table lead out of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the offsets of the table lead out of it")]
+#[error("an offset in the FlatBuffers table is out of bounds")]
 pub struct BadTable;
 
 /// Reads the table of a `Produce` request.

@@ -61,7 +61,7 @@ where
     ringmq_schema::frame::read_table::<T>(table).map_err(|error| {
         let text = error.to_string();
         let first = text.lines().next().unwrap_or_default();
-        refuse(Status::BadRequest, format!("the request's table does not verify: {first}"))
+        refuse(Status::BadRequest, format!("malformed request: {first}"))
     })
 }
 

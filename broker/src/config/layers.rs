@@ -37,7 +37,7 @@ pub fn command() -> clap::Command {
     let check = clap::Arg::new("check_config")
         .long("check-config")
         .action(clap::ArgAction::SetTrue)
-        .help("Check the settings and the files of certificates and keys, then exit");
+        .help("Validate the settings and the certificate and key files, then exit");
     clap::Command::new("ringmq-broker")
         .version(env!("CARGO_PKG_VERSION"))
         .about("A RingMQ broker. Settings: flag > RINGMQ_NAME in the environment > `ringmq config set` > file > default")

@@ -205,14 +205,15 @@ impl Live {
         if !LIVE.contains(&key.name) {
             let all = LIVE.join(", ");
             return Err(format!(
-                "{} counts from the next start on: set it by a flag, the environment or a file. These can change \
-                 while the broker runs: {all}",
+                "{} takes effect only after a restart: set it with a flag, an environment variable \
+                 or a file. These settings can be changed at runtime: {all}",
                 key.name
             ));
         }
         match self.below.source(key.name) {
             source @ (Source::Environment(_) | Source::Flag(_) | Source::Program) => Err(format!(
-                "{} is set by {source}, which wins at the next start: change it there, and restart the broker",
+                "{} is set by {source}, which takes precedence at the next start: change it there, \
+                 and restart the broker",
                 key.name
             )),
             _ => Ok(key),

@@ -57,296 +57,320 @@ macro_rules! settings {
 settings! {
     /// Name of the cluster.
     cluster: String = "default".to_owned();
-    /// Name of the broker, unique in the cluster except for its slaves.
+    /// Name of the broker. A master and its slaves share one name and form a replica set; the name
+    /// must be unique in the cluster otherwise.
     broker: String = "broker-a".to_owned();
-    /// Number of the broker among those with its name; it never changes.
+    /// ID of this broker within its replica set. It cannot be changed later.
     broker_id: u32 = 0;
-    /// `async_master`, `sync_master`, which acknowledges messages when its slaves have them too, or
-    /// `slave`, which copies the log of its master. A broker that was promoted or demoted keeps that
-    /// role.
+    /// Replication role. `async_master` acknowledges messages without waiting for slaves,
+    /// `sync_master` waits until they are replicated, and `slave` replicates the master's log. A
+    /// broker that was promoted or demoted keeps its new role.
     role: Role = Role::AsyncMaster;
-    /// host:port of the master that a slave copies (auto: the name servers know it).
+    /// Address (host:port) of the master that a slave replicates from (auto: ask the name servers).
     master: Option<String> = None;
-    /// Copies that an acknowledgement of a sync_master stands for, its own included. With fewer, it
-    /// says that there was no slave.
+    /// Minimum number of in-sync replicas, including the master, for a sync_master to report a
+    /// write as replicated. With fewer, the message is stored and reported as SlaveNotAvailable.
     min_in_sync: u32 = 2;
-    /// An idle master sends its slaves a sign of life after this time.
+    /// Interval between heartbeats from an idle master to its slaves.
     replica_beat: Duration = Duration::from_millis(200);
-    /// A master does not wait for a slave that it has not heard for this long.
+    /// Time without a response after which a master considers a slave out of sync and stops waiting
+    /// for it.
     replica_silence: Duration = Duration::from_millis(600);
-    /// Nor for a slave that lacks messages which are older than this.
+    /// Maximum time that a slave may lag before the master considers it out of sync and stops
+    /// waiting for it.
     replica_lag: Duration = Duration::from_secs(2);
-    /// Longest time for which a sync_master waits for its slaves with one message.
+    /// Maximum time that a sync_master waits for its slaves to acknowledge a message.
     replica_timeout: Duration = Duration::from_millis(2500);
-    /// Whether a master sends consumers that read old messages to a slave, so that its own disk is
-    /// free for producers. While no master answers, consumers read from slaves in any case.
+    /// Whether a master redirects consumers of old messages to a slave, to keep its own disk free
+    /// for producers. While the master is unreachable, consumers read from slaves regardless of
+    /// this setting.
     read_from_slaves: bool = false;
-    /// Address to listen on. Other than loopback only with TLS and access control, or with
+    /// IP address to listen on. A non-loopback address requires both TLS and access control, or
     /// --insecure.
     listen: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    /// Port of the broker; 0 picks one.
+    /// Port to listen on; 0 picks a free port.
     port: u16 = 10911;
-    /// Host, or host:port, that clients are told, if it differs from the address listened on.
+    /// Host, or host:port, advertised to clients, if it differs from the listen address.
     advertise: Option<String> = None;
-    /// Listen beyond loopback without TLS or access control.
+    /// Allow listening on a non-loopback address without TLS or access control.
     insecure: bool = false;
-    /// File with the certificate of this broker, then those that vouch for it (PEM). With it, all ports
-    /// speak only TLS, and so do connections to other servers. Changed files are read again.
+    /// PEM file with the broker's certificate, followed by its CA chain. Enables TLS on all ports
+    /// and for connections to other servers. The file is reloaded when it changes.
     tls_cert: Option<PathBuf> = None;
-    /// File with the private key of the certificate (PEM).
+    /// PEM file with the private key for tls_cert.
     tls_key: Option<PathBuf> = None;
-    /// File with authorities: clients and other servers must show a certificate of one of them.
+    /// PEM file with the CA certificates for mutual TLS. Clients and other servers must present a
+    /// certificate signed by one of these CAs.
     tls_client_ca: Option<PathBuf> = None;
-    /// Clients may also connect without a certificate. They then need a password if access is on.
+    /// Also accept clients without a certificate. If access control is on, they must authenticate
+    /// with a password.
     tls_client_optional: bool = false;
-    /// File with the authorities of other servers, or `system` (if not set: the last certificate in
-    /// tls_cert).
+    /// PEM file with the CA certificates used to verify other servers, or `system` for the system
+    /// trust store (if not set: the last certificate in tls_cert).
     tls_ca: Option<PathBuf> = None;
-    /// `on`: only known users are served, and each may do what its rules allow. `off`: everybody may
-    /// do everything. Name servers have the same setting.
+    /// Access control. `on`: clients must authenticate, and requests are authorized by ACLs. `off`:
+    /// all requests are allowed. Name servers have the same setting.
     access: Access = Access::Off;
-    /// File with the secret by which brokers and name servers know each other:
-    /// `ringmq generate cluster-key FILE` makes it. Needed with `access = "on"`.
+    /// File with the shared secret that brokers and name servers use to authenticate each other.
+    /// Create it with `ringmq generate cluster-key FILE`. Required with `access = "on"`.
     cluster_key_file: Option<PathBuf> = None;
-    /// `on`: with access control, the name in a client's certificate is its user, who needs no password.
+    /// `on`: with access control, authenticate a client as the user named in its certificate,
+    /// without a password.
     certificate_users: Access = Access::Off;
-    /// Names in the certificates of the cluster's servers, separated by `;`. Servers with one of them
-    /// are known without the cluster key.
+    /// Certificate names of the cluster's servers, separated by `;`. A server that presents one of
+    /// them is authenticated without the cluster key.
     certificate_servers: Vec<String> = Vec::new();
-    /// File to which a line of JSON is appended for each change of users, topics and groups, and for
-    /// refused requests.
+    /// Audit log file. One JSON line is appended for each change to users, topics and groups, and
+    /// for denied requests.
     audit_file: Option<PathBuf> = None;
-    /// Name servers, separated by `;`, or the URL of a web server that answers with this list.
+    /// Name server addresses, separated by `;`, or an HTTP URL that returns this list.
     namesrv: Vec<String> = Vec::new();
-    /// URL of a web server that answers with the list of name servers. It counts if namesrv is not
-    /// set. Only http://, and redirects are not followed.
+    /// HTTP URL that returns the list of name servers. Used only if namesrv is not set. Only
+    /// http:// is supported, and redirects are not followed.
     namesrv_url: Option<String> = None;
-    /// The web server is asked again after this time. Clients need about the same interval. The
-    /// broker leaves a name server that was missing from six answers in a row.
+    /// Interval for polling the name server URL. Clients should use about the same interval. The
+    /// broker disconnects from a name server that is missing from six consecutive responses.
     namesrv_poll: Duration = Poll::EVERY;
-    /// Longest time for an answer of the web server.
+    /// Timeout for a request to the name server URL.
     namesrv_url_timeout: Duration = Duration::from_secs(5);
-    /// The names of name servers are looked up again after this time. The broker registers at every
-    /// address of a name, and leaves an address that was missing six times in a row.
+    /// Interval between DNS lookups of name server host names. The broker registers with every
+    /// resolved address, and disconnects from one that is missing from six consecutive lookups.
     namesrv_lookup: Duration = Duration::from_secs(5);
-    /// Directory of the log.
+    /// Directory in which the log is stored.
     data_dir: PathBuf = PathBuf::from("ringmq-data");
-    /// Number of shards, fixed when the data directory is made (auto: one for each CPU that may be
-    /// used, but at most one for each 256 MiB of memory).
+    /// Number of shards, each with its own log. Fixed when the data directory is created (auto: one
+    /// per available CPU, but at most one per 256 MiB of memory).
     shards: Option<u16> = None;
-    /// Number of executors (auto: one for each shard, but at most one for each CPU).
+    /// Number of threads that run the shards (auto: one per shard, but at most one per CPU).
     cores: Option<u16> = None;
-    /// Whether each executor stays on one CPU (auto: if there are CPUs to spare).
+    /// Whether each shard thread is pinned to one CPU (auto: only if there are spare CPUs).
     pin: Option<String> = None;
-    /// What executors run on: `io_uring`, `portable`, or `auto`, which takes io_uring where the
-    /// host allows it.
+    /// I/O runtime: `io_uring`, `portable`, or `auto`, which uses io_uring if the host allows it.
     runtime: WantedRuntime = WantedRuntime::Auto;
-    /// Time that an executor polls for requests before it sleeps, in µs; 0: it sleeps at once.
-    /// Without a CPU of its own it polls for at most 25 µs, and the portable runtime never polls.
+    /// Time that a shard thread busy-polls for requests before it sleeps, in µs; 0 disables
+    /// polling. A thread without a dedicated CPU polls for at most 25 µs, and the portable runtime
+    /// never polls.
     busy_poll_us: u32 = 250;
-    /// Address of /metrics, /healthz and /readyz; port 0 picks one, `off` serves none.
+    /// Listen address for /metrics, /healthz and /readyz; port 0 picks a free port, `off` disables
+    /// the endpoints.
     http_listen: Option<SocketAddr> = Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5557));
-    /// `sync`: acknowledge messages when they are durable. `async`: when they are written to the
-    /// device; they are durable 500 ms later.
+    /// Flush mode. `sync`: acknowledge messages once they are durable on disk. `async`: acknowledge
+    /// them once they are written to the device, and flush within async_flush.
     flush: FlushMode = FlushMode::Sync;
-    /// Longest time from acknowledgement to durability with `flush = "async"`.
+    /// Maximum time between acknowledging a message and flushing it with `flush = "async"`.
     async_flush: Duration = Duration::from_millis(500);
-    /// Messages become durable earlier when this many bytes wait.
+    /// Amount of unflushed data that triggers a flush before async_flush has elapsed.
     async_flush_bytes: Bytes = Bytes::mib(1);
-    /// Length of each file of the log, at least 1 MiB.
+    /// Size of a log segment file, at least 1 MiB.
     segment_bytes: Bytes = Bytes::mib(256);
-    /// Length of the first file of a new log, at least 64 KiB. Each next file is up to twice as
-    /// long, until segment_bytes.
+    /// Size of the first segment of a new log, at least 64 KiB. Each following segment is up to
+    /// twice as large, until segment_bytes is reached.
     first_segment_bytes: Bytes = Bytes::mib(1);
-    /// How long messages are kept if their topic does not say, by whole segments; 0: for ever.
+    /// Retention time for topics that do not set their own, applied to whole segments; 0 means
+    /// unlimited.
     retention: Duration = Duration::from_secs(72 * 3600);
-    /// How many bytes of a topic are kept if it does not say; 0: no limit.
+    /// Retention size for topics that do not set their own; 0 means unlimited.
     retention_bytes: Bytes = Bytes(0);
-    /// After a leap of the system's clock, messages expire by the new time only when it has held
-    /// for this long; 0: at once.
+    /// Time to wait after a system clock jump before retention uses the new time; 0 uses it
+    /// immediately.
     clock_hold: Duration = Duration::from_secs(600);
-    /// After a leap of the system's clock, delayed messages are delivered by the new time only when
-    /// it has held for this long; 0: at once.
+    /// Time to wait after a system clock jump before delayed messages are delivered by the new
+    /// time; 0 uses it immediately.
     delay_hold: Duration = Duration::from_secs(10);
-    /// A shard saves its state after its log has grown by this much, so that a restart reads no
-    /// more than this.
+    /// Log growth after which a shard writes a snapshot of its state. This limits how much of the
+    /// log is replayed on restart.
     snapshot_bytes: Bytes = Bytes::mib(256);
-    /// Shortest time between two saves, unless the log grew by twice snapshot_bytes.
+    /// Minimum interval between snapshots, unless the log has grown by twice snapshot_bytes.
     snapshot_pause: Duration = Duration::from_secs(10);
-    /// An idle shard records after this time how far its log is durable.
+    /// Idle time after which a shard records the flushed position of its log.
     idle_mark: Duration = Duration::from_millis(500);
-    /// Shortest range of expired messages that is freed by a hole in the file; 0: no holes.
+    /// Minimum size of a range of expired messages that is freed by punching a hole in its segment
+    /// file; 0 disables hole punching.
     hole_bytes_min: Bytes = Bytes(64 << 10);
-    /// Most holes in one file of the log: the longest ranges get them. Each hole takes 16 bytes of
-    /// memory and time of the disk.
+    /// Maximum number of holes punched in one segment file; the largest ranges are freed first.
+    /// Each hole costs 16 bytes of memory and some disk I/O.
     max_holes_per_segment: usize = 1024;
-    /// Pages of indexes that each shard keeps in memory (auto: 16 MiB, less if there is little
-    /// memory).
+    /// Size of the index page cache per shard (auto: 16 MiB, less on hosts with little memory).
     index_cache_bytes: Option<Bytes> = None;
-    /// Bytes of each shard's log that stay in memory after they were read for a slow consumer
-    /// (auto: 16 MiB, less if there is little memory).
+    /// Size of the per-shard cache for log data read from disk for lagging consumers (auto: 16 MiB,
+    /// less on hosts with little memory).
     read_cache_bytes: Option<Bytes> = None;
-    /// Newest bytes of each shard's log that stay in memory (auto: 64 MiB, less if there is little
-    /// memory).
+    /// Size of the per-shard cache for the most recently written log data (auto: 64 MiB, less on
+    /// hosts with little memory).
     tail_cache_bytes: Option<Bytes> = None;
-    /// Memory for the log that is prepared for each executor before it is needed; 0: none (auto: 32
-    /// MiB, less if there is little memory).
+    /// Memory preallocated for log buffers per shard thread; 0 disables preallocation (auto: 32
+    /// MiB, less on hosts with little memory).
     ready_memory_bytes: Option<Bytes> = None;
-    /// Largest unit that is written at once.
+    /// Maximum size of a single write to the log.
     unit_bytes: Bytes = Bytes::mib(1);
-    /// Longest delay of a message.
+    /// Maximum delay of a delayed message.
     max_delay: Duration = Duration::from_millis(limits::DELAY_MS_MAX);
-    /// Most delayed messages of a shard that wait behind one that is already delivered, because the
-    /// clock was set back.
+    /// Maximum number of pending delayed messages per shard that are due earlier than one already
+    /// delivered, which happens when the clock is set back.
     max_timers_behind: usize = 65_536;
-    /// Most delayed messages of a shard that are recalled and not yet due.
+    /// Maximum number of recalled delayed messages per shard whose delivery time has not yet
+    /// passed.
     max_timers_recalled: usize = 100_000;
-    /// Most pairs of an idempotent producer and a queue that a shard remembers.
+    /// Maximum number of (idempotent producer, queue) combinations that a shard tracks for
+    /// deduplication.
     max_idempotent_producers: usize = 100_000;
-    /// How long an idempotent producer is remembered after its last message.
+    /// How long the deduplication state of an idempotent producer is kept after its last message.
     idempotence_memory: Duration = Duration::from_secs(3600);
-    /// After this time, producers are asked how an open transaction ends.
+    /// Time after which the broker first checks back with the producers about an open transaction.
     transaction_timeout: Duration = Duration::from_secs(6);
-    /// Time between two such questions.
+    /// Interval between check-backs for an open transaction.
     transaction_check_interval: Duration = Duration::from_secs(30);
-    /// After this many questions, a copy of the message goes to RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC.
+    /// Maximum number of check-backs per transaction. After that, a copy of the half message is
+    /// written to RMQ_SYS_TRANS_CHECK_MAX_TIME_TOPIC.
     max_transaction_checks: usize = 15;
-    /// How long the end of a transaction is remembered.
+    /// How long the outcome of a committed or rolled-back transaction is kept.
     transaction_memory: Duration = Duration::from_secs(24 * 3600);
-    /// Most keys of a shard of which topics keep the newest message (latest_per_key). Each takes
+    /// Maximum number of keys per shard across all compacted topics (latest_per_key). Each key uses
     /// about 80 bytes of memory.
     max_latest_keys: usize = 5_000_000;
-    /// How long such topics keep a message that deleted its key.
+    /// How long compacted topics retain a tombstone (a message that deletes its key).
     keep_deleted_keys: Duration = Duration::from_secs(24 * 3600);
-    /// Most open transactions of a shard.
+    /// Maximum number of open transactions per shard.
     max_open_transactions: usize = 100_000;
-    /// Most ended transactions of a shard whose end is remembered.
+    /// Maximum number of completed transactions per shard whose outcome is kept.
     max_ended_transactions: usize = 100_000;
-    /// Most messages that a group has popped from one queue and not acknowledged. At the limit it
-    /// gets no new ones from there.
+    /// Maximum number of popped, unacknowledged messages per consumer group and queue. At the
+    /// limit, the group receives no new messages from that queue.
     max_pop_in_flight: usize = 10_000;
-    /// Most messages of one queue that consumers of a group with different filters left to each other
-    /// (`keep_unwanted`). At the limit, those with filters get no new ones from there.
+    /// Maximum number of messages per queue that did not match one consumer's filter and are kept
+    /// for other consumers of the group (`keep_unwanted`). At the limit, consumers with a filter
+    /// receive no new messages from that queue.
     max_pop_unwanted: usize = 10_000;
-    /// Most popped messages of all groups and queues of a shard, with those left to other filters.
+    /// Maximum number of popped, unacknowledged messages per shard across all groups and queues,
+    /// including messages kept for other filters.
     max_pops_in_flight: usize = 1_000_000;
-    /// Most units of a shard that are being written at the same time.
+    /// Maximum number of concurrent log writes per shard.
     units_in_flight: usize = 8;
-    /// Units up to this length count as small.
+    /// Size up to which a log write counts as small for small_units_in_flight.
     small_unit_bytes: Bytes = Bytes(128 << 10);
-    /// Most small durable units that are being written at the same time. At the limit, messages
-    /// gather in larger units.
+    /// Maximum number of concurrent small durable writes. At the limit, messages are batched into
+    /// larger writes.
     small_units_in_flight: usize = 2;
-    /// A shard's producers have to wait while more bytes than this are received and not written
-    /// (auto: 16 MiB, less if there is little memory).
+    /// Maximum amount of received but unwritten data per shard before producers have to wait (auto:
+    /// 16 MiB, less on hosts with little memory).
     backlog_bytes: Option<Bytes> = None;
-    /// Most bytes of the log in one answer to a consumer.
+    /// Maximum amount of log data in one fetch response.
     fetch_bytes: Bytes = Bytes::mib(4);
-    /// While the log is slow, this many bytes after its end are filled with zeros, which makes
-    /// durable writes faster; 0: none.
+    /// Amount of space after the end of the log that is pre-filled with zeros while the write rate
+    /// is low, which speeds up durable writes; 0 disables this.
     zero_ahead_bytes: Bytes = Bytes::mib(4);
-    /// Most reads from the disk at the same time, for each shard.
+    /// Maximum number of concurrent disk reads per shard.
     reads_in_flight: usize = 16;
-    /// Full segments are read at this speed to find damage, in bytes a second for the whole broker; 0: only
-    /// where damage was met. Damage is repaired from another broker of the set.
+    /// Rate at which full segments are scanned for corruption, in bytes per second for the whole
+    /// broker; 0 scans only where corruption was detected. Corrupt ranges are repaired from another
+    /// replica.
     scrub_rate: Bytes = Bytes::mib(10);
-    /// Longest time for a write, a sync or a read. After it the operation counts as failed.
+    /// Timeout for a disk write, sync or read. An operation that takes longer is treated as failed.
     disk_timeout: Duration = Duration::from_secs(30);
-    /// Threads for each disk that send messages from file to socket; 0: the executors read and send
-    /// them.
+    /// Number of threads per disk for zero-copy transfers from file to socket; with 0, the shard
+    /// threads read and send the messages.
     transfer_threads: u16 = 2;
-    /// Runs of messages of at least this length are sent from file to socket; 0: none.
+    /// Minimum size of a contiguous range of messages that is sent by zero-copy transfer; 0
+    /// disables such transfers.
     transfer_bytes_min: Bytes = Bytes(64 << 10);
-    /// Most bytes that each executor has lent to these threads, at least 1 MiB.
+    /// Maximum amount of data that each shard thread has queued for the transfer threads, at least
+    /// 1 MiB.
     transfer_bytes: Bytes = Bytes::mib(256);
-    /// Longest pause of such a thread while its disk has durable writes, if it has read for as long
-    /// before; 0: none.
+    /// Maximum time that a transfer thread yields to durable writes on its disk. It pauses no
+    /// longer than it has been reading; 0 disables pausing.
     transfer_pause: Duration = Duration::from_millis(20);
-    /// Most connections. Fewer if the limit of open files leaves too few for the log.
+    /// Maximum number of connections. Reduced automatically if the open file limit would leave too
+    /// few file descriptors for the log.
     max_connections: usize = 10_000;
-    /// Longest frame that is accepted, at most the protocol's own limit.
+    /// Maximum size of a request frame, up to the protocol limit.
     max_frame_bytes: Bytes = Bytes(limits::FRAME_BYTES_MAX as u64);
-    /// Most unanswered requests of a connection.
+    /// Maximum number of in-flight requests per connection.
     max_in_flight: usize = 8192;
-    /// A connection is not read while its unanswered requests have more bytes than this.
+    /// Maximum total size of in-flight requests per connection. Above it, the broker stops reading
+    /// from the connection.
     max_in_flight_bytes: Bytes = Bytes::mib(32);
-    /// A connection is not read while more bytes than this wait to be sent to it. At four times
-    /// this it is closed.
+    /// Maximum size of unsent responses per connection. Above it, the broker stops reading from the
+    /// connection; at four times this size, it closes the connection.
     max_output_bytes: Bytes = Bytes::mib(16);
-    /// Messages are refused while less than this and less than disk_free_percent of the disk is
-    /// free.
+    /// Minimum free disk space. Messages are rejected while free space is below both this value and
+    /// disk_free_percent.
     disk_free_bytes: Bytes = Bytes(1 << 30);
-    /// See disk_free_bytes: the smaller of both counts.
+    /// Minimum free disk space as a percentage of the disk size. The smaller of this and
+    /// disk_free_bytes applies.
     disk_free_percent: u16 = 5;
-    /// Longest time until a new connection sends Hello.
+    /// Time within which a new connection must send its Hello request.
     handshake_timeout: Duration = Duration::from_secs(5);
-    /// A silent connection with no request in progress is closed after this time.
+    /// Time after which an idle connection with no request in flight is closed.
     idle_timeout: Duration = Duration::from_secs(120);
-    /// Longest time for the rest of a frame to arrive.
+    /// Timeout for receiving the rest of a partially received frame.
     frame_timeout: Duration = Duration::from_secs(30);
-    /// A connection that takes nothing of what is sent for this time is closed.
+    /// Time after which a connection is closed if the peer does not read any of the data sent to
+    /// it.
     send_timeout: Duration = Duration::from_secs(30);
-    /// Longest time for work in progress to end when the broker stops.
+    /// Maximum time to wait for in-flight work during shutdown.
     stop_timeout: Duration = Duration::from_secs(30);
-    /// Most clients that one connection registers: a gateway stands for many. 0: none.
+    /// Maximum number of clients registered on one connection (a gateway registers many); 0 allows
+    /// none.
     max_connection_clients: usize = 10_000;
-    /// Most registered clients of the broker.
+    /// Maximum number of registered clients on the broker.
     max_clients: usize = 100_000;
-    /// Most bytes that these take in memory.
+    /// Maximum memory used for client registrations.
     max_client_bytes: Bytes = Bytes::mib(32);
-    /// Most topics.
+    /// Maximum number of topics.
     max_topics: usize = 100_000;
-    /// Most queues of all topics together.
+    /// Maximum number of queues across all topics.
     max_queues: usize = 1_000_000;
-    /// Most consumer groups.
+    /// Maximum number of consumer groups.
     max_groups: usize = 10_000;
-    /// Deleted topics and groups are remembered for this time. A broker that was away for longer
-    /// brings them back.
+    /// How long the deletion of a topic or consumer group is remembered. A broker that was offline
+    /// for longer recreates them when it returns.
     remember_deletions: Duration = Duration::from_secs(30 * 24 * 3600);
-    /// Most members of a group.
+    /// Maximum number of members per consumer group.
     max_members: usize = 10_000;
-    /// Most fetches of a shard that wait for messages, and as many pops.
+    /// Maximum number of long-polling fetch requests per shard. The same limit applies separately
+    /// to pop requests.
     max_waiting_fetches: usize = 65_536;
-    /// Most fetches that wait for messages of one queue.
+    /// Maximum number of long-polling fetch requests per queue.
     max_queue_fetches: usize = 1024;
-    /// Most fetches of one connection that read from the disk at the same time. The others wait for
-    /// their turn.
+    /// Maximum number of fetch requests per connection that read from disk concurrently. Further
+    /// requests are queued.
     max_connection_reads: usize = 16;
-    /// Most filters in one fetch. A consumer has one for each topic that it filters.
+    /// Maximum number of filters per fetch request. A consumer uses one for each filtered topic.
     max_fetch_filters: usize = 1024;
-    /// Most tags of one filter.
+    /// Maximum number of tags per filter.
     max_filter_tags: usize = 64;
-    /// Most bytes of SQL expressions in one fetch.
+    /// Maximum total size of the SQL filter expressions in one fetch request.
     max_filter_bytes: Bytes = Bytes(64 << 10);
-    /// Most produce requests of a shard that wait for their write.
+    /// Maximum number of produce requests per shard that are waiting to be written.
     max_waiting_produces: usize = 262_144;
-    /// Messages are refused that waited for longer than this, or than their sender waits, before a
-    /// shard with too much to write could take them.
+    /// Maximum time that a produce request waits for an overloaded shard. It is rejected after this
+    /// time, or after the producer's own timeout if that is shorter.
     max_request_wait: Duration = Duration::from_secs(3);
-    /// Most full segments of a shard whose index is not written yet. At the limit the shard takes
-    /// no messages.
+    /// Maximum number of full segments per shard whose index has not been written yet. At the
+    /// limit, the shard rejects messages.
     max_unindexed_segments: usize = 8;
-    /// Most look-ups of a shard that wait for the disk: by time, key or id.
+    /// Maximum number of lookups by time, key or ID per shard that are waiting for the disk.
     max_lookups: usize = 256;
-    /// Most segments that one request for messages by key or id searches. The answer says where to
-    /// continue.
+    /// Maximum number of segments searched by one lookup by key or ID. The response tells the
+    /// client where to continue.
     max_lookup_segments: usize = 4096;
-    /// Most inboxes of a shard in which producers wait for replies to their requests.
+    /// Maximum number of request-reply inboxes per shard.
     max_inboxes: usize = 65_536;
-    /// How long such an inbox lasts after its producer stopped waiting for replies.
+    /// Time after which a reply inbox expires once its producer has stopped polling it.
     inbox_expiry: Duration = Duration::from_secs(30);
-    /// Most replies of a shard that wait for their producers.
+    /// Maximum number of undelivered replies per shard.
     max_waiting_replies: usize = 65_536;
-    /// Most bytes of these replies; at least 5 MiB, so that the largest one fits.
+    /// Maximum total size of undelivered replies per shard; at least 5 MiB, so that the largest
+    /// reply fits.
     max_reply_bytes: Bytes = Bytes::mib(16);
-    /// Longest session timeout that a member of a group may request.
+    /// Maximum session timeout that a consumer group member may request.
     max_session_timeout: Duration = Duration::from_secs(300);
-    /// A consumer whose connection closed may return within this time before others get its queues.
+    /// Grace period for a disconnected consumer to reconnect before its queues are reassigned.
     reconnect_time: Duration = Duration::from_secs(2);
-    /// Whether an unknown consumer group is made when it is first used.
+    /// Whether a consumer group is created automatically on first use.
     create_groups: bool = true;
-    /// Whether producers create a topic that no broker has, with 8 queues and any type of message.
-    /// All brokers must want it.
+    /// Whether a topic is created automatically when a producer first sends to it, with 8 queues
+    /// and any message type. Must be enabled on all brokers.
     auto_create_topics: bool = false;
 }
 
@@ -367,9 +391,10 @@ impl BrokerConfig {
         self.endpoint()?;
         if let Some(address) = self.name_servers().iter().find(|address| !is_address(address)) {
             let reason = match is_url(address) {
-                true => format!("the URL {address:?} stands alone, without other addresses"),
+                true => format!("the URL {address:?} cannot be combined with other addresses"),
                 false => format!(
-                    "{address:?} lacks a port or is no address, as in 127.0.0.1:9876 or [::1]:9876"
+                    "{address:?} is not a valid host:port address, such as 127.0.0.1:9876 or \
+                     [::1]:9876"
                 ),
             };
             return refuse("namesrv", reason);
@@ -379,15 +404,15 @@ impl BrokerConfig {
             return refuse("listen", reason);
         }
         if self.certificates().count() && self.tls_client_ca.is_none() {
-            let reason = "certificates of clients are only asked for with it, and certificate_users or \
+            let reason = "required to request client certificates when certificate_users or \
                           certificate_servers is set";
             return refuse("tls_client_ca", reason.to_owned());
         }
         let is_known = self.cluster_key_file.is_some() || !self.certificate_servers.is_empty();
         if self.access == Access::On && !is_known {
-            let reason = "the servers of a cluster with access control need a common secret: \
-                          `ringmq generate cluster-key FILE` makes it, once for all of them. With TLS, \
-                          certificate_servers can stand for it";
+            let reason = "the servers of a cluster with access control need a shared secret: \
+                          create it once for all of them with `ringmq generate cluster-key FILE`. \
+                          With TLS, certificate_servers can be used instead";
             return refuse("cluster_key_file", reason.to_owned());
         }
         let unit = self.unit_bytes.0;
@@ -457,7 +482,10 @@ impl BrokerConfig {
             return refuse("max_reply_bytes", "at least 5 MiB".to_owned());
         }
         if let Some(master) = self.master.as_ref().filter(|master| !is_address(master)) {
-            return refuse("master", format!("{master:?} lacks a port, as in 127.0.0.1:10911"));
+            return refuse(
+                "master",
+                format!("{master:?} has no port; expected host:port, such as 127.0.0.1:10911"),
+            );
         }
         if self.min_in_sync == 0 || self.min_in_sync > 9 {
             return refuse("min_in_sync", "1 to 9".to_owned());

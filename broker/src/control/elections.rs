@@ -216,7 +216,7 @@ impl Asks {
             (_, Opcode::RegisterReplica) => {
                 let is_wrong = !matches!(status, Status::NotReady | Status::EpochMismatch);
                 if is_wrong && self.retry.is_none() {
-                    tracing::warn!("the controller refuses this broker: {why}");
+                    tracing::warn!("the controller rejected this broker: {why}");
                 }
                 self.retry = Some(Instant::now() + if is_wrong { RETRY } else { REPEAT });
                 self.registered = None;

@@ -46,7 +46,7 @@ pub(super) async fn run(
     let metrics = async move |headers: HeaderMap| match scraper.scrape() {
         Ok(text) => ringmq_service::respond(&headers, text),
         Err(_) => {
-            let text = "the figures could not be written as text\n";
+            let text = "the metrics could not be encoded\n";
             (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
         }
     };
@@ -61,7 +61,7 @@ pub(super) async fn run(
         None => match shared.unrepaired_bytes() {
             0 => (StatusCode::OK, "ready\n".to_owned()),
             // All other messages are served.
-            bytes => (StatusCode::OK, format!("ready, but {bytes} bytes of the log are damaged\n")),
+            bytes => (StatusCode::OK, format!("ready, but {bytes} bytes of the log are corrupt\n")),
         },
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     };

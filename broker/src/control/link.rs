@@ -306,7 +306,7 @@ impl Link<'_> {
                 changed = news.changed() => changed.context("the control plane has ended")?,
                 _ = beat.tick() => {
                     if heard.elapsed() >= SILENCE {
-                        bail!("no answer for {SILENCE:?}");
+                        bail!("no response for {SILENCE:?}");
                     }
                     session.heartbeat(&self.links.view().topics, &mut out);
                 }
@@ -402,7 +402,7 @@ async fn send(stream: &mut Stream, out: &mut Vec<u8>, wait: Duration) -> anyhow:
         };
         timeout(wait, written)
             .await
-            .with_context(|| format!("it takes nothing that is sent for {wait:?}"))?
+            .with_context(|| format!("it has not read any data for {wait:?}"))?
             .context("writing")?;
         out.clear();
         out.shrink_to(READ_BYTES);

@@ -103,10 +103,12 @@ pub const METRICS: &[Metric] = &[
     counter("rocketmq_throughput_out_total", "Bytes of records sent to consumers.", |p| {
         p.figures.bytes_out
     }),
-    histogram("ringmq_append_seconds", "From a record's arrival to its acknowledgement.", |l| {
-        &l.append
-    }),
-    histogram("ringmq_flush_seconds", "Time of one durable write or sync.", |l| &l.flush),
+    histogram(
+        "ringmq_append_seconds",
+        "Time from a record's arrival to its acknowledgement.",
+        |l| &l.append,
+    ),
+    histogram("ringmq_flush_seconds", "Duration of one durable write or sync.", |l| &l.flush),
     histogram("ringmq_index_write_seconds", "Time to write the index of one segment.", |l| {
         &l.index
     }),
@@ -114,86 +116,93 @@ pub const METRICS: &[Metric] = &[
     gauge("ringmq_log_written_position", "End of the log that was written to the device.", |p| {
         p.figures.written
     }),
-    gauge("ringmq_log_flushed_position", "End of the log that survives power loss.", |p| {
-        p.figures.flushed
-    }),
+    gauge(
+        "ringmq_log_flushed_position",
+        "End of the log that is flushed to disk and survives power loss.",
+        |p| p.figures.flushed,
+    ),
     gauge(
         "ringmq_high_watermark_position",
-        "End of the log that all replicas in sync have.",
+        "High watermark: end of the log that all in-sync replicas have.",
         |p| p.figures.watermark,
     ),
-    gauge("ringmq_replica_follows", "1 if the broker copies the log of a master.", |p| {
+    gauge("ringmq_replica_follows", "1 if the broker replicates from a master.", |p| {
         u64::from(p.figures.follows)
     }),
     gauge(
         "ringmq_replica_in_doubt",
-        "1 if this slave may lack acknowledged messages: it was paused or restarted a moment ago.",
+        "1 if this slave may be missing acknowledged messages because it was recently paused or \
+         restarted.",
         |p| u64::from(p.figures.is_in_doubt),
     ),
     gauge("ringmq_slaves", "Connected slaves.", |p| u64::from(p.figures.slaves)),
-    gauge(
-        "ringmq_in_sync_replicas",
-        "Replicas that have everything consumers can see, this one included.",
-        |p| u64::from(p.figures.in_sync),
-    ),
+    gauge("ringmq_in_sync_replicas", "In-sync replicas, including this one.", |p| {
+        u64::from(p.figures.in_sync)
+    }),
     gauge(
         "ringmq_replica_lag_bytes",
-        "Bytes of the log that the slave lacks which is furthest behind, or this slave.",
+        "Replication lag in bytes: on a master, of the slave that is furthest behind; on a slave, \
+         its own.",
         |p| p.figures.replica_lag_bytes,
     ),
-    gauge("ringmq_replica_lag_seconds", "For how long it has lacked something.", |p| {
-        p.figures.replica_lag_ms / 1000
-    }),
+    gauge(
+        "ringmq_replica_lag_seconds",
+        "Replication lag in seconds: on a master, of the slave that is furthest behind; on a \
+         slave, its own.",
+        |p| p.figures.replica_lag_ms / 1000,
+    ),
     counter(
         "ringmq_replicated_bytes_total",
-        "Bytes of the log that were sent to slaves, or copied from the master.",
+        "Log bytes sent to slaves or replicated from the master.",
         |p| p.figures.replicated_bytes,
     ),
     counter(
         "ringmq_cut_bytes_total",
-        "Bytes cut off at start because the master lacks them.",
+        "Log bytes truncated at startup because the master does not have them.",
         |p| p.figures.cut_bytes,
     ),
     counter(
         "ringmq_stored_weaker_total",
-        "Batches acknowledged with another status than SendOk: with fewer copies, or not yet durable.",
+        "Batches acknowledged with a status other than SendOk: under-replicated or not flushed.",
         |p| p.figures.stored_weaker,
     ),
     counter(
         "ringmq_leases_lost_total",
-        "Times that a master stopped answering, because another one might have been elected.",
+        "Times that the master's lease expired and it stopped accepting writes.",
         |p| p.figures.leases_lost,
     ),
-    gauge("ringmq_log_epoch", "Epoch of the log: one more at every start.", |p| {
+    gauge("ringmq_log_epoch", "Epoch of the log; incremented at every start.", |p| {
         u64::from(p.figures.epoch)
     }),
-    counter("ringmq_units_total", "Write units sent to the device.", |p| p.figures.units),
-    counter("ringmq_unit_bytes_total", "Bytes of write units, padding included.", |p| {
+    counter("ringmq_units_total", "Log writes submitted to the device.", |p| p.figures.units),
+    counter("ringmq_unit_bytes_total", "Bytes of log writes, including padding.", |p| {
         p.figures.unit_bytes
     }),
-    counter("ringmq_padding_bytes_total", "Bytes of padding in write units.", |p| {
+    counter("ringmq_padding_bytes_total", "Bytes of padding in log writes.", |p| {
         p.figures.padding_bytes
     }),
     counter("ringmq_syncs_total", "Separate syncs, not counting durable writes.", |p| {
         p.figures.syncs
     }),
-    counter("ringmq_requests_refused_total", "Requests refused.", |p| p.figures.refused),
-    counter("ringmq_produces_refused_total", "Refused requests that had messages to store.", |p| {
+    counter("ringmq_requests_refused_total", "Requests rejected.", |p| p.figures.refused),
+    counter("ringmq_produces_refused_total", "Produce requests rejected.", |p| {
         p.figures.produces_refused
     }),
-    gauge("ringmq_log_bytes", "Bytes that the log takes on the disk.", |p| p.figures.log_bytes),
+    gauge("ringmq_log_bytes", "Size of the log on disk, in bytes.", |p| p.figures.log_bytes),
     gauge("ringmq_queues", "Queues that hold messages.", |p| p.figures.queues),
     gauge("ringmq_topics", "Topics known.", |p| p.figures.topics),
-    gauge("ringmq_active_groups", "Groups with members.", |p| p.figures.active_groups),
-    gauge("ringmq_waiting_fetches", "Fetches that wait for messages.", |p| {
+    gauge("ringmq_active_groups", "Consumer groups with members.", |p| p.figures.active_groups),
+    gauge("ringmq_waiting_fetches", "Long-polling fetch requests waiting for messages.", |p| {
         p.figures.waiting_fetches
     }),
-    gauge("ringmq_waiting_pops", "Pops that wait for messages.", |p| p.figures.waiting_pops),
+    gauge("ringmq_waiting_pops", "Long-polling pop requests waiting for messages.", |p| {
+        p.figures.waiting_pops
+    }),
     gauge("ringmq_popped_in_flight", "Messages popped and not acknowledged.", |p| {
         p.figures.popped_in_flight
     }),
     counter("ringmq_popped_total", "Messages popped.", |p| p.figures.popped),
-    counter("ringmq_popped_again_total", "Messages popped again after the first time.", |p| {
+    counter("ringmq_popped_again_total", "Popped messages that were redelivered.", |p| {
         p.figures.popped_again
     }),
     counter("ringmq_popped_acked_total", "Popped messages that were acknowledged.", |p| {
@@ -201,72 +210,74 @@ pub const METRICS: &[Metric] = &[
     }),
     counter(
         "ringmq_popped_kept_back_total",
-        "Attempts to move a dead message to the dead letters that had to wait.",
+        "Attempts to move a popped message to the dead-letter topic that were postponed.",
         |p| p.figures.popped_kept_back,
     ),
-    gauge("ringmq_registered_clients", "Clients that registered.", |p| p.figures.clients),
+    gauge("ringmq_registered_clients", "Registered clients.", |p| p.figures.clients),
     Metric {
         name: "ringmq_group_members_left_total",
         kind: Kind::Counter,
-        help: "Members that left their group: closed, rebalanced, failed, or lost without a word.",
+        help: "Members that left their consumer group: closed, rebalanced, failed, or lost without \
+               notice.",
         source: Source::Left,
     },
-    gauge("ringmq_reply_inboxes", "Inboxes in which producers wait for replies.", |p| {
-        p.figures.inboxes
-    }),
-    gauge("ringmq_waiting_replies", "Replies that wait for their producers.", |p| {
+    gauge("ringmq_reply_inboxes", "Request-reply inboxes.", |p| p.figures.inboxes),
+    gauge("ringmq_waiting_replies", "Replies waiting to be fetched by their producers.", |p| {
         p.figures.waiting_replies
     }),
     counter("ringmq_replies_total", "Replies that consumers sent.", |p| p.figures.replies),
     counter(
         "ringmq_replies_dropped_total",
-        "Replies for which no producer waited any more.",
+        "Replies dropped because no producer was waiting for them.",
         |p| p.figures.replies_dropped,
     ),
     gauge("ringmq_tail_bytes", "Newest bytes of the log kept in memory.", |p| p.figures.tail_bytes),
     counter("ringmq_read_bytes_total", "Bytes read back from disk for consumers.", |p| {
         p.figures.read_bytes
     }),
-    counter("ringmq_lookups_total", "Look-ups by time, key or id that needed an index.", |p| {
+    counter("ringmq_lookups_total", "Lookups by time, key or ID that needed an index.", |p| {
         p.figures.lookups
     }),
-    counter("ringmq_index_pages_read_total", "Pages of indexes read from disk.", |p| {
+    counter("ringmq_index_pages_read_total", "Index pages read from disk.", |p| {
         p.figures.index_reads
     }),
     counter("ringmq_replayed_records_total", "Records replayed at start.", |p| p.figures.replayed),
-    counter("ringmq_torn_bytes_total", "Bytes cut off at start as a torn tail.", |p| {
-        p.figures.torn_bytes
-    }),
-    counter("ringmq_fenced_bytes_total", "Bytes of the log found damaged at start.", |p| {
+    counter(
+        "ringmq_torn_bytes_total",
+        "Bytes of incomplete writes truncated from the end of the log at startup.",
+        |p| p.figures.torn_bytes,
+    ),
+    counter("ringmq_fenced_bytes_total", "Corrupt log bytes found at startup.", |p| {
         p.figures.fenced_bytes
     }),
-    gauge("ringmq_unrepaired_bytes", "Damaged bytes of the log that are not repaired yet.", |p| {
+    gauge("ringmq_unrepaired_bytes", "Corrupt log bytes that are not yet repaired.", |p| {
         p.figures.unrepaired_bytes
     }),
-    counter("ringmq_repaired_bytes_total", "Damaged bytes taken from another replica.", |p| {
-        p.figures.repaired_bytes
-    }),
-    counter("ringmq_scrubbed_bytes_total", "Bytes of the log read to find damage.", |p| {
+    counter(
+        "ringmq_repaired_bytes_total",
+        "Corrupt log bytes repaired from another replica.",
+        |p| p.figures.repaired_bytes,
+    ),
+    counter("ringmq_scrubbed_bytes_total", "Log bytes scanned for corruption.", |p| {
         p.figures.scrubbed_bytes
     }),
     counter(
         "ringmq_restored_topics_total",
-        "Topics and groups that a shard lacked at start.",
+        "Topics and groups that were missing from a shard at startup and were restored.",
         |p| p.figures.registry_restored,
     ),
-    counter(
-        "ringmq_corrupt_records_total",
-        "Records that a consumer asked for and that are damaged.",
-        |p| p.figures.corrupt_reads,
-    ),
+    counter("ringmq_corrupt_records_total", "Corrupt records requested by consumers.", |p| {
+        p.figures.corrupt_reads
+    }),
     counter(
         "ringmq_failed_reads_total",
-        "Records that a consumer asked for and the disk could not read.",
+        "Records requested by consumers that could not be read from disk.",
         |p| p.figures.failed_reads,
     ),
     counter(
         "ringmq_queues_set_back_total",
-        "Queues that had fewer messages at start than consumers had read: the data directory is an older copy.",
+        "Queues that had fewer messages at startup than consumers had read: the data directory was \
+         restored from an older backup.",
         |p| p.figures.queues_set_back,
     ),
     counter("ringmq_out_of_range_total", "Fetches from an offset that does not exist.", |p| {
@@ -274,12 +285,15 @@ pub const METRICS: &[Metric] = &[
     }),
     counter(
         "ringmq_stalled_fetches_total",
-        "Fetches that waited although messages were ready: a fault of the broker, please report it.",
+        "Fetches that waited although messages were available. This is a broker bug; please report \
+         it.",
         |p| p.figures.stalled_fetches,
     ),
-    counter("ringmq_sql_left_out_records_total", "Records that SQL filters left out.", |p| {
-        p.figures.sql_left_out
-    }),
+    counter(
+        "ringmq_sql_left_out_records_total",
+        "Records that did not match an SQL filter.",
+        |p| p.figures.sql_left_out,
+    ),
     counter(
         "ringmq_retries_total",
         "Messages that consumers sent back for another attempt.",
@@ -288,25 +302,27 @@ pub const METRICS: &[Metric] = &[
     counter("ringmq_dead_letters_total", "Messages that went to a dead-letter topic.", |p| {
         p.figures.dead_letters
     }),
-    counter("ringmq_transfers_total", "Runs of records sent from file to socket.", |p| {
+    counter("ringmq_transfers_total", "Zero-copy transfers of records from file to socket.", |p| {
         p.figures.transfers
     }),
-    counter("ringmq_transferred_records_bytes_total", "Bytes of these runs.", |p| {
-        p.figures.transfer_bytes
-    }),
+    counter(
+        "ringmq_transferred_records_bytes_total",
+        "Bytes of records in zero-copy transfers.",
+        |p| p.figures.transfer_bytes,
+    ),
     counter("ringmq_segments_indexed_total", "Indexes of sealed segments written.", |p| {
         p.figures.segments_indexed
     }),
-    counter("ringmq_indexes_mended_total", "Damaged indexes that were rebuilt.", |p| {
+    counter("ringmq_indexes_mended_total", "Corrupt indexes that were rebuilt.", |p| {
         p.figures.indexes_mended
     }),
-    counter("ringmq_punched_bytes_total", "Bytes of the log that holes have freed.", |p| {
+    counter("ringmq_punched_bytes_total", "Log bytes freed by hole punching.", |p| {
         p.figures.punched_bytes
     }),
     gauge("ringmq_drained", "1 while the broker is drained.", |p| u64::from(p.figures.drained)),
     gauge(
         "ringmq_clock_ahead_seconds",
-        "How far the system's clock is ahead of the time that retention uses, after a leap.",
+        "How far the system clock is ahead of the time used for retention, after a clock jump.",
         |p| p.figures.clock_leapt_ms / 1000,
     ),
     counter(
@@ -320,17 +336,19 @@ pub const METRICS: &[Metric] = &[
         |p| p.figures.expired_messages,
     ),
     counter("ringmq_snapshots_total", "Snapshots of the state written.", |p| p.figures.snapshots),
-    gauge("ringmq_timers_pending", "Delayed messages that wait for their time.", |p| {
+    gauge("ringmq_timers_pending", "Delayed messages that are not yet due.", |p| {
         p.figures.timers_pending
     }),
     counter(
         "ringmq_repeated_batches_total",
-        "Batches of idempotent producers that arrived again and were not stored twice.",
+        "Duplicate batches from idempotent producers that were not stored again.",
         |p| p.figures.repeated_batches,
     ),
-    gauge("ringmq_transactions_open", "Transactions that are not ended.", |p| {
-        p.figures.transactions_open
-    }),
+    gauge(
+        "ringmq_transactions_open",
+        "Transactions that are neither committed nor rolled back.",
+        |p| p.figures.transactions_open,
+    ),
     counter("ringmq_transactions_begun_total", "Half messages stored.", |p| {
         p.figures.transactions_begun
     }),
@@ -342,14 +360,13 @@ pub const METRICS: &[Metric] = &[
     }),
     counter(
         "ringmq_transactions_given_up_total",
-        "Transactions whose end no producer knew: somebody has to end them.",
+        "Transactions still unresolved after the last check-back; an operator must commit or roll \
+         them back.",
         |p| p.figures.transactions_given_up,
     ),
-    counter(
-        "ringmq_transaction_checks_total",
-        "Questions to producers about open transactions.",
-        |p| p.figures.transaction_checks,
-    ),
+    counter("ringmq_transaction_checks_total", "Transaction check-backs sent to producers.", |p| {
+        p.figures.transaction_checks
+    }),
     counter("ringmq_timers_fired_total", "Delayed messages delivered to their queues.", |p| {
         p.figures.timers_fired
     }),
@@ -358,45 +375,48 @@ pub const METRICS: &[Metric] = &[
     }),
     counter(
         "ringmq_timers_moved_total",
-        "Delayed messages that were stored again before their segment was removed.",
+        "Delayed messages that were rewritten before their segment was removed.",
         |p| p.figures.timers_moved,
     ),
-    counter("ringmq_timers_lost_total", "Delayed messages that are damaged on disk.", |p| {
+    counter("ringmq_timers_lost_total", "Delayed messages that are corrupt on disk.", |p| {
         p.figures.timers_lost
     }),
-    gauge("ringmq_latest_keys", "Keys of which topics keep the newest message.", |p| {
-        p.figures.latest_keys
-    }),
+    gauge("ringmq_latest_keys", "Keys in compacted topics.", |p| p.figures.latest_keys),
     counter(
         "ringmq_latest_renewed_total",
-        "Newest messages of keys that were stored again before their segment was removed.",
+        "Latest messages in compacted topics that were rewritten before their segment was removed.",
         |p| p.figures.latest_renewed,
     ),
-    counter("ringmq_latest_lost_total", "Newest messages of keys that are damaged on disk.", |p| {
-        p.figures.latest_lost
-    }),
+    counter(
+        "ringmq_latest_lost_total",
+        "Latest messages in compacted topics that are corrupt on disk.",
+        |p| p.figures.latest_lost,
+    ),
     Metric {
         name: "rocketmq_consumer_lag_messages",
         kind: Kind::Gauge,
-        help: "Messages that a group has not consumed, before its filter; only the groups with the most.",
+        help: "Consumer lag: messages that a group has not consumed, before filtering. Reported \
+               only for the groups with the highest lag.",
         source: Source::Lag(|behind, _| behind.messages as f64),
     },
     Metric {
         name: "rocketmq_consumer_ready_messages",
         kind: Kind::Gauge,
-        help: "Of these, messages that no consumer has: neither sent to a member nor popped and invisible.",
+        help: "Unconsumed messages that are ready for delivery: neither sent to a member nor \
+               popped and invisible.",
         source: Source::Lag(|behind, _| behind.messages.saturating_sub(behind.in_flight) as f64),
     },
     Metric {
         name: "rocketmq_consumer_inflight_messages",
         kind: Kind::Gauge,
-        help: "Of these, messages that a consumer has: sent to a member and not committed, or popped.",
+        help: "Unconsumed messages in flight: sent to a member and not committed, or popped.",
         source: Source::Lag(|behind, _| behind.in_flight as f64),
     },
     Metric {
         name: "ringmq_consumer_lag_seconds",
         kind: Kind::Gauge,
-        help: "Age of the oldest of these; in a sealed segment, of the newest message of its topic there.",
+        help: "Age of the oldest unconsumed message. In a sealed segment, the age of the topic's \
+               newest message in that segment.",
         source: Source::Lag(|behind, now_ms| match behind.oldest_ms {
             0 => 0.0,
             oldest_ms => (now_ms - oldest_ms).max(0) as f64 / 1e3,
@@ -405,7 +425,7 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_timer_lateness_seconds",
         kind: Kind::Histogram,
-        help: "How long after its time a delayed message was delivered.",
+        help: "Time between a delayed message's due time and its delivery.",
         source: Source::Lateness,
     },
     Metric {
@@ -417,7 +437,8 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_shard_refuses_messages",
         kind: Kind::Gauge,
-        help: "1 while the shard takes no messages: its disk is full, or it lacks its slaves.",
+        help: "1 while the shard rejects messages because its disk is full or its slaves are \
+               unreachable.",
         source: Source::Flags(Shared::refusing),
     },
     broker("ringmq_disk_free_bytes", "Bytes free on the disk of the data directory.", |s| {
@@ -425,25 +446,33 @@ pub const METRICS: &[Metric] = &[
     }),
     broker(
         "ringmq_disk_watermark_bytes",
-        "Messages are refused while fewer bytes than this are free there.",
+        "Minimum free disk space, in bytes. Below it, messages are rejected.",
         |s| s.disk.1.load(Ordering::Relaxed),
     ),
     total("ringmq_transfer_bytes_total", "Bytes sent from file to socket.", |s| &s.transferred),
-    total("ringmq_segments_recycled_total", "Retired segments that became new ones.", |s| {
-        &s.recycled
-    }),
+    total(
+        "ringmq_segments_recycled_total",
+        "Removed segments whose files were reused for new segments.",
+        |s| &s.recycled,
+    ),
     total(
         "ringmq_quota_refusals_total",
-        "Requests refused because their user was over its limit of connections or bytes.",
+        "Requests rejected because their user exceeded a connection or byte rate quota.",
         |s| &s.over_quota,
     ),
     broker("ringmq_connections", "Connections open.", Shared::connection_count),
-    broker("ringmq_ready", "1 when the broker serves.", |s| i64::from(s.unserving().is_none())),
-    broker("ringmq_namesrv_links", "Name servers at which it is registered.", Shared::link_count),
+    broker("ringmq_ready", "1 when the broker is ready to serve requests.", |s| {
+        i64::from(s.unserving().is_none())
+    }),
+    broker(
+        "ringmq_namesrv_links",
+        "Name servers that the broker is registered with.",
+        Shared::link_count,
+    ),
     Metric {
         name: "ringmq_certificate_expiry_seconds",
         kind: Kind::Gauge,
-        help: "When the broker's certificate expires, in seconds since 1970; 0: it has none.",
+        help: "Expiry time of the broker's certificate as a Unix timestamp; 0 if there is none.",
         source: Source::Certificate,
     },
     Metric {

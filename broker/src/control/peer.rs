@@ -148,7 +148,7 @@ impl Peer {
         };
         timeout(ANSWER, exchange)
             .await
-            .with_context(|| format!("no answer to {} for {ANSWER:?}", opcode.name()))?
+            .with_context(|| format!("no response to {} for {ANSWER:?}", opcode.name()))?
     }
 
     fn answer(&mut self, opcode: Opcode) -> anyhow::Result<Option<Vec<u8>>> {

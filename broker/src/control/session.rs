@@ -195,7 +195,7 @@ impl Session {
         if opcode == Opcode::Authenticate {
             self.correlation += 1;
             let Some((handshake, instance)) = &mut self.handshake else {
-                return Err("it answered without a request".to_owned());
+                return Err("it sent an unsolicited response".to_owned());
             };
             let (is_done, instance) = (handshake.take(frame, self.correlation, out)?, *instance);
             if !is_done {
@@ -217,8 +217,7 @@ impl Session {
             }
             return Err(fault);
         }
-        let unreadable =
-            |error| format!("the answer to {} does not verify: {error}", opcode.name());
+        let unreadable = |error| format!("the response to {} is malformed: {error}", opcode.name());
         match opcode {
             Opcode::Hello => {
                 let answer = frame::read_table::<HelloAnswer>(frame.table).map_err(unreadable)?;

@@ -48,7 +48,7 @@ pub(crate) fn role(
 ) -> anyhow::Result<Role> {
     let Some(page) = page else {
         if config.role == Role::Slave && config.broker_id == 0 {
-            bail!("a slave needs its own number in the set {}: --broker-id 1", config.broker);
+            bail!("a slave needs its own ID in replica set {}: use --broker-id 1", config.broker);
         }
         let is_new = !DataDir::exists(&config.data_dir);
         return if is_new && config.role != Role::Slave {
@@ -63,7 +63,10 @@ pub(crate) fn role(
     }
     let other = run(master(config, dial))?.filter(|master| master != advertised);
     if let Some(other) = other {
-        tracing::warn!("{other} leads the set {} by now: this broker follows it", config.broker);
+        tracing::warn!(
+            "{other} is now the master of replica set {}: this broker becomes its slave",
+            config.broker
+        );
         return Ok(Role::Slave);
     }
     Ok(leading(config.role, Some(page)))
@@ -88,8 +91,8 @@ async fn role_of_new(config: &BrokerConfig, dial: &Dial, advertised: &str) -> an
     }
     if has_slaves {
         bail!(
-            "{} is new, and the set {} has slaves with its messages: promote one first (`ringmq cluster promote {}`), \
-             then this broker copies it",
+            "{} is new, and replica set {} has slaves with its messages: promote one first \
+             (`ringmq cluster promote {}`), then this broker replicates from it",
             config.data_dir.display(),
             config.broker,
             config.broker
@@ -123,11 +126,14 @@ pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64
             };
             if begun.elapsed() > PATIENCE || error.is::<OtherCluster>() {
                 return Err(error).with_context(|| {
-                    format!("this new slave needs the master of the set {}", config.broker)
+                    format!("this new slave needs the master of replica set {}", config.broker)
                 });
             }
             if !std::mem::replace(&mut reported, true) {
-                tracing::info!("waiting for the master of the set {}: {error:#}", config.broker);
+                tracing::info!(
+                    "waiting for the master of replica set {}: {error:#}",
+                    config.broker
+                );
             }
             tokio::time::sleep(PAUSE).await;
         }

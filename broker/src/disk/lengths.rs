@@ -49,7 +49,8 @@ pub(super) fn restore(
         segments[at].bytes = was;
         tracing::error!(
             file = %path.display(), bytes, was,
-            "a segment was cut short: the messages in the missing part are lost, zeros replace them"
+            "a segment was truncated: the messages in the missing part are lost and replaced with \
+             zeros"
         );
     }
     Ok(())

@@ -78,12 +78,12 @@ impl Room {
     pub(crate) fn promise(&self, bytes: u64) -> Result<Promise<'_>, DiskError> {
         let before = self.promised.fetch_add(bytes, Ordering::Relaxed);
         let promise = Promise { room: self, bytes };
-        let operation = || format!("finding room for a file of {} MiB", bytes >> 20);
+        let operation = || format!("reserving space for a file of {} MiB", bytes >> 20);
         let Found { free, wanted, .. } = self.look().map_err(|error| failed(operation(), error))?;
         if free < wanted.saturating_add(before).saturating_add(bytes) {
             self.is_wanted.store(true, Ordering::Relaxed);
             let (free, wanted) = (free >> 20, wanted >> 20);
-            let reason = format!("{free} MiB are free, and {wanted} MiB are to stay free");
+            let reason = format!("{free} MiB are free, and the minimum free space is {wanted} MiB");
             return Err(failed(operation(), reason));
         }
         Ok(promise)
@@ -119,7 +119,7 @@ mod tests {
         let most = found.free / 4 * 3;
         let first = room.promise(most).unwrap();
         let error = room.promise(most).unwrap_err().to_string();
-        assert!(error.contains("are to stay free") && room.is_wanted(), "{error}");
+        assert!(error.contains("the minimum free space is") && room.is_wanted(), "{error}");
         drop(first);
         drop(room.promise(most).unwrap());
         assert_eq!(room.promised.load(Ordering::Relaxed), 0);

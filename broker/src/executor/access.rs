@@ -85,7 +85,7 @@ impl Executor {
         let step = state.guard.step(&mut login, frame.table, (address, now_ms), keys_of);
         let (message, user) = step.map_err(|error| {
             let (status, retry_after_ms) = error.status();
-            tracing::info!(%address, %error, "an authentication was refused");
+            tracing::info!(%address, %error, "authentication failed");
             (status, error.to_string(), retry_after_ms)
         })?;
         drop(login);
@@ -135,7 +135,7 @@ impl Executor {
         }
         let refused = |text: String| (Status::BadRequest, text, 0);
         let request = frame::read_table::<SealSecret<'_>>(frame.table)
-            .map_err(|_| refused("the table of SealSecret does not verify".to_owned()))?;
+            .map_err(|_| refused("malformed SealSecret request".to_owned()))?;
         let sealer = self.state.guard.sealer().ok_or_else(|| {
             let text = "access keys need a cluster key: give all servers the same cluster_key_file";
             refused(text.to_owned())
@@ -225,7 +225,8 @@ impl Executor {
         let why = match unknown {
             Some(why) => why,
             None if self.state.checks_access() && !self.state.control.is_settled() => {
-                "the broker has started, and asks the others which users have changed".to_owned()
+                "the broker has just started and is synchronizing users with the other brokers"
+                    .to_owned()
             }
             None => return Ok(()),
         };

@@ -78,7 +78,7 @@ impl Audit {
                 line["change"] = change.into();
             }
             if lines.try_send(format!("{line}\n")).is_err() {
-                tracing::warn!("audit_file is too slow, and lacks a line");
+                tracing::warn!("audit_file is too slow: a line was dropped");
             }
         }
     }

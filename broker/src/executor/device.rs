@@ -211,7 +211,8 @@ impl Executor {
         {
             tracing::warn!(
                 shard = slot.number,
-                "cannot make a hole in a file of the log: {error}. Expired messages free space only by whole files"
+                "cannot punch a hole in a log segment: {error}. Expired messages free space only \
+                 when whole segments are deleted"
             );
         }
         self.complete(at, Input::Punched { position, result });
@@ -279,7 +280,10 @@ impl Executor {
                     executor.answer(slot, connection, &head, &[Slice { block, range }]);
                 }
                 Err(error) => {
-                    tracing::warn!(connection, "closed: its answer cannot be read: {error}");
+                    tracing::warn!(
+                        connection,
+                        "closed: the data for its response cannot be read: {error}"
+                    );
                     executor.send_parcel(connection, Parcel::Cut { connection });
                 }
             }
@@ -298,7 +302,11 @@ impl Executor {
     pub(super) fn report_overdue(self: &Rc<Self>, at: usize) {
         let limit = self.state.config.disk_timeout;
         while let Some(operation) = self.slots[at].deadlines.overdue(Instant::now(), limit) {
-            tracing::error!(shard = self.slots[at].number, ?operation, "the disk does not answer");
+            tracing::error!(
+                shard = self.slots[at].number,
+                ?operation,
+                "the disk is not responding"
+            );
             match late(operation, limit) {
                 Ok(input) => self.complete(at, input),
                 Err(connection) => self.send_parcel(connection, Parcel::Cut { connection }),
@@ -322,7 +330,7 @@ impl Executor {
 /// Returns the input for an operation that took too long, or the connection that gets no answer.
 fn late(operation: Operation, limit: Duration) -> Result<Input<'static, LogBlock>, ConnectionId> {
     let error = |name: &str| -> DiskError {
-        failed(name.to_owned(), format!("the disk did not answer within {} ms", limit.as_millis()))
+        failed(name.to_owned(), format!("the disk did not respond within {} ms", limit.as_millis()))
     };
     Ok(match operation {
         Operation::Write(write) => Input::Written { write, result: Err(error("a write")) },
@@ -332,7 +340,7 @@ fn late(operation: Operation, limit: Duration) -> Result<Input<'static, LogBlock
         Operation::IndexRead(read) => {
             Input::IndexRead { read, result: Err(error("a read of an index")) }
         }
-        Operation::Mend => Input::Mended { result: Err(error("a write over a damaged range")) },
+        Operation::Mend => Input::Mended { result: Err(error("a write over a corrupt range")) },
         Operation::Answer(connection) => return Err(connection),
     })
 }
@@ -591,7 +599,7 @@ mod tests {
         else {
             panic!("the write is not answered")
         };
-        assert_eq!(error.to_string(), "a write failed: the disk did not answer within 30000 ms");
+        assert_eq!(error.to_string(), "a write failed: the disk did not respond within 30000 ms");
         let Ok(Input::DiskFailed { error }) = late(Operation::Segment(0), limit) else {
             panic!("a segment that is never made stops nobody")
         };

@@ -88,7 +88,7 @@ fn one(
         Done::GoOn
     };
     if header.is_answer() {
-        refuse(Status::BadRequest, "an answer was sent where only requests are accepted");
+        refuse(Status::BadRequest, "a response was sent where only requests are accepted");
         return Done::Refused;
     }
     let Some(opcode) = header.opcode() else {
@@ -182,15 +182,15 @@ fn one(
     if connection.output_is_full(&executor.settings()) && !header.is_one_way() {
         // These requests were read before the last answers were made: one `recv` may bring
         // thousands.
-        let message = "this connection does not take its answers: the limit of bytes that wait to be sent is reached";
+        let message =
+            "this connection is not reading its responses: the limit of unsent bytes is reached";
         let more = RefusalArgs { retry_after_ms: RETRY_AFTER_MS, ..RefusalArgs::default() };
         self::refuse(executor, connection, header, Status::TooManyInFlight, message, &more);
         return Done::GoOn;
     }
     let most = executor.settings().max_in_flight;
     if connection.in_flight() >= most {
-        let message =
-            format!("{most} requests of this connection wait for their answers; that is the limit");
+        let message = format!("this connection has {most} requests in flight; that is the limit");
         let more = RefusalArgs { retry_after_ms: RETRY_AFTER_MS, ..RefusalArgs::default() };
         self::refuse(executor, connection, header, Status::TooManyInFlight, &message, &more);
         return Done::GoOn;
@@ -249,7 +249,7 @@ fn hello(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>)
         Done::Refused
     };
     let Ok(hello) = frame::read_table::<Hello<'_>>(frame.table) else {
-        return refuse(Status::BadRequest, "the table of Hello does not verify");
+        return refuse(Status::BadRequest, "malformed Hello request");
     };
     if connection.lacks_tls() {
         return refuse(Status::Denied, ringmq_tls::TLS_ONLY);
@@ -362,25 +362,29 @@ fn change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Fram
         Done::GoOn
     };
     let Ok(request) = frame::read_table::<ChangeRole<'_>>(frame.table) else {
-        return refuse(Status::BadRequest, "the table of ChangeRole does not verify");
+        return refuse(Status::BadRequest, "malformed ChangeRole request");
     };
     let broker = &state.config.broker;
     if !request.alone() && state.control.is_governed() {
         let message = format!(
-            "the controller elects the master of the set {broker}: use `ringmq cluster failover {broker}`"
+            "the controller elects the master of replica set {broker}: use `ringmq cluster \
+             failover {broker}`"
         );
         return refuse(Status::Unsupported, &message);
     }
     match (request.leads(), state.follows()) {
         _ if request.alone() => {
             if state.follows() || !state.control.go_on_alone() {
-                let message = format!("this broker is no master of {broker} that lacks its slaves");
+                let message = format!(
+                    "this broker is not a master of {broker} that is waiting for unreachable slaves"
+                );
                 return refuse(Status::BadRequest, &message);
             }
         }
         (true, true) => {
             if let Some(master) = state.control.master().filter(|_| !request.force()) {
-                let message = format!("{master} leads the set {broker}: demote it first");
+                let message =
+                    format!("{master} is the master of replica set {broker}: demote it first");
                 return refuse(Status::Denied, &message);
             }
             let mut figures: Vec<_> = state.control.published().iter().map(|p| p.figures).collect();
@@ -388,8 +392,9 @@ fn change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Fram
             figures.extend(executor.slots.iter().map(|slot| slot.shard.borrow().figures()));
             let is_behind = figures.iter().any(|f| f.is_in_doubt || f.seen_elsewhere_bytes > 0);
             if is_behind && !request.force() {
-                let message = "this slave was paused, restarted or behind when it last heard its master, and may lack \
-                               messages that were acknowledged: promote another one, or start the old master again";
+                let message = "this slave was paused, restarted or behind when it last heard from \
+                               its master, and may be missing acknowledged messages: promote \
+                               another one, or start the old master again";
                 return refuse(Status::BadRequest, message);
             }
             state.change_role(Role::AsyncMaster);
@@ -398,7 +403,7 @@ fn change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Fram
         (true, false) => {
             return refuse(
                 Status::BadRequest,
-                &format!("this broker leads the set {broker} already"),
+                &format!("this broker is already the master of replica set {broker}"),
             );
         }
         (false, true) => {
@@ -432,7 +437,7 @@ fn ping(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>) 
         return;
     }
     let Ok(ping) = frame::read_table::<Ping<'_>>(frame.table) else {
-        let message = "the table of Ping does not verify";
+        let message = "malformed Ping request";
         return refuse(
             executor,
             connection,

@@ -120,7 +120,7 @@ impl Executor {
         }
         for (slot, connection) in late {
             let shard = self.slots[slot].number;
-            tracing::error!(shard, connection, "closed: the disk does not answer a transfer");
+            tracing::error!(shard, connection, "closed: a transfer timed out on the disk");
             self.drive(slot, self.state.now(), Input::CanTransfer(false));
             if let Some(connection) = self.connections.find(connection) {
                 connection.kill();

@@ -95,7 +95,7 @@ impl Link {
     /// Reports why nothing is copied, once for each reason.
     pub(super) fn report(&self, shard: u16, why: String) {
         if *self.reported.borrow() != why {
-            tracing::warn!(shard, "nothing is copied from the master: {why}");
+            tracing::warn!(shard, "not replicating from the master: {why}");
             self.reported.replace(why);
         }
     }
@@ -180,7 +180,7 @@ impl Executor {
                 } else {
                     greeted = true;
                     slot.link.reported.take();
-                    tracing::info!(shard = slot.number, "the log is copied from {address}");
+                    tracing::info!(shard = slot.number, "replicating from {address}");
                     self.drive(at, self.state.now(), Input::Linked);
                 }
                 done += wanted;
@@ -237,7 +237,7 @@ pub(super) fn check_member(state: &BrokerState, frame: &Frame<'_>) -> Result<u32
         return Err(format!("refused the connection with {}", frame.header.status()));
     }
     let hello = frame::read_table::<HelloAnswer<'_>>(frame.table)
-        .map_err(|error| format!("greeted with a table that does not verify: {error}"))?;
+        .map_err(|error| format!("sent a malformed Hello response: {error}"))?;
     let (config, shards) = (&state.config, state.shards());
     let is = (hello.cluster().unwrap_or_default(), hello.broker().unwrap_or_default());
     if is != (config.cluster.as_str(), config.broker.as_str()) {

@@ -163,7 +163,7 @@ fn open_shards(
             tracing::warn!(
                 shard = number,
                 bytes = figures.torn_bytes,
-                "cut a torn tail off the log"
+                "truncated an incomplete write at the end of the log"
             );
         }
         for Fenced { from, to, what } in shard.damage() {
@@ -172,8 +172,9 @@ fn open_shards(
                 from,
                 to,
                 what,
-                "the log is damaged there. These messages are answered as Corrupt until another broker of the set \
-                 repairs them; all others are served. `ringmq log verify` shows what is affected"
+                "corrupt range in the log. Reads of these messages fail with Corrupt until they \
+                 are repaired from another replica; all others are served. `ringmq log verify` \
+                 shows what is affected"
             );
         }
         tracing::info!(

@@ -91,7 +91,7 @@ fn read<
 >(
     table: &'a [u8],
 ) -> Result<T::Inner, String> {
-    frame::read_table::<T>(table).map_err(|_| "the table does not verify".to_owned())
+    frame::read_table::<T>(table).map_err(|_| "malformed request".to_owned())
 }
 
 fn metrics(state: &BrokerState, runtime: &'static str) -> Result<String, String> {
@@ -99,7 +99,7 @@ fn metrics(state: &BrokerState, runtime: &'static str) -> Result<String, String>
     let scraped =
         Scraper::new((&config.cluster, &config.broker), runtime, (shared, state.dial.clone()))
             .scrape();
-    let text = scraped.map_err(|_| "the figures could not be written as text".to_owned())?;
+    let text = scraped.map_err(|_| "the metrics could not be encoded".to_owned())?;
     Ok(ringmq_service::plain(&text))
 }
 

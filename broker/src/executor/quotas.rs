@@ -73,8 +73,8 @@ impl Executor {
             if !header.is_one_way() {
                 self.state.control.over_quota.fetch_add(1, Ordering::Relaxed);
                 let text = format!(
-                    "user {user} has {done} more than its {limit} bytes a second at this broker (`ringmq user alter {user} \
-                     {option}`)"
+                    "user {user} has {done} more than its quota of {limit} bytes a second at this \
+                     broker (`ringmq user alter {user} {option}`)"
                 );
                 return Err((Status::Busy, text, pause_ms));
             }

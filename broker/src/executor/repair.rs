@@ -69,24 +69,31 @@ pub(super) fn report(shard: u16, finding: Finding) {
             from,
             to,
             what,
-            "the log is damaged there. Until it is repaired, these messages are answered as Corrupt; all others are \
-             served. Another broker of the set is asked for them, if there is one"
+            "corrupt range in the log. Until it is repaired, reads of these messages fail with \
+             Corrupt; all others are served. The range is requested from another replica, if there \
+             is one"
         ),
         Finding::Repaired { from, to, replica, was_replayed } => {
             let replica = if replica.is_empty() { "the master" } else { &replica };
-            tracing::info!(shard, from, to, replica, "the log is repaired there");
+            tracing::info!(shard, from, to, replica, "repaired a corrupt range in the log");
             if was_replayed {
                 tracing::warn!(
                     shard,
                     from,
                     to,
-                    "the broker started without this range. Its messages are served again; what it says of topics, \
-                     groups and delayed messages counts from the next start on"
+                    "the broker started without this range. Its messages are served again; its \
+                     changes to topics, groups and delayed messages take effect at the next start"
                 );
             }
         }
         Finding::NotRepaired { from, to, why } => {
-            tracing::error!(shard, from, to, why, "the log cannot be repaired there at present");
+            tracing::error!(
+                shard,
+                from,
+                to,
+                why,
+                "a corrupt range in the log cannot be repaired at present"
+            );
         }
     }
 }
@@ -131,7 +138,7 @@ fn ask(
     if answer.header.status() != Status::Ok {
         let refusal = frame::read_table::<Refusal<'_>>(answer.table).ok();
         let message = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
-        bail!("it refused: {message}");
+        bail!("it rejected the request: {message}");
     }
     if answer.run.len() != bytes as usize {
         bail!("it sent {} bytes instead of {bytes}", answer.run.len());
@@ -144,8 +151,8 @@ fn receive<'a>(stream: &mut BlockingStream, buffer: &'a mut Vec<u8>) -> anyhow::
     buffer.resize(HEADER_BYTES, 0);
     stream.read_exact(buffer)?;
     let header =
-        frame::parse_header(buffer, FRAME_BYTES_MAX)?.context("its answer is cut short")?;
+        frame::parse_header(buffer, FRAME_BYTES_MAX)?.context("its response is truncated")?;
     buffer.resize(header.length.get() as usize, 0);
     stream.read_exact(&mut buffer[HEADER_BYTES..])?;
-    frame::parse(buffer, FRAME_BYTES_MAX)?.context("its answer is cut short")
+    frame::parse(buffer, FRAME_BYTES_MAX)?.context("its response is truncated")
 }

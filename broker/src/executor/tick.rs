@@ -168,11 +168,11 @@ fn report_clock(executor: &Executor, slot: &Slot, ahead_ms: u64) {
         tracing::warn!(
             shard,
             ahead_seconds = ahead_ms / 1000,
-            "the system's clock is ahead of the time that passed since the log was last written: \
-             it decides which messages have expired only after it has held for {hold} s (clock_hold)"
+            "the system clock jumped forward since the log was last written: retention waits \
+             {hold} s before it uses the new time (clock_hold)"
         );
     } else {
-        tracing::info!(shard, "the system's clock decides again which messages have expired");
+        tracing::info!(shard, "retention uses the system clock again");
     }
 }
 
@@ -183,8 +183,9 @@ fn report_set_back(slot: &Slot, queues: u64) {
         tracing::warn!(
             shard = slot.number,
             queues = queues - before,
-            "consumers had read more messages of these queues than the log had at the start. The data directory is an \
-             older copy, and everything stored after it was made is lost. Consumers continue where the copy ends"
+            "consumers had read more messages of these queues than the log had at startup. The \
+             data directory is an older backup, and everything stored after it was taken is lost. \
+             Consumers continue where the backup ends"
         );
     }
 }

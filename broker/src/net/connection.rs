@@ -428,7 +428,10 @@ impl Connection {
         if self.is_blocked.get() || self.is_dead.get() {
             let most = config.max_output_bytes.as_usize().saturating_mul(4);
             if self.unsent_bytes() > most {
-                tracing::info!(connection = self.id, "closed: it does not take its answers");
+                tracing::info!(
+                    connection = self.id,
+                    "closed: the client is not reading its responses"
+                );
                 self.kill();
             }
             return Next::LendBehind;
@@ -617,7 +620,7 @@ impl Connection {
         // While it is lent, the transfer thread checks whether it takes anything.
         let waits = self.unsent_bytes() > 0 && !self.is_lent.get();
         if waits && past(self.progress.get(), config.send_timeout) {
-            return Some("it does not take its answers");
+            return Some("the client is not reading its responses");
         }
         // The client is not late if the broker itself paused the reader.
         let partial = self.partial.borrow();

@@ -181,7 +181,7 @@ async fn what_was_missed_is_a_line_for_each_range_and_damage_is_a_failure() {
     assert_eq!(output.status.code(), Some(1), "{said}");
     assert_eq!(
         said,
-        "t/a/0: offsets 40 to 99 are damaged on the broker's disk\n\
+        "t/a/0: offsets 40 to 99 are corrupt on the broker's disk\n\
          error: missed 60 corrupt messages in 1 range\n"
     );
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 20);

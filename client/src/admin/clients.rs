@@ -30,7 +30,7 @@ const DASHBOARD_NAME: &str = "ringmq-dashboard/";
 pub struct ConnectedClient {
     /// The id that it chose; `None` for older clients.
     pub id: Option<String>,
-    /// Name of its program, see [`ClientBuilder::name`](crate::ClientBuilder::name).
+    /// Name of its application, see [`ClientBuilder::name`](crate::ClientBuilder::name).
     pub name: String,
     /// Its programming language or protocol.
     pub language: Option<String>,
@@ -110,8 +110,8 @@ struct Connection {
 type Clients = BTreeMap<Who, ConnectedClient>;
 
 impl Admin {
-    /// Returns the clients that are connected to the cluster, sorted. Programs that only administer
-    /// are among them, dashboards are not; this client is so only if it has producers or consumers.
+    /// Returns the clients that are connected to the cluster, sorted. Admin-only clients are
+    /// included, dashboards are not; this client is included only if it has producers or consumers.
     /// Brokers of older versions are left out, unless there are no others.
     pub async fn clients(&self) -> Result<Vec<ConnectedClient>> {
         self.clients_at(self.masters(LIST).await?).await

@@ -22,7 +22,7 @@ impl Admin {
         Ok(self.query_cluster().await?.0)
     }
 
-    /// Brokers that were connected to the name servers and are away, sorted by name.
+    /// Brokers that were connected to the name servers and are offline, sorted by name.
     /// [`BrokerStatus::idle`] says for how long. Name servers remember such brokers for a day by
     /// default.
     pub async fn brokers_away(&self) -> Result<Vec<BrokerStatus>> {
@@ -65,7 +65,7 @@ impl Admin {
         }
     }
 
-    /// Figures of a broker's shards.
+    /// Statistics of a broker's shards.
     pub async fn shards(&self, broker: &str) -> Result<Vec<ShardStatus>> {
         let operation = "query shards";
         let brokers = self.brokers().await?;
@@ -133,8 +133,8 @@ impl Admin {
         self.set_drained("undrain broker", broker, false).await
     }
 
-    /// Makes the name servers forget a broker that is away and will not return, so that clients no
-    /// longer wait for its queues. If it does return, it registers again with all its topics.
+    /// Makes the name servers forget a broker that is offline and will not return, so that clients
+    /// no longer wait for its queues. If it does return, it registers again with all its topics.
     pub async fn forget_broker(&self, broker: &str) -> Result<()> {
         self.forget(broker, -1, 0).await
     }

@@ -20,8 +20,8 @@ const STEP: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ControllerStatus {
-    /// Number of the name server that leads the others. `None`: no majority of them is connected, so
-    /// no master can be elected.
+    /// Number of the name server that is the controller leader. `None`: no majority of them is
+    /// connected, so no master can be elected.
     pub leader: Option<u64>,
     /// Sorted by number.
     pub servers: Vec<ControllerServer>,
@@ -37,7 +37,7 @@ pub struct ControllerServer {
     pub number: u64,
     /// Address at which the others reach it; empty: it is not in their group.
     pub address: String,
-    /// Whether it answered.
+    /// Whether it responded.
     pub answers: bool,
     /// Why it takes no part.
     pub fault: Option<String>,
@@ -47,27 +47,27 @@ pub struct ControllerServer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerSetStatus {
-    /// Name of the set.
+    /// Name of the replica set.
     pub name: String,
     /// Number of the last election.
     pub epoch: u32,
-    /// The replica that leads, or led before the election that is under way.
+    /// The replica that is the master, or was before the election in progress.
     pub master: Option<u32>,
     /// The epoch that is being assigned by an election.
     pub electing: Option<u32>,
-    /// An operator accepted that the master may lack acknowledged messages.
+    /// An operator accepted that the master may be missing acknowledged messages.
     pub loss_accepted: bool,
-    /// Replicas that both claim to be the master. None of them leads until one is chosen.
+    /// Replicas that both claim to be the master. Neither acts as master until one is chosen.
     pub rivals: Vec<u32>,
     /// Sorted by number.
     pub replicas: Vec<ReplicaStatus>,
 }
 
-/// A broker of a set.
+/// A broker of a replica set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplicaStatus {
-    /// Its number in the set.
+    /// Its number in the replica set.
     pub number: u32,
     /// Its address.
     pub address: String,
@@ -80,7 +80,7 @@ pub struct ReplicaStatus {
 }
 
 impl Admin {
-    /// The controller: its name servers, and which broker of each set leads. Fails with
+    /// The controller: its name servers, and the master of each replica set. Fails with
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the name servers have none.
     pub async fn controller(&self) -> Result<ControllerStatus> {
         let operation = "query controller";
@@ -121,8 +121,9 @@ impl Admin {
         Ok(status)
     }
 
-    /// Lets another broker of a set lead: replica `to`, or the best one. A replica that may lack
-    /// acknowledged messages is taken only with `accept_loss`, and only if no other can lead.
+    /// Fails over a replica set to another broker: replica `to`, or the best candidate. A replica
+    /// that may be missing acknowledged messages is chosen only with `accept_loss`, and only if no
+    /// other can become the master.
     pub async fn fail_over(&self, set: &str, to: Option<u32>, accept_loss: bool) -> Result<()> {
         let request = Request::new(Opcode::FailOver, "fail over");
         let (routes, acts_for) = (self.routes(), self.acts_for());
@@ -134,8 +135,8 @@ impl Admin {
         answer.await.map(drop).map_err(|error| error.on(set))
     }
 
-    /// Forgets a replica of a set that is away and will not return. If it does return, it joins the
-    /// set again, as a new one would.
+    /// Forgets a replica that is offline and will not return. If it does return, it joins the
+    /// replica set as a new replica.
     pub async fn forget_replica(&self, set: &str, number: u32) -> Result<()> {
         // Name servers list slaves above the master, which has 0.
         self.forget(set, i64::from(number), number.saturating_add(1)).await

@@ -13,9 +13,9 @@ pub struct GroupSettings {
     pub consume_enabled: bool,
     /// After this many failed attempts, a message becomes a dead letter. Default: 16.
     pub max_attempts: u16,
-    /// Pauses after failed attempts.
+    /// Backoff after failed attempts.
     pub retry: RetryPauses,
-    /// What your programs keep with the group, at most 16 KiB. Brokers do not read it.
+    /// Application data stored with the group, at most 16 KiB. Brokers do not read it.
     pub note: String,
     /// Shortest invisible time of simple consumers: 1 s at least. Default: 10 s. A shorter one lets
     /// the group have the messages of a dead consumer sooner, and is for consumers that extend the
@@ -35,16 +35,16 @@ impl Default for GroupSettings {
     }
 }
 
-/// Pauses after failed attempts.
+/// Backoff after failed attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum RetryPauses {
     /// 10 s, 30 s, 1 m, 2 m, ... 10 m, 20 m, 30 m, 1 h, 2 h.
     #[default]
     Default,
-    /// One pause for each attempt. The last one repeats.
+    /// One delay for each attempt. The last one repeats.
     List(Vec<Duration>),
-    /// Pauses that grow by a factor.
+    /// Exponential backoff.
     Growing {
         /// Pause after the first failed attempt.
         first: Duration,
@@ -89,13 +89,14 @@ impl GroupSpec {
         self
     }
 
-    /// Sets the pause after each failed attempt. The last one repeats.
+    /// Sets the backoff delay after each failed attempt. The last one repeats.
     pub fn retry_pauses(mut self, pauses: impl IntoIterator<Item = Duration>) -> GroupSpec {
         self.own().retry = RetryPauses::List(pauses.into_iter().collect());
         self
     }
 
-    /// Sets pauses that grow by a factor after each failed attempt, up to the longest.
+    /// Sets exponential backoff: the delay grows by a factor after each failed attempt, up to a
+    /// maximum.
     pub fn retry_growing(
         mut self,
         first: Duration,
@@ -106,7 +107,7 @@ impl GroupSpec {
         self
     }
 
-    /// Sets what your programs keep with the group.
+    /// Sets application data that is stored with the group.
     pub fn note(mut self, note: impl Into<String>) -> GroupSpec {
         self.own().note = note.into();
         self

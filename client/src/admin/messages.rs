@@ -266,7 +266,7 @@ impl Admin {
                 return Ok(Some(record));
             }
             if damaged > 0 {
-                let text = "the message exists, but is damaged";
+                let text = "the message exists, but is corrupt";
                 return Err(Error::new(ErrorKind::Corrupt, GET, text));
             }
             before = below(before, table.next())?;

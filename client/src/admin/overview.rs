@@ -61,7 +61,7 @@ pub struct TopicFigures {
     pub messages: u64,
     /// Size of these messages.
     pub bytes: u64,
-    /// Messages that were ever stored. The difference between two answers is what arrived.
+    /// Messages that were ever stored. The difference between two responses is what arrived.
     pub stored: u64,
     /// When the last message was stored.
     pub last_stored_at: Option<SystemTime>,
@@ -71,7 +71,7 @@ pub struct TopicFigures {
 
 impl Admin {
     /// Returns how all groups stand in the queues of a broker, or one group. Brokers of older
-    /// versions answer with an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
+    /// versions return an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
     pub async fn progress(
         &self,
         broker: &BrokerStatus,
@@ -110,8 +110,8 @@ impl Admin {
         Ok(found)
     }
 
-    /// Returns what all topics hold on a broker, sorted by name. Brokers of older versions answer
-    /// with an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
+    /// Returns what all topics hold on a broker, sorted by name. Brokers of older versions return
+    /// an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
     pub async fn topic_figures(&self, broker: &BrokerStatus) -> Result<Vec<TopicFigures>> {
         let operation = "list stored messages";
         let name: Arc<str> = broker.broker.as_str().into();

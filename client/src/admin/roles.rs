@@ -16,8 +16,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const STEP: Duration = Duration::from_millis(20);
 
 impl Admin {
-    /// Makes the master of a set a slave. It first finishes its work, and waits until its slaves
-    /// have everything. Then the set has no master until one of its brokers is promoted.
+    /// Makes the master of a replica set a slave. It first finishes its work, and waits until its
+    /// slaves have everything. Then the replica set has no master until one of its brokers is
+    /// promoted.
     pub async fn demote(&self, broker: &str) -> Result<()> {
         let operation = "demote broker";
         let master = self.member(operation, broker, |found| found.broker_id == 0).await?;
@@ -28,9 +29,10 @@ impl Admin {
         self.until(operation, broker, |found| !found.iter().any(is_master)).await
     }
 
-    /// Makes a slave the master of its set: the one with this number, or else the one that has most
-    /// of the log. Fails if the name servers know another master, or if the slave may lack messages
-    /// that another broker has. In the second case `force` promotes it anyway, and these are lost.
+    /// Makes a slave the master of its replica set: the one with this number, or else the one that
+    /// has most of the log. Fails if the name servers know another master, or if the slave may be
+    /// missing messages that another broker has. In the second case `force` promotes it anyway, and
+    /// these are lost.
     pub async fn promote(&self, broker: &str, number: Option<u32>, force: bool) -> Result<()> {
         let operation = "promote broker";
         let mut slaves = Vec::new();
@@ -77,11 +79,12 @@ impl Admin {
         self.until(operation, broker, |found| found.iter().any(is_leading)).await
     }
 
-    /// Lets the master of a set go on without its slaves, although the controller has no majority and
-    /// cannot take them out of the set. Until it has one again, new messages have one copy, and are
-    /// lost if another broker is elected then without this one.
+    /// Lets the master of a replica set continue without its slaves, although the controller has no
+    /// majority and cannot remove them from the in-sync set. Until it has a majority again, new
+    /// messages are not replicated, and are lost if another broker is then elected without this
+    /// one.
     pub async fn go_on_alone(&self, broker: &str) -> Result<()> {
-        let operation = "go on alone";
+        let operation = "continue without slaves";
         let master = self.member(operation, broker, |found| found.broker_id == 0).await?;
         let args = wire::ChangeRoleArgs { leads: true, alone: true, ..Default::default() };
         self.change_role(operation, &master, args).await?;

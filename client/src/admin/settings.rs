@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerReport {
-    /// Version of the program.
+    /// Version of the broker.
     pub version: String,
     /// What its executors run on: `io_uring` or `portable`.
     pub runtime: String,
@@ -23,7 +23,7 @@ pub struct BrokerReport {
     pub took_ms: u64,
     /// All settings, without secrets.
     pub settings: Vec<BrokerSetting>,
-    /// All figures, in the text format of Prometheus.
+    /// All metrics, in the Prometheus text format.
     pub metrics: String,
 }
 
@@ -44,7 +44,7 @@ pub struct BrokerSetting {
 }
 
 impl Admin {
-    /// Asks a broker for its version, clock, settings and figures. Slaves answer too.
+    /// Asks a broker for its version, clock, settings and metrics. Slaves respond too.
     pub async fn broker_report(&self, broker: &BrokerStatus) -> Result<BrokerReport> {
         let operation = "query broker";
         let request = Request::new(Opcode::QueryBroker, operation);
@@ -71,7 +71,7 @@ impl Admin {
 
     /// Changes settings of a running broker: all of them, or none if one is refused. The broker
     /// keeps them over restarts, and the value `default` takes a change back. With `dry_run`, only
-    /// says what would change. The brokers of a set have their own settings each.
+    /// says what would change. Each broker of a replica set has its own settings.
     pub async fn change_settings(
         &self,
         broker: &BrokerStatus,

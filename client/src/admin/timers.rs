@@ -59,7 +59,7 @@ impl Admin {
         let Queue { topic, broker, id: queue, .. } = &handle.queue;
         let route = self.route(topic).await.map_err(|error| error.during(RECALL))?;
         let master = route.master(broker).ok_or_else(|| {
-            let text = format!("broker {broker} does not have topic {topic}, or is away");
+            let text = format!("broker {broker} does not have topic {topic}, or is offline");
             Error::new(ErrorKind::NotFound, RECALL, text)
         })?;
         let shard = shard_of_queue(master.topic_id, *queue, master.shards);

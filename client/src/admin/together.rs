@@ -76,7 +76,7 @@ impl Admin {
             "needs the same command again"
         };
         let text =
-            format!("done on {}; {} did not answer and {rest}", done.join(", "), names.join(", "));
+            format!("done on {}; {} did not respond and {rest}", done.join(", "), names.join(", "));
         Err(Error::new(error.kind(), operation, text).on(name))
     }
 }

@@ -26,7 +26,7 @@ const VISIBLE_STEP: Duration = Duration::from_millis(20);
 impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name
     /// servers show it. Succeeds if the topic already exists with the same settings. A topic for
-    /// all brokers also comes to brokers that are away, when they return, and to new ones.
+    /// all brokers also comes to brokers that are offline, when they return, and to new ones.
     pub async fn create_topic(&self, spec: TopicSpec) -> Result<()> {
         let operation = "create topic";
         let name = spec.name.as_str();
@@ -73,9 +73,9 @@ impl Admin {
         if !away.is_empty() {
             let away: Vec<&str> = away.iter().map(|broker| &*broker.broker).collect();
             let text = format!(
-                "no connected broker has the topic, and it is not created while brokers are away \
-                 that may have it: {}. `ringmq cluster forget` gives up a broker that will not \
-                 return",
+                "no connected broker has the topic, and it cannot be created while brokers that \
+                 may have it are offline: {}. `ringmq cluster forget` removes a broker that will \
+                 not return",
                 away.join(", ")
             );
             return Err(Error::new(ErrorKind::Unreachable, "send", text).on(topic));
@@ -204,7 +204,7 @@ impl Admin {
         found.ok_or_else(|| unknown_topic(topic))
     }
 
-    /// Returns figures of each queue of a topic.
+    /// Returns statistics of each queue of a topic.
     pub async fn topic_stats(&self, topic: &str) -> Result<Vec<QueueStats>> {
         let operation = "query queues";
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;

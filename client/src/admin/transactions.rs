@@ -36,7 +36,7 @@ pub struct OpenTransaction {
     pub begun_at: SystemTime,
     /// How often the broker asked producers, since it was started.
     pub checks: u32,
-    /// The broker asks no more. Somebody must commit the transaction or roll it back.
+    /// The broker no longer checks back. An operator must commit the transaction or roll it back.
     pub is_given_up: bool,
     /// Length of the message in the log.
     pub stored_bytes: usize,
@@ -85,7 +85,7 @@ impl Admin {
         let half = record::records(&run).next();
         let (Some(one), Some(half)) = (table.transactions().into_iter().flatten().next(), half)
         else {
-            return Err(Error::protocol(SHOW, "the answer has no transaction"));
+            return Err(Error::protocol(SHOW, "the response has no transaction"));
         };
         let half = half.map_err(|error| Error::protocol(SHOW, error))?;
         let one = read(&place.broker, place.shards, &one);

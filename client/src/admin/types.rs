@@ -201,14 +201,14 @@ impl TopicSpec {
         self
     }
 
-    /// Keeps the newest message of each key for ever, so that the topic is a table: whoever reads it
-    /// from the first message gets the newest message of every key. A message's key is its first
-    /// [`key`](crate::Message::key), and a message without a key is refused. A message with an empty
-    /// body deletes its key.
+    /// Makes this a compacted topic, which keeps the newest message of each key indefinitely: a
+    /// consumer that reads it from the beginning gets the newest message of every key. A message's
+    /// key is its first [`key`](crate::Message::key), and a message without a key is refused. A
+    /// message with an empty body is a tombstone, which deletes its key.
     ///
-    /// All messages of a key are in one queue, unless the program names a queue or a
-    /// [`Message::group`](crate::Message::group).
-    /// [`alter_topic`](super::Admin::alter_topic) cannot change this setting.
+    /// All messages of a key are in one queue, unless the application names a queue or a
+    /// [`Message::group`](crate::Message::group). [`alter_topic`](super::Admin::alter_topic) cannot
+    /// change this setting.
     pub fn latest_per_key(mut self) -> TopicSpec {
         self.latest_per_key = true;
         self
@@ -252,7 +252,7 @@ pub struct TopicDescription {
     pub latest_per_key: bool,
 }
 
-/// Figures of a queue.
+/// Statistics of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueStats {
@@ -302,7 +302,7 @@ pub struct LeftMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Departure {
-    /// Its program closed it.
+    /// Its application closed it.
     Closed,
     /// Another member took over its work.
     Rebalanced,
@@ -403,7 +403,7 @@ pub struct QueueLag {
     /// them, and they count whether the filter selects them or not. In the group's retry topic,
     /// these are the messages that wait for their next attempt.
     pub delayed: u64,
-    /// Unconsumed messages that are damaged or cannot be read. `messages` does not include them.
+    /// Unconsumed messages that are corrupt or cannot be read. `messages` does not include them.
     pub unreadable: u64,
     /// There may be more than `messages`: counting with an SQL filter reached its [`LagBounds`], or
     /// a broker could not count to the end.
@@ -513,16 +513,16 @@ pub struct BrokerStatus {
     pub shards: u16,
     /// Number of its topics.
     pub topics: u32,
-    /// Version of its topic table.
+    /// Version of its topic metadata.
     pub version: u64,
     /// Time since its last heartbeat.
     pub idle: Duration,
-    /// If not 0, the broker returned with another data directory than before, and lacks the
+    /// If not 0, the broker returned with another data directory than before, and is missing the
     /// messages of this many topics.
     pub topics_lost: u32,
 }
 
-/// Figures of a shard.
+/// Statistics of a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardStatus {
@@ -554,9 +554,9 @@ pub struct ShardStatus {
     pub uptime: Duration,
     /// Why the shard stopped writing, if it did.
     pub failed: Option<String>,
-    /// Damaged bytes that were found in its log at the start.
+    /// Corrupt bytes that were found in its log at the start.
     pub damaged_bytes: u64,
-    /// How often a client requested a damaged message since the start.
+    /// How often a client requested a corrupt message since the start.
     pub damaged_messages: u64,
     /// The broker is being drained.
     pub drained: bool,
@@ -569,11 +569,11 @@ pub struct ShardStatus {
     /// Disk space that its log takes, in bytes; 0 from older brokers.
     pub log_bytes: u64,
     /// Number of queues from which consumers had read more messages than the shard had at its
-    /// start. If not 0, its data directory is an older copy.
+    /// start. If not 0, its data directory is an older backup.
     pub queues_set_back: u64,
-    /// The shard copies the log of its master.
+    /// The shard replicates the log of its master.
     pub follows: bool,
-    /// Slaves that copy this shard's log.
+    /// Slaves that replicate this shard's log.
     pub slaves: Vec<SlaveStatus>,
     /// Size of the disk with the broker's data directory, in bytes; 0 from older brokers.
     pub disk_bytes: u64,
@@ -600,8 +600,8 @@ pub struct SlaveStatus {
     pub address: String,
     /// It has everything that consumers can see, and the master waits for it.
     pub is_in_sync: bool,
-    /// Bytes of the log that it lacks.
+    /// Replication lag in bytes.
     pub lacks: u64,
-    /// For how long it has lacked something.
+    /// How long it has been behind.
     pub behind: Duration,
 }

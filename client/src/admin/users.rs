@@ -37,8 +37,8 @@ impl Admin {
 
     /// Whether this is the password of a user. A broker says so, with and without access control.
     ///
-    /// For servers whose own clients send passwords, such as gateways. Other programs connect with
-    /// [`ClientBuilder::credentials`](crate::ClientBuilder::credentials).
+    /// For servers whose own clients send passwords, such as gateways. Other applications connect
+    /// with [`ClientBuilder::credentials`](crate::ClientBuilder::credentials).
     pub async fn has_password(&self, user: &str, password: &str) -> Result<bool> {
         let operation = "check a password";
         // The password of servers is the cluster key, which nobody else may try.
@@ -76,7 +76,7 @@ impl Admin {
         Ok(futures_util::future::join_all(asking).await.contains(&true))
     }
 
-    /// Creates a user. Brokers that are away get it when they return.
+    /// Creates a user. Brokers that are offline get it when they return.
     ///
     /// The first user of a cluster must be an administrator. With access control on, it can only be
     /// created on the host of a broker.

@@ -19,9 +19,9 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to a cluster, with a thread of its own. Clones share everything.
 ///
-/// When the last clone and everything made from it is dropped, messages on their way are still
-/// sent, and the thread ends within [`ClientBuilder::drop_timeout`]. [`Client::shutdown`] does the
-/// same and returns errors.
+/// When the last clone and everything made from it is dropped, messages in flight are still sent,
+/// and the thread ends within [`ClientBuilder::drop_timeout`]. [`Client::shutdown`] does the same
+/// and returns errors.
 #[derive(Clone)]
 pub struct Client {
     inner: crate::Client,

@@ -2,7 +2,7 @@
 //!
 //! Types and methods have the names, arguments and errors of the async ones in [`ringmq`](crate),
 //! and wait on the calling thread. Each [`Client`] has a thread of its own for everything that runs
-//! beside your program.
+//! beside your application.
 //!
 //! ```toml
 //! ringmq = { path = "../ringmq/client", features = ["blocking"] }

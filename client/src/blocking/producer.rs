@@ -34,7 +34,7 @@ pub struct Delivery {
 }
 
 /// A message that is stored and not delivered, see [`ringmq::Transaction`](crate::Transaction).
-#[must_use = "commit it or roll it back: until then nobody gets the message"]
+#[must_use = "commit it or roll it back: until then the message is not delivered"]
 pub struct Transaction {
     inner: crate::Transaction,
     runtime: Arc<Runtime>,
@@ -92,7 +92,7 @@ immediate! { Producer {
 } }
 
 impl Producer {
-    /// Waits for room in the window only; [`Delivery::wait`] waits for the acknowledgement. See
+    /// Waits for space in the window only; [`Delivery::wait`] waits for the acknowledgement. See
     /// [`ringmq::Producer::enqueue`](crate::Producer::enqueue).
     pub fn enqueue(&self, message: Message) -> Result<Delivery> {
         let inner = self.runtime.wait(self.inner.enqueue(message))?;

@@ -80,9 +80,9 @@ impl SimpleConsumer {
         acknowledged.unwrap_or_else(|error| vec![Err(error); count])
     }
 
-    /// Gives messages back as if you had never received them. See
+    /// Releases messages as if you had never received them. See
     /// [`ringmq::SimpleConsumer::give_back`](crate::SimpleConsumer::give_back).
-    #[must_use = "a message that was not given back is redelivered when its invisible time is over"]
+    #[must_use = "a message that was not released is redelivered when its invisible time is over"]
     pub fn give_back(&self, messages: impl IntoIterator<Item = Received>) -> Vec<Result<()>> {
         let messages: Vec<_> = messages.into_iter().map(|message| message.inner).collect();
         let count = messages.len();

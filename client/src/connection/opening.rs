@@ -33,7 +33,7 @@ impl Line {
             }
             Ok(Err(error)) => Err(error.unsent()),
             Err(cause) => {
-                let text = format!("no answer within {limit:?}");
+                let text = format!("no response within {limit:?}");
                 Err(Error::new(ErrorKind::Unreachable, "connect", text)
                     .on(&*address)
                     .because(cause))
@@ -94,7 +94,7 @@ impl Line {
         let guard = CloseUnlessKept(Some(&connection));
         let server = connection.hello(opening).await?;
         if let Some(expected) = opening.expected.as_ref().filter(|expected| **expected != server) {
-            let text = format!("{server} answers there instead of {expected}");
+            let text = format!("connected to {server} instead of {expected}");
             return Err(
                 Error::new(ErrorKind::Unreachable, "connect", text).on(&*connection.address)
             );
@@ -141,7 +141,8 @@ impl Line {
         }
         match self.prove_any(credentials).await.map_err(|error| error.on(&*self.address)) {
             Err(error) if features & FEATURE_ACCESS == 0 && error.status().is_some() => {
-                tracing::warn!(%error, "the server serves everybody, but will not when access control is on");
+                tracing::warn!(%error, "authentication failed: the server allows the connection \
+                                        only because access control is off");
                 Ok(())
             }
             proved => proved,
@@ -176,7 +177,7 @@ impl Line {
             Ok(Err(error)) if error.status() == Some(Status::Unauthenticated) => Ok(false),
             Ok(Err(error)) => Err(error.on(&*self.address)),
             Err(cause) => {
-                let text = format!("no answer within {limit:?}");
+                let text = format!("no response within {limit:?}");
                 let error = Error::new(ErrorKind::Unreachable, "connect", text);
                 Err(error.on(&*self.address).because(cause))
             }

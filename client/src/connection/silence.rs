@@ -97,12 +97,13 @@ impl Line {
                 Ok(Ok(())) => {
                     sleep(GRACE).await;
                     if self.heard.load(Ordering::Relaxed) == heard {
-                        let text = "the connection is dead: the server answers only on a new one";
+                        let text = "the connection is dead: the server responds only on a new one";
                         return Error::new(ErrorKind::Unknown, "read", text).on(&*self.address);
                     }
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "a silent server answers no new connection either");
+                    tracing::debug!(%error, "an unresponsive server does not respond on a new \
+                                             connection either");
                     sleep(AGAIN).await;
                 }
                 Err(_) => {}

@@ -127,9 +127,9 @@ impl GroupAccess {
         }
     }
 
-    /// Returns a message that could not be processed. It is delivered again after the pause, or
-    /// after that of the group's settings, by the group's retry topic. After the group's highest
-    /// number of attempts, or with `dead_letter`, it becomes a dead letter. Returns whether it did.
+    /// Returns a message that could not be processed. It is delivered again after `pause`, or after
+    /// the group's backoff, through the group's retry topic. After the group's highest number of
+    /// attempts, or with `dead_letter`, it becomes a dead letter. Returns whether it did.
     pub async fn return_message(
         &self,
         record: &Record,
@@ -150,8 +150,8 @@ impl GroupAccess {
     }
 
     /// Acknowledges a message that a simple consumer of the group received, here or in another
-    /// program. Fails with [`ErrorKind::BadReceipt`](crate::ErrorKind::BadReceipt) if the message
-    /// was handed out again.
+    /// application. Fails with [`ErrorKind::BadReceipt`](crate::ErrorKind::BadReceipt) if the
+    /// message was handed out again.
     pub async fn ack(&self, handle: &ReceiptHandle) -> Result<()> {
         let asker = self.client.admin().asker();
         let mut known = self.number(&asker, &handle.broker).await?;
@@ -183,7 +183,7 @@ impl GroupAccess {
         }
     }
 
-    /// Gives a received message back as if the group had never got it: it is delivered again at once,
+    /// Releases a received message as if the group had never got it: it is delivered again at once,
     /// and this delivery does not count as an attempt. The handle is void then. Brokers older than
     /// this method count the attempt.
     pub async fn give_back(&self, handle: &ReceiptHandle) -> Result<()> {
@@ -261,6 +261,6 @@ async fn commit(asker: &Asker, at: &Place, group: u32, entry: wire::CommitEntry)
     match table.entries().into_iter().flatten().next().map(|entry| entry.status()) {
         Some(0) => Ok(()),
         Some(status) => Err(Error::of_status(operation, Status::from_code(status))),
-        None => Err(Error::protocol(operation, "the answer names no queue")),
+        None => Err(Error::protocol(operation, "the response names no queue")),
     }
 }

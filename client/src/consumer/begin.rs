@@ -305,7 +305,7 @@ impl Beginnings {
         if since_ms.len() == topics.len() {
             Ok(Told { group_id: table.group(), since_ms })
         } else {
-            Err(Error::protocol(operation, "the answer names other topics"))
+            Err(Error::protocol(operation, "the response names other topics"))
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct Missed {
 pub enum MissedCause {
     /// They expired before this consumer read them.
     Expired,
-    /// They are damaged on the broker's disk.
+    /// They are corrupt on the broker's disk.
     Damaged,
     /// The broker was started with older data, such as a restored backup, and lost everything from
     /// the first of these offsets on. This consumer had already read them. New messages get the
@@ -39,7 +39,7 @@ impl fmt::Display for Missed {
         let Missed { queue, offsets: Range { start, end }, cause } = self;
         let why = match cause {
             MissedCause::Expired => "expired before they were read",
-            MissedCause::Damaged => "are damaged on the broker's disk",
+            MissedCause::Damaged => "are corrupt on the broker's disk",
             MissedCause::Lost => "are lost: the broker was started with older data",
         };
         write!(f, "{queue}: offsets {start} to {} {why}", end.saturating_sub(1))
@@ -84,7 +84,7 @@ fn log(missed: &Missed) {
         ),
         MissedCause::Damaged => tracing::error!(
             %queue, from, to,
-            "these messages are damaged on the broker's disk, and are left out"
+            "these messages are corrupt on the broker's disk, and are skipped"
         ),
     }
 }

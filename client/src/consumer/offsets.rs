@@ -173,7 +173,7 @@ impl Asker {
         let answer = self.ask_offsets(&place.broker, place.shard, group, &[queue]).await?;
         let table = answer.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
         let Some(found) = table.queues().and_then(|queues| queues.into_iter().next()) else {
-            return Err(Error::protocol(operation, "the answer names no queue"));
+            return Err(Error::protocol(operation, "the response names no queue"));
         };
         let status = Status::from_code(found.status());
         if status != Status::Ok {
@@ -222,7 +222,7 @@ impl Asker {
     ) -> Result<u64> {
         let found = self.search(&place.broker, place.shard, &[(topic, queue, at_ms)]).await?;
         let Some(found) = found.first() else {
-            return Err(Error::protocol("search offsets", "the answer names no queue"));
+            return Err(Error::protocol("search offsets", "the response names no queue"));
         };
         match Status::from_code(found.status()) {
             Status::Ok => Ok(found.offset()),
@@ -281,7 +281,7 @@ impl Asker {
         let table = answer.read::<GroupAnswer<'_>>("create group")?;
         match table.group() {
             Some(group) => Ok(group.id()),
-            None => Err(Error::protocol("create group", "the answer names no group")),
+            None => Err(Error::protocol("create group", "the response names no group")),
         }
     }
 }

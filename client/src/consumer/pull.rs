@@ -150,7 +150,7 @@ impl PullConsumerBuilder {
     }
 
     /// Calls this listener for messages that the consumer cannot get: they expired before they were
-    /// read, or are damaged on the broker's disk. The call comes as soon as they are to be fetched,
+    /// read, or are corrupt on the broker's disk. The call comes as soon as they are to be fetched,
     /// before earlier messages are consumed, and comes again if their queue is read again. The
     /// listener must not block. Default: they are logged.
     pub fn on_missed(
@@ -409,7 +409,7 @@ impl PullConsumer {
         self.reader.feed.pause(queue, false);
     }
 
-    /// Gives its queues back and leaves the group. Commits only with
+    /// Releases its queues and leaves the group. Commits only with
     /// [`auto_commit`](PullConsumerBuilder::auto_commit).
     pub async fn close(mut self, limit: Duration) -> Result<()> {
         self.finish_returned();

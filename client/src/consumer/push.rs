@@ -119,8 +119,8 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// Pause before an orderly listener gets a failed message again. Default: 1 s. For concurrent
-    /// listeners, the pauses are a setting of the group
+    /// Backoff before an orderly listener gets a failed message again. Default: 1 s. For concurrent
+    /// listeners, the backoff is a setting of the group
     /// ([`GroupSettings::retry`](crate::GroupSettings::retry)).
     pub fn orderly_pause(mut self, pause: Duration) -> PushConsumerBuilder {
         self.pause = pause;
@@ -172,7 +172,7 @@ impl PushConsumerBuilder {
     }
 
     /// Calls this listener for messages that the consumer cannot get: they expired before they were
-    /// read, or are damaged on the broker's disk. The call comes as soon as they are to be fetched,
+    /// read, or are corrupt on the broker's disk. The call comes as soon as they are to be fetched,
     /// before earlier messages are consumed, and comes again if their queue is read again. The
     /// listener must not block. Default: they are logged.
     pub fn on_missed(
@@ -185,8 +185,8 @@ impl PushConsumerBuilder {
 
     /// Starts the consumer. The listener handles messages in parallel. `Ok` means that a message is
     /// consumed. After an `Err` or a panic, the message goes to the group's retry topic, and is
-    /// delivered again after a pause, to any member. After the group's most attempts it goes to the
-    /// dead-letter topic `%DLQ%group`.
+    /// delivered again after a backoff, to any member. After the group's maximum number of attempts
+    /// it goes to the dead-letter topic `%DLQ%group`.
     pub async fn listen<L, F, E>(self, listener: L) -> Result<PushConsumer>
     where
         L: Fn(Record) -> F + Send + Sync + 'static,
@@ -198,10 +198,10 @@ impl PushConsumerBuilder {
 
     /// Like [`PushConsumerBuilder::listen`], but in the order of each queue, one message at a time.
     /// With message groups, the order holds for each group, and different groups of a queue are
-    /// handled in parallel. A failed message is delivered again after a pause, and later messages
-    /// wait for it. After the group's most attempts it goes to the dead-letter topic. The number of
-    /// failed attempts is committed with the offset, so another member that gets the queue
-    /// continues the count.
+    /// handled in parallel. A failed message is delivered again after a backoff, and later messages
+    /// wait for it. After the group's maximum number of attempts it goes to the dead-letter topic.
+    /// The number of failed attempts is committed with the offset, so another member that gets the
+    /// queue continues the count.
     pub async fn listen_orderly<L, F, E>(self, listener: L) -> Result<PushConsumer>
     where
         L: Fn(Record) -> F + Send + Sync + 'static,

@@ -80,7 +80,7 @@ impl Asker {
         let table = answer.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
         let found: Vec<_> = table.queues().into_iter().flatten().collect();
         if found.len() != queues.len() {
-            return Err(Error::protocol(operation, "the answer names other queues"));
+            return Err(Error::protocol(operation, "the response names other queues"));
         }
         let opened: Vec<u64> = table.opened().into_iter().flatten().collect();
         let ends = queues.iter().zip(found).enumerate().map(|(at, (queue, found))| {

@@ -14,15 +14,15 @@ use std::time::Duration;
 
 const OPERATION: &str = "share a group";
 
-/// What a program says of the consumers for which it stands. See [`GroupAccess::share`].
+/// The consumers that an application represents. See [`GroupAccess::share`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Sharers {
-    /// Their ids. With none, the program takes leave.
+    /// Their ids. An empty set unregisters the application.
     pub consumers: BTreeSet<String>,
     /// Queues of the broker that they have locked: no member gets one of them.
     pub kept: Vec<Queue>,
-    /// [`Companions::version`] of the last answer that they know and had time to follow; 0: none.
+    /// [`Companions::version`] of the last response that they know and had time to follow; 0: none.
     pub known_version: u64,
 }
 
@@ -39,11 +39,11 @@ impl Sharers {
 pub struct Companions {
     /// Grows with every change.
     pub version: u64,
-    /// Ids of all consumers: these, those of other programs, and those of the members.
+    /// Ids of all consumers: these, those of other applications, and those of the members.
     pub consumers: BTreeSet<String>,
     /// How many of them are members of the group.
     pub members: usize,
-    /// Grows when members have given back queues, which these consumers may read now.
+    /// Grows when members have released queues, which these consumers may read now.
     pub returned: u64,
 }
 
@@ -52,8 +52,8 @@ impl GroupAccess {
     /// whom the broker divides them. Waits until that differs from `known_version`, at most this long.
     ///
     /// While there are such consumers, members get only the queues that RocketMQ's
-    /// `AllocateMessageQueueAveragely` gives to their ids. A program asks again within 10 s, or its
-    /// consumers are forgotten. Older brokers answer with
+    /// `AllocateMessageQueueAveragely` gives to their ids. The application must call this again
+    /// within 10 s, or its consumers are forgotten. Older brokers return
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported), and give all queues to members.
     pub async fn share(
         &self,

@@ -128,7 +128,8 @@ impl Reader {
         }
         for slave in slaves {
             if let Some(answer) = self.ask_slave(broker, slave, shard, plan, WAIT).await {
-                tracing::debug!(%broker, shard, slave, "read from a slave: the master is away");
+                tracing::debug!(%broker, shard, slave, "reading from a slave: the master is \
+                    offline");
                 return Some(answer);
             }
         }

@@ -76,7 +76,7 @@ impl ProducerBuilder {
     /// How often a failed send is repeated, on another broker if there is one. Default: 2. A broker
     /// that cannot be reached, or that refuses messages for a while because it is busy or its disk
     /// is full, does not count as a retry: the producer tries again until the timeout. With 0
-    /// retries, such a refusal is returned at once.
+    /// retries, such an error is returned at once.
     pub fn retries(mut self, retries: u32) -> ProducerBuilder {
         self.settings.retries = retries;
         self
@@ -84,7 +84,7 @@ impl ProducerBuilder {
 
     /// Size of the window in messages: at most this many are taken and not acknowledged yet.
     /// Default: 65 536. Messages with a message group or a chosen queue take at most half of it
-    /// while the broker of their queue does not answer, so that others can be sent meanwhile.
+    /// while the broker of their queue does not respond, so that others can be sent meanwhile.
     pub fn max_in_flight(mut self, messages: usize) -> ProducerBuilder {
         self.settings.max_in_flight = messages.max(1);
         self
@@ -123,7 +123,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Returns `Ok` for messages that are stored with weaker durability than asked for;
+    /// Returns `Ok` for messages that are stored but under-replicated or not flushed;
     /// [`SendReceipt::status`](crate::SendReceipt::status) says how. Default: off, they are errors
     /// of kind [`ErrorKind::StoredWeaker`](crate::ErrorKind::StoredWeaker).
     pub fn accept_weaker(mut self, accept: bool) -> ProducerBuilder {
@@ -147,14 +147,14 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sends less to brokers that answer late. Default: off, which spreads messages evenly over the
-    /// queues of all brokers that work.
+    /// Sends less to brokers that respond slowly. Default: off, which spreads messages evenly over
+    /// the queues of all brokers that work.
     ///
-    /// After an answer that took at least 550 ms, a broker gets no new messages for 2 s; after
-    /// 1.8 s, 3 s, 5 s or 15 s, for 5 s, 6 s, 10 s or 30 s. If all brokers are avoided, the one that
-    /// is free soonest gets them. Messages with a message group or a chosen queue keep their queue.
+    /// After a response that took at least 550 ms, a broker gets no new messages for 2 s; after 1.8
+    /// s, 3 s, 5 s or 15 s, for 5 s, 6 s, 10 s or 30 s. If all brokers are avoided, the one that is
+    /// free soonest gets them. Messages with a message group or a chosen queue keep their queue.
     ///
-    /// A broker that failed, or does not answer, is avoided with either setting.
+    /// A broker that failed, or does not respond, is avoided with either setting.
     pub fn avoid_slow_brokers(mut self, avoid: bool) -> ProducerBuilder {
         self.settings.avoid_slow_brokers = avoid;
         self

@@ -277,7 +277,7 @@ impl Engine {
         }
         let Some(lane) = lane else {
             let text =
-                "no queue takes messages: the topic is read-only, or its brokers are drained";
+                "no queue accepts messages: the topic is read-only, or its brokers are drained";
             return Err(Error::new(ErrorKind::Busy, "send", text).on(message.topic()));
         };
         let is_delayed = message.deliver_ms != 0;
@@ -461,7 +461,7 @@ impl Engine {
         for flying in std::mem::take(&mut state.in_flight).into_values() {
             flying.connection.forget(flying.correlation);
             let text =
-                "the producer was closed before the broker answered; the message may be stored";
+                "the producer was closed before the broker responded; the message may be stored";
             let error = Error::new(ErrorKind::Unknown, "send", text);
             state.ended.push((flying.batch, Err(error)));
         }

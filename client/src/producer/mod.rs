@@ -33,8 +33,8 @@ use std::time::{Duration, Instant};
 use tracing::Instrument;
 use window::{Taken, Window};
 
-/// Sends messages. Clones share one window. After the last clone is dropped, messages on their way
-/// are still sent.
+/// Sends messages. Clones share one window. After the last clone is dropped, messages in flight are
+/// still sent.
 #[derive(Clone)]
 pub struct Producer {
     inner: Arc<Handle>,
@@ -80,7 +80,7 @@ impl Producer {
 
     /// Sends a message and waits for its acknowledgement. Failed attempts are repeated under the
     /// same message id, until the [timeout](ProducerBuilder::timeout), which includes waiting for
-    /// room in the window.
+    /// space in the window.
     pub async fn send(&self, message: Message) -> Result<SendReceipt> {
         let span = tracing::debug_span!("send", topic = %message.topic);
         async {
@@ -91,9 +91,9 @@ impl Producer {
         .await
     }
 
-    /// Waits for room in the window, takes the message, and returns a future of its
+    /// Waits for space in the window, takes the message, and returns a future of its
     /// acknowledgement. A producer with [`fail_fast`](ProducerBuilder::fail_fast) does not wait for
-    /// room, but fails at once. Dropping the future does not take the message back. Messages that
+    /// space, but fails at once. Dropping the future does not take the message back. Messages that
     /// one task enqueues for one queue are stored in this order, unless one of them must be sent
     /// again. Messages of a message group always keep their order.
     pub async fn enqueue(&self, message: Message) -> Result<Delivery> {
@@ -157,7 +157,7 @@ impl Producer {
         match tokio::time::timeout_at(deadline.into(), taking).await {
             Ok(taken) => Ok(taken),
             Err(_) => {
-                let text = "the window had no room before the deadline";
+                let text = "the send window had no space before the deadline";
                 Err(Error::new(ErrorKind::Timeout, "send", text).on(topic).because(full))
             }
         }
@@ -305,7 +305,7 @@ impl Producer {
         self.inner.engine.window.drained().await;
     }
 
-    /// Takes no more messages, and waits at most `limit` for those on their way.
+    /// Takes no more messages, and waits at most `limit` for those in flight.
     pub async fn close(&self, limit: Duration) -> Result<()> {
         if let Some(checking) = &self.inner.checking {
             checking.stop();

@@ -25,7 +25,7 @@ pub enum SendStatus {
     FlushDiskTimeout,
     /// Stored, but no slave confirmed the message in time.
     FlushSlaveTimeout,
-    /// Stored, but there is no slave to copy the message to.
+    /// Stored, but no slave is available to replicate the message.
     SlaveNotAvailable,
 }
 
@@ -188,7 +188,7 @@ impl Delivery {
             return Ok(receipt);
         }
         let text = format!(
-            "the message is stored, but with weaker durability than asked for: {:?}",
+            "the message is stored, but is under-replicated or not flushed: {:?}",
             receipt.status
         );
         let kind = crate::error::ErrorKind::StoredWeaker;

@@ -130,7 +130,7 @@ impl Engine {
             state.lanes[lane].in_flight -= 1;
             let broker = Arc::clone(&state.lanes[lane].queue.broker);
             state.faults.failed(&broker, now);
-            let text = "the broker did not answer before the deadline; the message may be stored";
+            let text = "the broker did not respond before the deadline; the message may be stored";
             end(state, lane, batch, Error::new(ErrorKind::Unknown, "send", text));
         }
         for lane in 0..state.lanes.len() {
@@ -163,8 +163,10 @@ impl Engine {
                         "the message could not be sent before the deadline".to_owned(),
                     ),
                     Some(target) => {
-                        let text =
-                            format!("broker {} was away until the deadline", target.queue.broker);
+                        let text = format!(
+                            "broker {} was offline until the deadline",
+                            target.queue.broker
+                        );
                         (ErrorKind::Timeout, text)
                     }
                 };
@@ -206,7 +208,7 @@ impl Engine {
             {
                 connection.forget(correlation);
                 state.lanes[lane].in_flight -= 1;
-                let text = "the broker did not answer in time";
+                let text = "the broker did not respond in time";
                 self.failed(state, lane, batch, Error::new(ErrorKind::Unknown, "send", text), now);
             }
         }
@@ -246,7 +248,7 @@ fn read_stored(
     let table = answer.read::<ProduceAnswer<'_>>("send")?;
     if table.records() != batch.records {
         let (sent, stored) = (batch.records, table.records());
-        return Err(Error::protocol("send", format!("{sent} records sent, {stored} answered")));
+        return Err(Error::protocol("send", format!("{sent} records sent, {stored} acknowledged")));
     }
     let status = match table.status().0 {
         1 => SendStatus::FlushDiskTimeout,

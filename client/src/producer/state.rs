@@ -245,6 +245,6 @@ impl Topic {
 }
 
 fn no_such_queue(queue: &Queue) -> Error {
-    let text = "the topic's route has no such queue that takes messages";
+    let text = "the topic's route has no such writable queue";
     Error::new(ErrorKind::NotFound, "send", text).on(queue.to_string())
 }

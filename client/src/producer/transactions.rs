@@ -13,8 +13,8 @@ use std::time::{Instant, SystemTime};
 const BEGIN: &str = "begin a transaction";
 
 impl Producer {
-    /// Stores a message that nobody gets before its transaction is committed. The producer must be
-    /// built with [`transactional`](crate::ProducerBuilder::transactional).
+    /// Stores a half message, which is not delivered until its transaction is committed. The
+    /// producer must be built with [`transactional`](crate::ProducerBuilder::transactional).
     ///
     /// ```no_run
     /// # use ringmq::{Client, Message, Resolution};
@@ -40,8 +40,8 @@ impl Producer {
         let engine = &self.inner.engine;
         let invalid = |text: &str| Error::invalid(BEGIN, text).on(message.topic());
         if self.inner.checking.is_none() {
-            let text =
-                "the producer cannot say how transactions end: build it with `transactional`";
+            let text = "the producer has no handler for transaction check-backs: build it with \
+                        `transactional`";
             return Err(invalid(text));
         }
         if message.deliver_ms != 0 {

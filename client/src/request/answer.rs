@@ -93,7 +93,7 @@ impl Record {
     /// queue, message group and delivery time.
     pub async fn reply_with(&self, mut message: Message) -> Result<()> {
         let Some(address) = self.reply_address() else {
-            let text = "the message is no request: its producer waits for no reply";
+            let text = "the message is not a request: its producer does not expect a reply";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
         let Some(asker) = self.asker() else {
@@ -101,7 +101,7 @@ impl Record {
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
         let Some((broker, shard, name)) = parse(&address.inbox) else {
-            let text = format!("{:?} is no inbox for replies", address.inbox);
+            let text = format!("{:?} is not a reply inbox", address.inbox);
             return Err(Error::protocol(REPLY, text).on(self.topic()));
         };
         Compression::default().apply(&mut message);

@@ -306,7 +306,7 @@ impl Routes {
                 Err(_) => Err(Error::new(
                     ErrorKind::Unreachable,
                     request.operation,
-                    format!("no answer within {:?}; repeat this when it is back", self.limit),
+                    format!("no response within {:?}; retry when it is back online", self.limit),
                 )
                 .on(&*server.address)),
             }
@@ -445,7 +445,7 @@ impl Routes {
         let servers = self.servers();
         let failures: Vec<Error> = servers.iter().map(|server| server.failure()).collect();
         let texts: Vec<String> = failures.iter().map(Error::located).collect();
-        let text = format!("no name server answered within {limit:.1?}: {}", texts.join("; "));
+        let text = format!("no name server responded within {limit:.1?}: {}", texts.join("; "));
         let targets: Vec<&str> = servers.iter().map(|server| &*server.address).collect();
         let error = Error::new(ErrorKind::Unreachable, operation, text).on(targets.join(";"));
         match failures.into_iter().last() {
@@ -493,7 +493,7 @@ impl Routes {
                     (tries, gone) = (0, Some(Instant::now()));
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a name server does not answer");
+                    tracing::debug!(%error, "a name server is not responding");
                     server.connected(Err(error));
                 }
             }

@@ -50,7 +50,7 @@ pub struct TopicRoute {
     pub version: u64,
     /// Connected brokers that have the topic, sorted by name.
     pub brokers: Vec<BrokerRoute>,
-    /// Brokers that had the topic and are away, sorted by name. Messages for their queues wait
+    /// Brokers that had the topic and are offline, sorted by name. Messages for their queues wait
     /// until they return.
     pub away: Vec<BrokerRoute>,
 }
@@ -81,7 +81,7 @@ pub struct BrokerRoute {
     pub permission: u8,
     /// Code of the topic's message type.
     pub message_type: u8,
-    /// The key of a message chooses its queue, if neither the program nor a message group does.
+    /// The key of a message chooses its queue, if neither the application nor a message group does.
     pub latest_per_key: bool,
 }
 
@@ -114,7 +114,7 @@ impl TopicRoute {
     /// The error for a topic whose brokers are all away.
     pub(crate) fn nobody_there(&self) -> Error {
         let names: Vec<&str> = self.away.iter().map(|broker| &*broker.broker).collect();
-        let text = format!("all brokers that have the topic are away: {}", names.join(", "));
+        let text = format!("all brokers that have the topic are offline: {}", names.join(", "));
         Error::new(ErrorKind::Unreachable, "query route", text).on(&*self.topic)
     }
 

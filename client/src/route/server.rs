@@ -120,7 +120,7 @@ impl NameServer {
     pub(super) fn failure(&self) -> Error {
         let failure = self.failure.lock().expect("nothing panics with it locked").clone();
         failure.unwrap_or_else(|| {
-            Error::new(ErrorKind::Unreachable, "connect", "it does not answer").on(&*self.address)
+            Error::new(ErrorKind::Unreachable, "connect", "it is not responding").on(&*self.address)
         })
     }
 

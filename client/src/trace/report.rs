@@ -26,7 +26,7 @@ pub struct TraceReport {
     pub result: TraceResult,
     /// Why it failed.
     pub error: Option<String>,
-    /// When the message was taken from the program, or given to it.
+    /// When the message was taken from the application, or given to it.
     pub begun_at: SystemTime,
     /// How long it took until the result.
     pub took: Duration,
@@ -44,7 +44,7 @@ pub enum TraceResult {
     NotSent,
     /// The listener succeeded, or the message was acknowledged.
     Consumed,
-    /// The message failed, or was given back, and is delivered again.
+    /// The message failed, or was released, and is delivered again.
     RetriedLater,
     /// The message failed for the last time, and became a dead letter.
     DeadLetter,
@@ -52,7 +52,7 @@ pub enum TraceResult {
     LeftOut,
     /// The listener took too long, or the acknowledgement came after the invisible time.
     TimedOut,
-    /// A pull consumer returned the message. What the program did with it is not known.
+    /// A pull consumer returned the message. What the application did with it is not known.
     HandedOut,
     /// The consumer ended the message in no way, so it is delivered again.
     Dropped,

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{AbortHandle, Id, JoinSet};
 
-const CHECK: &str = "wait for transactions to check";
+const CHECK: &str = "wait for transaction check-backs";
 /// How often new brokers are looked for.
 const LOOK: Duration = Duration::from_secs(5);
 /// How long one request waits for questions.
@@ -82,7 +82,9 @@ async fn follow_brokers(admin: Admin, group: Arc<str>, check: Arc<Check>) {
                 }
             }
             Err(error) if error.kind() == ErrorKind::Closed => return,
-            Err(error) => tracing::debug!(%error, "no broker found that asks for transactions"),
+            Err(error) => {
+                tracing::debug!(%error, "no broker found to poll for transaction check-backs")
+            }
         }
         while tasks.try_join_next().is_some() {}
         tokio::time::sleep(LOOK).await;
@@ -166,7 +168,7 @@ impl Checker {
             match Record::verify(&Arc::new(queue), place.at.shard, bytes) {
                 Ok(record) => found.push((place, record)),
                 Err(error) => {
-                    tracing::warn!(id = %place.id(), error, "a half message is damaged");
+                    tracing::warn!(id = %place.id(), error, "a half message is corrupt");
                 }
             }
         }
@@ -181,7 +183,7 @@ fn forget(
     match ended {
         Some(Ok((id, ()))) => running.remove(&id),
         Some(Err(error)) => {
-            tracing::warn!(%error, "the check of a transaction failed: the broker asks again");
+            tracing::warn!(%error, "a transaction check-back failed: the broker will check again");
             running.remove(&error.id())
         }
         None => None,
@@ -196,6 +198,7 @@ async fn resolve(place: &Place, asker: &Asker, resolution: Resolution) {
     };
     if let Err(error) = place.end(asker, outcome).await {
         // The broker asks again.
-        tracing::debug!(%error, id = %place.id(), "a transaction was not ended");
+        tracing::debug!(%error, id = %place.id(), "a transaction could not be committed or rolled \
+            back");
     }
 }

@@ -15,7 +15,7 @@ use ringmq_schema::transaction::Outcome;
 use std::fmt;
 use std::sync::Arc;
 
-/// What a producer knows about a transaction that nobody ended; see
+/// What a producer knows about a transaction that was neither committed nor rolled back; see
 /// [`ProducerBuilder::transactional`](crate::ProducerBuilder::transactional).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolution {
@@ -23,7 +23,7 @@ pub enum Resolution {
     Commit,
     /// It failed: drop the message.
     Rollback,
-    /// It is under way, or this producer does not know it: ask again later.
+    /// It is in progress, or this producer does not know it: check back later.
     Unknown,
 }
 
@@ -31,7 +31,7 @@ pub enum Resolution {
 /// it.
 ///
 /// Dropping it ends nothing: after a while the broker asks a producer of the group.
-#[must_use = "commit it or roll it back: until then nobody gets the message"]
+#[must_use = "commit it or roll it back: until then the message is not delivered"]
 pub struct Transaction {
     pub(crate) asker: Asker,
     pub(crate) place: Place,
@@ -68,7 +68,7 @@ impl Transaction {
         })
     }
 
-    /// Drops the message. Nobody gets it.
+    /// Discards the message. It is never delivered.
     ///
     /// It is safe to call this again after an error. An error of kind [`ErrorKind::Exists`] means
     /// that the transaction was committed before.
@@ -93,5 +93,5 @@ fn decided_otherwise(id: &StoredMessageId, decided: Outcome) -> Error {
         Outcome::Committed => "the transaction was committed before",
         _ => "the transaction was rolled back before",
     };
-    Error::new(ErrorKind::Exists, "end a transaction", text).on(id.to_string())
+    Error::new(ErrorKind::Exists, "commit or roll back a transaction", text).on(id.to_string())
 }

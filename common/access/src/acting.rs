@@ -15,7 +15,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadActor {
     /// The table does not verify.
-    #[error("the table of ActFor does not verify")]
+    #[error("malformed ActFor request")]
     Table,
     /// The number is out of range.
     #[error("number {0} was given to a user; 1 to {ACTORS_MAX} are allowed")]
@@ -24,7 +24,7 @@ pub enum BadActor {
     #[error("{0}")]
     User(#[from] user::BadUser),
     /// The address is none.
-    #[error("the address {0:?} of the user's client is none, as in 10.0.0.7")]
+    #[error("the client address {0:?} is not an IP address, such as 10.0.0.7")]
     Address(String),
 }
 

@@ -30,8 +30,8 @@ impl Certificates {
 /// The refusal for a certificate whose user does not exist.
 pub fn no_user(name: &str) -> String {
     format!(
-        "this client's certificate is for {name}, and there is no such user: `ringmq user create {name} --no-password` \
-         makes it"
+        "this client's certificate is for {name}, and there is no such user: `ringmq user create \
+         {name} --no-password` creates it"
     )
 }
 

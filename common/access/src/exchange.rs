@@ -198,7 +198,7 @@ impl Handshake {
             let why = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
             return Err(format!("refused this server: {why} (cluster_key_file)"));
         }
-        let exchange = self.exchange.take().ok_or("answered without a request")?;
+        let exchange = self.exchange.take().ok_or("sent an unsolicited response")?;
         let next = exchange.answered(&self.credentials, answer.table);
         match next.map_err(|error| error.to_string())? {
             Next::Done => Ok(true),

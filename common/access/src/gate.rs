@@ -104,17 +104,20 @@ pub enum Refused {
     },
     /// Only administrators may send this request.
     #[error(
-        "user {0} is no administrator, and only one may send {1}: `ringmq user alter {0} --administrator yes` makes it one"
+        "user {0} is not an administrator, and only administrators may send {1}: `ringmq user \
+         alter {0} --administrator yes` makes it one"
     )]
     OnlyAdministrators(String, &'static str),
     /// Only servers of the cluster may send this request.
     #[error(
-        "only servers of the cluster may send {1}, and user {0} is none: give the server the same cluster_key_file as the others"
+        "only servers of the cluster may send {1}, and user {0} is not one: give the server the \
+         same cluster_key_file as the others"
     )]
     OnlyServers(String, &'static str),
     /// Only servers of the cluster read and write the topic.
     #[error(
-        "topic {topic} belongs to the gateways of the cluster: user {user} may not {action} it, and no rule can allow that"
+        "topic {topic} belongs to the gateways of the cluster: user {user} may not {action} it, \
+         and no ACL rule can allow that"
     )]
     OfServers {
         /// The user.
@@ -125,7 +128,7 @@ pub enum Refused {
         topic: Box<str>,
     },
     /// The table does not verify.
-    #[error("the table of {0} does not verify")]
+    #[error("malformed {0} request")]
     Unreadable(&'static str),
 }
 
@@ -202,7 +205,8 @@ fn judge(user: &User, from: IpAddr, opcode: Opcode, need: Need<'_>) -> Result<()
         Need::Of(action, resource) => {
             let advice = match rule::denial(&user.rules, action, resource, from) {
                 Some(at) => format!(
-                    "Rule {} denies it. An administrator can delete that: `ringmq acl rm {} {0}`",
+                    "ACL rule {} denies it. An administrator can delete that: `ringmq acl rm {} \
+                     {0}`",
                     at + 1,
                     user.name
                 ),

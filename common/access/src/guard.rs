@@ -30,7 +30,7 @@ pub enum NotKnown {
     #[error("the mechanism {0:?} is unknown: this server has {MECHANISM}")]
     Mechanism(String),
     /// There were too many failures.
-    #[error("{FAILURES_MAX} authentications from {0} failed within a second: wait for one")]
+    #[error("{FAILURES_MAX} authentications from {0} failed within a second: retry in a second")]
     TooMany(IpAddr),
 }
 

@@ -233,7 +233,7 @@ impl Network {
 
 /// A text is no network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no address or network, as in 10.1.2.3 or 10.0.0.0/8")]
+#[error("{0:?} is not an address or network, such as 10.1.2.3 or 10.0.0.0/8")]
 pub struct NoNetwork(String);
 
 impl FromStr for Network {

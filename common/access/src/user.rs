@@ -59,7 +59,7 @@ pub enum BadUser {
     #[error("the keys of user {0} are missing or have the wrong length")]
     Keys(String),
     /// Too many rules.
-    #[error("user {0} would have {1} rules; at most {RULES_MAX} are allowed")]
+    #[error("user {0} would have {1} ACL rules; at most {RULES_MAX} are allowed")]
     TooMany(String, usize),
     /// Too many access keys.
     #[error(
@@ -70,10 +70,10 @@ pub enum BadUser {
     #[error("{0}")]
     AccessKey(#[from] BadKey),
     /// A rule that cannot be.
-    #[error("rule {1} of user {0} is wrong: {2}")]
+    #[error("ACL rule {1} of user {0} is invalid: {2}")]
     Rule(String, usize, String),
     /// The table does not verify.
-    #[error("the table of a user does not verify")]
+    #[error("malformed user record")]
     Table,
 }
 

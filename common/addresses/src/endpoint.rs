@@ -37,9 +37,9 @@ impl Endpoint {
     pub fn new(url: &str, limit: Duration) -> Result<Endpoint, String> {
         let wrong = |why: &str| Err(format!("{url:?} {why}"));
         if !is_url(url) {
-            return wrong("is no URL, as in http://config.example/namesrv");
+            return wrong("is not a URL, such as http://config.example/namesrv");
         }
-        let Ok(uri) = url.trim().parse::<Uri>() else { return wrong("is no valid URL") };
+        let Ok(uri) = url.trim().parse::<Uri>() else { return wrong("is not a valid URL") };
         match uri.scheme_str() {
             Some("http") => {}
             Some("https") => return wrong("needs TLS, which is not supported: use http://"),
@@ -54,7 +54,8 @@ impl Endpoint {
     /// Asks for the addresses. The error says why there are none.
     pub async fn ask(&self) -> Result<Vec<String>, String> {
         let answer = tokio::time::timeout(self.limit, self.get()).await;
-        let answer = answer.map_err(|_| format!("no whole answer within {:?}", self.limit))??;
+        let answer =
+            answer.map_err(|_| format!("no complete response within {:?}", self.limit))??;
         read_answer(&String::from_utf8_lossy(&answer))
     }
 
@@ -64,7 +65,7 @@ impl Endpoint {
         let found = tokio::net::lookup_host(format!("{host}:{port}")).await;
         let found = found.map_err(|error| format!("cannot look up {host}: {error}"))?;
         let stream = connect(&found.collect::<Vec<_>>(), self.limit).await?;
-        let failed = |error: hyper::Error| format!("no HTTP answer: {error}");
+        let failed = |error: hyper::Error| format!("no HTTP response: {error}");
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
         let path = self.url.path_and_query().map_or("/", |path| path.as_str());
@@ -74,7 +75,7 @@ impl Endpoint {
             .header(ACCEPT, "text/plain, */*")
             .header(CONNECTION, "close")
             .body(String::new())
-            .map_err(|error| format!("cannot ask: {error}"))?;
+            .map_err(|error| format!("the request failed: {error}"))?;
         let answering = async {
             let response = sender.send_request(request).await.map_err(failed)?;
             refuse_other_status(&response)?;
@@ -107,7 +108,7 @@ async fn connect(found: &[SocketAddr], limit: Duration) -> Result<TcpStream, Str
         why = match tokio::time::timeout(part, TcpStream::connect(at)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => format!("{at}: {error}"),
-            Err(_) => format!("{at} does not answer within {part:?}"),
+            Err(_) => format!("{at} did not respond within {part:?}"),
         };
     }
     Err(format!("cannot connect: {why}"))
@@ -120,11 +121,12 @@ fn refuse_other_status(response: &Response<Incoming>) -> Result<(), String> {
         let target = target.map(|to| String::from_utf8_lossy(to.as_bytes()).into_owned());
         let target = target.map_or_else(String::new, |to| format!(" to {}", shown(&to)));
         return Err(format!(
-            "it answers {status} and redirects{target}; redirects are not followed, so set the URL that has the addresses"
+            "it returned {status} and redirects{target}; redirects are not followed, so set the \
+             URL that has the addresses"
         ));
     }
     if status != StatusCode::OK {
-        return Err(format!("it answers {status}"));
+        return Err(format!("it returned {status}"));
     }
     Ok(())
 }
@@ -134,10 +136,10 @@ async fn read_body(mut body: Incoming) -> Result<Vec<u8>, String> {
     while let Some(frame) =
         std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
     {
-        let frame = frame.map_err(|error| format!("the answer breaks off: {error}"))?;
+        let frame = frame.map_err(|error| format!("the response is truncated: {error}"))?;
         let Some(data) = frame.data_ref() else { continue };
         if bytes.len() + data.len() > ANSWER_BYTES_MAX {
-            return Err(format!("the answer is longer than {ANSWER_BYTES_MAX} bytes"));
+            return Err(format!("the response is longer than {ANSWER_BYTES_MAX} bytes"));
         }
         bytes.extend_from_slice(data);
     }
@@ -149,16 +151,18 @@ fn read_answer(text: &str) -> Result<Vec<String>, String> {
     for address in split(text) {
         if !is_address(address) {
             let address = shown(address);
-            return Err(format!("the answer has {address} where an address host:port belongs"));
+            return Err(format!("the response has {address} where host:port is expected"));
         }
         if !addresses.iter().any(|known| known == address) {
             addresses.push(address.to_owned());
         }
     }
     match addresses.len() {
-        0 => Err("the answer is empty".to_owned()),
+        0 => Err("the response is empty".to_owned()),
         1..=ADDRESSES_MAX => Ok(addresses),
-        count => Err(format!("the answer has {count} addresses; at most {ADDRESSES_MAX} are used")),
+        count => {
+            Err(format!("the response has {count} addresses; at most {ADDRESSES_MAX} are used"))
+        }
     }
 }
 
@@ -213,16 +217,16 @@ mod tests {
         assert_eq!(asked(&page("200 OK", &many(ADDRESSES_MAX))).await.unwrap().len(), 32);
         let moved = "HTTP/1.1 302 Found\r\nLocation: http://b/\r\nContent-Length: 0\r\n\r\n";
         for (answer, reason) in [
-            (page("200 OK", " \n"), "the answer is empty"),
+            (page("200 OK", " \n"), "the response is empty"),
             (page("204 No Content", ""), "204 No Content"),
             (page("503 Service Unavailable", "a:1"), "503 Service Unavailable"),
-            (page("200 OK", "<html>\n<p>Sorry</p>"), "\"<html>\" where an address host:port"),
+            (page("200 OK", "<html>\n<p>Sorry</p>"), "\"<html>\" where host:port is expected"),
             (page("200 OK", &many(33)), "33 addresses; at most 32"),
             (page("200 OK", &"a:1;".repeat(5000)), "longer than 16384 bytes"),
             (moved.to_owned(), "redirects to \"http://b/\"; redirects are not followed"),
-            ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\na:1".to_owned(), "breaks off"),
-            ("hello".to_owned(), "no HTTP answer"),
-            (String::new(), "no HTTP answer"),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\na:1".to_owned(), "is truncated"),
+            ("hello".to_owned(), "no HTTP response"),
+            (String::new(), "no HTTP response"),
         ] {
             let error = asked(&answer).await.unwrap_err();
             assert!(error.contains(reason), "{error}");
@@ -234,7 +238,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let error = Endpoint::new(&url, Duration::from_millis(20)).unwrap().ask().await;
-        assert_eq!(error.unwrap_err(), "no whole answer within 20ms");
+        assert_eq!(error.unwrap_err(), "no complete response within 20ms");
         let closed = listener.local_addr().unwrap();
         drop(listener);
         let error = Endpoint::new(&url, LIMIT).unwrap().ask().await.unwrap_err();
@@ -250,8 +254,8 @@ mod tests {
         for (url, reason) in [
             ("https://a/b", "TLS"),
             ("ftp://a/b", "http://"),
-            ("a:1", "no URL"),
-            ("http://", "no valid URL"),
+            ("a:1", "not a URL"),
+            ("http://", "not a valid URL"),
             ("http://me:secret@a/", "user name"),
         ] {
             let error = Endpoint::new(url, LIMIT).unwrap_err();

@@ -42,7 +42,7 @@ impl Poll {
             match answer {
                 Ok(addresses) => {
                     if self.failure.take().is_some() {
-                        tracing::info!("{} answers with the name servers again", self.endpoint);
+                        tracing::info!("{} returns the name servers again", self.endpoint);
                     }
                     (self.due, self.pause) = (Instant::now() + self.every, None);
                     return addresses;
@@ -54,7 +54,7 @@ impl Poll {
                             None => "the known name servers stay in use",
                         };
                         tracing::warn!(
-                            "{} names no name servers, {known}: {reason}",
+                            "{} returned no name servers, {known}: {reason}",
                             self.endpoint
                         );
                     }

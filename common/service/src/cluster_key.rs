@@ -30,7 +30,8 @@ pub fn read(path: &Path) -> Result<String, String> {
     let key = read().map_err(|error: io::Error| format!("cannot use {shown}: {error}"))?;
     if !(BYTES_MIN..=BYTES_MAX).contains(&key.len()) {
         return Err(format!(
-            "{shown} has {} characters, a key has {BYTES_MIN} to {BYTES_MAX}: `ringmq generate cluster-key FILE` makes one",
+            "{shown} has {} characters, a key has {BYTES_MIN} to {BYTES_MAX}: `ringmq generate \
+             cluster-key FILE` creates one",
             key.len()
         ));
     }

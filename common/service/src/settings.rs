@@ -81,7 +81,7 @@ impl fmt::Display for Source {
             Source::File(path) => write!(f, "{}", path.display()),
             Source::Environment(name) => write!(f, "environment {name}"),
             Source::Flag(name) => write!(f, "flag {name}"),
-            Source::Program => f.write_str("the program that runs it"),
+            Source::Program => f.write_str("the embedding application"),
         }
     }
 }
@@ -99,7 +99,7 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is not TOML.
-    #[error("the configuration {path} is no TOML: {reason}")]
+    #[error("the configuration {path} is not valid TOML: {reason}")]
     Syntax {
         /// Which.
         path: PathBuf,
@@ -305,7 +305,7 @@ impl<C: Config> Layers<C> {
     pub fn warnings(&self) -> Vec<String> {
         let unknown = self.unknown.join(", ");
         let unknown = (!unknown.is_empty())
-            .then(|| format!("these variables of the environment are not settings: {unknown}"));
+            .then(|| format!("these environment variables are not settings: {unknown}"));
         unknown.into_iter().chain(self.doubts()).collect()
     }
 }

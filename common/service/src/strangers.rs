@@ -18,12 +18,13 @@ pub fn keep_out(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), St
         _ if insecure || listen.is_loopback() => return Ok(()),
         Guards { tls: true, access_control: true } => return Ok(()),
         Guards { access_control: true, .. } => {
-            "passwords and messages can be read on the way, because there is no TLS: set tls_cert and tls_key"
+            "passwords and messages are sent unencrypted, because there is no TLS: set tls_cert \
+             and tls_key"
         }
         Guards { tls: true, .. } => {
-            "everybody there can use it, because TLS alone asks nobody for a password"
+            "anyone there can use it, because TLS alone does not authenticate clients"
         }
-        _ => "everybody there can use it, because there is no authentication and no TLS",
+        _ => "anyone there can use it, because there is no authentication and no TLS",
     };
     Err(format!(
         "{listen} can be reached from other machines, and {lacks}. Listen on 127.0.0.1, or add --insecure if the \

@@ -152,7 +152,8 @@ impl Tls {
             }
             Err(error) => {
                 tracing::warn!(
-                    "the changed certificate is not used, and the one before it stays: {error}"
+                    "the changed certificate was not loaded, and the previous one stays in use: \
+                     {error}"
                 );
             }
         }

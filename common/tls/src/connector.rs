@@ -73,7 +73,7 @@ pub(crate) struct BadName(String);
 fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|_| {
         let text = format!(
-            "{host:?} is neither a host name nor an IP address, so no certificate can be for it"
+            "{host:?} is neither a host name nor an IP address, so no certificate can match it"
         );
         io::Error::new(ErrorKind::InvalidInput, BadName(text))
     })

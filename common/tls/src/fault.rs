@@ -5,8 +5,9 @@ use rustls::{AlertDescription as Alert, CertificateError as Bad, Error};
 use std::io;
 
 /// What a server says to a client that begins without TLS where only TLS is spoken.
-pub const TLS_ONLY: &str = "this port takes only connections with TLS: name the file of the authority that made its \
-                            certificate (RINGMQ_TLS_CA, --tls-ca, or tls_ca of a server)";
+pub const TLS_ONLY: &str = "this port accepts only TLS connections: specify the file of the CA \
+                            that signed its certificate (RINGMQ_TLS_CA, --tls-ca, or tls_ca of a \
+                            server)";
 
 /// Says what a failure means if only people can end it: a certificate that one side does not accept, or
 /// a side that speaks no TLS. Returns `None` for all others, after which a new connection may work.
@@ -18,8 +19,8 @@ pub fn explain(error: &io::Error) -> Option<String> {
     let text = match cause.downcast_ref::<Error>()? {
         Error::InvalidCertificate(bad) => of_certificate(bad),
         Error::AlertReceived(Alert::CertificateRequired) => {
-            "the server wants a certificate of this client, made by an authority that it knows: name the files \
-             (RINGMQ_TLS_CERT and RINGMQ_TLS_KEY, or --tls-cert and --tls-key)"
+            "the server requires a client certificate signed by a CA that it trusts: specify the \
+             files (RINGMQ_TLS_CERT and RINGMQ_TLS_KEY, or --tls-cert and --tls-key)"
                 .to_owned()
         }
         Error::AlertReceived(
@@ -32,8 +33,8 @@ pub fn explain(error: &io::Error) -> Option<String> {
             | Alert::DecryptError
             | Alert::AccessDenied),
         ) => format!(
-            "the server does not accept this side's certificate ({alert:?}): it must come from the authority in \
-             tls_client_ca of the server, and be valid now"
+            "the server does not accept this side's certificate ({alert:?}): it must be signed by \
+             a CA in tls_client_ca of the server, and be valid now"
         ),
         Error::AlertReceived(alert @ (Alert::ProtocolVersion | Alert::HandshakeFailure)) => {
             format!("the server does not speak TLS 1.3 ({alert:?})")
@@ -54,8 +55,8 @@ fn of_certificate(bad: &Bad) -> String {
     match bad {
         // An authority with the same name as a trusted one has another key.
         Bad::UnknownIssuer | Bad::BadSignature => {
-            "the server's certificate comes from an authority that is not trusted here: name the file of that authority \
-             (RINGMQ_TLS_CA, --tls-ca, or tls_ca of a server)"
+            "the server's certificate is signed by a CA that is not trusted here: specify the file \
+             of that CA (RINGMQ_TLS_CA, --tls-ca, or tls_ca of a server)"
                 .to_owned()
         }
         Bad::NotValidForNameContext { expected, presented } => {
@@ -68,7 +69,8 @@ fn of_certificate(bad: &Bad) -> String {
             )
         }
         Bad::Expired | Bad::ExpiredContext { .. } => {
-            "the server's certificate has expired: renew it, unless the clock of this host is wrong".to_owned()
+            "the server's certificate has expired: renew it, unless the clock of this host is wrong"
+                .to_owned()
         }
         Bad::NotValidYet | Bad::NotValidYetContext { .. } => {
             "the server's certificate is not valid yet: is the clock of this host right?".to_owned()

@@ -105,7 +105,8 @@ fn system_authorities() -> Result<RootCertStore, BadFile> {
     if roots.is_empty() {
         let why = found.errors.first().map_or_else(String::new, |error| format!(" ({error})"));
         let text = format!(
-            "this system trusts no authorities{why}: install its package ca-certificates, or name a file"
+            "this system has no trusted CA certificates{why}: install the package ca-certificates, \
+             or specify a file"
         );
         return Err(BadFile::new(Path::new(SYSTEM), text));
     }

@@ -82,7 +82,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         let (number, unit, after) = part(rest).ok_or_else(|| wrong(text, EXPECTED))?;
         let factor = match unit {
             "" if is_first && after.is_empty() => SECOND,
-            "" => return Err(format!("\"{text}\" lacks a unit: use ms, s, m, h or d, as in 72h")),
+            "" => return Err(format!("\"{text}\" has no unit: use ms, s, m, h or d, as in 72h")),
             _ => time_unit(unit).ok_or_else(|| {
                 format!("\"{unit}\" is not a unit of time: use ms, s, m, h or d, as in 72h")
             })?,

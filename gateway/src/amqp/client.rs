@@ -208,7 +208,7 @@ impl Client {
                 Event::Taken(id, incoming, taken) => self.taken(id, incoming, taken),
                 Event::Fed(fed) => self.feed(fed),
                 Event::Stopping => {
-                    let text = "the gateway stops";
+                    let text = "the gateway is shutting down";
                     self.peer.end(Refusal::new(Condition::Forced, text));
                 }
                 Event::Beat => {
@@ -216,11 +216,11 @@ impl Client {
                     self.peer.say_alive();
                 }
                 Event::Late if has_output => {
-                    let text = "the client takes no answers";
+                    let text = "the client is not reading its responses";
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
                 Event::Late => {
-                    let text = "the client is silent";
+                    let text = "the client exceeded the idle timeout";
                     self.peer.end(Refusal::new(Condition::ResourceLimit, text));
                 }
             }

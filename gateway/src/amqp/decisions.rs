@@ -79,7 +79,8 @@ impl Decision {
         table.put(&key, body).await.map_err(in_doubt)?;
         if let Err(error) = self.apply(gateway).await {
             // It is decided, and somebody finishes it.
-            tracing::warn!(%error, transaction = id, "a committed transaction is carried out later");
+            tracing::warn!(%error, transaction = id, "a committed transaction will be applied \
+                later");
             return Ok(());
         }
         if begun.elapsed() < TAKE_OVER {

@@ -180,6 +180,6 @@ async fn leave_out(message: Taken) {
     if let Taken::Popped(received) = message
         && let Err(error) = received.ack().await
     {
-        tracing::debug!(%error, "a message that nobody wants is looked at again");
+        tracing::debug!(%error, "a message that matches no selector will be checked again");
     }
 }

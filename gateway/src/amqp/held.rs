@@ -132,7 +132,8 @@ impl Held {
                 let handle = received.handle();
                 tokio::spawn(async move {
                     if let Err(error) = held.wait(handle, ended).await {
-                        tracing::debug!(%error, "a message is delivered when its time is over");
+                        tracing::debug!(%error, "a message will be redelivered after its invisible \
+                            time");
                     }
                     drop(place);
                 });
@@ -203,7 +204,8 @@ impl Held {
                 ended = &mut ended => break ended.unwrap_or(Ending::Released),
                 () = tokio::time::sleep(EXTEND) => match group.hide(&handle, INVISIBLE).await {
                     Ok(newer) => handle = newer,
-                    Err(error) => tracing::debug!(%error, "others may get a message, too"),
+                    Err(error) => tracing::debug!(%error, "a message may also be delivered to \
+                        other consumers"),
                 }
             }
         };

@@ -295,7 +295,7 @@ pub(super) fn message(
     let place = match place {
         Some(place) => place,
         None => Place::of(messages::address(&sections).ok_or_else(|| {
-            let text = "the message does not say where it goes";
+            let text = "the message has no destination address";
             Refusal::new(Condition::InvalidField, text)
         })?)?,
     };

@@ -146,7 +146,7 @@ impl Tap {
             Tap::Browse(_) => Ok(()),
         };
         if let Err(error) = closed {
-            tracing::debug!(%error, "messages are delivered when their time is over");
+            tracing::debug!(%error, "messages will be redelivered after their invisible time");
         }
     }
 }

@@ -157,8 +157,8 @@ impl Work {
             self.roll_back().await;
             let text = match is_whole {
                 true => format!("the transaction took longer than {limit:?}"),
-                false => "a message of the transaction cannot be consumed: its broker does not answer, or \
-                          another consumer has it"
+                false => "a message of the transaction cannot be consumed: its broker is not \
+                          responding, or another consumer has it"
                     .to_owned(),
             };
             return Err(Refusal::new(Condition::Rollback, text));
@@ -201,7 +201,7 @@ async fn release(gateway: &Gateway, receipts: Vec<Receipt>) {
         gateway.group(&gateway.own, group).hide(handle, Duration::ZERO).await
     });
     for error in join_all(released).await.into_iter().filter_map(Result::err) {
-        tracing::debug!(%error, "a message is delivered when its time is over");
+        tracing::debug!(%error, "a message will be redelivered after its invisible time");
     }
 }
 

@@ -153,7 +153,7 @@ impl Gateway {
         // Sorted by name, so that a broker has the same port after a restart of the gateway.
         gateway.find_brokers().await.context("asking for the brokers")?;
         if let Err(error) = gateway.pairs.refresh(&gateway.admin).await {
-            tracing::warn!(%error, "settings of RocketMQ's tools are read later");
+            tracing::warn!(%error, "the KV config of RocketMQ's tools will be read later");
         }
         Ok(gateway)
     }

@@ -169,7 +169,7 @@ pub(super) async fn give_back(gateway: Arc<Gateway>, group: String, receipts: Ve
         if let Ok(Taken { handle, .. }) = held.take(&text).await
             && let Err(error) = group.hide(&handle, Duration::ZERO).await
         {
-            tracing::debug!(%error, "a message is delivered when its time is over");
+            tracing::debug!(%error, "a message will be redelivered after its invisible time");
         }
     };
     stream::iter(receipts).for_each_concurrent(AT_A_TIME, hide).await;

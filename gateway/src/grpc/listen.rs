@@ -85,6 +85,7 @@ async fn http(
     };
     tokio::select! {
         ended = served => ended.map_err(io::Error::other),
-        () = silent => Err(io::Error::new(io::ErrorKind::TimedOut, "the client is silent")),
+        () = silent => Err(io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle \
+            timeout")),
     }
 }

@@ -78,7 +78,7 @@ impl From<SendStatus> for Status {
                 refusal(Code::SlavePersistenceTimeout, "stored, and no slave confirmed it")
             }
             SendStatus::SlaveNotAvailable => {
-                refusal(Code::HaNotAvailable, "stored, and there is no slave to copy it to")
+                refusal(Code::HaNotAvailable, "stored, and no slave is available to replicate it")
             }
             _ => ok(),
         }

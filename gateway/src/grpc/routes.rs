@@ -67,7 +67,7 @@ async fn masters(call: &Call, topic: &Resource) -> Result<Vec<BrokerRoute>, Refu
     let mut brokers = call.gateway.admin.route(&name).await?.brokers;
     brokers.retain(|broker| broker.broker_id == 0);
     if brokers.is_empty() {
-        let text = format!("all brokers that have the topic {name} are away");
+        let text = format!("all brokers that have the topic {name} are offline");
         return Err(Refusal::new(Code::InternalServerError, text));
     }
     Ok(brokers)

@@ -67,7 +67,7 @@ impl Copier {
             let pulled = match self.gather(&from, place.offset, end.is_some() && !until_end).await {
                 Ok(pulled) => pulled,
                 Err(error) => {
-                    tracing::warn!("{} is not copied at the moment: {error:#}", from.queue);
+                    tracing::warn!("{} is not being mirrored at the moment: {error:#}", from.queue);
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
@@ -75,15 +75,15 @@ impl Copier {
             let end = *end.get_or_insert(pulled.max);
             anyhow::ensure!(
                 pulled.next >= place.offset,
-                "{} has messages up to {} there, and more were copied before: its topic was created again, \
-                 or lost messages. Delete the topic here to copy it anew",
+                "{} has messages up to {} in the source, but more were already mirrored: its topic \
+                 was recreated or lost messages. Delete the topic here to mirror it from the start",
                 from.queue,
                 pulled.max
             );
             if pulled.next > place.offset && pulled.originals.is_empty() {
                 self.counts.missed(pulled.next - place.offset);
                 tracing::warn!(
-                    "{} lacks its messages {} to {}: RocketMQ has deleted them",
+                    "{} is missing messages {} to {}: RocketMQ has deleted them",
                     from.queue,
                     place.offset,
                     pulled.next - 1
@@ -204,7 +204,7 @@ impl Pulled {
     fn read(answer: Frame, offset: u64) -> anyhow::Result<Pulled> {
         let number = |name| {
             let found = answer.header.fields.number::<u64>(name);
-            found.map_err(|error| anyhow!("the answer to a pull: {error:?}"))
+            found.map_err(|error| anyhow!("invalid pull response: {error:?}"))
         };
         let (next, max) = (number("nextBeginOffset")?, number("maxOffset")?);
         let (mut originals, mut body) = (Vec::new(), answer.body.clone());

@@ -95,7 +95,7 @@ async fn create(client: &Client, topic: &str, from: &Route) -> anyhow::Result<Ve
     let mut queues = producer.queues(topic).await?;
     queues.sort_by_key(|queue| (queue.broker.clone(), queue.id));
     if queues.is_empty() {
-        bail!("topic {topic} takes no messages here: see `ringmq topic describe {topic}`");
+        bail!("topic {topic} accepts no messages here: see `ringmq topic describe {topic}`");
     }
     Ok(queues)
 }

@@ -73,7 +73,9 @@ fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
     let properties = part(record, length.into())?;
     let text = |bytes: Bytes| String::from_utf8(bytes.into());
     let (Ok(topic), Ok(properties)) = (text(topic), text(properties)) else {
-        return Some(Err(format!("message {offset} of queue {queue} has a text that is no UTF-8")));
+        return Some(Err(format!(
+            "message {offset} of queue {queue} has text that is not valid UTF-8"
+        )));
     };
     Some(Ok(Original { queue, offset, flag, flags, born_ms, born_host, body, topic, properties }))
 }

@@ -93,7 +93,7 @@ impl Connection {
     async fn open(address: &str) -> anyhow::Result<Connection> {
         let connecting = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(address)).await;
         let stream = connecting
-            .map_err(|_| anyhow!("no answer within {} s", CONNECT_LIMIT.as_secs()))
+            .map_err(|_| anyhow!("no response within {} s", CONNECT_LIMIT.as_secs()))
             .and_then(|connected| connected.map_err(Into::into))
             .with_context(|| format!("RocketMQ at {address} cannot be reached"))?;
         stream.set_nodelay(true)?;
@@ -129,7 +129,7 @@ impl Connection {
             if let Some(waiting) = &mut *lock(&self.waiting) {
                 waiting.remove(&number);
             }
-            bail!("no answer within {} s", ANSWER_LIMIT.as_secs());
+            bail!("no response within {} s", ANSWER_LIMIT.as_secs());
         }
         answer?.context("the connection was closed")
     }

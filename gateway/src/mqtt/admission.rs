@@ -59,7 +59,10 @@ pub(crate) async fn admit(
         _ => None,
     };
     if gateway.is_stopping() {
-        return Err(Refusal::new(Reason::Unavailable, "the gateway stops: connect to another one"));
+        return Err(Refusal::new(
+            Reason::Unavailable,
+            "the gateway is shutting down: connect to another one",
+        ));
     }
     // A will waits no longer than its session.
     let delay = connect.will_delay.min(connect.expiry).min(longest(&gateway.config));

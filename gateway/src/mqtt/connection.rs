@@ -231,7 +231,7 @@ impl Client {
                 Event::CaughtUp => self.catching_up = None,
                 Event::Came => {}
                 Event::Late if has_output => {
-                    let text = "the client takes no answers";
+                    let text = "the client is not reading its responses";
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
                 Event::Late => self.session.silent(),

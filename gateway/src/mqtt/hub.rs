@@ -128,7 +128,7 @@ impl Hub {
     /// Ends all connections within `spread`, so that their clients do not all connect elsewhere at once. Then
     /// waits until the clients know.
     pub(crate) async fn close(&self, spread: Duration, limit: Duration) {
-        let refusal = Refusal::new(Reason::ShuttingDown, "the gateway stops");
+        let refusal = Refusal::new(Reason::ShuttingDown, "the gateway is shutting down");
         let all: Vec<_> = self.clients().values().cloned().collect();
         let (pause, least) = DRAIN_STEP;
         let steps = (spread.div_duration_f64(pause) as usize).max(1);
@@ -169,7 +169,8 @@ impl Hub {
         let qos = wanted.qos.min(if shared::parts(&filter).is_some() { 1 } else { 2 });
         let topics = hub.rules.topics(shared::plain(&filter));
         if topics.is_empty() {
-            let text = format!("no rule leads from {filter} to a topic: see mqtt_topics");
+            let text =
+                format!("no mapping from MQTT topic filter {filter} to a topic: see mqtt_topics");
             return Err(Refusal::new(Reason::NotAuthorized, text));
         }
         let had = mailbox.filters().contains(&filter);

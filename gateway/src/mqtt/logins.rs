@@ -239,7 +239,7 @@ pub(crate) async fn recheck(gateway: &Gateway) -> ringmq::Result<()> {
             mailbox.filters().iter().all(is_fine)
         };
         gateway.mqtt.end_if(|of, mailbox| {
-            let text = "the rights of the user have changed";
+            let text = "the user's permissions have changed";
             (*of == *name && !may_stay(mailbox)).then(|| Refusal::new(Reason::NotAuthorized, text))
         });
     }

@@ -32,9 +32,12 @@ impl NameLimits {
     /// Checks the name of a topic, as messages have it.
     pub(crate) fn check_name(&self, name: &str) -> Result<(), String> {
         if name.contains(['+', '#']) {
-            return Err("a message has the name of one topic, without + and #".to_owned());
+            return Err(
+                "a message must be published to one MQTT topic, without the wildcards + and #"
+                    .to_owned(),
+            );
         }
-        self.check("topic's name", name)
+        self.check("topic name", name)
     }
 
     /// Checks the filter of a subscription.

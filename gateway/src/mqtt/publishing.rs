@@ -35,7 +35,7 @@ fn refused(error: ringmq::Error) -> Refusal {
 fn message(gateway: &Gateway, client: &str, publish: Publish) -> Result<Message, Refusal> {
     let name = publish.name.clone();
     let place = gateway.mqtt.rules.place(&name).ok_or_else(|| {
-        let text = format!("no rule leads from {name} to a topic: see mqtt_topics");
+        let text = format!("no mapping from MQTT topic {name} to a topic: see mqtt_topics");
         Refusal::new(Reason::BadName, text)
     })?;
     messages::stored(publish, &place, client, now_ms())

@@ -118,8 +118,9 @@ fn check_room(config: &Config, table: &Table<Kept>, publish: &Publish) -> Result
     if bytes > 0 && is_full() {
         table.forget(|kept| kept.delivery.is_expired(now_ms()));
         if is_full() {
-            let text =
-                format!("messages of {most} topics are kept, and mqtt_retained_max is {most}");
+            let text = format!(
+                "{most} MQTT topics have retained messages, and mqtt_retained_max is {most}"
+            );
             return Err(Refusal::new(Reason::QuotaExceeded, text));
         }
     }
@@ -167,7 +168,7 @@ impl Subscribing {
             let mut choosing = Some(choosing);
             while let Err(error) = self.send(&gateway, &wanted, &mut choosing).await {
                 if choosing.take().is_some() {
-                    tracing::warn!(%error, "a client gets the kept messages later");
+                    tracing::warn!(%error, "retained messages will be sent to a client later");
                 }
                 tokio::time::sleep(PAUSE).await;
             }

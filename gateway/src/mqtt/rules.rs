@@ -43,7 +43,9 @@ impl Rules {
         let mut rules: Vec<Rule> = Vec::new();
         for text in text.split(';').map(str::trim).filter(|text| !text.is_empty()) {
             let (pattern, topic) = text.rsplit_once('=').ok_or_else(|| {
-                format!("{text} is no rule: write a pattern and a topic, as in orders/#=orders")
+                format!(
+                    "{text} is not a mapping: write a pattern and a topic, as in orders/#=orders"
+                )
             })?;
             let (pattern, topic) = (pattern.trim(), topic.trim());
             ringmq_schema::names::check_own_topic(topic).map_err(|error| error.to_string())?;
@@ -53,10 +55,12 @@ impl Rules {
             }
             if let Some(other) = rules.iter().find(|rule| *rule.topic == *topic) {
                 let other = &other.pattern;
-                return Err(format!("{pattern} and {other} both lead to topic {topic}: one may"));
+                return Err(format!(
+                    "{pattern} and {other} both map to topic {topic}: only one pattern may"
+                ));
             }
             if rules.iter().any(|rule| rule.pattern == pattern) {
-                return Err(format!("{pattern} leads to two topics"));
+                return Err(format!("{pattern} maps to two topics"));
             }
             let literal = pattern.split('/').take_while(|level| names::is_exact(level));
             let beginning = literal.collect::<Vec<_>>().join("/");
@@ -185,8 +189,8 @@ mod tests {
     #[test]
     fn rules_that_contradict_each_other_are_refused() {
         for (rules, word) in [
-            ("orders", "no rule"),
-            ("a=x;b=x", "both lead"),
+            ("orders", "not a mapping"),
+            ("a=x;b=x", "both map"),
             ("a=x;a=y", "two topics"),
             ("a/#/b=x", "only for the last"),
             ("$SYS/#=x", "begin with $"),

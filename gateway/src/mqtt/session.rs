@@ -278,7 +278,7 @@ impl Session {
             return Err(Refusal::new(Reason::BadClientId, text));
         }
         if connect.method.is_some() {
-            let text = "clients prove who they are with name and password";
+            let text = "clients must authenticate with a user name and password";
             return Err(Refusal::new(Reason::BadMethod, text));
         }
         let Some(will) = &connect.will else { return Ok(()) };
@@ -490,7 +490,8 @@ impl Session {
     pub(crate) fn silent(&mut self) {
         if !self.is_over() {
             self.wire.silent();
-            self.ended = Some(Refusal::new(Reason::Unspecified, "the client is silent"));
+            self.ended =
+                Some(Refusal::new(Reason::Unspecified, "the client exceeded the idle timeout"));
         }
     }
 

@@ -79,7 +79,7 @@ pub(crate) fn unique() -> Result<String, Refusal> {
 }
 
 fn unavailable(error: ringmq::Error) -> Refusal {
-    let text = format!("sessions that outlive the connection are not available: {error}");
+    let text = format!("persistent sessions are not available: {error}");
     Refusal::new(Reason::Unavailable, text)
 }
 
@@ -471,7 +471,7 @@ fn write_checkpoint(gateway: &Arc<Gateway>, table: &Arc<Table>, read: &mut BTree
         let sessions = &gateway.mqtt.sessions;
         let bytes = serde_json::to_vec(&checkpoint).unwrap_or_default();
         if let Err(error) = table.put(&record::gateway_key(&sessions.gateway), bytes).await {
-            tracing::warn!(%error, "it is not stored where MQTT sessions are");
+            tracing::warn!(%error, "MQTT session checkpoints cannot be stored");
         }
         // Those that could not be handed over before.
         for keeper in held.into_iter().filter(|keeper| keeper.has_left()) {

@@ -106,7 +106,7 @@ impl Drop for Closing {
         let consumer = self.0.clone();
         runtime.spawn(async move {
             if let Err(error) = consumer.close(CLOSE_LIMIT).await {
-                tracing::debug!(%error, "messages are delivered when their time is over");
+                tracing::debug!(%error, "messages will be redelivered after their invisible time");
             }
         });
     }
@@ -181,7 +181,7 @@ async fn feed(gateway: Weak<Gateway>, mailbox: Weak<Mailbox>, consumer: Closing,
         }
         // What the filter leaves out counts as consumed: all clients of the group have the same filter.
         for error in join_all(unwanted).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(%error, "a message that no filter wants comes again");
+            tracing::debug!(%error, "a message that matches no filter will be redelivered");
         }
     }
 }
@@ -193,7 +193,7 @@ async fn keep(mut message: Received, mut consumed: oneshot::Receiver<()>) {
             ended = &mut consumed => break ended,
             () = tokio::time::sleep(EXTEND) => {
                 if let Err(error) = message.extend(INVISIBLE).await {
-                    tracing::debug!(%error, "another client may get a message, too");
+                    tracing::debug!(%error, "a message may also be delivered to another client");
                 }
             }
         }
@@ -203,7 +203,7 @@ async fn keep(mut message: Received, mut consumed: oneshot::Receiver<()>) {
         Err(_) => message.give_back().await,
     };
     if let Err(error) = done {
-        tracing::debug!(%error, "a message of a shared subscription comes again");
+        tracing::debug!(%error, "a message of a shared subscription will be redelivered");
     }
 }
 

@@ -164,7 +164,7 @@ impl Wire {
     /// Sends a packet that says how something ended. Without it, the client would wait for ever.
     fn answer<P: Into<Any>>(&mut self, built: Result<P, MqttError>) {
         if let Err(error) = built.and_then(|packet| self.send(packet)) {
-            tracing::debug!(%error, "an MQTT client cannot be answered");
+            tracing::debug!(%error, "cannot send a response to an MQTT client");
             self.is_closed = true;
         }
     }

@@ -45,7 +45,8 @@ pub(super) fn read(mut bytes: &[u8]) -> Result<Header, String> {
 fn text(from: &mut &[u8], bytes: usize) -> Result<Text, String> {
     let text = from.get(..bytes).ok_or(SHORT)?;
     *from = &from[bytes..];
-    let text = std::str::from_utf8(text).map_err(|_| "a text in the header is no UTF-8")?;
+    let text =
+        std::str::from_utf8(text).map_err(|_| "a string in the header is not valid UTF-8")?;
     Ok(text.into())
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn unpack_by_mark(body: &[u8]) -> Result<Bytes, String> {
         [0x78, ..] => zlib(body),
         [0x04, 0x22, 0x4D, 0x18, ..] => lz4(body),
         [0x28, 0xB5, 0x2F, 0xFD, ..] => zstd(body),
-        _ => Err("the body is no gzip, zlib, LZ4 or zstd".to_owned()),
+        _ => Err("the body is not gzip, zlib, LZ4 or zstd".to_owned()),
     }
 }
 
@@ -51,7 +51,7 @@ fn zstd(body: &[u8]) -> Result<Bytes, String> {
 }
 
 fn damaged(kind: &str, error: impl std::fmt::Display) -> String {
-    format!("the body is no valid {kind}: {error}")
+    format!("the body is not valid {kind}: {error}")
 }
 
 fn read(kind: &str, packed: impl Read) -> Result<Bytes, String> {

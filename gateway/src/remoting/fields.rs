@@ -51,7 +51,7 @@ impl Fields {
 fn read<T: FromStr>(name: &str, text: &str) -> Result<T, Refusal> {
     text.parse().map_err(|_| {
         let shown: String = text.chars().take(40).collect();
-        Refusal::invalid(format!("the field {name} has the value {shown:?}, which is no number"))
+        Refusal::invalid(format!("the field {name} has the value {shown:?}, which is not a number"))
     })
 }
 

@@ -147,7 +147,7 @@ fn check_length(length: usize, limits: Limits) -> Result<(), String> {
         return Err(format!("a frame of {length} bytes; at most {max} are allowed"));
     }
     if length < 4 {
-        return Err(format!("a frame of {length} bytes has no room for a header"));
+        return Err(format!("a frame of {length} bytes is too short for a header"));
     }
     Ok(())
 }

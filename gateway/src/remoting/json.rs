@@ -38,8 +38,8 @@ struct Written<'a> {
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<Header, String> {
-    let read: Read =
-        serde_json::from_slice(bytes).map_err(|error| format!("the header is no JSON: {error}"))?;
+    let read: Read = serde_json::from_slice(bytes)
+        .map_err(|error| format!("the header is not valid JSON: {error}"))?;
     Ok(Header {
         encoding: Encoding::Json,
         code: read.code,

@@ -113,7 +113,7 @@ fn frames_beyond_a_limit_are_refused_before_they_arrive() {
     let refusal = |bytes: &[u8]| take(&mut BytesMut::from(bytes), LIMITS).unwrap_err();
     assert!(refusal(&[0, 16, 0, 1]).contains("at most 1048576"));
     assert!(refusal(&[0xff; 4]).contains("4294967295 bytes"));
-    assert!(refusal(&[0, 0, 0, 3]).contains("no room"));
+    assert!(refusal(&[0, 0, 0, 3]).contains("too short for a header"));
     assert!(refusal(&[0, 0, 0x20, 0, 0, 0, 0x10, 1]).contains("at most 4096"));
     assert!(refusal(&[0, 0, 0, 8, 0, 0, 0, 5]).contains("a header of 5 bytes in a frame of 8"));
     assert!(refusal(&[0, 0, 0, 4, 9, 0, 0, 0]).contains("type 9"));
@@ -148,7 +148,7 @@ fn bodies_are_unpacked_however_a_client_packed_them() {
         assert!(packed.len() < text.len());
         assert_eq!(unpack(flags, packed.clone().into()).as_deref(), Ok(text.as_bytes()));
         let cut = Bytes::copy_from_slice(&packed[..packed.len() / 2]);
-        assert!(unpack(flags, cut).unwrap_err().contains("no valid"), "{flags}");
+        assert!(unpack(flags, cut).unwrap_err().contains("not valid"), "{flags}");
     }
     assert_eq!(unpack(0, Bytes::from_static(b"plain")).as_deref(), Ok(&b"plain"[..]));
     assert!(unpack(1 | 5 << 8, Bytes::new()).unwrap_err().contains("unknown way"));

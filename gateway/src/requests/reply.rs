@@ -29,7 +29,8 @@ const FIELDS: [(&str, &str); 11] = [
 pub(super) fn pass_on(call: &Call) -> Answered {
     let header = Header::of(call);
     let waiting = names::get(header.properties(), names::REPLY_TO);
-    let waiting = waiting.ok_or_else(|| Refusal::invalid("the reply names nobody who waits"))?;
+    let waiting =
+        waiting.ok_or_else(|| Refusal::invalid("the reply does not name a waiting client"))?;
     let Some(link) = call.gateway.clients.link(waiting) else {
         let text = format!("the client {waiting} that waits for the reply is not connected");
         return Err(Refusal::new(answer::SYSTEM_ERROR, text));

@@ -153,7 +153,7 @@ async fn check_broker(call: &Call, queue: &Queue) -> Result<(), Refusal> {
     if here.is_empty() || here.contains(queue) {
         return Ok(());
     }
-    let text = format!("{queue} takes no messages at the moment, and other queues do");
+    let text = format!("{queue} accepts no messages at the moment, and other queues do");
     Err(Refusal::new(answer::SERVICE_NOT_AVAILABLE, text))
 }
 
@@ -217,9 +217,9 @@ pub(super) async fn batch(call: &Call) -> Answered {
     let mut rest = call.body.clone();
     while rest.has_remaining() {
         let (body, flag, properties) = next_of_batch(&mut rest)
-            .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is damaged"))?;
+            .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
         let properties = std::str::from_utf8(&properties)
-            .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are no UTF-8"))?;
+            .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
         messages.push(with_properties(header.message(call, &queue, body, flag)?, properties));
     }
     let receipts = call.agent().producer.send_batch(messages).await?;

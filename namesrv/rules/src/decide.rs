@@ -95,7 +95,7 @@ impl BrokerSet {
             return Err(Refused::Impossible(text));
         }
         if !self.replicas.contains_key(&number) && self.replicas.len() >= REPLICAS_MAX {
-            let text = format!("the set has {REPLICAS_MAX} replicas; that is the limit");
+            let text = format!("the replica set has {REPLICAS_MAX} replicas; that is the limit");
             return Err(Refused::Impossible(text));
         }
         // A master with messages of its own. An empty one follows without a dispute, and so does one
@@ -156,7 +156,8 @@ impl BrokerSet {
         if let Some(known) = self.replicas.get(&broker.number).filter(|r| r.id != broker.id) {
             let Registration { number, address, .. } = broker;
             let text = format!(
-                "replica {number} of this set is the broker at {}: give the one at {address} another broker_id, or another name",
+                "replica {number} of this replica set is the broker at {}: give the one at \
+                 {address} another broker_id, or another name",
                 known.address
             );
             return Err(Refused::Impossible(text));
@@ -208,13 +209,14 @@ impl BrokerSet {
         }
         if self.in_sync.contains_key(&number) {
             let text = format!(
-                "replica {number} is in sync: its master takes it out when it has been away for a moment"
+                "replica {number} is in sync: its master removes it from the in-sync set shortly \
+                 after it goes offline"
             );
             return Err(Refused::Impossible(text));
         }
         match self.replicas.remove(&number) {
             Some(_) => Ok(()),
-            None => Err(Refused::Unknown(format!("the set has no replica {number}"))),
+            None => Err(Refused::Unknown(format!("the replica set has no replica {number}"))),
         }
     }
 
@@ -237,7 +239,7 @@ impl BrokerSet {
 
     fn fail_over(&mut self, to: Option<Number>, accept_loss: bool) -> Result<(), Refused> {
         if let Some(unknown) = to.filter(|to| !self.replicas.contains_key(to)) {
-            return Err(Refused::Unknown(format!("the set has no replica {unknown}")));
+            return Err(Refused::Unknown(format!("the replica set has no replica {unknown}")));
         }
         if !self.rivals.is_empty() {
             let Some(to) = to.filter(|to| self.rivals.contains(to)) else {
@@ -259,7 +261,7 @@ impl BrokerSet {
         };
         let leads = |to: &Number| Some(*to) == master && has_its_disk(to);
         if self.election.is_none() && to.as_ref().is_some_and(leads) {
-            let text = format!("replica {} leads already", to.unwrap_or_default());
+            let text = format!("replica {} is already the master", to.unwrap_or_default());
             return Err(Refused::Impossible(text));
         }
         let can_lead = |number: &Number| match to {
@@ -272,7 +274,8 @@ impl BrokerSet {
             let which =
                 to.map_or("no other replica is".to_owned(), |to| format!("replica {to} is not"));
             let text = format!(
-                "{which} in sync: acknowledged messages may be lost; add --accept-loss if they may"
+                "{which} in sync: acknowledged messages may be lost; add --accept-loss to proceed \
+                 anyway"
             );
             return Err(Refused::Impossible(text));
         }
@@ -362,12 +365,13 @@ impl BrokerSet {
             (Some(best), _) => (in_sync, best),
             (None, Some(best)) => (vec![best], best),
             (None, None) => {
-                let text = format!("no replica that can lead epoch {epoch} is connected");
+                let text =
+                    format!("no replica that can be the master of epoch {epoch} is connected");
                 return Err(Refused::Impossible(text));
             }
         };
         let Some(run) = self.replicas.get(number).map(|replica| replica.run) else {
-            return Err(Refused::Unknown(format!("the set has no replica {number}")));
+            return Err(Refused::Unknown(format!("the replica set has no replica {number}")));
         };
         let (number, log_epoch) = (*number, promise.log_epoch);
         // The others cut off what the new master does not have, so their last epoch may fall.
@@ -394,7 +398,7 @@ impl BrokerSet {
         let is_master = self.master.is_some_and(|master| master.number == number);
         let is_member = self.in_sync.get(&number).is_some_and(|member| member.id == id);
         if !is_master || !is_member || led <= epoch || led >= EPOCHS_MAX {
-            let text = format!("replica {number} cannot have led epoch {led} alone");
+            let text = format!("replica {number} cannot have been the sole master of epoch {led}");
             return Err(Refused::Impossible(text));
         }
         self.in_sync = BTreeMap::from([(number, Member { id, epoch: led })]);

@@ -221,7 +221,8 @@ pub enum Command {
 pub enum Refused {
     /// It names another epoch or version.
     #[error(
-        "the request is for epoch {epoch} and version {version}, but the set is at epoch {now_epoch} and version {now_version}: ask for its entry"
+        "the request is for epoch {epoch} and version {version}, but the replica set is at epoch \
+         {now_epoch} and version {now_version}: ask for its entry"
     )]
     Outdated {
         /// Epoch of the request.
@@ -238,7 +239,8 @@ pub enum Refused {
     Electing(u32),
     /// Two masters claim the set.
     #[error(
-        "replicas {0:?} both claim to lead this set: choose one with `ringmq cluster failover SET --to N`"
+        "replicas {0:?} both claim to be the master of this replica set: choose one with `ringmq \
+         cluster failover SET --to N`"
     )]
     Disputed(BTreeSet<Number>),
     /// The set, or a replica of it, is not known.

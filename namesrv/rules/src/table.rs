@@ -66,5 +66,5 @@ impl Table {
 
 /// The refusal of a request for a set that does not exist.
 pub fn unknown(set: &str) -> Refused {
-    Refused::Unknown(format!("the controller knows no broker set {set:?}"))
+    Refused::Unknown(format!("the controller knows no replica set {set:?}"))
 }

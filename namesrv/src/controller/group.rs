@@ -37,7 +37,7 @@ impl Controller {
             sleep(ASK_EVERY).await;
         }
         self.set_fault(None);
-        tracing::info!(node = self.node(), "the controller is part of its group");
+        tracing::info!(node = self.node(), "the controller has joined its quorum");
         std::future::pending().await
     }
 
@@ -57,7 +57,7 @@ impl Controller {
         }
         ensure!(
             missing.is_empty(),
-            "the first start needs all name servers, and these do not answer: {}",
+            "the first start needs all name servers, and these are not responding: {}",
             missing.join(", ")
         );
         for (id, other) in &blank {
@@ -68,7 +68,7 @@ impl Controller {
                 (id, Node { address: own.peers[&id].clone(), disk: who.disk })
             };
             let members: BTreeMap<NodeId, Node> = blank.into_iter().map(node).collect();
-            self.raft().initialize(members).await.context("beginning the group")?;
+            self.raft().initialize(members).await.context("initializing the quorum")?;
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ impl Controller {
         let members = own.peers.keys().copied().collect();
         let call = Call { to: None, ask: Ask::Join { node: me, at, members } };
         let joined = timeout(JOIN_WAIT, Link::new(self.dial(), address).call::<()>(&call)).await;
-        joined.context("the group did not answer in time")?.context("joining the group")
+        joined.context("the quorum did not respond in time")?.context("joining the quorum")
     }
 
     /// Takes a new name server into the group, in place of the one that `members` does not have.
@@ -115,8 +115,8 @@ impl Controller {
         let gone: Vec<_> = voters.difference(&members).copied().collect();
         ensure!(
             gone.len() <= 1 && members.iter().all(|m| *m == id || voters.contains(m)),
-            "the group is {voters:?}, but --peers of name server {id} has {members:?}: only one may \
-             differ"
+            "the quorum is {voters:?}, but --peers of name server {id} has {members:?}: only one \
+             may differ"
         );
         self.raft().add_learner(id, at, false).await?;
         // The leader sends it the log. Until then the others are a majority without it.

@@ -196,7 +196,7 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
 impl Controller {
     /// Gives a command to the leader, wherever it is, and waits until it is carried out.
     pub async fn give(&self, order: Order) -> Result<Entry, Fault> {
-        let mut why = "no majority of the name servers answers".to_owned();
+        let mut why = "no majority of the name servers is reachable".to_owned();
         let deadline = tokio::time::Instant::now() + GIVE_WAIT;
         loop {
             // Commands name what they change, so a second copy does no harm.
@@ -368,7 +368,7 @@ impl Controller {
             Ask::Snapshot(request) => ok(&self.raft.install_snapshot(request).await),
             Ask::Give(order) => {
                 let given = timeout(GIVE_WAIT, self.carry_out(order)).await;
-                let given = given.map_err(|_| "no majority answered in time".to_owned())?;
+                let given = given.map_err(|_| "no majority responded in time".to_owned())?;
                 ok(&given.map_err(|error| error.to_string())?)
             }
             Ask::Heard { set, master } => ok(&self.heard(&set, master)),
@@ -453,11 +453,11 @@ impl Controller {
         match timeout(GIVE_WAIT, self.carry_out(order)).await {
             Ok(Ok(Ok(entry))) => {
                 let (epoch, master) = (entry.set.epoch, entry.set.master);
-                tracing::info!(command = text, epoch, ?master, "a broker set changed");
+                tracing::info!(command = text, epoch, ?master, "a replica set changed");
             }
             Ok(Ok(Err(refused))) => tracing::debug!(command = text, %refused, "not done"),
             Ok(Err(error)) => tracing::warn!(command = text, %error, "not done"),
-            Err(_) => tracing::warn!(command = text, "not done: no majority answers"),
+            Err(_) => tracing::warn!(command = text, "not done: no majority is reachable"),
         }
     }
 

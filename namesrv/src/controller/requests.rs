@@ -158,7 +158,7 @@ where
     T: Follow<'a> + Verifiable + 'a,
 {
     let read = frame::read_table::<T>(frame.table);
-    read.map_err(|error| bad(format!("the table does not verify: {error}")))
+    read.map_err(|error| bad(format!("malformed request: {error}")))
 }
 
 fn read(
@@ -168,7 +168,10 @@ fn read(
     frame: &Frame<'_>,
 ) -> Result<Asked, Refusal> {
     if !frame.run.is_empty() {
-        return Err(bad(format!("{} has no records, but bytes follow its table", opcode.name())));
+        return Err(bad(format!(
+            "{} has no records, but bytes follow its metadata",
+            opcode.name()
+        )));
     }
     let (set, command) = match opcode {
         Opcode::RegisterReplica => {
@@ -204,7 +207,8 @@ fn read(
         Opcode::FailOver => {
             let table = table::<FailOver<'_>>(frame)?;
             let to = Some(table.to()).filter(|to| *to != -1).map(Number::try_from).transpose();
-            let to = to.map_err(|_| bad(format!("{} is no replica number", table.to())))?;
+            let to =
+                to.map_err(|_| bad(format!("{} is not a valid replica number", table.to())))?;
             let known = set_of(controller, table.set()).ok_or_else(|| unknown(table.set()))?;
             if let Some(to) = to.filter(|_| !known.rivals.is_empty() && !table.accept_loss()) {
                 check_rival(controller, table.set(), to, &known)?;
@@ -219,8 +223,8 @@ fn read(
             let table = table::<ForgetReplica<'_>>(frame)?;
             let (set, number) = (table.set(), table.replica());
             let number = Some(number).filter(|n| *n != -1).map(Number::try_from).transpose();
-            let number =
-                number.map_err(|_| bad(format!("{} is no replica number", table.replica())))?;
+            let number = number
+                .map_err(|_| bad(format!("{} is not a valid replica number", table.replica())))?;
             let known = set_of(controller, set).ok_or_else(|| unknown(set))?;
             let (presence, now_ms) = (controller.presence(), controller.now_ms());
             let runs = |replica: &&Number| {
@@ -231,7 +235,8 @@ fn read(
                 known.replicas.keys().filter(|n| number.is_none_or(|number| number == **n));
             if let Some(running) = named.find(runs) {
                 return Err(bad(format!(
-                    "replica {running} of {set} runs: only what is away can be forgotten"
+                    "replica {running} of {set} is running: only an offline replica can be \
+                     forgotten"
                 )));
             }
             (set, Command::Forget { number })
@@ -330,7 +335,8 @@ fn check_room(
             return Ok(());
         }
         let text = format!(
-            "broker set {set} would be one too many: at most {limit} are allowed here (see `brokers_max`)"
+            "replica set {set} would be one too many: at most {limit} are allowed here (see \
+             `brokers_max`)"
         );
         return Err(Refusal(Status::TooMany, text));
     };

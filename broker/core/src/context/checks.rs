@@ -27,8 +27,8 @@ impl<M: Memory> Context<M> {
     fn check_writing_for(&self, need: Need) -> Handled {
         if let Some(reason) = self.log.failed() {
             let text = format!(
-                "shard {} of broker {} stopped writing: {reason}. What is durable stays readable; \
-                 send to another broker and replace the disk",
+                "shard {} of broker {} stopped writing: {reason}. Flushed messages remain \
+                 readable; send to another broker and replace the disk",
                 self.config.shard, self.config.broker
             );
             return Err(refuse(Status::ShardFailed, text));
@@ -43,8 +43,8 @@ impl<M: Memory> Context<M> {
         }
         if let Some(reason) = self.log.lacks_reserve(need) {
             let text = format!(
-                "the disk of broker {} is full, and its log has little room left: {reason}. Delete a topic, keep \
-                 messages for a shorter time, or free space on the disk",
+                "the disk of broker {} is full, and its log has little space left: {reason}. \
+                 Delete a topic, reduce retention, or free disk space",
                 self.config.broker
             );
             return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::DiskFull, text) });
@@ -117,7 +117,7 @@ impl<M: Memory> Context<M> {
             return Ok(());
         }
         let text = format!(
-            "queue {} of topic id {} lives on shard {shard}, not on {}",
+            "queue {} of topic id {} is on shard {shard}, not on {}",
             id.queue, id.topic, self.config.shard
         );
         Err(Refuse { shard, ..refuse(Status::WrongShard, text) })
@@ -130,7 +130,7 @@ impl<M: Memory> Context<M> {
             return Ok(());
         }
         let text = format!(
-            "group {group} lives on shard {shard} of this broker, not on {}",
+            "group {group} is on shard {shard} of this broker, not on {}",
             self.config.shard
         );
         Err(Refuse { shard, ..refuse(Status::WrongShard, text) })
@@ -142,13 +142,12 @@ pub(crate) fn lacks_disk<M: Memory>(cx: &Context<M>, bytes: usize) -> Option<Str
     let broker = &cx.config.broker;
     if !cx.disk_has_room {
         return Some(format!(
-            "the disk of broker {broker} is fuller than its watermark: no messages until there is room"
+            "the disk of broker {broker} is below its minimum free space: messages are rejected \
+             until space is freed"
         ));
     }
     let reason = cx.log.lacks_room(bytes)?;
-    Some(format!(
-        "broker {broker} cannot create the next file of its log and tries again: {reason}"
-    ))
+    Some(format!("broker {broker} cannot create the next log segment and is retrying: {reason}"))
 }
 
 pub(crate) fn unknown_topic(id: u32) -> Refuse {

@@ -211,7 +211,7 @@ impl<M: Memory> Follower<M> {
         }
         self.readers.step(self.now, self.link == Link::Copies, out);
         if self.readers.is_outdated() {
-            let why = "readers lack what was damaged here and is repaired".to_owned();
+            let why = "a corrupt range was repaired and must be reloaded for consumers".to_owned();
             out.actions.push(Action::Reopen { why });
         }
         if self.link == Link::Copies && self.writes.len() >= CREDITS {
@@ -221,7 +221,7 @@ impl<M: Memory> Follower<M> {
         let is_linked = matches!(self.link, Link::Asked | Link::Copies);
         if is_linked && self.now.mono_us >= self.heard.at_us + SILENCE_US {
             self.unlinked();
-            out.actions.push(Action::Unlink { why: "it is silent".to_owned() });
+            out.actions.push(Action::Unlink { why: "the master is not responding".to_owned() });
         }
         if self.stopping && !self.stopped && self.is_settled() {
             self.stopped = true;
@@ -275,7 +275,7 @@ impl<M: Memory> Follower<M> {
         }
         match self.link {
             Link::Cuts => {
-                let why = "its master has another log from some position on".to_owned();
+                let why = "its log has diverged from the master's".to_owned();
                 out.actions.push(Action::Reopen { why });
             }
             Link::Prepares => self.begin_copying(out),

@@ -39,7 +39,9 @@ impl<M: Memory> Follower<M> {
         let leads = master.last().map_or(0, |epoch| epoch.number);
         let promised = self.page.page.promised;
         match leads < promised {
-            true => Err(format!("it leads epoch {leads}, and epoch {promised} has begun")),
+            true => {
+                Err(format!("it is the master of epoch {leads}, but epoch {promised} has begun"))
+            }
             false => Ok(()),
         }
     }

@@ -207,10 +207,10 @@ impl<M: Memory> Follower<M> {
         while at < run.len() {
             let position = self.next + at as u64;
             let wrong = |what: &'static str| {
-                Err::<(bool, u32), _>(format!("the unit at {position} is damaged: {what}"))
+                Err::<(bool, u32), _>(format!("the unit at {position} is corrupt: {what}"))
             };
             let Some(header) = UnitHeader::read(&run[at..]) else {
-                return wrong("its header does not check");
+                return wrong("its header checksum does not match");
             };
             let bytes = header.unit_bytes.get() as usize;
             if !is_of(header, log_id, shard, position) || header.epoch.get() < epoch {

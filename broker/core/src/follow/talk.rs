@@ -87,7 +87,7 @@ impl<M: Memory> Follower<M> {
     /// The master says from where on it sends.
     fn begin(&mut self, frame: &Frame<'_>, out: &mut Outbox<M::Block>) -> Result<(), String> {
         let answer = frame::read_table::<ReplicateEpochsAnswer<'_>>(frame.table)
-            .map_err(|error| format!("its answer does not verify: {error}"))?;
+            .map_err(|error| format!("its response is malformed: {error}"))?;
         let epochs = Epochs::read(answer.epochs().iter().flatten().copied());
         self.check_epoch(&epochs)?;
         let (from, end) = (answer.from(), self.next);
@@ -136,7 +136,7 @@ impl<M: Memory> Follower<M> {
 
     fn copy(&mut self, frame: &Frame<'_>, out: &mut Outbox<M::Block>) -> Result<(), String> {
         let answer = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
-            .map_err(|error| format!("its answer does not verify: {error}"))?;
+            .map_err(|error| format!("its response is malformed: {error}"))?;
         self.take(&answer, frame.run, out)?;
         // A new master does not know it yet.
         let (end, watermark) = (answer.end(), answer.watermark().max(self.heard.watermark));
@@ -162,5 +162,5 @@ impl<M: Memory> Follower<M> {
 fn refusal(frame: &Frame<'_>) -> String {
     let refusal = frame::read_table::<Refusal<'_>>(frame.table).ok();
     let message = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
-    format!("it refused: {message}")
+    format!("it rejected the request: {message}")
 }

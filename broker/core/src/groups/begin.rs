@@ -134,7 +134,7 @@ impl Groups {
         let group = request.group;
         if let Some(under_way) = self.beginners.under_way.get_mut(&group) {
             if under_way.later.len() >= LATER_MAX {
-                let text = "too many members of the group begin at once";
+                let text = "too many members are joining the group at once";
                 return Err(Refuse { retry_after_ms: 200, ..refuse(Status::Busy, text) });
             }
             under_way.later.push_back(request);
@@ -254,7 +254,7 @@ impl Groups {
         let late = |_: &u32, under_way: &mut UnderWay| {
             !under_way.missing.is_empty() && now.mono_us > under_way.since_us + TIMEOUT_US
         };
-        let text = "shards of this broker have not confirmed yet that the group begins";
+        let text = "the shards of this broker have not yet confirmed the group's start offsets";
         let refused = Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) };
         let late: Vec<UnderWay> =
             self.beginners.under_way.extract_if(.., late).map(|(_, late)| late).collect();

@@ -263,8 +263,8 @@ impl GroupState {
                 return Err(Refused::Until(ends.unwrap_or(0)));
             }
             return Err(Refused::Mismatch(format!(
-                "member {:032x} ({}) subscribes to {}, but member {member:032x} ({}) to {}: \
-                     all members of group {} must subscribe alike",
+                "member {:032x} ({}) subscribes to {}, but member {member:032x} ({}) to {}: all \
+                 members of group {} must have the same subscriptions",
                 heartbeat.member,
                 heartbeat.client,
                 listed(&heartbeat.subscriptions),

@@ -119,7 +119,7 @@ fn deliver_ms<M: Memory>(cx: &Context<M>, delay_ms: u64) -> Result<i64, Refuse> 
     let now = cx.now;
     if delay_ms > cx.config.delay_ms_max {
         let most = cx.config.delay_ms_max;
-        let text = format!("a pause of {delay_ms} ms; at most {most} ms are allowed");
+        let text = format!("the retry delay is {delay_ms} ms; at most {most} ms are allowed");
         return Err(refuse(Status::BadRequest, text));
     }
     let delay_ms = i64::try_from(delay_ms).unwrap_or(i64::MAX);

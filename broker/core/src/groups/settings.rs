@@ -48,7 +48,8 @@ impl GroupSettings {
             },
             (_, false) => {
                 return Err(
-                    "give a list of pauses or a first pause that grows, not both".to_owned()
+                    "specify either a list of retry delays or exponential backoff, not both"
+                        .to_owned(),
                 );
             }
         };
@@ -119,19 +120,25 @@ impl GroupSettings {
 fn check_pauses(retry: &RetryPauses, longest_ms_max: u64) -> Result<(), String> {
     let check = |ms: u64| {
         if ms == 0 || ms > longest_ms_max {
-            return Err(format!("a pause of {ms} ms; 1 to {longest_ms_max} ms are allowed"));
+            return Err(format!(
+                "the retry delay is {ms} ms; 1 to {longest_ms_max} ms are allowed"
+            ));
         }
         Ok(())
     };
     match retry {
         RetryPauses::Default => Ok(()),
-        RetryPauses::List(pauses) if pauses.len() > RETRY_DELAYS_MAX => {
-            Err(format!("{} pauses; at most {RETRY_DELAYS_MAX} are allowed", pauses.len()))
-        }
+        RetryPauses::List(pauses) if pauses.len() > RETRY_DELAYS_MAX => Err(format!(
+            "the backoff has {} retry delays; at most {RETRY_DELAYS_MAX} are allowed",
+            pauses.len()
+        )),
         RetryPauses::List(pauses) => pauses.iter().try_for_each(|ms| check(*ms)),
-        RetryPauses::Growing { factor_percent, .. } if *factor_percent < FACTOR_PERCENT_MIN => Err(
-            format!("a factor of {factor_percent} %; at least {FACTOR_PERCENT_MIN} % is needed"),
-        ),
+        RetryPauses::Growing { factor_percent, .. } if *factor_percent < FACTOR_PERCENT_MIN => {
+            Err(format!(
+                "the backoff factor is {factor_percent} %; at least {FACTOR_PERCENT_MIN} % is \
+                 required"
+            ))
+        }
         RetryPauses::Growing { first_ms, longest_ms, .. } => {
             check(*first_ms)?;
             check(*longest_ms)

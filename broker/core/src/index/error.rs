@@ -6,7 +6,7 @@
 #[non_exhaustive]
 pub enum IndexError {
     /// A page is not what was written.
-    #[error("page {page} of the index is damaged: {what}")]
+    #[error("page {page} of the index is corrupt: {what}")]
     Damaged {
         /// Number of the page.
         page: u32,

@@ -26,7 +26,7 @@ impl<M: Memory> Context<M> {
         for (number, found) in record::records(run).flatten().enumerate() {
             let key = key_of(id.queue, &found).ok_or_else(|| {
                 let text = format!(
-                    "topic {} keeps the latest message of each key, and record {number} of the batch has no key",
+                    "topic {} is compacted, and record {number} of the batch has no key",
                     settings.name
                 );
                 refuse(Status::BadRecord, text)
@@ -44,7 +44,8 @@ impl<M: Memory> Context<M> {
             return Ok(());
         }
         let text = format!(
-            "shard {} of broker {} keeps the latest messages of {} keys; at most {most} are allowed (max_latest_keys)",
+            "shard {} of broker {} has {} keys in compacted topics; at most {most} are allowed \
+             (max_latest_keys)",
             self.config.shard,
             self.config.broker,
             latest.len()

@@ -22,7 +22,8 @@ pub enum OpenError {
     },
     /// A record with correct checksums but impossible contents.
     #[error(
-        "the record at position {position} is whole, but {what}. Nothing was changed; please report this, and move the data directory away to start empty"
+        "the record at position {position} is intact, but {what}. Nothing was changed; please \
+         report this, and move the data directory aside to start empty"
     )]
     Impossible {
         /// Position of the record.
@@ -41,7 +42,9 @@ pub enum OpenError {
     },
     /// The log begins after position 0, and no unit names a whole snapshot.
     #[error(
-        "the log begins at position {start}, and the snapshot of what was before is damaged or missing. Nothing was changed; restore the newest segments from a copy, or move the data directory away to start empty"
+        "the log begins at position {start}, and the snapshot of the earlier state is corrupt or \
+         missing. Nothing was changed; restore the newest segments from a backup, or move the data \
+         directory aside to start empty"
     )]
     NoSnapshot {
         /// First position of the log.

@@ -143,7 +143,7 @@ pub(super) fn refuse_count<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) {
     let text = format!(
-        "the index of the segment with offset {} of queue {} is damaged and is being rebuilt",
+        "the index of the segment with offset {} of queue {} is corrupt and is being rebuilt",
         count.at, count.id.queue
     );
     let refused = Refuse { retry_after_ms: 1000, ..refuse(Status::ReadFailed, text) };

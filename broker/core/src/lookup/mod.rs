@@ -149,7 +149,7 @@ impl<B: Block> Lookups<B> {
         if self.under_way.len() < most {
             return Ok(());
         }
-        let text = format!("{most} look-ups are under way already, the most allowed (max_lookups)");
+        let text = format!("{most} lookups are already in flight, the most allowed (max_lookups)");
         Err(Refuse { retry_after_ms: 100, ..refuse(Status::Busy, text) })
     }
 

@@ -270,7 +270,7 @@ impl Survey {
             }
         }
         let what = if offset > expected {
-            "queue offsets are missing before this record, and nothing before it is damaged"
+            "queue offsets are missing before this record, and nothing before it is corrupt"
         } else {
             "the queue offset of this record was already used"
         };

@@ -45,7 +45,8 @@ impl<B: Block> Poppers<B> {
         let is_uncounted = request.uncounted();
         if is_uncounted && request.invisible_ms() > 0 {
             let text = format!(
-                "messages that are given back uncounted are available at once: their invisible time must be 0, not {} ms",
+                "released messages are available immediately: their invisible time must be 0, not \
+                 {} ms",
                 request.invisible_ms()
             );
             return Err(refuse(Status::BadRequest, text));

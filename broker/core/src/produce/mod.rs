@@ -49,7 +49,7 @@ impl<M: Memory> Context<M> {
                 Err(refuse(Status::BadRecord, format!("record {count} of the batch {what}")))
             };
             if header.prefix.kind != Kind::Message as u8 {
-                return fault("is no message");
+                return fault("is not a message");
             }
             if header.topic.get() != id.topic || header.queue.get() != id.queue {
                 return fault("is addressed to another topic or queue than the request");
@@ -128,7 +128,7 @@ pub(crate) fn produce<M: Memory>(
 ) -> Handled {
     let now = cx.now;
     let request = read_produce(frame.table)
-        .map_err(|e| refuse(Status::BadRequest, format!("the table of Produce: {e}")))?;
+        .map_err(|e| refuse(Status::BadRequest, format!("malformed Produce request: {e}")))?;
     let id = QueueId { topic: request.topic, queue: request.queue };
     let day = cx.delays_go_by();
     // A queue that has a slot is known to belong to this shard.
@@ -245,14 +245,15 @@ fn check_target<M: Memory>(cx: &Context<M>, id: QueueId) -> Result<&TopicSetting
     // The keys of a table must stay in their queues.
     if cx.state.registry.is_drained() && !settings.latest_per_key {
         let text = format!(
-            "broker {} is being drained: it takes no messages, `ringmq cluster undrain` ends that",
+            "broker {} is being drained and accepts no messages; run `ringmq cluster undrain` to \
+             resume",
             cx.config.broker
         );
         return Err(refuse(Status::NotWritable, text));
     }
     if settings.permission & WRITE == 0 {
         let text =
-            format!("topic {} takes no messages: its permission is read-only", settings.name);
+            format!("topic {} accepts no messages: its permission is read-only", settings.name);
         return Err(refuse(Status::NotWritable, text));
     }
     if id.queue >= settings.write_queues {

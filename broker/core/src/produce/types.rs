@@ -32,7 +32,8 @@ pub(super) fn check_type(settings: &TopicSettings, delays: &Delays, run: &[u8]) 
     }
     if delays.is_half() && own != MessageType::Transaction {
         let text = format!(
-            "topic {} takes no messages of transactions: topics of type transaction and unspecified do",
+            "topic {} does not accept transactional messages: use a topic of type transaction or \
+             unspecified",
             settings.name
         );
         return Err(refuse(Status::WrongMessageType, text));
@@ -52,8 +53,8 @@ pub(super) fn check_type(settings: &TopicSettings, delays: &Delays, run: &[u8]) 
     };
     if delays.delayed() > 0 {
         let text = format!(
-            "topic {} is of type {kind}: its messages have no delivery time. Topics of type delay and \
-             unspecified take such",
+            "topic {} is of type {kind}: its messages cannot be delayed. Use a topic of type delay \
+             or unspecified",
             settings.name
         );
         return Err(refuse(Status::WrongMessageType, text));

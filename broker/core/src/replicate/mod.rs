@@ -303,8 +303,8 @@ impl Replicas {
         }
         if request.log_id() != log_id {
             let text = format!(
-                "shard {} of broker {} has the log {log_id:016x}, not {:016x}: remove the slave's data directory, and \
-                 it copies this one",
+                "shard {} of broker {} has the log {log_id:016x}, not {:016x}: remove the slave's \
+                 data directory so that it replicates this log from the start",
                 cx.config.shard,
                 cx.config.broker,
                 request.log_id()
@@ -379,7 +379,8 @@ impl Replicas {
         };
         if replica == cx.config.replication.replica || before.filter(is_other).is_some() {
             let text = format!(
-                "another broker of the set {} has the number {replica}: give this one its own --broker-id",
+                "another broker of replica set {} has the ID {replica}: give this one its own \
+                 --broker-id",
                 cx.config.broker
             );
             return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::Denied, text) });
@@ -401,7 +402,7 @@ impl Replicas {
         let request = read::<ReplicateFetch<'_>>(table)?;
         let mut all = self.slaves.values_mut();
         let Some(slave) = all.find(|slave| slave.connection == asker.connection) else {
-            let text = "a slave first says what it has, with ReplicateEpochs";
+            let text = "a slave must send ReplicateEpochs first";
             return Err(refuse(Status::EpochMismatch, text));
         };
         if request.flushed() > cx.log.written_to() {

@@ -152,7 +152,8 @@ impl Replies {
             return Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) };
         }
         cx.figures.replies_dropped += 1;
-        let text = format!("nobody waits for replies at inbox {name:?}: the requester has gone");
+        let text =
+            format!("no requester is waiting for replies at inbox {name:?}: it has disconnected");
         refuse(Status::NotFound, text)
     }
 

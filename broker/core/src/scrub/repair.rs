@@ -105,7 +105,7 @@ impl Repair {
             let is_same =
                 self.damage.after.is_some_and(|after| bytes.starts_with(after.as_bytes()));
             if !is_same && bytes.iter().any(|byte| *byte != 0) {
-                return self.give_up("has another log after it");
+                return self.give_up("has a different log after this range");
             }
             self.step = Step::Units;
             return self.ask();
@@ -140,7 +140,7 @@ impl Repair {
         }
         match is_short {
             true => self.ask(),
-            false if self.damage.is_certain => self.give_up("does not have it whole either"),
+            false if self.damage.is_certain => self.give_up("has no intact copy either"),
             false => self.pass_hole(),
         }
     }

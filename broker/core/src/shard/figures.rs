@@ -96,8 +96,8 @@ impl<M: Memory> Shard<M> {
         }
         let has_lease = self.replicas.has_lease(&self.cx.config.replication, self.cx.now);
         let lacks_slaves = || {
-            "it waits for its slaves until the controller takes them out of the set, which needs a majority of the \
-             name servers"
+            "it is waiting for its slaves until the controller removes them from the in-sync set, \
+             which requires a majority of the name servers"
                 .to_owned()
         };
         lacks_disk(&self.cx, 1).or_else(|| (!has_lease).then(lacks_slaves))

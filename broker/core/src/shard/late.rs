@@ -51,8 +51,8 @@ impl<M: Memory> Context<M> {
             return Ok(());
         }
         let text = format!(
-            "the messages waited for {waited_ms} ms, because broker {} had too much to write; at most {most_ms} ms \
-             are allowed (max_request_wait, and the sender's own deadline)",
+            "the messages waited for {waited_ms} ms, because broker {} was overloaded; at most \
+             {most_ms} ms are allowed (max_request_wait, and the sender's own deadline)",
             self.config.broker
         );
         Err(Refuse { retry_after_ms: RETRY_AFTER_MS, ..refuse(Status::Busy, text) })

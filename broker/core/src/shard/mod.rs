@@ -305,7 +305,8 @@ impl<M: Memory> Shard<M> {
         if !is_read_only(opcode)
             && !self.replicas.has_lease(&self.cx.config.replication, self.cx.now)
         {
-            let text = "no slave was heard for a second, so another broker may lead by now";
+            let text = "the master's lease has expired: no slave has responded for 1 s, so another \
+                        broker may be the master now";
             return Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) });
         }
         if asker.one_way && opcode != Opcode::Produce {

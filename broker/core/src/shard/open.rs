@@ -100,7 +100,9 @@ impl<M: Memory> Shard<M> {
             Task::None => {}
             // It was promoted meanwhile. Everything that all replicas had lies before the cut.
             Task::Cut(_) => _ = finish_cut(&mut page, files)?,
-            Task::Anew(_) => return Err(OpenError::Unfinished { what: "copy its log anew" }),
+            Task::Anew(_) => {
+                return Err(OpenError::Unfinished { what: "replicate its log from the start" });
+            }
         }
         let is_home = config.shard == HOME_SHARD;
         let (mut tables, mut recovered) = read_log(&config, files, &page, now)?;

@@ -443,7 +443,8 @@ impl<M: Memory> Readers<M> {
         let asker = Asker::of(connection, &frame);
         let Some(opcode) = frame.header.opcode().filter(|opcode| is_read(*opcode)) else {
             let text = format!(
-                "this broker is a slave of the set {}, which only serves readers: ask the name server for its master",
+                "this broker is a read-only slave of replica set {}: ask the name server for its \
+                 master",
                 self.shard.cx.config.broker
             );
             return Err(refuse(Status::NotMaster, text));
@@ -465,7 +466,8 @@ impl<M: Memory> Readers<M> {
     /// See [`Shard::user`].
     pub(crate) fn user(&self, name: &str) -> Result<Option<&User>, String> {
         if !self.is_whole {
-            let why = "this slave is still copying the log, and does not know all users";
+            let why =
+                "this slave is still catching up with its master, and does not know all users";
             return Err(why.to_owned());
         }
         Ok(self.shard.user(name))
@@ -492,13 +494,13 @@ impl<M: Memory> Readers<M> {
 
     fn check_serving(&self, watermark: u64) -> Handled {
         let why = match (self.fault, self.fenced.first()) {
-            (Some(fault), _) => format!("a record of its log cannot be: {fault}"),
+            (Some(fault), _) => format!("its log has an invalid record: {fault}"),
             (None, Some(Fenced { from, to, .. })) => {
-                format!("its log is damaged from {from} to {to}")
+                format!("its log is corrupt from {from} to {to}")
             }
-            (None, None) if !self.is_whole => "it is still copying the log".to_owned(),
+            (None, None) if !self.is_whole => "it is still catching up with its master".to_owned(),
             (None, None) if watermark < self.serves_from => {
-                "it has started and not heard its master since".to_owned()
+                "it has not heard from its master since it started".to_owned()
             }
             (None, None) if !self.knows_gaps() => {
                 "it has started and does not know yet which messages have expired".to_owned()
@@ -506,7 +508,7 @@ impl<M: Memory> Readers<M> {
             (None, None) => return Ok(()),
         };
         let broker = &self.shard.cx.config.broker;
-        let text = format!("this slave of the set {broker} serves no readers: {why}");
+        let text = format!("this slave of replica set {broker} cannot serve reads: {why}");
         Err(Refuse { retry_after_ms: RETRY_AFTER_MS, ..refuse(Status::NotReady, text) })
     }
 

@@ -185,7 +185,7 @@ impl State {
             }
             Kind::Leap => {
                 let found = Leap::read_all(&mut Reader(payload))
-                    .ok_or("the record of a clock that leapt does not parse")?;
+                    .ok_or("a clock jump record does not parse")?;
                 found.into_iter().for_each(|leap| self.leaps.add(leap));
             }
             _ => return Err("this version does not know its kind"),

@@ -192,7 +192,7 @@ impl Timers {
             }
         }
         list.view.is_lost().then(|| {
-            let text = "the index of a segment is damaged and is being rebuilt";
+            let text = "the index of a segment is corrupt and is being rebuilt";
             Ended::Refused(Refuse { retry_after_ms: 1000, ..refuse(Status::ReadFailed, text) })
         })
     }

@@ -191,7 +191,7 @@ impl Timers {
             }
         }
         if search.view.is_lost() {
-            let text = "the index of a segment is damaged and is being rebuilt";
+            let text = "the index of a segment is corrupt and is being rebuilt";
             let refused = refuse(Status::ReadFailed, text);
             return Err(Refuse { retry_after_ms: 1000, ..refused });
         }

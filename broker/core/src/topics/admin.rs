@@ -164,7 +164,7 @@ impl Changes {
         }
         if cx.state.registry.is_drained() {
             let text =
-                format!("broker {} is being drained: it takes no new topics", cx.config.broker);
+                format!("broker {} is being drained: it accepts no new topics", cx.config.broker);
             return Err(refuse(Status::NotWritable, text));
         }
         cx.check_topic_fits(&settings)?;
@@ -192,7 +192,7 @@ impl Changes {
         check_own_topic(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {
             let text = format!(
-                "topic {} keeps its messages by age: only a new topic can keep the latest of each key",
+                "topic {} is not compacted: compaction can only be enabled when a topic is created",
                 settings.name
             );
             return Err(refuse(Status::BadRequest, text));
@@ -202,7 +202,8 @@ impl Changes {
         let queues = |settings: &TopicSettings| (settings.read_queues, settings.write_queues);
         if settings.latest_per_key && queues(&settings) != queues(&topic.settings) {
             let text = format!(
-                "topic {} keeps the latest message of each key, and a key stays in its queue: the number of queues cannot change",
+                "topic {} is compacted, and each key is bound to its queue: the number of queues \
+                 cannot change",
                 settings.name
             );
             return Err(refuse(Status::BadRequest, text));

@@ -68,7 +68,8 @@ fn check<M: Memory>(cx: &Context<M>, run: &[u8]) -> Handled {
     let place = || format!("shard {} of broker {}", cx.config.shard, cx.config.broker);
     if given_up >= most {
         let text = format!(
-            "{given_up} transactions on {} wait for an operator, the most allowed (max_open_transactions): `ringmq tx` ends them",
+            "{given_up} transactions on {} wait for an operator, the most allowed \
+             (max_open_transactions): commit or roll them back with `ringmq tx`",
             place()
         );
         return Err(refuse(Status::Busy, text));
@@ -84,7 +85,7 @@ fn check<M: Memory>(cx: &Context<M>, run: &[u8]) -> Handled {
     let message = found.message().map_err(|error| refuse(Status::BadRecord, error.to_string()))?;
     let group = message.producer_group().unwrap_or_default();
     names::check_group(group).map_err(|error| {
-        let text = format!("a half message names the group of its producers, which are asked when no end comes: {error}");
+        let text = format!("a half message must name a producer group for check-backs: {error}");
         refuse(Status::BadRecord, text)
     })
 }

@@ -282,7 +282,7 @@ impl Transacting {
     ) -> Handled {
         let request = read::<CheckBack<'_>>(table)?;
         if cx.config.shard != HOME_SHARD {
-            let text = "producers are asked by the home shard";
+            let text = "check-backs are served by the home shard";
             let refused = refuse(Status::WrongShard, text);
             return Err(crate::request::Refuse { shard: HOME_SHARD, ..refused });
         }
@@ -349,7 +349,7 @@ impl Transacting {
         let origin = Origin { topic: &name, queue: half.queue.queue, offset: NO_OFFSET };
         let id = StoredId { shard: cx.config.shard, position: first };
         let error = format!(
-            "no producer said how transaction {}/{id} ends: `ringmq tx` can end it",
+            "no producer resolved transaction {}/{id}: commit or roll it back with `ringmq tx`",
             cx.config.broker
         );
         let to = QueueId { topic, queue };

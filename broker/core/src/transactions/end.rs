@@ -49,7 +49,7 @@ impl Transacting {
                 answer(cx, end, asker, decided(cx, first));
             }
             _ => {
-                let text = "a transaction ends by being committed or rolled back";
+                let text = "a transaction must be either committed or rolled back";
                 return Err(refuse(Status::BadRequest, text));
             }
         }
@@ -144,7 +144,7 @@ pub(super) fn place_of<M: Memory>(cx: &Context<M>, transaction: u64) -> Result<u
 }
 
 fn not_found() -> Refuse {
-    let text = "no such transaction is open, and how it ended is not remembered";
+    let text = "no such transaction is open, and its outcome is no longer known";
     refuse(Status::NotFound, text)
 }
 

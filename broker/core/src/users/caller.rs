@@ -49,8 +49,8 @@ impl<M: Memory> Context<M> {
                 return Ok(());
             }
             let text = if is_first {
-                "access control is on and there is no user yet: on the host of the broker, `ringmq user create NAME \
-                 --administrator yes` makes the first one"
+                "access control is on and there is no user yet: on the host of the broker, `ringmq \
+                 user create NAME --administrator yes` creates the first one"
             } else {
                 "access control is on: name a user with --user and --password-file, or with RINGMQ_USER and \
                  RINGMQ_PASSWORD_FILE"

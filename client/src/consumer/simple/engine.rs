@@ -741,9 +741,7 @@ impl Engine {
             Ok(()) => Ok(()),
             Err(cause) => {
                 self.disconnect();
-                let text = format!(
-                    "messages received in advance could not be given back within {limit:?}"
-                );
+                let text = format!("prefetched messages could not be released within {limit:?}");
                 let error = Error::new(ErrorKind::Timeout, "close consumer", text);
                 Err(error.on(self.settings.group.as_str()).because(cause))
             }

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 /// Names a received message until its group gets it again. You can store its text and parse it
-/// later, and [`GroupAccess::ack`](crate::GroupAccess::ack) takes it in any program.
+/// later, and [`GroupAccess::ack`](crate::GroupAccess::ack) takes it in any application.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReceiptHandle {
     pub(crate) broker: Arc<str>,

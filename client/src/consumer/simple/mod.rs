@@ -119,7 +119,7 @@ impl SimpleConsumerBuilder {
     }
 
     /// Calls this listener for messages that the group cannot get: they expired before they were
-    /// received, or are damaged on the broker's disk. The listener must not block. Default: they
+    /// received, or are corrupt on the broker's disk. The listener must not block. Default: they
     /// are logged.
     pub fn on_missed(
         mut self,
@@ -129,7 +129,7 @@ impl SimpleConsumerBuilder {
         self
     }
 
-    /// Starts the consumer. The group then has begun on every shard that answers.
+    /// Starts the consumer. The group then has begun on every shard that responds.
     pub async fn build(self) -> Result<SimpleConsumer> {
         let subscriptions = check(&self.group, &self.subscriptions)?;
         check_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
@@ -173,11 +173,12 @@ impl SimpleConsumer {
         received::ack_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
     }
 
-    /// Gives messages back as if you had never received them: the group gets them again at once, and
-    /// this delivery does not count as an attempt. Returns a result for each, in the same order. Use
-    /// it for messages that you received in advance and did not begin to process. Brokers older than
-    /// this method count the attempt.
-    #[must_use = "a message that was not given back is delivered again when its invisible time is over"]
+    /// Releases messages as if you had never received them: the group gets them again at once, and
+    /// this delivery does not count as an attempt. Returns a result for each, in the same order.
+    /// Use it for messages that you received in advance and did not begin to process. Brokers older
+    /// than this method count the attempt.
+    #[must_use = "a message that was not released is delivered again when its invisible time is \
+                  over"]
     pub async fn give_back(&self, messages: impl IntoIterator<Item = Received>) -> Vec<Result<()>> {
         received::give_back_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
     }

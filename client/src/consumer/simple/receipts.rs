@@ -98,7 +98,7 @@ impl Receipts {
         let (changed, is_certain) =
             self.change_all(operation, line, &[receipt], Change::Hide(invisible_ms)).await?;
         let Some(changed) = changed.first() else {
-            return Err(Error::protocol(operation, "the answer names no receipt"));
+            return Err(Error::protocol(operation, "the response names no receipt"));
         };
         outcome(operation, changed.status(), is_certain)?;
         Ok(Receipt::new(receipt.topic(), receipt.queue(), receipt.offset(), changed.nonce()))
@@ -197,7 +197,7 @@ fn take(lines: &Mutex<HashMap<Line, Waiting>>, line: &Line) -> Option<Waiting> {
 }
 
 /// For errors of messages that are given back.
-const GIVE_BACK: &str = "give back";
+const GIVE_BACK: &str = "release";
 
 /// For errors of acknowledgements.
 const ACKNOWLEDGE: &str = "acknowledge";
@@ -264,7 +264,7 @@ impl Tries {
     /// Runs one attempt, which ends at the deadline.
     async fn within<T>(&self, asked: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::time::timeout_at(self.deadline, asked).await.unwrap_or_else(|cause| {
-            let text = "the broker did not answer in time; the request may have been executed";
+            let text = "the broker did not respond in time; the request may have been executed";
             Err(Error::new(ErrorKind::Unknown, self.operation, text).because(cause))
         })
     }

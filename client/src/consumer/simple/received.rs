@@ -76,8 +76,8 @@ impl Received {
         Ok(())
     }
 
-    /// Gives the message back. The group gets it again after this time, as the next attempt: up to
-    /// 12 h.
+    /// Rejects (nacks) the message. The group gets it again after this time, as the next attempt:
+    /// up to 12 h.
     pub async fn retry_after(self, time: Duration) -> Result<()> {
         let invisible_ms = check_time("retry", time, 0)?;
         let receipts = &self.engine.receipts;
@@ -87,7 +87,7 @@ impl Received {
         done
     }
 
-    /// Gives the message back as if you had never received it: the group gets it again at once, and
+    /// Releases the message as if you had never received it: the group gets it again at once, and
     /// this delivery does not count as an attempt. Use it for messages that you did not begin to
     /// process. Brokers older than this method count the attempt.
     pub async fn give_back(self) -> Result<()> {

@@ -161,7 +161,7 @@ pub(super) async fn subscription(call: &Call) -> Answered {
 /// Passes a question on to a client, and its answer back.
 async fn pass_on(link: &Link, code: i32, fields: Fields, body: &[u8]) -> Answered {
     let Some(frame) = link.ask(code, fields, body, CLIENT_LIMIT).await else {
-        let text = format!("the client {} did not answer within {CLIENT_LIMIT:?}", link.peer);
+        let text = format!("the client {} did not respond within {CLIENT_LIMIT:?}", link.peer);
         return Err(Refusal::new(answer::CONSUMER_SILENT, text));
     };
     let (header, body) = (frame.header, frame.body);

@@ -75,7 +75,7 @@ pub(super) async fn numbers(call: &Call) -> Answered {
     let (name, topic) = (fields.text("statsName")?, fields.text("statsKey")?);
     if name != TOPIC_PUT_NUMS {
         // Tools take this as 0.
-        let text = format!("brokers do not count {name}: they have other figures at /metrics");
+        let text = format!("brokers do not collect {name}: see /metrics for their statistics");
         return Err(Refusal::new(answer::SYSTEM_ERROR, text));
     }
     let (broker, admin) = (call.broker().await?, &call.agent().admin);

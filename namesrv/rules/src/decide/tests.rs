@@ -155,7 +155,7 @@ fn a_replaced_disk_and_an_old_copy_of_a_disk_do_not_count() {
     promise(&mut set, 1, Promise { id: 99, ..said(1, 1, 900) }).unwrap();
     promise(&mut set, 2, said(2, 0, 900)).unwrap();
     promise(&mut set, 3, Promise { outdated: true, ..said(3, 1, 900) }).unwrap();
-    refused(choose(&mut set, &[1, 2, 3]).map(|_| ()), "no replica that can lead");
+    refused(choose(&mut set, &[1, 2, 3]).map(|_| ()), "no replica that can be the master");
     assert_eq!(set.in_sync.len(), 4, "the old disks may come back");
     set.register(&Registration { run: 2, ..broker(1, false) }).unwrap();
     promise(&mut set, 1, said(1, 1, 5)).unwrap();
@@ -192,7 +192,7 @@ fn a_master_that_leaves_is_replaced_and_stays_in_sync() {
     let mut set = led_by_0(&[1]);
     call(&mut set, Some(0)).unwrap();
     promise(&mut set, 0, said(0, 1, 90)).unwrap();
-    refused(choose(&mut set, &[0]).map(|_| ()), "no replica that can lead");
+    refused(choose(&mut set, &[0]).map(|_| ()), "no replica that can be the master");
     promise(&mut set, 1, said(1, 1, 80)).unwrap();
     assert_eq!(choose(&mut set, &[0, 1]), Ok(1));
     assert!(set.in_sync.keys().eq(&[0, 1]));
@@ -203,7 +203,7 @@ fn an_operator_chooses_and_may_accept_a_loss() {
     let mut set = led_by_0(&[1]);
     set.register(&broker(2, false)).unwrap();
     refused(fail_over(&mut set, Some(7), true), "no replica 7");
-    refused(fail_over(&mut set, Some(0), false), "leads already");
+    refused(fail_over(&mut set, Some(0), false), "already the master");
     refused(fail_over(&mut set, Some(2), false), "--accept-loss");
     fail_over(&mut set, Some(1), false).unwrap();
     promise(&mut set, 0, said(0, 1, 90)).unwrap();
@@ -260,7 +260,7 @@ fn what_a_master_did_alone_is_taken_over() {
     refused(choose(&mut set, &[1]).map(|_| ()), "ask for its entry");
     refused(set.apply(&alone), "ask for its entry");
     let not_master = Command::Alone { epoch: 2, led: 3, number: 1, id: 11, run: 1 };
-    refused(set.apply(&not_master), "cannot have led");
+    refused(set.apply(&not_master), "cannot have been the sole master");
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn late_requests_and_impossible_changes_are_refused_and_change_nothing() {
     let mut set = led_by_0(&[1]);
     let before = set.clone();
     let late = Command::Change { epoch: 1, version: 1, number: 1, id: 11, add: false };
-    refused(set.apply(&late), "the set is at epoch 1 and version 2");
+    refused(set.apply(&late), "the replica set is at epoch 1 and version 2");
     refused(change(&mut set, 0, false), "is the master");
     refused(change(&mut set, 1, true), "already");
     refused(change(&mut set, 2, false), "not in the in-sync set");

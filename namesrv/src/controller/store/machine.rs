@@ -45,7 +45,7 @@ impl Machine {
             state.install(meta, data.clone())?;
         }
         if state.applied < purged {
-            let text = format!("{} is missing, older than the log, or damaged", path.display());
+            let text = format!("{} is missing, older than the log, or corrupt", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let (changes, _) = watch::channel(());

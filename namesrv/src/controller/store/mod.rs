@@ -44,12 +44,12 @@ pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<Directory> {
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("{} is in use by another name server", path.display()))?;
     let (file, log) = (path.join("identity"), path.join("log"));
-    let remedy = "move the directory away, and start this name server with a --controller \
-                  number that was never used";
+    let remedy = "move the directory aside, and start this name server with a --controller number \
+                  that was never used";
     let known = records::read(&file)?.records;
     let Some(known) = known.first() else {
         let is_new = records::read(&log)?.records.is_empty();
-        ensure!(is_new, "{} is missing or damaged, but there is a log: {remedy}", file.display());
+        ensure!(is_new, "{} is missing or corrupt, but there is a log: {remedy}", file.display());
         // The log is there first: an identity without it means that votes are lost.
         Records::replace(&log, &[])?;
         let identity = Identity { node, disk };

@@ -322,8 +322,9 @@ pub(crate) fn check_first_block(
             return Ok(());
         }
         let what = format!(
-            "it belongs to shard {} of another log ({:016x}), not to shard {shard} of this one ({log_id:016x}); \
-             put the right file in its place from a copy, or give the broker another data directory",
+            "it belongs to shard {} of another log ({:016x}), not to shard {shard} of this one \
+             ({log_id:016x}); restore the correct file from a backup, or give the broker another \
+             data directory",
             header.shard, header.log_id
         );
         return Err(OpenError::Foreign { base, what });
