@@ -263,7 +263,7 @@ fn only_a_new_topic_can_keep_the_latest_of_each_key() {
     let text = create(&mut desk, "sessions", &plain).unwrap_err();
     assert!(text.contains("latest per key on (not off)"), "{text}");
     let text = alter(&mut desk, "orders", &settings(2)).unwrap_err();
-    assert!(text.contains("only a new topic"), "{text}");
+    assert!(text.contains("only be enabled when a topic is created"), "{text}");
     // As clients change it that do not know the setting.
     assert_eq!(alter(&mut desk, "sessions", &TopicArgs { retention_ms: 5, ..plain }), Ok(true));
     let text = alter(&mut desk, "sessions", &settings(3)).unwrap_err();

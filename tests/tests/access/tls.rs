@@ -181,12 +181,15 @@ fn each_mistake_has_an_error_that_says_what_to_do() {
         refused(connect(at, other.trusted()).await, &["not trusted here", "RINGMQ_TLS_CA"]);
         let elsewhere = made.known().server_name("elsewhere");
         refused(connect(at, elsewhere).await, &["not for elsewhere, but for", "localhost"]);
-        refused(connect(at, made.trusted()).await, &["wants a certificate", "RINGMQ_TLS_CERT"]);
+        refused(
+            connect(at, made.trusted()).await,
+            &["requires a client certificate", "RINGMQ_TLS_CERT"],
+        );
         let stranger = made.trusted();
         let stranger =
             stranger.client_certificate(other.path("client.pem"), other.path("client.key"));
         refused(connect(at, stranger).await, &["does not accept", "tls_client_ca"]);
-        refused(connect(at, None::<Tls>).await, &["only connections with TLS", "RINGMQ_TLS_CA"]);
+        refused(connect(at, None::<Tls>).await, &["only TLS connections", "RINGMQ_TLS_CA"]);
         refused(connect(plain.address(), made.trusted()).await, &["speaks no TLS", "tls_cert"]);
     });
     // Each is answered at once, and not tried until a limit is over.
@@ -216,7 +219,7 @@ fn a_client_without_tls_hears_it_from_the_broker() {
     let broker = made.broker(BrokerOptions::new("broker-a", &folder.path().join("data")), false);
     let broker = broker.start();
     let error = ringmq_tests::wire::Wire::connect(broker.address(), 0).unwrap_err().to_string();
-    assert!(error.contains("Denied") && error.contains("only connections with TLS"), "{error}");
+    assert!(error.contains("Denied") && error.contains("only TLS connections"), "{error}");
     let (http, mut answer) = (broker.value("http"), String::new());
     let mut stream = TcpStream::connect(http).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();

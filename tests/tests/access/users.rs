@@ -330,7 +330,7 @@ fn no_output_has_a_password() {
     let key = std::fs::read_to_string(cluster.site.folder().join("key")).unwrap();
     assert!(printed.contains("cluster_key_file"), "{printed}");
     let log = std::fs::read_to_string(log).unwrap();
-    assert!(log.contains("an authentication was refused"), "{log}");
+    assert!(log.contains("authentication failed"), "{log}");
     for text in [out, error, users, metrics, printed, log, audit] {
         assert!(!text.contains(MARKER) && !text.contains(key.trim()), "{text}");
     }

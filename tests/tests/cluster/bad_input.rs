@@ -189,7 +189,7 @@ fn unknown_topics_queues_and_groups() {
     let wrong = 1 - shard;
     let records = run(topic, 0, &[vec![1]]);
     wire.produce((topic, 0, wrong), &records, 1, Flush::Sync).unwrap();
-    refused(&wire.receive().unwrap(), Status::WrongShard, &["lives on shard"]);
+    refused(&wire.receive().unwrap(), Status::WrongShard, &["is on shard"]);
 
     let answer = wire
         .call(Opcode::CommitOffsets, shard, &[], |fbb| {

@@ -195,7 +195,7 @@ fn a_web_server_without_a_usable_answer_changes_nothing_and_is_logged_once() {
         web.answer(answer);
         // The log says it of the follower, too.
         if number == 0 {
-            while !line.contains("the known name servers stay in use: it answers 503") {
+            while !line.contains("the known name servers stay in use: it returned 503") {
                 line.clear();
                 assert!(log.read_line(&mut line).unwrap() > 0, "it ended");
             }

@@ -104,7 +104,7 @@ fn changes_reach_brokers_that_were_away_frozen_or_are_new() {
     let (code, _, error) = operator.run(&["topic", "create", "late"]);
     kill_process(pid, Signal::CONT).unwrap();
     assert_eq!(code, Some(5), "{error}");
-    assert!(error.contains("done on a, c; b did not answer"), "{error}");
+    assert!(error.contains("done on a, c; b did not respond"), "{error}");
     operator.until_topic("late", 3, None);
 
     // The new one alone knows the group's settings, too.
@@ -117,7 +117,7 @@ fn changes_reach_brokers_that_were_away_frozen_or_are_new() {
     let (code, _, error) = operator.run(&["cluster", "forget", "c"]);
     assert!(code != Some(0) && error.contains("broker c (id 0) is connected"), "{error}");
     let (code, _, error) = operator.run(&["cluster", "forget", "d"]);
-    assert!(code != Some(0) && error.contains("no broker d (id 0) is away"), "{error}");
+    assert!(code != Some(0) && error.contains("no broker d (id 0) is offline"), "{error}");
     assert_eq!(operator.run(&["cluster", "status"]).0, Some(5));
     operator.ok(&["cluster", "forget", "a"]);
     operator.ok(&["cluster", "forget", "b"]);

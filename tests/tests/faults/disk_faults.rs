@@ -394,7 +394,7 @@ fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     trouble.wait();
     let says = |text: &str| broker.http("/readyz").1.contains(text);
-    eventually("/readyz says why", || says("did not answer within 1000 ms"));
+    eventually("/readyz says why", || says("did not respond within 1000 ms"));
     load.wait_for_queues(&good, 50);
     load.verify(broker.address());
     let begun = Instant::now();
@@ -515,7 +515,7 @@ fn a_segment_whose_making_hangs_stops_its_shard_only() {
     let trouble = host.disk.hold(Which::new(Operation::Make, NEW));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     let says = |text: &str| broker.http("/readyz").1.contains(text);
-    eventually("/readyz says why", || says("did not answer within 1000 ms"));
+    eventually("/readyz says why", || says("did not respond within 1000 ms"));
     load.wait_for_queues(&good, 50);
     load.verify(broker.address());
     broker.ask_to_stop();

@@ -156,8 +156,9 @@ fn a_disk_without_room_for_a_segment_refuses_and_goes_on_when_there_is_some() {
         let answer = wire.receive().unwrap();
         assert!(matches!(answer.status, Status::DiskFull | Status::Ok), "{}", answer.status);
         let text = answer.refusal();
-        let says_why = ["No space left", "are to stay free"].iter().any(|why| text.contains(why));
-        text.contains("next file of its log") && says_why
+        let says_why =
+            ["No space left", "minimum free space is"].iter().any(|why| text.contains(why));
+        text.contains("next log segment") && says_why
     });
     load.verify(broker.address());
     assert_eq!(broker.metric("ringmq_ready"), 1.0);

@@ -152,7 +152,7 @@ fn a_filling_disk_refuses_writes_and_takes_them_again() {
     eventually("writes are refused", || {
         let answer = send();
         let full = answer.status == Status::DiskFull;
-        assert!(!full || answer.refusal().contains("watermark"), "{}", answer.refusal());
+        assert!(!full || answer.refusal().contains("below its minimum"), "{}", answer.refusal());
         full
     });
     assert!(!wire.fetch(target, 0, 0).unwrap().bodies.is_empty(), "reads go on");

@@ -376,7 +376,7 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
         good.send(PULL, &pull_fields(), b"");
     }
     let (_, busy) = good.read().unwrap();
-    assert!(busy.code == 2 && busy.remark.contains("2 requests under way"), "{busy:?}");
+    assert!(busy.code == 2 && busy.remark.contains("2 requests in flight"), "{busy:?}");
     let mut others: Vec<Remoting> = (0..2).map(|_| connect(&site)).collect();
     assert_eq!(others[1].call(105, &[("topic", "t")], b"").code, 0);
     assert!(connect(&site).read().is_none(), "a fourth connection");

@@ -41,7 +41,7 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
     let mut site = site.stop_and_restart();
     eventually("it is not ready", || site.broker().http("/readyz").0 == 503);
     let (_, why) = site.broker().http("/readyz");
-    assert!(why.contains("refuses messages") && why.contains("watermark"), "{why}");
+    assert!(why.contains("refuses messages") && why.contains("minimum free space"), "{why}");
     assert_eq!(site.broker().http("/healthz").0, 200, "a restart makes no room");
     let metric = |name| site.broker().metric(name);
     assert!(metric("ringmq_disk_free_bytes") < metric("ringmq_disk_watermark_bytes"));

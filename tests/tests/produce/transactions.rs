@@ -99,7 +99,7 @@ fn transactions_need_a_producer_that_can_be_asked() {
         let delayed = Message::new("orders", "x").deliver_after(Duration::from_secs(9));
         assert_eq!(producer.begin(delayed).await.unwrap_err().kind(), ErrorKind::Invalid);
         let error = producer.begin(Message::new("orders", "x")).await.unwrap_err();
-        assert!(error.to_string().contains("orders takes no"), "{error}");
+        assert!(error.to_string().contains("orders does not accept transactional"), "{error}");
     });
     site.end();
 }

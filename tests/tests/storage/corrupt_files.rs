@@ -119,7 +119,7 @@ fn damage_in_a_segment_costs_what_lies_there_and_is_reported() {
     // A consumer gets everything else, and says what it passed over.
     let said = says_while_reading(&left, queue, whole.places.len() as u64);
     let place = format!("queue=orders/broker-a/{queue} from=50 to=51");
-    let damaged = "these messages are damaged on the broker's disk, and are left out";
+    let damaged = "these messages are corrupt on the broker's disk, and are skipped";
     assert!(said.lines().any(|l| l.contains(damaged) && l.contains(&place)), "{place}: {said}");
     let got = consume(left.site.addresses[0], "readers", "orders", move |got| got.len() >= there);
     assert!(missing.iter().all(|place| !got.contains_key(place)), "{missing:?}");
