@@ -2,6 +2,7 @@
 
 use crate::access::configured;
 use crate::admin::Admin;
+use crate::boxed::BoxFuture;
 use crate::connection::{Actor, PingInterval};
 use crate::consumer::{
     GroupAccess, PullConsumerBuilder, PushConsumerBuilder, SimpleConsumerBuilder,
@@ -98,14 +99,16 @@ impl ClientInner {
 
 impl ClientInner {
     /// Closes all producers and consumers.
-    async fn close_opened(&self, limit: Duration) -> Result<()> {
-        let opened: Vec<Arc<dyn Closing>> = {
-            let mut opened = self.opened.lock().expect("nothing panics with it locked");
-            opened.drain(..).filter_map(|closing| closing.upgrade()).collect()
-        };
-        let closing = opened.into_iter().map(|opened| opened.close_within(limit));
-        let closed = futures_util::future::join_all(closing).await;
-        closed.into_iter().collect()
+    fn close_opened(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let opened: Vec<Arc<dyn Closing>> = {
+                let mut opened = self.opened.lock().expect("nothing panics with it locked");
+                opened.drain(..).filter_map(|closing| closing.upgrade()).collect()
+            };
+            let closing = opened.into_iter().map(|opened| opened.close_within(limit));
+            let closed = futures_util::future::join_all(closing).await;
+            closed.into_iter().collect()
+        })
     }
 }
 
@@ -350,41 +353,59 @@ impl ClientBuilder {
 
     /// Connects to the name servers. Retries until one of them responds, or the limit is over.
     pub async fn connect(self) -> Result<Client> {
-        let ping = PingInterval::new(self.ping_interval)?;
-        #[cfg(feature = "tls")]
-        let tls = self.tls.as_ref().map(Tls::connector).transpose()?;
-        #[cfg(not(feature = "tls"))]
-        let tls = None;
-        let mut limit = self.connect_timeout;
-        let named = Named::read(&self.name_servers, self.connect_timeout, self.name_server_poll)?;
-        let (servers, endpoint) = match named {
-            Named::Addresses(servers) => (servers, None),
-            Named::Endpoint(mut endpoint) => {
-                let begun = Instant::now();
-                let servers = first_answer(&mut endpoint, limit).await?;
-                limit = limit.saturating_sub(begun.elapsed());
-                (servers, Some(endpoint))
-            }
-        };
-        let trace = Trace::start(self.trace, &self)?;
-        let credentials = match &self.credentials {
-            Some(credentials) => Some(credentials.clone()),
-            None => configured()?,
-        };
-        let secured = (tls, credentials);
-        let pool = Arc::new(Pool::new(self.name.clone(), self.connect_timeout, ping, secured));
-        let routes = Arc::new(Routes::new(servers, Arc::clone(&pool), self.request_timeout));
-        let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&routes).follow_all(endpoint));
-        tasks.spawn(Arc::clone(&routes).find_lost_brokers());
-        tasks.spawn(keep_registered(Arc::clone(&pool), self.request_timeout));
-        routes.connected(limit).await?;
-        let inboxes = Inboxes::new(Arc::clone(&pool), Arc::clone(&routes), self.request_timeout);
-        let (tasks, opened, creating) = (Mutex::new(tasks), Mutex::default(), Default::default());
-        let settings = self;
-        let owner = None;
-        let inner =
-            ClientInner { settings, pool, routes, tasks, opened, inboxes, creating, trace, owner };
-        Ok(Client { inner: Arc::new(inner) })
+        self.open().await
+    }
+
+    fn open(self) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            let ping = PingInterval::new(self.ping_interval)?;
+            #[cfg(feature = "tls")]
+            let tls = self.tls.as_ref().map(Tls::connector).transpose()?;
+            #[cfg(not(feature = "tls"))]
+            let tls = None;
+            let mut limit = self.connect_timeout;
+            let named =
+                Named::read(&self.name_servers, self.connect_timeout, self.name_server_poll)?;
+            let (servers, endpoint) = match named {
+                Named::Addresses(servers) => (servers, None),
+                Named::Endpoint(mut endpoint) => {
+                    let begun = Instant::now();
+                    let servers = first_answer(&mut endpoint, limit).await?;
+                    limit = limit.saturating_sub(begun.elapsed());
+                    (servers, Some(endpoint))
+                }
+            };
+            let trace = Trace::start(self.trace, &self)?;
+            let credentials = match &self.credentials {
+                Some(credentials) => Some(credentials.clone()),
+                None => configured()?,
+            };
+            let secured = (tls, credentials);
+            let pool = Arc::new(Pool::new(self.name.clone(), self.connect_timeout, ping, secured));
+            let routes = Arc::new(Routes::new(servers, Arc::clone(&pool), self.request_timeout));
+            let mut tasks = JoinSet::new();
+            tasks.spawn(Arc::clone(&routes).follow_all(endpoint));
+            tasks.spawn(Arc::clone(&routes).find_lost_brokers());
+            tasks.spawn(keep_registered(Arc::clone(&pool), self.request_timeout));
+            routes.connected(limit).await?;
+            let inboxes =
+                Inboxes::new(Arc::clone(&pool), Arc::clone(&routes), self.request_timeout);
+            let (tasks, opened, creating) =
+                (Mutex::new(tasks), Mutex::default(), Default::default());
+            let settings = self;
+            let owner = None;
+            let inner = ClientInner {
+                settings,
+                pool,
+                routes,
+                tasks,
+                opened,
+                inboxes,
+                creating,
+                trace,
+                owner,
+            };
+            Ok(Client { inner: Arc::new(inner) })
+        })
     }
 }

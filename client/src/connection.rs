@@ -57,6 +57,17 @@ pub(crate) type Done = Box<dyn FnOnce(Result<Answer>) + Send>;
 /// Builder of a request's table.
 pub(crate) type Tables = FlatBufferBuilder<'static>;
 
+/// Writes the table of a request, whatever its type is. Code that takes it is compiled once, and not
+/// for each request.
+pub(crate) type Build<'a> = &'a (dyn Fn(&mut Tables) -> WIPOffset<()> + Sync);
+
+/// Makes a closure for a [`Build`].
+pub(crate) fn untyped<T>(
+    build: impl Fn(&mut Tables) -> WIPOffset<T>,
+) -> impl Fn(&mut Tables) -> WIPOffset<()> {
+    move |fbb| WIPOffset::new(build(fbb).value())
+}
+
 /// Header of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Request {
@@ -236,29 +247,19 @@ impl Line {
         run: &Bytes,
         build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
     ) -> Result<Answer> {
-        match tokio::time::timeout(limit, self.call_unlimited((request, acts_for), run, build))
-            .await
-        {
-            Ok(answer) => answer,
-            Err(cause) => {
-                let text = format!("no response within {limit:?}");
-                let error = Error::new(ErrorKind::Unknown, request.operation, text);
-                Err(error.on(&*self.address).because(cause))
-            }
-        }
+        self.begin((request, acts_for), run, build)?.answer_within(limit).await
     }
 
-    async fn call_unlimited<T>(
+    /// Sends a request. Its answer is forgotten when the result is dropped.
+    fn begin<T>(
         &self,
         (request, acts_for): (Request, Option<&Arc<Actor>>),
         run: &Bytes,
         build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
-    ) -> Result<Answer> {
-        let (answered, answer) = oneshot::channel();
-        let done: Done = Box::new(move |answer| drop(answered.send(answer)));
+    ) -> Result<Call<'_>> {
+        let (done, answer) = answer_channel();
         let correlation = self.start(request, acts_for, build, run, Some(done), false)?;
-        let _forget = Forget { connection: self, correlation };
-        answer.await.unwrap_or_else(|_| Err(Error::closed(request.operation).on(&*self.address)))
+        Ok(Call { connection: self, correlation, operation: request.operation, answer })
     }
 
     /// Sends a request. `done` is called with its answer, unless this function fails. With
@@ -268,6 +269,23 @@ impl Line {
         request: Request,
         acts_for: Option<&Arc<Actor>>,
         build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
+        run: &Bytes,
+        done: Option<Done>,
+        corked: bool,
+    ) -> Result<u64> {
+        let mut build = Some(build);
+        let mut build_once = |fbb: &mut Tables| {
+            let build = build.take().expect("a frame has one table");
+            WIPOffset::new(build(fbb).value())
+        };
+        self.start_untyped(request, acts_for, &mut build_once, run, done, corked)
+    }
+
+    fn start_untyped(
+        &self,
+        request: Request,
+        acts_for: Option<&Arc<Actor>>,
+        build: &mut dyn FnMut(&mut Tables) -> WIPOffset<()>,
         run: &Bytes,
         done: Option<Done>,
         corked: bool,
@@ -424,13 +442,36 @@ impl State {
     }
 }
 
-/// Removes a waiter when its call is dropped.
-struct Forget<'a> {
-    connection: &'a Line,
-    correlation: u64,
+fn answer_channel() -> (Done, oneshot::Receiver<Result<Answer>>) {
+    let (answered, answer) = oneshot::channel();
+    (Box::new(move |answer| drop(answered.send(answer))), answer)
 }
 
-impl Drop for Forget<'_> {
+/// A request in flight. Its waiter is removed when this is dropped.
+struct Call<'a> {
+    connection: &'a Line,
+    correlation: u64,
+    operation: &'static str,
+    answer: oneshot::Receiver<Result<Answer>>,
+}
+
+impl Call<'_> {
+    async fn answer(mut self) -> Result<Answer> {
+        let answer = (&mut self.answer).await;
+        answer.unwrap_or_else(|_| Err(Error::closed(self.operation).on(&*self.connection.address)))
+    }
+
+    async fn answer_within(self, limit: Duration) -> Result<Answer> {
+        let (connection, operation) = (self.connection, self.operation);
+        tokio::time::timeout(limit, self.answer()).await.unwrap_or_else(|cause| {
+            let text = format!("no response within {limit:?}");
+            let error = Error::new(ErrorKind::Unknown, operation, text);
+            Err(error.on(&*connection.address).because(cause))
+        })
+    }
+}
+
+impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.connection.forget(self.correlation);
     }

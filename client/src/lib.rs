@@ -117,6 +117,7 @@ pub mod access;
 mod admin;
 #[cfg(feature = "blocking")]
 pub mod blocking;
+mod boxed;
 mod client;
 mod clock;
 mod compression;

@@ -13,6 +13,7 @@
 //! - a working connection is replaced by one to another address only after the broker has answered
 //!   there.
 
+use crate::boxed::BoxFuture;
 use crate::connection::{Actor, Connection, Connector, Identity, Opening, PingInterval};
 use crate::error::{Error, ErrorKind, Result};
 use crate::registration::Registrations;
@@ -309,38 +310,40 @@ impl Shared {
         self.open_with(broker, slave, self.opening(shard)).await
     }
 
-    async fn open_with(
-        &self,
-        broker: &Arc<str>,
+    fn open_with<'a>(
+        &'a self,
+        broker: &'a Arc<str>,
         slave: u32,
         opening: Opening,
-    ) -> Result<Arc<Connection>> {
-        let mut moves = self.moves.subscribe();
-        loop {
-            moves.mark_unchanged();
-            let Some(Located { cluster, address }) = self.located(broker, slave) else {
-                let text = "the name servers have not named this broker";
-                return Err(Error::new(ErrorKind::Unreachable, "connect", text).on(&**broker));
-            };
-            let mut opening = opening.clone();
-            opening.expected =
-                Some(Identity { cluster, broker: Arc::clone(broker), broker_id: slave });
-            let moved = async {
-                while self.located(broker, slave).is_some_and(|now| now.address == address) {
-                    // The sender lives as long as `self`.
-                    let _ = moves.changed().await;
-                }
-            };
-            tokio::select! {
-                opened = Connection::open(Arc::clone(&address), opening) => {
-                    if opened.is_err() {
-                        self.not_found.notify_one();
+    ) -> BoxFuture<'a, Result<Arc<Connection>>> {
+        Box::pin(async move {
+            let mut moves = self.moves.subscribe();
+            loop {
+                moves.mark_unchanged();
+                let Some(Located { cluster, address }) = self.located(broker, slave) else {
+                    let text = "the name servers have not named this broker";
+                    return Err(Error::new(ErrorKind::Unreachable, "connect", text).on(&**broker));
+                };
+                let mut opening = opening.clone();
+                opening.expected =
+                    Some(Identity { cluster, broker: Arc::clone(broker), broker_id: slave });
+                let moved = async {
+                    while self.located(broker, slave).is_some_and(|now| now.address == address) {
+                        // The sender lives as long as `self`.
+                        let _ = moves.changed().await;
                     }
-                    return opened;
+                };
+                tokio::select! {
+                    opened = Connection::open(Arc::clone(&address), opening) => {
+                        if opened.is_err() {
+                            self.not_found.notify_one();
+                        }
+                        return opened;
+                    }
+                    () = moved => {}
                 }
-                () = moved => {}
             }
-        }
+        })
     }
 
     /// Whether a connection leads to the known address of its broker.

@@ -7,6 +7,7 @@ use crate::gateway::{Gateway, Listening, Port};
 use crate::{amqp, connection, grpc, metrics, mqtt, register, sharing};
 use anyhow::{Context, ensure};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,15 +79,17 @@ impl Running {
     }
 
     /// Closes all connections. Messages that clients sent before are stored.
-    pub async fn stop(mut self) -> ringmq::Result<()> {
-        let Gateway { mqtt, amqp, config, stopping, .. } = &*self.gateway;
-        stopping.send_replace(true);
-        tokio::join!(
-            mqtt.close(config.mqtt_drain_time, FAREWELL_LIMIT),
-            amqp.close(FAREWELL_LIMIT)
-        );
-        self.tasks.shutdown().await;
-        self.gateway.close(CLOSE_LIMIT).await
+    pub fn stop(mut self) -> BoxFuture<'static, ringmq::Result<()>> {
+        Box::pin(async move {
+            let Gateway { mqtt, amqp, config, stopping, .. } = &*self.gateway;
+            stopping.send_replace(true);
+            tokio::join!(
+                mqtt.close(config.mqtt_drain_time, FAREWELL_LIMIT),
+                amqp.close(FAREWELL_LIMIT)
+            );
+            self.tasks.shutdown().await;
+            self.gateway.close(CLOSE_LIMIT).await
+        })
     }
 }
 
@@ -98,98 +101,102 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 }
 
 /// Connects to the cluster, listens, and serves clients in the background.
-pub async fn start(config: Config) -> anyhow::Result<Running> {
-    let listen = config.listen;
-    ensure!(
-        listen.ip().is_loopback() || config.insecure,
-        "anyone on the network could read what clients send to {listen}, and use it if access is \
+///
+/// The future is boxed, so that the server is compiled in this crate and not in each caller.
+pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
+    Box::pin(async move {
+        let listen = config.listen;
+        ensure!(
+            listen.ip().is_loopback() || config.insecure,
+            "anyone on the network could read what clients send to {listen}, and use it if access is \
          off: listen on 127.0.0.1, or add --insecure if the network is trusted"
-    );
-    ensure!(
-        config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
-        "mqtt_checkpoint_interval is at least {CHECKPOINT_MIN:?}"
-    );
-    let listener = TcpListener::bind(listen)
-        .await
-        .with_context(|| format!("cannot listen on {listen}: choose another port, or 0 for any"))?;
-    let address = listener.local_addr()?;
-    let http = match config.http_listen {
-        Some(at) => Some(listen_on(at).await.with_context(|| {
-            format!("cannot listen on {at}: choose another http_listen, or off")
-        })?),
-        None => None,
-    };
-    let (open, opened) = mpsc::unbounded_channel();
-    let gateway = Gateway::connect(config, open.clone()).await?;
-    // The receiver is below.
-    let _ = open.send((listener, Port::Names));
-    let Config { grpc_port, mqtt_port, amqp_port, mqtt_tls_port, amqp_tls_port, .. } =
-        gateway.config;
-    if amqp_port.is_some() {
-        // Before clients see a part of what was decided.
-        finish_transactions(&gateway).await;
-    }
-    let has_certificate = !gateway.config.tls_certificate.is_empty();
-    let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
-    let mut addresses = [None; 5];
-    let ports = [
-        ("grpc_port", grpc_port, Port::Grpc),
-        ("mqtt_port", mqtt_port, Port::Mqtt { needs_tls: false }),
-        ("amqp_port", amqp_port, Port::Amqp { needs_tls: false }),
-        ("mqtt_tls_port", with_tls(mqtt_port, mqtt_tls_port), Port::Mqtt { needs_tls: true }),
-        ("amqp_tls_port", with_tls(amqp_port, amqp_tls_port), Port::Amqp { needs_tls: true }),
-    ];
-    for (found, (setting, number, port)) in addresses.iter_mut().zip(ports) {
-        let Some(number) = number else { continue };
-        let at = SocketAddr::new(listen.ip(), number);
-        match listen_on(at).await {
-            Ok((listener, address)) => {
-                *found = Some(address);
-                let _ = open.send((listener, port));
-            }
-            // The others do not need it.
-            Err(error) => {
-                tracing::warn!(%error, %at, "clients cannot connect: choose another {setting}")
+        );
+        ensure!(
+            config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
+            "mqtt_checkpoint_interval is at least {CHECKPOINT_MIN:?}"
+        );
+        let listener = TcpListener::bind(listen).await.with_context(|| {
+            format!("cannot listen on {listen}: choose another port, or 0 for any")
+        })?;
+        let address = listener.local_addr()?;
+        let http = match config.http_listen {
+            Some(at) => Some(listen_on(at).await.with_context(|| {
+                format!("cannot listen on {at}: choose another http_listen, or off")
+            })?),
+            None => None,
+        };
+        let (open, opened) = mpsc::unbounded_channel();
+        let gateway = Gateway::connect(config, open.clone()).await?;
+        // The receiver is below.
+        let _ = open.send((listener, Port::Names));
+        let Config { grpc_port, mqtt_port, amqp_port, mqtt_tls_port, amqp_tls_port, .. } =
+            gateway.config;
+        if amqp_port.is_some() {
+            // Before clients see a part of what was decided.
+            finish_transactions(&gateway).await;
+        }
+        let has_certificate = !gateway.config.tls_certificate.is_empty();
+        let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
+        let mut addresses = [None; 5];
+        let ports = [
+            ("grpc_port", grpc_port, Port::Grpc),
+            ("mqtt_port", mqtt_port, Port::Mqtt { needs_tls: false }),
+            ("amqp_port", amqp_port, Port::Amqp { needs_tls: false }),
+            ("mqtt_tls_port", with_tls(mqtt_port, mqtt_tls_port), Port::Mqtt { needs_tls: true }),
+            ("amqp_tls_port", with_tls(amqp_port, amqp_tls_port), Port::Amqp { needs_tls: true }),
+        ];
+        for (found, (setting, number, port)) in addresses.iter_mut().zip(ports) {
+            let Some(number) = number else { continue };
+            let at = SocketAddr::new(listen.ip(), number);
+            match listen_on(at).await {
+                Ok((listener, address)) => {
+                    *found = Some(address);
+                    let _ = open.send((listener, port));
+                }
+                // The others do not need it.
+                Err(error) => {
+                    tracing::warn!(%error, %at, "clients cannot connect: choose another {setting}")
+                }
             }
         }
-    }
-    let [grpc_address, mqtt_address, amqp_address, tls_addresses @ ..] = addresses;
-    let mut tasks = JoinSet::new();
-    tasks.spawn(accept_all(Arc::clone(&gateway), opened));
-    tasks.spawn(look_after(Arc::clone(&gateway)));
-    tasks.spawn(sharing::keep(Arc::clone(&gateway)));
-    if mqtt_port.is_some() {
-        tasks.spawn(mqtt::watch_gateways(Arc::clone(&gateway)));
-        tasks.spawn(mqtt::look_after(Arc::clone(&gateway)));
-    }
-    let holding = Arc::clone(&gateway);
-    tasks.spawn(async move { holding.held.look_after(&holding).await });
-    if gateway.config.register {
-        let gateway = Arc::clone(&gateway);
-        tasks.spawn(async move {
-            tokio::select! {
-                () = register::keep(Arc::clone(&gateway), address) => {}
-                () = gateway.stops() => {}
-            }
-        });
-    }
-    let http_address = http.as_ref().map(|(_, address)| *address);
-    if let Some((listener, _)) = http {
-        tasks.spawn(metrics::serve(
-            listener,
-            Arc::clone(&gateway.figures),
-            gateway.stopping.subscribe(),
-        ));
-    }
-    Ok(Running {
-        address,
-        grpc_address,
-        mqtt_address,
-        amqp_address,
-        tls_addresses,
-        http_address,
-        gateway,
-        tasks,
+        let [grpc_address, mqtt_address, amqp_address, tls_addresses @ ..] = addresses;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(accept_all(Arc::clone(&gateway), opened));
+        tasks.spawn(look_after(Arc::clone(&gateway)));
+        tasks.spawn(sharing::keep(Arc::clone(&gateway)));
+        if mqtt_port.is_some() {
+            tasks.spawn(mqtt::watch_gateways(Arc::clone(&gateway)));
+            tasks.spawn(mqtt::look_after(Arc::clone(&gateway)));
+        }
+        let holding = Arc::clone(&gateway);
+        tasks.spawn(async move { holding.held.look_after(&holding).await });
+        if gateway.config.register {
+            let gateway = Arc::clone(&gateway);
+            tasks.spawn(async move {
+                tokio::select! {
+                    () = register::keep(Arc::clone(&gateway), address) => {}
+                    () = gateway.stops() => {}
+                }
+            });
+        }
+        let http_address = http.as_ref().map(|(_, address)| *address);
+        if let Some((listener, _)) = http {
+            tasks.spawn(metrics::serve(
+                listener,
+                Arc::clone(&gateway.figures),
+                gateway.stopping.subscribe(),
+            ));
+        }
+        Ok(Running {
+            address,
+            grpc_address,
+            mqtt_address,
+            amqp_address,
+            tls_addresses,
+            http_address,
+            gateway,
+            tasks,
+        })
     })
 }
 

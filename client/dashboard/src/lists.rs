@@ -2,6 +2,7 @@
 //! left out: they need two looks.
 
 use crate::cluster::Looker;
+use futures_util::future::BoxFuture;
 use ringmq::{Admin, MessageType};
 use std::time::Duration;
 
@@ -50,30 +51,34 @@ pub struct TopicFigures {
 }
 
 /// Returns what brokers say of all groups and topics that the user may see, each sorted by name.
-pub async fn list(admin: &Admin) -> ringmq::Result<(Vec<GroupFigures>, Vec<TopicFigures>)> {
-    // Whether a group is late is not asked here.
-    let seen = Looker::default().look(admin, true, Duration::MAX / 8).await?;
-    let groups = seen.groups.iter().map(|group| GroupFigures {
-        name: group.name.to_string(),
-        reads: group.topics.keys().cloned().collect(),
-        delays: group.delays(),
-        oldest: group.oldest,
-        waiting: group.waiting,
-        consumers: group.consumers.len() as u64,
-        retrying: group.retrying,
-        dead_letters: group.dead_letters,
-    });
-    let mut groups: Vec<GroupFigures> = groups.collect();
-    groups.sort_by(|a, b| a.name.cmp(&b.name));
-    let topics = seen.topics.into_iter().map(|topic| TopicFigures {
-        message_type: topic.message_type,
-        messages: topic.messages,
-        bytes: topic.bytes,
-        retention: topic.retention,
-        groups: topic.groups,
-        latest_per_key: topic.latest_per_key,
-        slowest: topic.slowest.map(|(group, delay)| (group.to_string(), delay)),
-        name: topic.name,
-    });
-    Ok((groups, topics.collect()))
+pub fn list(
+    admin: &Admin,
+) -> BoxFuture<'_, ringmq::Result<(Vec<GroupFigures>, Vec<TopicFigures>)>> {
+    Box::pin(async move {
+        // Whether a group is late is not asked here.
+        let seen = Looker::default().look(admin, true, Duration::MAX / 8).await?;
+        let groups = seen.groups.iter().map(|group| GroupFigures {
+            name: group.name.to_string(),
+            reads: group.topics.keys().cloned().collect(),
+            delays: group.delays(),
+            oldest: group.oldest,
+            waiting: group.waiting,
+            consumers: group.consumers.len() as u64,
+            retrying: group.retrying,
+            dead_letters: group.dead_letters,
+        });
+        let mut groups: Vec<GroupFigures> = groups.collect();
+        groups.sort_by(|a, b| a.name.cmp(&b.name));
+        let topics = seen.topics.into_iter().map(|topic| TopicFigures {
+            message_type: topic.message_type,
+            messages: topic.messages,
+            bytes: topic.bytes,
+            retention: topic.retention,
+            groups: topic.groups,
+            latest_per_key: topic.latest_per_key,
+            slowest: topic.slowest.map(|(group, delay)| (group.to_string(), delay)),
+            name: topic.name,
+        });
+        Ok((groups, topics.collect()))
+    })
 }

@@ -27,6 +27,7 @@ use axum::http::header::{
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use flate2::Compression;
+use futures_util::future::BoxFuture;
 use ringmq::Tls;
 use ringmq_service::Bounded;
 use ringmq_service::tls::{self, TlsFiles};
@@ -167,57 +168,61 @@ impl Running {
 }
 
 /// Listens, and serves in the background. The cluster may start later.
-pub async fn start(mut config: Config) -> anyhow::Result<Running> {
-    let listen = config.listen;
-    ensure!(
-        listen.ip().is_loopback() || config.insecure || config.certificate.is_some(),
-        "anyone on the network could read messages and passwords in transit to {listen}: listen \
+///
+/// The future is boxed, so that the server is compiled in this crate and not in each caller.
+pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
+    Box::pin(async move {
+        let listen = config.listen;
+        ensure!(
+            listen.ip().is_loopback() || config.insecure || config.certificate.is_some(),
+            "anyone on the network could read messages and passwords in transit to {listen}: listen \
          on 127.0.0.1, name a certificate with --https-cert and --https-key, or add --insecure if \
          the network is trusted"
-    );
-    ensure!(!config.late_after.is_zero(), "--late-after must be greater than 0");
-    ensure!(!config.idle.is_zero(), "--idle must be greater than 0");
-    ensure!(config.sessions_max > 0, "--sessions must be at least 1");
-    config.base_path = match config.base_path.trim_matches('/') {
-        "" => String::new(),
-        path => format!("/{path}"),
-    };
-    let tls = match config.certificate.clone() {
-        Some((cert, key)) => {
-            let files = TlsFiles { cert: Some(cert), key: Some(key), ..TlsFiles::default() };
-            tls::Tls::load(files).context("cannot serve HTTPS")?
+        );
+        ensure!(!config.late_after.is_zero(), "--late-after must be greater than 0");
+        ensure!(!config.idle.is_zero(), "--idle must be greater than 0");
+        ensure!(config.sessions_max > 0, "--sessions must be at least 1");
+        config.base_path = match config.base_path.trim_matches('/') {
+            "" => String::new(),
+            path => format!("/{path}"),
+        };
+        let tls = match config.certificate.clone() {
+            Some((cert, key)) => {
+                let files = TlsFiles { cert: Some(cert), key: Some(key), ..TlsFiles::default() };
+                tls::Tls::load(files).context("cannot serve HTTPS")?
+            }
+            None => None,
+        };
+        let listener = TcpListener::bind(listen).await.with_context(|| {
+            format!("cannot serve the dashboard on {listen}: choose another port, or 0 for any")
+        })?;
+        let address = listener.local_addr()?;
+        let idle = config.idle;
+        let app = Arc::new(App {
+            watch: Arc::new(Watch::new(config.login.clone(), None)),
+            config,
+            sessions: Sessions::new(),
+            cookie: format!("ringmq-session-{}", address.port()),
+            token: secret().into(),
+            undos: Undos::default(),
+        });
+        let mut tasks = JoinSet::new();
+        let watching = Arc::clone(&app);
+        tasks.spawn(async move { watching.watch.run(&watching.config).await });
+        let sweeping = Arc::clone(&app);
+        tasks.spawn(async move { sweeping.sessions.sweep(idle).await });
+        if let Some(tls) = tls.clone() {
+            tasks.spawn(async move { tls.follow().await });
         }
-        None => None,
-    };
-    let listener = TcpListener::bind(listen).await.with_context(|| {
-        format!("cannot serve the dashboard on {listen}: choose another port, or 0 for any")
-    })?;
-    let address = listener.local_addr()?;
-    let idle = config.idle;
-    let app = Arc::new(App {
-        watch: Arc::new(Watch::new(config.login.clone(), None)),
-        config,
-        sessions: Sessions::new(),
-        cookie: format!("ringmq-session-{}", address.port()),
-        token: secret().into(),
-        undos: Undos::default(),
-    });
-    let mut tasks = JoinSet::new();
-    let watching = Arc::clone(&app);
-    tasks.spawn(async move { watching.watch.run(&watching.config).await });
-    let sweeping = Arc::clone(&app);
-    tasks.spawn(async move { sweeping.sessions.sweep(idle).await });
-    if let Some(tls) = tls.clone() {
-        tasks.spawn(async move { tls.follow().await });
-    }
-    let is_encrypted = tls.is_some();
-    let router = Router::new().fallback(serve).with_state(app);
-    tasks.spawn(async move {
-        if let Err(error) = axum::serve(Bounded::new(listener, tls), router).await {
-            tracing::error!(%error, "the dashboard is no longer served");
-        }
-    });
-    Ok(Running { address, is_encrypted, tasks })
+        let is_encrypted = tls.is_some();
+        let router = Router::new().fallback(serve).with_state(app);
+        tasks.spawn(async move {
+            if let Err(error) = axum::serve(Bounded::new(listener, tls), router).await {
+                tracing::error!(%error, "the dashboard is no longer served");
+            }
+        });
+        Ok(Running { address, is_encrypted, tasks })
+    })
 }
 
 async fn serve(State(app): State<Arc<App>>, request: Request) -> Response {

@@ -2,6 +2,7 @@
 
 use super::Admin;
 use super::types::{BrokerStatus, ShardStatus, SlaveStatus};
+use crate::boxed::BoxFuture;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::admin as wire;
@@ -30,39 +31,46 @@ impl Admin {
     }
 
     /// Brokers that are connected to at least one name server, and brokers that are away from all.
-    async fn query_cluster(&self) -> Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)> {
-        let (mut connected, mut away) = (BTreeMap::new(), BTreeMap::new());
-        for answer in self.routes().find_brokers().await? {
-            let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
-            for broker in table.brokers().into_iter().flatten() {
-                // The later start of a broker counts, and for one start the latest heartbeat.
-                let order = |b: &BrokerStatus| (b.instance, std::cmp::Reverse(b.idle));
-                keep(&mut connected, read_broker(&broker), order);
+    fn query_cluster(&self) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
+        Box::pin(async move {
+            let (mut connected, mut away) = (BTreeMap::new(), BTreeMap::new());
+            for answer in self.routes().find_brokers().await? {
+                let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
+                for broker in table.brokers().into_iter().flatten() {
+                    // The later start of a broker counts, and for one start the latest heartbeat.
+                    let order = |b: &BrokerStatus| (b.instance, std::cmp::Reverse(b.idle));
+                    keep(&mut connected, read_broker(&broker), order);
+                }
+                for broker in table.away().into_iter().flatten() {
+                    keep(&mut away, read_broker(&broker), |b| std::cmp::Reverse(b.idle));
+                }
             }
-            for broker in table.away().into_iter().flatten() {
-                keep(&mut away, read_broker(&broker), |b| std::cmp::Reverse(b.idle));
-            }
-        }
-        away.retain(|identity, _| !connected.contains_key(identity));
-        Ok((connected.into_values().collect(), away.into_values().collect()))
+            away.retain(|identity, _| !connected.contains_key(identity));
+            Ok((connected.into_values().collect(), away.into_values().collect()))
+        })
     }
 
     /// The masters that the name servers know. Waits for the first one, because a cluster that
     /// starts has none yet.
-    pub(crate) async fn masters(&self, operation: &'static str) -> Result<Vec<BrokerStatus>> {
-        let deadline = tokio::time::Instant::now() + self.limit();
-        loop {
-            let mut brokers = self.brokers().await?;
-            brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
-            if !brokers.is_empty() {
-                return Ok(brokers);
+    pub(crate) fn masters(
+        &self,
+        operation: &'static str,
+    ) -> BoxFuture<'_, Result<Vec<BrokerStatus>>> {
+        Box::pin(async move {
+            let deadline = tokio::time::Instant::now() + self.limit();
+            loop {
+                let mut brokers = self.brokers().await?;
+                brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
+                if !brokers.is_empty() {
+                    return Ok(brokers);
+                }
+                if tokio::time::Instant::now() >= deadline {
+                    let text = format!("the name servers knew no broker within {:?}", self.limit());
+                    return Err(Error::new(ErrorKind::Unreachable, operation, text));
+                }
+                tokio::time::sleep(CLUSTER_STEP).await;
             }
-            if tokio::time::Instant::now() >= deadline {
-                let text = format!("the name servers knew no broker within {:?}", self.limit());
-                return Err(Error::new(ErrorKind::Unreachable, operation, text));
-            }
-            tokio::time::sleep(CLUSTER_STEP).await;
-        }
+        })
     }
 
     /// Statistics of a broker's shards.

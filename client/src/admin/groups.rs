@@ -6,6 +6,7 @@ use super::types::{
     RunningMessage,
 };
 use super::{Admin, GroupSettings, GroupSpec};
+use crate::boxed::BoxFuture;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
@@ -135,41 +136,45 @@ impl Admin {
     }
 
     /// The group on each master broker that has it.
-    pub(super) async fn group_on_brokers(
-        &self,
+    pub(super) fn group_on_brokers<'a>(
+        &'a self,
         operation: &'static str,
-        group: &str,
-    ) -> Result<Vec<OnBroker>> {
-        names::check_group(group).map_err(|error| Error::invalid(operation, error).on(group))?;
-        let mut found = Vec::new();
-        for broker in self.masters(operation).await? {
-            let shard = placement::shard_of_group(group, broker.shards);
-            let request = Request::new(Opcode::DescribeGroup, operation).shard(shard);
-            let answer = self.ask(&broker.broker, request, |fbb| {
-                let name = Some(fbb.create_string(group));
-                wire::DescribeGroup::create(fbb, &wire::DescribeGroupArgs { name })
-            });
-            let answer = match answer.await {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                answer => answer.map_err(|e| e.on(format!("{group} on {}", broker.broker)))?,
-            };
-            let table = answer.read::<wire::DescribeGroupAnswer<'_>>(operation)?;
-            let Some(group) = table.group() else { continue };
-            let members = table.members().into_iter().flatten().map(|m| read_member(&m)).collect();
-            let settings = GroupSettings::read(group.settings());
-            let last_left = table.left_client().map(|client| LeftMember {
-                client: client.to_owned(),
-                ago: Duration::from_millis(table.left_ms()),
-                how: Departure::from_code(table.left_reason().0),
-            });
-            found.push(OnBroker { broker, group_id: group.id(), settings, members, last_left });
-        }
-        if found.is_empty() {
-            let mut error = Error::of_status(operation, Status::UnknownGroup).on(group);
-            error.say("no broker knows a group with this name");
-            return Err(error);
-        }
-        Ok(found)
+        group: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<OnBroker>>> {
+        Box::pin(async move {
+            names::check_group(group)
+                .map_err(|error| Error::invalid(operation, error).on(group))?;
+            let mut found = Vec::new();
+            for broker in self.masters(operation).await? {
+                let shard = placement::shard_of_group(group, broker.shards);
+                let request = Request::new(Opcode::DescribeGroup, operation).shard(shard);
+                let answer = self.ask(&broker.broker, request, |fbb| {
+                    let name = Some(fbb.create_string(group));
+                    wire::DescribeGroup::create(fbb, &wire::DescribeGroupArgs { name })
+                });
+                let answer = match answer.await {
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    answer => answer.map_err(|e| e.on(format!("{group} on {}", broker.broker)))?,
+                };
+                let table = answer.read::<wire::DescribeGroupAnswer<'_>>(operation)?;
+                let Some(group) = table.group() else { continue };
+                let members =
+                    table.members().into_iter().flatten().map(|m| read_member(&m)).collect();
+                let settings = GroupSettings::read(group.settings());
+                let last_left = table.left_client().map(|client| LeftMember {
+                    client: client.to_owned(),
+                    ago: Duration::from_millis(table.left_ms()),
+                    how: Departure::from_code(table.left_reason().0),
+                });
+                found.push(OnBroker { broker, group_id: group.id(), settings, members, last_left });
+            }
+            if found.is_empty() {
+                let mut error = Error::of_status(operation, Status::UnknownGroup).on(group);
+                error.say("no broker knows a group with this name");
+                return Err(error);
+            }
+            Ok(found)
+        })
     }
 
     /// Creates a group on every broker. Consumers also create their group if it does not exist.

@@ -4,6 +4,7 @@ use super::Admin;
 use super::count::{By, Counted, Counting};
 use super::groups::{OnBroker, member_name};
 use super::types::{LagBounds, QueueLag};
+use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
 use crate::connection::Request;
 use crate::error::Result;
@@ -100,63 +101,76 @@ impl Admin {
     }
 
     /// The queues of one topic of a broker, or of all its topics, with what the group did there.
-    pub(super) async fn offsets_on(
-        &self,
-        on: &OnBroker,
-        retry_topic: &str,
-        topic: Option<&str>,
-    ) -> Result<Vec<Found>> {
-        let operation = "query lag";
-        let broker: Arc<str> = on.broker.broker.as_str().into();
-        let request = Request::new(Opcode::ListTopics, operation);
-        let answer = self
-            .ask(&broker, request, |fbb| {
-                let prefix = Some(fbb.create_string(topic.unwrap_or_default()));
-                wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
-            })
-            .await?;
-        let table = answer.read::<wire::ListTopicsAnswer<'_>>(operation)?;
-        // All members have the same subscriptions.
-        let subscribed = |topic: &str| {
-            let mut all = on.members.iter().flat_map(|member| &member.subscriptions);
-            let found = all.find(|(name, _)| name == topic).map(|(_, filter)| filter.clone());
-            found.or_else(|| (topic == retry_topic).then(Filter::all))
-        };
-        let mut topics: HashMap<u32, (Arc<str>, Option<Filter>)> = HashMap::new();
-        let mut by_shard: HashMap<u16, Vec<(u32, u32)>> = HashMap::new();
-        let is_asked = |name: &str| topic.is_none_or(|asked| asked == name);
-        for topic in table.topics().into_iter().flatten().filter(|topic| is_asked(topic.name())) {
-            topics.insert(topic.id(), (topic.name().into(), subscribed(topic.name())));
-            for queue in 0..topic.read_queues() {
-                let shard = placement::shard_of_queue(topic.id(), queue, on.broker.shards);
-                by_shard.entry(shard).or_default().push((topic.id(), queue));
+    pub(super) fn offsets_on<'a>(
+        &'a self,
+        on: &'a OnBroker,
+        retry_topic: &'a str,
+        topic: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Vec<Found>>> {
+        Box::pin(async move {
+            let operation = "query lag";
+            let broker: Arc<str> = on.broker.broker.as_str().into();
+            let request = Request::new(Opcode::ListTopics, operation);
+            let answer = self
+                .ask(&broker, request, |fbb| {
+                    let prefix = Some(fbb.create_string(topic.unwrap_or_default()));
+                    wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
+                })
+                .await?;
+            let table = answer.read::<wire::ListTopicsAnswer<'_>>(operation)?;
+            // All members have the same subscriptions.
+            let subscribed = |topic: &str| {
+                let mut all = on.members.iter().flat_map(|member| &member.subscriptions);
+                let found = all.find(|(name, _)| name == topic).map(|(_, filter)| filter.clone());
+                found.or_else(|| (topic == retry_topic).then(Filter::all))
+            };
+            let mut topics: HashMap<u32, (Arc<str>, Option<Filter>)> = HashMap::new();
+            let mut by_shard: HashMap<u16, Vec<(u32, u32)>> = HashMap::new();
+            let is_asked = |name: &str| topic.is_none_or(|asked| asked == name);
+            for topic in table.topics().into_iter().flatten().filter(|topic| is_asked(topic.name()))
+            {
+                topics.insert(topic.id(), (topic.name().into(), subscribed(topic.name())));
+                for queue in 0..topic.read_queues() {
+                    let shard = placement::shard_of_queue(topic.id(), queue, on.broker.shards);
+                    by_shard.entry(shard).or_default().push((topic.id(), queue));
+                }
             }
-        }
-        let broker = Arc::<str>::from(on.broker.broker.as_str());
-        let mut found = Vec::new();
-        for (shard, mut queues) in by_shard {
-            while !queues.is_empty() {
-                let count = queues.len().min(QUEUES_PER_REQUEST_MAX);
-                let part: Vec<_> = queues.drain(..count).collect();
-                for (told, start) in self.asker().lag(&broker, shard, on.group_id, &part).await? {
-                    // One request was not enough for all of them: ask for this one again.
-                    if told.status() == Status::Busy.code() {
-                        queues.push((told.topic(), told.queue()));
-                        continue;
-                    }
-                    let Some((topic, subscribed)) = topics.get(&told.topic()) else { continue };
-                    let counts = subscribed.is_some() || told.committed() >= 0;
-                    if told.status() == 0 {
-                        let queue =
-                            Queue::new(Arc::clone(topic), Arc::clone(&broker), told.queue());
-                        let filter = subscribed.clone().unwrap_or_else(Filter::all);
-                        let group_id = on.group_id;
-                        found.push(Found { queue, told, start, counts, filter, shard, group_id });
+            let broker = Arc::<str>::from(on.broker.broker.as_str());
+            let mut found = Vec::new();
+            for (shard, mut queues) in by_shard {
+                while !queues.is_empty() {
+                    let count = queues.len().min(QUEUES_PER_REQUEST_MAX);
+                    let part: Vec<_> = queues.drain(..count).collect();
+                    for (told, start) in
+                        self.asker().lag(&broker, shard, on.group_id, &part).await?
+                    {
+                        // One request was not enough for all of them: ask for this one again.
+                        if told.status() == Status::Busy.code() {
+                            queues.push((told.topic(), told.queue()));
+                            continue;
+                        }
+                        let Some((topic, subscribed)) = topics.get(&told.topic()) else { continue };
+                        let counts = subscribed.is_some() || told.committed() >= 0;
+                        if told.status() == 0 {
+                            let queue =
+                                Queue::new(Arc::clone(topic), Arc::clone(&broker), told.queue());
+                            let filter = subscribed.clone().unwrap_or_else(Filter::all);
+                            let group_id = on.group_id;
+                            found.push(Found {
+                                queue,
+                                told,
+                                start,
+                                counts,
+                                filter,
+                                shard,
+                                group_id,
+                            });
+                        }
                     }
                 }
             }
-        }
-        Ok(found)
+            Ok(found)
+        })
     }
 
     /// Counts the messages of a queue that the group has not consumed.

@@ -79,7 +79,7 @@ impl Admin {
         &self,
         broker: &str,
         request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
         self.asker().ask(&broker.into(), request, build).await
     }

@@ -34,7 +34,7 @@ impl Admin {
         &self,
         change: Change<'_>,
         brokers: &[&'a str],
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Vec<&'a str>> {
         let Change { opcode, operation, name, spreads } = change;
         let asking =

@@ -3,6 +3,7 @@
 use super::together::{Change, new_change};
 use super::types::{MessageType, Permission, QueueStats, TopicDescription, TopicSpec};
 use super::{Admin, BrokerStatus};
+use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Flush, time_of};
@@ -28,23 +29,31 @@ impl Admin {
     /// servers show it. Succeeds if the topic already exists with the same settings. A topic for
     /// all brokers also comes to brokers that are offline, when they return, and to new ones.
     pub async fn create_topic(&self, spec: TopicSpec) -> Result<()> {
-        let operation = "create topic";
-        let name = spec.name.as_str();
-        names::check_new_topic(name).map_err(|error| Error::invalid(operation, error).on(name))?;
-        check_queues(operation, &spec)?;
-        let brokers = self.brokers_of(operation, &spec).await?;
-        let places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
-        let (opcode, spreads, stamp) = (Opcode::CreateTopic, spec.brokers.is_empty(), new_change());
-        let change = Change { opcode, operation, name, spreads };
-        let made = self.ask_all(change, &places, |fbb| {
-            let topic = Some(topic_table(fbb, &spec, stamp));
-            wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
-        });
-        let made = made.await?;
-        self.wait_visible(operation, &spec.name, |route| {
-            made.iter().all(|broker| route.master(broker).is_some())
+        self.create_everywhere(spec).await
+    }
+
+    fn create_everywhere(&self, spec: TopicSpec) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let operation = "create topic";
+            let name = spec.name.as_str();
+            names::check_new_topic(name)
+                .map_err(|error| Error::invalid(operation, error).on(name))?;
+            check_queues(operation, &spec)?;
+            let brokers = self.brokers_of(operation, &spec).await?;
+            let places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
+            let (opcode, spreads, stamp) =
+                (Opcode::CreateTopic, spec.brokers.is_empty(), new_change());
+            let change = Change { opcode, operation, name, spreads };
+            let made = self.ask_all(change, &places, |fbb| {
+                let topic = Some(topic_table(fbb, &spec, stamp));
+                wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
+            });
+            let made = made.await?;
+            self.wait_visible(operation, &spec.name, |route| {
+                made.iter().all(|broker| route.master(broker).is_some())
+            })
+            .await
         })
-        .await
     }
 
     /// Whether every broker wants producers to create topics by sending to them
@@ -240,26 +249,28 @@ impl Admin {
     }
 
     /// The masters that the settings name, or all.
-    async fn brokers_of(
-        &self,
+    fn brokers_of<'a>(
+        &'a self,
         operation: &'static str,
-        spec: &TopicSpec,
-    ) -> Result<Vec<BrokerStatus>> {
-        let mut masters = self.masters(operation).await?;
-        for named in &spec.brokers {
-            if !masters.iter().any(|master| master.broker == *named) {
-                let known: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
-                let text = format!(
-                    "no master broker has this name; the masters are: {}",
-                    known.join(", ")
-                );
-                return Err(Error::new(ErrorKind::NotFound, operation, text).on(named.as_str()));
+        spec: &'a TopicSpec,
+    ) -> BoxFuture<'a, Result<Vec<BrokerStatus>>> {
+        Box::pin(async move {
+            let mut masters = self.masters(operation).await?;
+            for named in &spec.brokers {
+                if !masters.iter().any(|master| master.broker == *named) {
+                    let known: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
+                    let text = format!(
+                        "no master broker has this name; the masters are: {}",
+                        known.join(", ")
+                    );
+                    return Err(Error::new(ErrorKind::NotFound, operation, text).on(named.as_str()));
+                }
             }
-        }
-        if !spec.brokers.is_empty() {
-            masters.retain(|master| spec.brokers.contains(&master.broker));
-        }
-        Ok(masters)
+            if !spec.brokers.is_empty() {
+                masters.retain(|master| spec.brokers.contains(&master.broker));
+            }
+            Ok(masters)
+        })
     }
 
     /// Waits until the name servers show the change.

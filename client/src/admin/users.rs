@@ -221,7 +221,7 @@ impl Admin {
         &self,
         operation: &'static str,
         name: &str,
-        build: impl Fn(&mut Tables) -> WIPOffset<wire::ChangeAccess<'static>>,
+        build: impl Fn(&mut Tables) -> WIPOffset<wire::ChangeAccess<'static>> + Sync,
     ) -> Result<()> {
         let brokers = self.masters(operation).await?;
         let mut places: Vec<&str> = brokers.iter().map(|broker| &*broker.broker).collect();

@@ -21,6 +21,8 @@ macro_rules! waiting {
     )* }) => {
         impl $name {$(
             #[doc = $crate::blocking::macros::see!($name, $method)]
+            // Compiled only for applications that call it.
+            #[inline]
             pub fn $method(self: $receiver $(, $argument: $type)*) -> $crate::Result<$output> {
                 self.runtime.wait(self.inner.$method($($argument),*))
             }

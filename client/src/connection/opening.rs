@@ -2,6 +2,7 @@
 
 use super::secured::{Secured, explained};
 use super::{Identity, Line, Opening, Request, Tables, broken};
+use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::unix_ms;
@@ -23,26 +24,31 @@ use tokio::sync::{Notify, watch};
 
 impl Line {
     /// Connects, and exchanges greetings.
-    pub(crate) async fn open(address: Arc<str>, opening: Opening) -> Result<Arc<Line>> {
-        let limit = opening.limit;
-        let opened = Line::open_any(&address, &opening);
-        match tokio::time::timeout(limit, opened).await {
-            Ok(Ok(connection)) => {
-                tokio::spawn(Arc::clone(&connection).watch(opening));
-                Ok(connection)
+    pub(crate) fn open(
+        address: Arc<str>,
+        opening: Opening,
+    ) -> BoxFuture<'static, Result<Arc<Line>>> {
+        Box::pin(async move {
+            let limit = opening.limit;
+            let opened = Line::open_any(&address, &opening);
+            match tokio::time::timeout(limit, opened).await {
+                Ok(Ok(connection)) => {
+                    tokio::spawn(Arc::clone(&connection).watch(opening));
+                    Ok(connection)
+                }
+                Ok(Err(error)) => Err(error.unsent()),
+                Err(cause) => {
+                    let text = format!("no response within {limit:?}");
+                    Err(Error::new(ErrorKind::Unreachable, "connect", text)
+                        .on(&*address)
+                        .because(cause))
+                }
             }
-            Ok(Err(error)) => Err(error.unsent()),
-            Err(cause) => {
-                let text = format!("no response within {limit:?}");
-                Err(Error::new(ErrorKind::Unreachable, "connect", text)
-                    .on(&*address)
-                    .because(cause))
-            }
-        }
+        })
     }
 
     /// Tries every address that the name resolves to.
-    async fn open_any(address: &Arc<str>, opening: &Opening) -> Result<Arc<Line>> {
+    pub(super) async fn open_any(address: &Arc<str>, opening: &Opening) -> Result<Arc<Line>> {
         let unreachable = |cause: io::Error| {
             Error::new(ErrorKind::Unreachable, "connect", format!("{cause}"))
                 .on(&**address)
@@ -110,7 +116,7 @@ impl Line {
     async fn hello(&self, opening: &Opening) -> Result<Identity> {
         let request = Request::new(Opcode::Hello, "connect");
         let answer = self
-            .call_unlimited((request, None), &Bytes::new(), |fbb| {
+            .begin((request, None), &Bytes::new(), |fbb| {
                 let args = HelloArgs {
                     version: u16::from(frame::VERSION),
                     shard: opening.shard,
@@ -119,7 +125,8 @@ impl Line {
                     ..HelloArgs::default()
                 };
                 Hello::create(fbb, &args)
-            })
+            })?
+            .answer()
             .await?;
         let hello = answer.read::<HelloAnswer<'_>>("connect")?;
         self.set_clock(hello.server_ms());
@@ -189,7 +196,7 @@ impl Line {
         loop {
             let request = Request::new(Opcode::Authenticate, "connect");
             let build = |fbb: &mut Tables| exchange::write(fbb, &message);
-            let answer = self.call_unlimited((request, None), &Bytes::new(), build).await?;
+            let answer = self.begin((request, None), &Bytes::new(), build)?.answer().await?;
             let table = &answer.frame[answer.table.clone()];
             let next = exchange.answered(credentials, table);
             let denied =

@@ -3,6 +3,7 @@
 use super::begin::MOMENT;
 use super::feed::Holding;
 use super::reader::Reader;
+use crate::boxed::BoxFuture;
 use crate::error::Result;
 use crate::filter::Filter;
 use crate::race::side_by_side;
@@ -19,46 +20,56 @@ pub(super) type WholeTopic = (Arc<str>, Arc<Filter>);
 
 impl Reader {
     /// Starts reading these queues.
-    pub(super) async fn assign(self: &Arc<Self>, assigned: &[(Queue, Filter)]) -> Result<()> {
-        for (queue, filter) in assigned {
-            filter.check().map_err(|error| error.on(queue.to_string()))?;
-            self.routes.get(&queue.topic).await?;
-        }
-        let topics: BTreeSet<_> = assigned.iter().map(|(queue, _)| &queue.topic).collect();
-        self.beginnings.begin(&self.routes, topics.into_iter()).await?;
-        for (queue, filter) in assigned {
-            self.hold_assigned(queue, &Arc::new(filter.clone())).await?;
-        }
-        Ok(())
+    pub(super) fn assign<'a>(
+        self: &'a Arc<Self>,
+        assigned: &'a [(Queue, Filter)],
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            for (queue, filter) in assigned {
+                filter.check().map_err(|error| error.on(queue.to_string()))?;
+                self.routes.get(&queue.topic).await?;
+            }
+            let topics: BTreeSet<_> = assigned.iter().map(|(queue, _)| &queue.topic).collect();
+            self.beginnings.begin(&self.routes, topics.into_iter()).await?;
+            for (queue, filter) in assigned {
+                self.hold_assigned(queue, &Arc::new(filter.clone())).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Starts reading all queues of these topics, and follows their routes from then on.
-    pub(super) async fn assign_topics(self: &Arc<Self>, topics: Vec<WholeTopic>) -> Result<()> {
-        for (topic, filter) in &topics {
-            filter.check().map_err(|error| error.on(&**topic))?;
-            self.routes.get(topic).await?;
-        }
-        let began = Instant::now();
-        self.beginnings.begin(&self.routes, topics.iter().map(|(topic, _)| topic)).await?;
-        let mut changes = self.routes.changes();
-        let silent = self.find_silent(&topics).await;
-        if !silent.is_empty() {
-            // Messages that came during the wait are read, too. The silent brokers are tried again.
-            self.began.get_or_init(|| began);
-            changes.mark_changed();
-        }
-        self.hold_new(&topics, &silent).await?;
-        self.began.get_or_init(|| began);
-        let reader = Arc::clone(self);
-        self.spawn(async move {
-            while changes.changed().await.is_ok() {
-                while let Err(error) = reader.hold_new(&topics, &HashSet::new()).await {
-                    tracing::debug!(%error, "cannot read a new queue yet");
-                    tokio::time::sleep(PAUSE).await;
-                }
+    pub(super) fn assign_topics(
+        self: &Arc<Self>,
+        topics: Vec<WholeTopic>,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for (topic, filter) in &topics {
+                filter.check().map_err(|error| error.on(&**topic))?;
+                self.routes.get(topic).await?;
             }
-        });
-        Ok(())
+            let began = Instant::now();
+            self.beginnings.begin(&self.routes, topics.iter().map(|(topic, _)| topic)).await?;
+            let mut changes = self.routes.changes();
+            let silent = self.find_silent(&topics).await;
+            if !silent.is_empty() {
+                // Messages that came during the wait are read, too. The silent brokers are tried again.
+                self.began.get_or_init(|| began);
+                changes.mark_changed();
+            }
+            self.hold_new(&topics, &silent).await?;
+            self.began.get_or_init(|| began);
+            let reader = Arc::clone(self);
+            self.spawn(async move {
+                while changes.changed().await.is_ok() {
+                    while let Err(error) = reader.hold_new(&topics, &HashSet::new()).await {
+                        tracing::debug!(%error, "cannot read a new queue yet");
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                }
+            });
+            Ok(())
+        })
     }
 
     /// Returns the brokers with one of these topics that do not answer while others do.

@@ -7,6 +7,7 @@
 
 use super::feed::{HeldId, Holding, Place};
 use super::reader::{Reader, Session};
+use crate::boxed::BoxFuture;
 use crate::connection::{Answer, Request};
 use crate::error::{ErrorKind, Result};
 use crate::race::{HEAD_START, side_by_side};
@@ -35,54 +36,57 @@ struct Assigned {
 impl Reader {
     /// Joins the group at every broker that has a subscribed topic, and keeps the sessions from
     /// then on. Fails if a topic is unknown, or a broker refuses the member permanently.
-    pub(super) async fn join(self: &Arc<Self>) -> Result<()> {
-        for subscription in &self.settings.subscriptions {
-            match self.routes.get(&subscription.topic).await {
-                // The brokers create the retry topic when a member subscribes to it.
-                Err(error)
-                    if error.kind() == ErrorKind::NotFound
-                        && self.is_retry_topic(&subscription.topic) => {}
-                route => drop(route.map_err(|error| error.during("subscribe"))?),
-            }
-        }
-        self.begin().await?;
-        let brokers = self.brokers();
-        let mut joining = Vec::new();
-        for broker in &brokers {
-            joining.push(async move { (broker, self.heartbeat(broker, 0, Duration::ZERO).await) });
-        }
-        let mut refused = None;
-        let joined = side_by_side(joining, HEAD_START, |(broker, assigned)| match assigned {
-            // The session asks again with version 0, and takes over the queues.
-            Ok(_) => {
-                self.begin_session(broker.clone());
-                true
-            }
-            // A refusal is also an answer: the group may not be created yet. The session asks again.
-            Err(error) if error.is_retryable() => {
-                tracing::debug!(%error, "first heartbeat failed");
-                error.status().is_some()
-            }
-            Err(error) => {
-                refused.get_or_insert(error);
-                true
-            }
-        });
-        joined.await;
-        if let Some(error) = refused {
-            return Err(error.during("subscribe").on(self.settings.group.as_str()));
-        }
-        brokers.into_iter().for_each(|broker| self.begin_session(broker));
-        let reader = Arc::clone(self);
-        self.spawn(async move {
-            let mut changes = reader.routes.changes();
-            while changes.changed().await.is_ok() {
-                for broker in reader.brokers() {
-                    reader.begin_session(broker);
+    pub(super) fn join(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for subscription in &self.settings.subscriptions {
+                match self.routes.get(&subscription.topic).await {
+                    // The brokers create the retry topic when a member subscribes to it.
+                    Err(error)
+                        if error.kind() == ErrorKind::NotFound
+                            && self.is_retry_topic(&subscription.topic) => {}
+                    route => drop(route.map_err(|error| error.during("subscribe"))?),
                 }
             }
-        });
-        Ok(())
+            self.begin().await?;
+            let brokers = self.brokers();
+            let mut joining = Vec::new();
+            for broker in &brokers {
+                joining
+                    .push(async move { (broker, self.heartbeat(broker, 0, Duration::ZERO).await) });
+            }
+            let mut refused = None;
+            let joined = side_by_side(joining, HEAD_START, |(broker, assigned)| match assigned {
+                // The session asks again with version 0, and takes over the queues.
+                Ok(_) => {
+                    self.begin_session(broker.clone());
+                    true
+                }
+                // A refusal is also an answer: the group may not be created yet. The session asks again.
+                Err(error) if error.is_retryable() => {
+                    tracing::debug!(%error, "first heartbeat failed");
+                    error.status().is_some()
+                }
+                Err(error) => {
+                    refused.get_or_insert(error);
+                    true
+                }
+            });
+            joined.await;
+            if let Some(error) = refused {
+                return Err(error.during("subscribe").on(self.settings.group.as_str()));
+            }
+            brokers.into_iter().for_each(|broker| self.begin_session(broker));
+            let reader = Arc::clone(self);
+            self.spawn(async move {
+                let mut changes = reader.routes.changes();
+                while changes.changed().await.is_ok() {
+                    for broker in reader.brokers() {
+                        reader.begin_session(broker);
+                    }
+                }
+            });
+            Ok(())
+        })
     }
 
     /// Returns the brokers that have a subscribed topic.

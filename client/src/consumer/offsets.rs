@@ -3,8 +3,9 @@
 use super::ConsumeFrom;
 use super::feed::{Commit, Place};
 use super::held::Position;
+use crate::boxed::BoxFuture;
 use crate::clock::{ServerClock, ms_or_moment};
-use crate::connection::{Answer, Connection, Request};
+use crate::connection::{Answer, Build, Connection, Request, untyped};
 use crate::error::{Error, Result};
 use crate::pool::{Key, Pool, Purpose};
 use crate::retry::Patience;
@@ -79,21 +80,32 @@ impl Asker {
         &self,
         broker: &Arc<str>,
         request: Request,
-        build: impl Fn(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+        build: impl Fn(&mut FlatBufferBuilder<'static>) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
-        let mut patience = Patience::new(self.limit);
-        loop {
-            let connecting = tokio::time::timeout(patience.left(), self.control(broker));
-            let asked = match connecting.await {
-                Ok(Ok(connection)) => connection.call(request, patience.left(), &build).await,
-                Ok(Err(error)) => Err(error),
-                Err(_) => Err(patience.over(request.operation, broker)),
-            };
-            match asked {
-                Ok(answer) => return Ok(answer),
-                Err(error) => patience.after(error).await?,
+        self.ask_untyped(broker, request, &untyped(build)).await
+    }
+
+    fn ask_untyped<'a>(
+        &'a self,
+        broker: &'a Arc<str>,
+        request: Request,
+        build: Build<'a>,
+    ) -> BoxFuture<'a, Result<Answer>> {
+        Box::pin(async move {
+            let mut patience = Patience::new(self.limit);
+            loop {
+                let connecting = tokio::time::timeout(patience.left(), self.control(broker));
+                let asked = match connecting.await {
+                    Ok(Ok(connection)) => connection.call(request, patience.left(), build).await,
+                    Ok(Err(error)) => Err(error),
+                    Err(_) => Err(patience.over(request.operation, broker)),
+                };
+                match asked {
+                    Ok(answer) => return Ok(answer),
+                    Err(error) => patience.after(error).await?,
+                }
             }
-        }
+        })
     }
 
     /// Sends a request that names queues by topic id and number.
@@ -102,7 +114,7 @@ impl Asker {
         broker: &Arc<str>,
         request: Request,
         queues: &[(u32, u32)],
-        build: impl for<'a> Fn(&mut FlatBufferBuilder<'static>, Refs<'a>) -> WIPOffset<T>,
+        build: impl for<'a> Fn(&mut FlatBufferBuilder<'static>, Refs<'a>) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
         let refs: Vec<_> = queues.iter().map(|(t, q)| wire::QueueRef::new(*t, *q)).collect();
         let built = |fbb: &mut FlatBufferBuilder<'static>| {
@@ -163,53 +175,58 @@ impl Asker {
     }
 
     /// Returns the position of a group in a queue, given by topic id and number.
-    pub(super) async fn standing(
-        &self,
-        place: &Place,
+    pub(super) fn standing<'a>(
+        &'a self,
+        place: &'a Place,
         group: u32,
         queue: (u32, u32),
-    ) -> Result<Standing> {
-        let operation = "query offsets";
-        let answer = self.ask_offsets(&place.broker, place.shard, group, &[queue]).await?;
-        let table = answer.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
-        let Some(found) = table.queues().and_then(|queues| queues.into_iter().next()) else {
-            return Err(Error::protocol(operation, "the response names no queue"));
-        };
-        let status = Status::from_code(found.status());
-        if status != Status::Ok {
-            return Err(Error::of_status(operation, status));
-        }
-        let committed = u64::try_from(found.committed()).ok();
-        let start = table.starts().and_then(|starts| starts.into_iter().next());
-        Ok(Standing {
-            committed: committed.map(|offset| Position { offset, attempts: found.attempts() }),
-            end_at_start: table.opened().and_then(|opened| opened.into_iter().next()),
-            end_at_begin: start.and_then(|start| u64::try_from(start).ok()),
-            is_owned: (found.owner().high(), found.owner().low()) != (0, 0),
-            min: found.min_offset(),
-            max: found.max_offset(),
+    ) -> BoxFuture<'a, Result<Standing>> {
+        Box::pin(async move {
+            let operation = "query offsets";
+            let answer = self.ask_offsets(&place.broker, place.shard, group, &[queue]).await?;
+            let table = answer.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
+            let Some(found) = table.queues().and_then(|queues| queues.into_iter().next()) else {
+                return Err(Error::protocol(operation, "the response names no queue"));
+            };
+            let status = Status::from_code(found.status());
+            if status != Status::Ok {
+                return Err(Error::of_status(operation, status));
+            }
+            let committed = u64::try_from(found.committed()).ok();
+            let start = table.starts().and_then(|starts| starts.into_iter().next());
+            Ok(Standing {
+                committed: committed.map(|offset| Position { offset, attempts: found.attempts() }),
+                end_at_start: table.opened().and_then(|opened| opened.into_iter().next()),
+                end_at_begin: start.and_then(|start| u64::try_from(start).ok()),
+                is_owned: (found.owner().high(), found.owner().low()) != (0, 0),
+                min: found.min_offset(),
+                max: found.max_offset(),
+            })
         })
     }
 
     /// Searches for offsets by time, in queues of one shard. Each is given as topic id, queue
     /// number and time: in ms, as a moment, or as an `AT_` constant.
-    pub(crate) async fn search(
-        &self,
-        broker: &Arc<str>,
+    pub(crate) fn search<'a>(
+        &'a self,
+        broker: &'a Arc<str>,
         shard: u16,
-        queues: &[(u32, u32, i64)],
-    ) -> Result<Vec<wire::FoundOffset>> {
-        let request = Request::new(Opcode::SearchOffsets, "search offsets").shard(shard);
-        let clock = self.clock(broker).await?;
-        let at = |(topic, queue, at): &_| wire::OffsetAt::new(*topic, *queue, clock.reckon(*at));
-        let at: Vec<_> = queues.iter().map(at).collect();
-        let asking = self.ask(broker, request, |fbb| {
-            let queues = Some(fbb.create_vector(&at));
-            wire::SearchOffsets::create(fbb, &wire::SearchOffsetsArgs { queues })
-        });
-        let answer = asking.await?;
-        let table = answer.read::<wire::SearchOffsetsAnswer<'_>>("search offsets")?;
-        Ok(table.queues().into_iter().flatten().copied().collect())
+        queues: &'a [(u32, u32, i64)],
+    ) -> BoxFuture<'a, Result<Vec<wire::FoundOffset>>> {
+        Box::pin(async move {
+            let request = Request::new(Opcode::SearchOffsets, "search offsets").shard(shard);
+            let clock = self.clock(broker).await?;
+            let at =
+                |(topic, queue, at): &_| wire::OffsetAt::new(*topic, *queue, clock.reckon(*at));
+            let at: Vec<_> = queues.iter().map(at).collect();
+            let asking = self.ask(broker, request, |fbb| {
+                let queues = Some(fbb.create_vector(&at));
+                wire::SearchOffsets::create(fbb, &wire::SearchOffsetsArgs { queues })
+            });
+            let answer = asking.await?;
+            let table = answer.read::<wire::SearchOffsetsAnswer<'_>>("search offsets")?;
+            Ok(table.queues().into_iter().flatten().copied().collect())
+        })
     }
 
     /// Searches for an offset of one queue by time.

@@ -7,6 +7,7 @@ use super::missed::{Missed, OnMissed};
 use super::push::check;
 use super::reader::{DROP_LIMIT, Reader, ReaderSettings};
 use super::{ConsumeFrom, SeekTo};
+use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
@@ -163,59 +164,66 @@ impl PullConsumerBuilder {
 
     /// Starts the consumer.
     pub async fn build(self) -> Result<PullConsumer> {
-        let by_hand = !(self.assigned.is_empty() && self.assigned_topics.is_empty());
-        if by_hand && !self.subscriptions.is_empty() {
-            let text = "subscribe to topics or assign queues, not both";
-            return Err(Error::invalid("subscribe", text).on(self.group));
-        }
-        if by_hand && self.group.is_empty() && self.auto_commit.is_some() {
-            return Err(Error::invalid("subscribe", NO_GROUP));
-        }
-        let subscriptions =
-            if by_hand { Vec::new() } else { check(&self.group, &self.subscriptions)? };
-        let settings = ReaderSettings {
-            group: self.group,
-            subscriptions,
-            from: self.from,
-            commit_interval: self.auto_commit,
-            commit_on_close: self.auto_commit.is_some(),
-            release_committed: self.release_committed,
-            session_timeout: Duration::from_secs(10),
-            listeners: 0,
-            retry_topic: None,
-            local: None,
-        };
-        let room = Room { records: self.max_waiting, bytes: self.max_waiting_bytes };
-        let reader = Reader::new(&self.client, settings, Feed::new(room, false, self.on_missed));
-        let span = tracing::info_span!("consumer", group = reader.settings.group);
-        tokio::spawn(Arc::clone(&reader).supervise(JoinSet::new()).instrument(span));
-        let assigned = self
-            .assigned
-            .iter()
-            .map(|(queue, filter)| (Arc::clone(&queue.topic), Arc::new(filter.clone())))
-            .chain(self.assigned_topics.iter().cloned());
-        let subscribed = reader.settings.subscriptions.iter().map(|subscription| {
-            (Arc::clone(&subscription.topic), Arc::clone(&subscription.filter))
-        });
-        let consumer = PullConsumer {
-            filters: assigned.chain(subscribed).collect(),
-            reader,
-            max_records: self.max_records,
-            auto: self.auto_commit.is_some(),
-            returned: Vec::new(),
-            committing: JoinSet::new(),
-            _client: self.client,
-        };
-        if by_hand {
-            consumer
-                .reader
-                .show(consumer.filters.iter().map(|(topic, filter)| (&**topic, &**filter)));
-            consumer.reader.assign(&self.assigned).await?;
-            consumer.reader.assign_topics(self.assigned_topics).await?;
-        } else {
-            consumer.reader.join().await?;
-        }
-        Ok(consumer)
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<PullConsumer>> {
+        Box::pin(async move {
+            let by_hand = !(self.assigned.is_empty() && self.assigned_topics.is_empty());
+            if by_hand && !self.subscriptions.is_empty() {
+                let text = "subscribe to topics or assign queues, not both";
+                return Err(Error::invalid("subscribe", text).on(self.group));
+            }
+            if by_hand && self.group.is_empty() && self.auto_commit.is_some() {
+                return Err(Error::invalid("subscribe", NO_GROUP));
+            }
+            let subscriptions =
+                if by_hand { Vec::new() } else { check(&self.group, &self.subscriptions)? };
+            let settings = ReaderSettings {
+                group: self.group,
+                subscriptions,
+                from: self.from,
+                commit_interval: self.auto_commit,
+                commit_on_close: self.auto_commit.is_some(),
+                release_committed: self.release_committed,
+                session_timeout: Duration::from_secs(10),
+                listeners: 0,
+                retry_topic: None,
+                local: None,
+            };
+            let room = Room { records: self.max_waiting, bytes: self.max_waiting_bytes };
+            let reader =
+                Reader::new(&self.client, settings, Feed::new(room, false, self.on_missed));
+            let span = tracing::info_span!("consumer", group = reader.settings.group);
+            tokio::spawn(Arc::clone(&reader).supervise(JoinSet::new()).instrument(span));
+            let assigned = self
+                .assigned
+                .iter()
+                .map(|(queue, filter)| (Arc::clone(&queue.topic), Arc::new(filter.clone())))
+                .chain(self.assigned_topics.iter().cloned());
+            let subscribed = reader.settings.subscriptions.iter().map(|subscription| {
+                (Arc::clone(&subscription.topic), Arc::clone(&subscription.filter))
+            });
+            let consumer = PullConsumer {
+                filters: assigned.chain(subscribed).collect(),
+                reader,
+                max_records: self.max_records,
+                auto: self.auto_commit.is_some(),
+                returned: Vec::new(),
+                committing: JoinSet::new(),
+                _client: self.client,
+            };
+            if by_hand {
+                consumer
+                    .reader
+                    .show(consumer.filters.iter().map(|(topic, filter)| (&**topic, &**filter)));
+                consumer.reader.assign(&self.assigned).await?;
+                consumer.reader.assign_topics(self.assigned_topics).await?;
+            } else {
+                consumer.reader.join().await?;
+            }
+            Ok(consumer)
+        })
     }
 }
 

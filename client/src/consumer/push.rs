@@ -7,6 +7,7 @@ use super::local::{self, LocalOffsets};
 use super::missed::{Missed, OnMissed};
 use super::reader::{DROP_LIMIT, Reader, ReaderSettings, Subscription};
 use super::retry::Returned;
+use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
@@ -265,15 +266,17 @@ impl PushConsumerBuilder {
         Ok(consumer)
     }
 
-    async fn local_offsets(&self) -> Result<Option<Arc<LocalOffsets>>> {
-        if !self.broadcasting {
-            return Ok(None);
-        }
-        let path = match &self.offsets_file {
-            Some(path) => path.clone(),
-            None => local::default_path(&self.group, &self.instance)?,
-        };
-        LocalOffsets::open(path, &self.group).await.map(Some)
+    fn local_offsets(&self) -> BoxFuture<'_, Result<Option<Arc<LocalOffsets>>>> {
+        Box::pin(async move {
+            if !self.broadcasting {
+                return Ok(None);
+            }
+            let path = match &self.offsets_file {
+                Some(path) => path.clone(),
+                None => local::default_path(&self.group, &self.instance)?,
+            };
+            LocalOffsets::open(path, &self.group).await.map(Some)
+        })
     }
 }
 

@@ -14,6 +14,7 @@ use super::local::LocalOffsets;
 use super::offsets::Asker;
 use super::running::Running;
 use super::slaves::Slaves;
+use crate::boxed::BoxFuture;
 use crate::client::{Client, Closing, name_in_lists};
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
@@ -213,27 +214,29 @@ impl Reader {
 
     /// Starts holding a queue: finds the group's position or its start, and then fetches from
     /// there.
-    pub(super) async fn take_over(self: &Arc<Self>, holding: Holding) -> Result<()> {
-        let broker = Arc::clone(&holding.place.broker);
-        let connection = self.asker.control(&broker).await?;
-        self.meet(&broker, &connection).await?;
-        let run = connection.instance();
-        if let Some(local) = &self.settings.local {
-            let start = self.start_locally(local, &holding).await?;
-            return self.hold(holding, run, start, Some(start));
-        }
-        let (start, mut committed) = self.start_in(&holding).await?;
-        // Commits the start, so that it stays even if nothing is ever consumed. The user of a pull
-        // consumer decides about commits.
-        if committed.is_none() && self.settings.commit_interval.is_some() {
-            let commit = Commit { id: 0, run, holding: holding.clone(), at: start };
-            let statuses = self.asker.commit(&connection, self.member, &[commit]).await?;
-            if let Some(status) = statuses.first().filter(|status| **status != Status::Ok) {
-                return Err(Error::of_status("commit", *status).on(holding.queue.to_string()));
+    pub(super) fn take_over(self: &Arc<Self>, holding: Holding) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let broker = Arc::clone(&holding.place.broker);
+            let connection = self.asker.control(&broker).await?;
+            self.meet(&broker, &connection).await?;
+            let run = connection.instance();
+            if let Some(local) = &self.settings.local {
+                let start = self.start_locally(local, &holding).await?;
+                return self.hold(holding, run, start, Some(start));
             }
-            committed = Some(start);
-        }
-        self.hold(holding, run, start, committed)
+            let (start, mut committed) = self.start_in(&holding).await?;
+            // Commits the start, so that it stays even if nothing is ever consumed. The user of a pull
+            // consumer decides about commits.
+            if committed.is_none() && self.settings.commit_interval.is_some() {
+                let commit = Commit { id: 0, run, holding: holding.clone(), at: start };
+                let statuses = self.asker.commit(&connection, self.member, &[commit]).await?;
+                if let Some(status) = statuses.first().filter(|status| **status != Status::Ok) {
+                    return Err(Error::of_status("commit", *status).on(holding.queue.to_string()));
+                }
+                committed = Some(start);
+            }
+            self.hold(holding, run, start, committed)
+        })
     }
 
     fn hold(
@@ -312,39 +315,42 @@ impl Reader {
     }
 
     /// Commits these positions.
-    pub(super) async fn commit_these(&self, commits: Vec<Commit>) -> Result<()> {
-        if let Some(local) = &self.settings.local {
-            if !commits.is_empty() {
-                local.save(&commits).await?;
+    pub(super) fn commit_these(&self, commits: Vec<Commit>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if let Some(local) = &self.settings.local {
+                if !commits.is_empty() {
+                    local.save(&commits).await?;
+                }
+                commits.iter().for_each(|commit| self.feed.committed(commit.id, commit.at));
+                return Ok(());
             }
-            commits.iter().for_each(|commit| self.feed.committed(commit.id, commit.at));
-            return Ok(());
-        }
-        let mut by_shard: HashMap<ShardKey, Vec<Commit>> = HashMap::new();
-        for commit in commits {
-            let Place { broker, shard, .. } = &commit.holding.place;
-            by_shard.entry((Arc::clone(broker), *shard)).or_default().push(commit);
-        }
-        let mut shards: Vec<Vec<Commit>> = by_shard.into_values().collect();
-        let committing = shards.iter_mut().map(|commits| self.commit_shard(commits));
-        let results = futures_util::future::join_all(committing).await;
-        let mut failed = Ok(());
-        for (commits, result) in shards.iter().zip(results) {
-            match result {
-                Ok(statuses) => {
-                    for (commit, status) in commits.iter().zip(statuses) {
-                        if let Err(error) = self.take_commit_result(commit, status) {
-                            failed = Err(error);
+            let mut by_shard: HashMap<ShardKey, Vec<Commit>> = HashMap::new();
+            for commit in commits {
+                let Place { broker, shard, .. } = &commit.holding.place;
+                by_shard.entry((Arc::clone(broker), *shard)).or_default().push(commit);
+            }
+            let mut shards: Vec<Vec<Commit>> = by_shard.into_values().collect();
+            let committing = shards.iter_mut().map(|commits| self.commit_shard(commits));
+            let results = futures_util::future::join_all(committing).await;
+            let mut failed = Ok(());
+            for (commits, result) in shards.iter().zip(results) {
+                match result {
+                    Ok(statuses) => {
+                        for (commit, status) in commits.iter().zip(statuses) {
+                            if let Err(error) = self.take_commit_result(commit, status) {
+                                failed = Err(error);
+                            }
                         }
                     }
-                }
-                Err(error) => {
-                    let broker = commits.first().map_or("", |commit| &commit.holding.place.broker);
-                    failed = Err(error.on(format!("{} at {broker}", self.settings.group)));
+                    Err(error) => {
+                        let broker =
+                            commits.first().map_or("", |commit| &commit.holding.place.broker);
+                        failed = Err(error.on(format!("{} at {broker}", self.settings.group)));
+                    }
                 }
             }
-        }
-        failed
+            failed
+        })
     }
 
     /// Commits positions in queues of one shard, and returns the status of each. Removes those that
@@ -521,23 +527,26 @@ impl Reader {
     }
 
     /// Ends the consumer, and waits for this for at most `limit`.
-    pub(super) async fn close(&self, limit: Duration) -> Result<()> {
-        self.stop(limit);
-        let mut phase = self.phase.subscribe();
-        let stopped = phase.wait_for(|phase| matches!(phase, Phase::Stopped(_)));
-        // It keeps the limit itself, unless a listener call blocks the thread.
-        match tokio::time::timeout(limit + COMMIT_PAUSE, stopped).await {
-            Ok(Ok(stopped)) => match &*stopped {
-                Phase::Stopped(result) => result.clone(),
-                _ => Err(Error::closed("close consumer")),
-            },
-            Ok(Err(_)) => Err(Error::closed("close consumer")),
-            Err(cause) => {
-                let text = format!("it did not end within {limit:?}: does a listener call block?");
-                let error = Error::new(ErrorKind::Timeout, "close consumer", text);
-                Err(error.on(self.settings.group.as_str()).because(cause))
+    pub(super) fn close(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.stop(limit);
+            let mut phase = self.phase.subscribe();
+            let stopped = phase.wait_for(|phase| matches!(phase, Phase::Stopped(_)));
+            // It keeps the limit itself, unless a listener call blocks the thread.
+            match tokio::time::timeout(limit + COMMIT_PAUSE, stopped).await {
+                Ok(Ok(stopped)) => match &*stopped {
+                    Phase::Stopped(result) => result.clone(),
+                    _ => Err(Error::closed("close consumer")),
+                },
+                Ok(Err(_)) => Err(Error::closed("close consumer")),
+                Err(cause) => {
+                    let text =
+                        format!("it did not end within {limit:?}: does a listener call block?");
+                    let error = Error::new(ErrorKind::Timeout, "close consumer", text);
+                    Err(error.on(self.settings.group.as_str()).because(cause))
+                }
             }
-        }
+        })
     }
 
     pub(super) fn stop(&self, limit: Duration) {

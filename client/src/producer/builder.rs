@@ -1,6 +1,7 @@
 //! Settings of a producer.
 
 use super::{Producer, create};
+use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::compression::Compression;
 use crate::error::Result;
@@ -183,11 +184,17 @@ impl ProducerBuilder {
 
     /// Builds the producer.
     pub async fn build(self) -> Result<Producer> {
-        for topic in &self.topics {
-            let deadline = Instant::now() + self.client.inner.request_timeout();
-            create::find(&self.client, topic, deadline).await?;
-            self.client.inner.routes().get(topic).await?;
-        }
-        Ok(Producer::new(self.client, self.settings, self.check))
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<Producer>> {
+        Box::pin(async move {
+            for topic in &self.topics {
+                let deadline = Instant::now() + self.client.inner.request_timeout();
+                create::find(&self.client, topic, deadline).await?;
+                self.client.inner.routes().get(topic).await?;
+            }
+            Ok(Producer::new(self.client, self.settings, self.check))
+        })
     }
 }

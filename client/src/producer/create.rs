@@ -5,6 +5,7 @@
 //!   that may have it;
 //! - a client never brings back a topic that was deleted while it ran.
 
+use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::Patience;
@@ -13,35 +14,41 @@ use std::time::Instant;
 
 /// Waits until it is known which brokers have a topic; they need not be there. Creates a topic that
 /// no broker has, if the brokers want that.
-pub(super) async fn find(client: &Client, topic: &str, deadline: Instant) -> Result<()> {
-    let mut unknown = match known(client, topic, deadline).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => error,
-        found => return found,
-    };
-    if client.inner.routes().was_known(topic) {
-        unknown.say("the topic was deleted; create it again to send to it");
-        return Err(unknown);
-    }
-    // All other names belong to the system.
-    if names::check_own_topic(topic).is_err() {
-        return Err(unknown);
-    }
-    let mut patience = Patience::new(deadline.saturating_duration_since(Instant::now()));
-    let mut last = None;
-    loop {
-        let creating = create(client, topic, deadline, &unknown);
-        let error = match tokio::time::timeout_at(deadline.into(), creating).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => error,
-            Err(cause) => {
-                let text = "the topic is new, and was not created before the deadline";
-                let late = || Error::new(ErrorKind::Timeout, "send", text).because(cause);
-                return Err(last.unwrap_or_else(late).on(topic));
-            }
+pub(super) fn find<'a>(
+    client: &'a Client,
+    topic: &'a str,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let mut unknown = match known(client, topic, deadline).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => error,
+            found => return found,
         };
-        last = Some(error.clone());
-        patience.after(error).await?;
-    }
+        if client.inner.routes().was_known(topic) {
+            unknown.say("the topic was deleted; create it again to send to it");
+            return Err(unknown);
+        }
+        // All other names belong to the system.
+        if names::check_own_topic(topic).is_err() {
+            return Err(unknown);
+        }
+        let mut patience = Patience::new(deadline.saturating_duration_since(Instant::now()));
+        let mut last = None;
+        loop {
+            let creating = create(client, topic, deadline, &unknown);
+            let error = match tokio::time::timeout_at(deadline.into(), creating).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(error)) => error,
+                Err(cause) => {
+                    let text = "the topic is new, and was not created before the deadline";
+                    let late = || Error::new(ErrorKind::Timeout, "send", text).because(cause);
+                    return Err(last.unwrap_or_else(late).on(topic));
+                }
+            };
+            last = Some(error.clone());
+            patience.after(error).await?;
+        }
+    })
 }
 
 async fn known(client: &Client, topic: &str, deadline: Instant) -> Result<()> {

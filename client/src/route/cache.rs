@@ -11,7 +11,8 @@
 use super::server::NameServer;
 use super::table::{Said, Table};
 use super::{TopicRoute, address_from};
-use crate::connection::{Actor, Answer, Connection, Opening, Request, Tables};
+use crate::boxed::BoxFuture;
+use crate::connection::{Actor, Answer, Build, Connection, Opening, Request, Tables, untyped};
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::Pool;
 use crate::race::HEAD_START;
@@ -182,50 +183,54 @@ impl Routes {
 
     /// Returns the route as the name servers show it at the moment, or `None` if none of them knows
     /// the topic. The known route stays as it is.
-    pub(crate) async fn ask_route(
-        &self,
-        acts_for: Sender<'_>,
-        topic: &str,
-    ) -> Result<Option<TopicRoute>> {
-        let request = Request::new(Opcode::QueryRoute, "query route");
-        let build = |fbb: &mut Tables| {
-            let name = fbb.create_string(topic);
-            let topics = Some(fbb.create_vector(&[name]));
-            QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: false })
-        };
-        let deadline = Instant::now() + self.limit;
-        loop {
-            let (mut table, mut knows) = (Table::default(), Knows::Little);
-            let mut hear = |by: &NameServer, answer: &Answer| -> Result<bool> {
-                let routes = answer.read::<RouteAnswer<'_>>("query route")?;
-                knows = knows.or(&routes);
-                for route in routes.topics().into_iter().flatten() {
-                    let route = &TopicRoute::read(&route, &by.address);
-                    table.hear(Said { by: by.number, route, is_news: false }, Instant::now());
-                }
-                Ok(table.get(topic).is_some_and(|route| !route.is_unknown()))
+    pub(crate) fn ask_route<'a>(
+        &'a self,
+        acts_for: Sender<'a>,
+        topic: &'a str,
+    ) -> BoxFuture<'a, Result<Option<TopicRoute>>> {
+        Box::pin(async move {
+            let request = Request::new(Opcode::QueryRoute, "query route");
+            let build = |fbb: &mut Tables| {
+                let name = fbb.create_string(topic);
+                let topics = Some(fbb.create_vector(&[name]));
+                QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: false })
             };
-            let mut is_known = false;
-            for (by, answer) in self.ask_all(acts_for, request, deadline, build).await? {
-                is_known = hear(&by, &answer)?;
-            }
-            if !is_known {
-                for (by, answer) in self.ask_elsewhere(acts_for, &[topic.into()]).await {
-                    hear(&by, &answer)?;
+            let deadline = Instant::now() + self.limit;
+            loop {
+                let (mut table, mut knows) = (Table::default(), Knows::Little);
+                let mut hear = |by: &NameServer, answer: &Answer| -> Result<bool> {
+                    let routes = answer.read::<RouteAnswer<'_>>("query route")?;
+                    knows = knows.or(&routes);
+                    for route in routes.topics().into_iter().flatten() {
+                        let route = &TopicRoute::read(&route, &by.address);
+                        table.hear(Said { by: by.number, route, is_news: false }, Instant::now());
+                    }
+                    Ok(table.get(topic).is_some_and(|route| !route.is_unknown()))
+                };
+                let mut is_known = false;
+                for (by, answer) in
+                    self.ask_all(acts_for, request, deadline, &untyped(build)).await?
+                {
+                    is_known = hear(&by, &answer)?;
                 }
+                if !is_known {
+                    for (by, answer) in self.ask_elsewhere(acts_for, &[topic.into()]).await {
+                        hear(&by, &answer)?;
+                    }
+                }
+                if let Some(route) = table.get(topic).filter(|route| !route.is_unknown()) {
+                    self.locate(route);
+                    return Ok(Some((**route).clone()));
+                }
+                if knows == Knows::All {
+                    return Ok(None);
+                }
+                if Instant::now() + STARTING_PAUSE >= deadline {
+                    return Err(nobody_knows(topic));
+                }
+                tokio::time::sleep(STARTING_PAUSE).await;
             }
-            if let Some(route) = table.get(topic).filter(|route| !route.is_unknown()) {
-                self.locate(route);
-                return Ok(Some((**route).clone()));
-            }
-            if knows == Knows::All {
-                return Ok(None);
-            }
-            if Instant::now() + STARTING_PAUSE >= deadline {
-                return Err(nobody_knows(topic));
-            }
-            tokio::time::sleep(STARTING_PAUSE).await;
-        }
+        })
     }
 
     /// Like [`Routes::ask_route`], and waits for a connected broker within the limit of a request.
@@ -253,9 +258,10 @@ impl Routes {
         &self,
         acts_for: Sender<'_>,
         request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
-        let answers = self.ask_all(acts_for, request, Instant::now() + self.limit, build).await?;
+        let answers =
+            self.ask_all(acts_for, request, Instant::now() + self.limit, &untyped(build)).await?;
         let first = answers.into_iter().next();
         Ok(first.expect("without an answer there is an error").1)
     }
@@ -265,9 +271,10 @@ impl Routes {
         &self,
         acts_for: Sender<'_>,
         request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Vec<Answer>> {
-        let answers = self.ask_all(acts_for, request, Instant::now() + self.limit, build).await?;
+        let answers =
+            self.ask_all(acts_for, request, Instant::now() + self.limit, &untyped(build)).await?;
         Ok(answers.into_iter().map(|(_, answer)| answer).collect())
     }
 
@@ -276,7 +283,7 @@ impl Routes {
         &self,
         acts_for: Sender<'_>,
         request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
         let mut servers = self.servers();
         servers.sort_by_key(|server| !server.is_prompt());
@@ -294,65 +301,84 @@ impl Routes {
         &self,
         acts_for: Sender<'_>,
         request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<()> {
-        let servers = self.servers();
-        let telling = servers.iter().map(async |server| {
-            let answer =
-                tokio::time::timeout(self.limit, server.ask(acts_for, request, self.limit, &build));
-            match answer.await {
-                _ if server.has_left() => Ok(()),
-                Ok(answer) => answer.map(drop).map_err(|error| error.on(&*server.address)),
-                Err(_) => Err(Error::new(
-                    ErrorKind::Unreachable,
-                    request.operation,
-                    format!("no response within {:?}; retry when it is back online", self.limit),
-                )
-                .on(&*server.address)),
-            }
-        });
-        let answers = futures_util::future::join_all(telling).await;
-        let is_missing = |answer: &Result<()>| {
-            answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
-        };
-        let all_miss_it = answers.iter().all(is_missing);
-        let mut that_count =
-            answers.into_iter().filter(|answer| all_miss_it || !is_missing(answer));
-        that_count.find(Result::is_err).unwrap_or(Ok(()))
+        self.tell_all(acts_for, request, &untyped(build)).await
+    }
+
+    fn tell_all<'a>(
+        &'a self,
+        acts_for: Sender<'a>,
+        request: Request,
+        build: Build<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let servers = self.servers();
+            let telling = servers.iter().map(async |server| {
+                let answer = tokio::time::timeout(
+                    self.limit,
+                    server.ask(acts_for, request, self.limit, build),
+                );
+                match answer.await {
+                    _ if server.has_left() => Ok(()),
+                    Ok(answer) => answer.map(drop).map_err(|error| error.on(&*server.address)),
+                    Err(_) => Err(Error::new(
+                        ErrorKind::Unreachable,
+                        request.operation,
+                        format!(
+                            "no response within {:?}; retry when it is back online",
+                            self.limit
+                        ),
+                    )
+                    .on(&*server.address)),
+                }
+            });
+            let answers = futures_util::future::join_all(telling).await;
+            let is_missing = |answer: &Result<()>| {
+                answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+            };
+            let all_miss_it = answers.iter().all(is_missing);
+            let mut that_count =
+                answers.into_iter().filter(|answer| all_miss_it || !is_missing(answer));
+            that_count.find(Result::is_err).unwrap_or(Ok(()))
+        })
     }
 
     /// Queries the addresses of brokers, and passes them to the pool. Returns the answer of each
     /// name server.
-    pub(crate) async fn find_brokers(&self) -> Result<Vec<Answer>> {
-        let operation = "query cluster";
-        let request = Request::new(Opcode::QueryCluster, operation);
-        let build = |fbb: &mut Tables| QueryCluster::create(fbb, &QueryClusterArgs {});
-        let answers = self.ask_all(None, request, Instant::now() + self.limit, build).await?;
-        let mut newest = HashMap::new();
-        for (by, answer) in &answers {
-            let table = answer.read::<QueryClusterAnswer<'_>>(operation)?;
-            for broker in table.brokers().into_iter().flatten() {
-                let identity = (broker.broker().to_owned(), broker.broker_id());
-                let known = newest.entry(identity).or_insert((broker, by));
-                if known.0.instance() < broker.instance() {
-                    *known = (broker, by);
+    pub(crate) fn find_brokers(&self) -> BoxFuture<'_, Result<Vec<Answer>>> {
+        Box::pin(async move {
+            let operation = "query cluster";
+            let request = Request::new(Opcode::QueryCluster, operation);
+            let build = |fbb: &mut Tables| QueryCluster::create(fbb, &QueryClusterArgs {});
+            let answers =
+                self.ask_all(None, request, Instant::now() + self.limit, &untyped(build)).await?;
+            let mut newest = HashMap::new();
+            for (by, answer) in &answers {
+                let table = answer.read::<QueryClusterAnswer<'_>>(operation)?;
+                for broker in table.brokers().into_iter().flatten() {
+                    let identity = (broker.broker().to_owned(), broker.broker_id());
+                    let known = newest.entry(identity).or_insert((broker, by));
+                    if known.0.instance() < broker.instance() {
+                        *known = (broker, by);
+                    }
                 }
             }
-        }
-        let (masters, slaves): (Vec<_>, Vec<_>) =
-            newest.values().partition(|(broker, _)| broker.broker_id() == 0);
-        for (broker, by) in masters {
-            let cluster = broker.cluster().unwrap_or_default();
-            let address = address_from(broker.address(), &by.address);
-            self.pool.locate(broker.broker(), cluster, &address);
-        }
-        self.pool.locate_slaves(slaves.into_iter().map(|(broker, by)| {
-            let cluster = broker.cluster().unwrap_or_default().into();
-            let address = address_from(broker.address(), &by.address);
-            (broker.broker().into(), broker.broker_id(), cluster, address.into())
-        }));
-        drop(newest);
-        Ok(answers.into_iter().map(|(_, answer)| answer).collect())
+            let (masters, slaves): (Vec<_>, Vec<_>) =
+                newest.values().partition(|(broker, _)| broker.broker_id() == 0);
+            for (broker, by) in masters {
+                let cluster = broker.cluster().unwrap_or_default();
+                let address = address_from(broker.address(), &by.address);
+                self.pool.locate(broker.broker(), cluster, &address);
+            }
+            self.pool.locate_slaves(slaves.into_iter().map(|(broker, by)| {
+                let cluster = broker.cluster().unwrap_or_default().into();
+                let address = address_from(broker.address(), &by.address);
+                (broker.broker().into(), broker.broker_id(), cluster, address.into())
+            }));
+            drop(newest);
+            Ok(answers.into_iter().map(|(_, answer)| answer).collect())
+        })
     }
 
     /// Queries the addresses of brokers whenever one was not found at its own. Runs as long as it
@@ -378,67 +404,68 @@ impl Routes {
 
     /// Sends a request to all name servers at the same time, and to those that join meanwhile.
     /// Waits until the deadline for the first answer, and then only a moment for the others.
-    async fn ask_all<T>(
-        &self,
-        acts_for: Sender<'_>,
+    fn ask_all<'a>(
+        &'a self,
+        acts_for: Sender<'a>,
         request: Request,
         deadline: Instant,
-        build: impl Fn(&mut Tables) -> WIPOffset<T>,
-    ) -> Result<Vec<(Arc<NameServer>, Answer)>> {
-        let limit = deadline.saturating_duration_since(Instant::now());
-        let build = &build;
-        let ask = |server: Arc<NameServer>| async move {
-            let answer = server.ask(acts_for, request, limit, build).await;
-            (server, answer)
-        };
-        let mut changes = self.servers.subscribe();
-        let mut servers = changes.borrow_and_update().clone();
-        let mut asking: FuturesUnordered<_> = servers.iter().cloned().map(ask).collect();
-        let mut answers: Vec<(Arc<NameServer>, Answer)> = Vec::new();
-        let mut refused = None;
-        let mut until = deadline;
-        let has_answered = |answers: &[(Arc<NameServer>, Answer)], server: &Arc<NameServer>| {
-            answers.iter().any(|(answered, _)| Arc::ptr_eq(answered, server))
-        };
-        loop {
-            let ended = tokio::select! {
-                ended = tokio::time::timeout_at(until.into(), asking.next()) => ended,
-                // The sender lives as long as `self`.
-                Ok(()) = changes.changed() => {
-                    for server in changes.borrow_and_update().iter() {
-                        if !servers.iter().any(|asked| Arc::ptr_eq(asked, server)) {
-                            servers.push(Arc::clone(server));
-                            asking.push(ask(Arc::clone(server)));
+        build: Build<'a>,
+    ) -> BoxFuture<'a, Result<Vec<(Arc<NameServer>, Answer)>>> {
+        Box::pin(async move {
+            let limit = deadline.saturating_duration_since(Instant::now());
+            let ask = |server: Arc<NameServer>| async move {
+                let answer = server.ask(acts_for, request, limit, build).await;
+                (server, answer)
+            };
+            let mut changes = self.servers.subscribe();
+            let mut servers = changes.borrow_and_update().clone();
+            let mut asking: FuturesUnordered<_> = servers.iter().cloned().map(ask).collect();
+            let mut answers: Vec<(Arc<NameServer>, Answer)> = Vec::new();
+            let mut refused = None;
+            let mut until = deadline;
+            let has_answered = |answers: &[(Arc<NameServer>, Answer)], server: &Arc<NameServer>| {
+                answers.iter().any(|(answered, _)| Arc::ptr_eq(answered, server))
+            };
+            loop {
+                let ended = tokio::select! {
+                    ended = tokio::time::timeout_at(until.into(), asking.next()) => ended,
+                    // The sender lives as long as `self`.
+                    Ok(()) = changes.changed() => {
+                        for server in changes.borrow_and_update().iter() {
+                            if !servers.iter().any(|asked| Arc::ptr_eq(asked, server)) {
+                                servers.push(Arc::clone(server));
+                                asking.push(ask(Arc::clone(server)));
+                            }
+                        }
+                        continue;
+                    }
+                };
+                match ended {
+                    Ok(Some((server, Ok(answer)))) => {
+                        server.was_late(false);
+                        answers.push((server, answer));
+                        until = until.min(Instant::now() + HEAD_START);
+                        if !servers.iter().any(|s| s.is_prompt() && !has_answered(&answers, s)) {
+                            break;
                         }
                     }
-                    continue;
-                }
-            };
-            match ended {
-                Ok(Some((server, Ok(answer)))) => {
-                    server.was_late(false);
-                    answers.push((server, answer));
-                    until = until.min(Instant::now() + HEAD_START);
-                    if !servers.iter().any(|s| s.is_prompt() && !has_answered(&answers, s)) {
+                    // The others were asked, too.
+                    Ok(Some((server, Err(_)))) if server.has_left() => {}
+                    Ok(Some((_, Err(error)))) => refused = Some(error),
+                    Ok(None) => break,
+                    Err(_) => {
+                        let late = servers.iter().filter(|server| !has_answered(&answers, server));
+                        late.for_each(|server| server.was_late(true));
                         break;
                     }
                 }
-                // The others were asked, too.
-                Ok(Some((server, Err(_)))) if server.has_left() => {}
-                Ok(Some((_, Err(error)))) => refused = Some(error),
-                Ok(None) => break,
-                Err(_) => {
-                    let late = servers.iter().filter(|server| !has_answered(&answers, server));
-                    late.for_each(|server| server.was_late(true));
-                    break;
-                }
             }
-        }
-        match refused {
-            _ if !answers.is_empty() => Ok(answers),
-            Some(error) => Err(error),
-            None => Err(self.unreachable(request.operation, limit)),
-        }
+            match refused {
+                _ if !answers.is_empty() => Ok(answers),
+                Some(error) => Err(error),
+                None => Err(self.unreachable(request.operation, limit)),
+            }
+        })
     }
 
     fn unreachable(&self, operation: &'static str, limit: Duration) -> Error {
@@ -545,22 +572,31 @@ impl Routes {
     }
 
     /// Queries routes from all name servers, and stores them.
-    async fn ask_for(&self, topics: &[Arc<str>], deadline: Instant) -> Result<Knows> {
-        let request = Request::new(Opcode::QueryRoute, "query route");
-        let answers = self.ask_all(None, request, deadline, |fbb| subscribing(fbb, topics)).await?;
-        let mut knows = Knows::Little;
-        for (by, answer) in &answers {
-            self.apply(by, answer, false);
-            knows = knows.or(&answer.read::<RouteAnswer<'_>>("query route")?);
-        }
-        let is_unknown = |topic| self.known_or_empty(topic).is_none_or(|route| route.is_unknown());
-        if topics.iter().any(|topic| is_unknown(topic)) {
-            for (by, answer) in self.ask_elsewhere(None, topics).await {
-                self.apply(&by, &answer, false);
+    fn ask_for<'a>(
+        &'a self,
+        topics: &'a [Arc<str>],
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Knows>> {
+        Box::pin(async move {
+            let request = Request::new(Opcode::QueryRoute, "query route");
+            let answers = self
+                .ask_all(None, request, deadline, &untyped(|fbb| subscribing(fbb, topics)))
+                .await?;
+            let mut knows = Knows::Little;
+            for (by, answer) in &answers {
+                self.apply(by, answer, false);
                 knows = knows.or(&answer.read::<RouteAnswer<'_>>("query route")?);
             }
-        }
-        Ok(knows)
+            let is_unknown =
+                |topic| self.known_or_empty(topic).is_none_or(|route| route.is_unknown());
+            if topics.iter().any(|topic| is_unknown(topic)) {
+                for (by, answer) in self.ask_elsewhere(None, topics).await {
+                    self.apply(&by, &answer, false);
+                    knows = knows.or(&answer.read::<RouteAnswer<'_>>("query route")?);
+                }
+            }
+            Ok(knows)
+        })
     }
 
     /// Queries routes from the other addresses that the name servers' names resolve to: a name
@@ -575,7 +611,7 @@ impl Routes {
         let build = |fbb: &mut Tables| subscribing(fbb, topics);
         let mut answers = Vec::new();
         for server in self.servers() {
-            let said = server.ask_elsewhere(&opening, request, &build).await;
+            let said = server.ask_elsewhere(&opening, request, &untyped(build)).await;
             answers.extend(said.into_iter().map(|answer| (Arc::clone(&server), answer)));
         }
         answers

@@ -2,10 +2,9 @@
 //! connection, which is opened again whenever it ends.
 
 use super::cache::Sender;
-use crate::connection::{Answer, Connection, Opening, Request, Tables};
+use crate::connection::{Answer, Build, Connection, Opening, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::pause_after;
-use ringmq_schema::flatbuffers::WIPOffset;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -98,11 +97,11 @@ impl NameServer {
 
     /// Sends a request to the other addresses that its name resolves to. Returns the answers that
     /// come soon.
-    pub(super) async fn ask_elsewhere<T>(
+    pub(super) async fn ask_elsewhere(
         &self,
         opening: &Opening,
         request: Request,
-        build: &impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: Build<'_>,
     ) -> Vec<Answer> {
         if self.address.parse::<SocketAddr>().is_ok() {
             return Vec::new();
@@ -145,12 +144,12 @@ impl NameServer {
     }
 
     /// Repeats a request until it answers, or refuses permanently.
-    pub(super) async fn ask<T>(
+    pub(super) async fn ask(
         &self,
         acts_for: Sender<'_>,
         request: Request,
         limit: Duration,
-        build: &impl Fn(&mut Tables) -> WIPOffset<T>,
+        build: Build<'_>,
     ) -> Result<Answer> {
         let mut tries = 0;
         loop {
@@ -165,11 +164,11 @@ impl NameServer {
     }
 }
 
-async fn ask_at<T>(
+async fn ask_at(
     at: SocketAddr,
     opening: &Opening,
     request: Request,
-    build: &impl Fn(&mut Tables) -> WIPOffset<T>,
+    build: Build<'_>,
 ) -> Result<Answer> {
     let opening = Opening { limit: ELSEWHERE, ..opening.clone() };
     let connection = Connection::open(at.to_string().into(), opening).await?;

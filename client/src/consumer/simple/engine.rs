@@ -16,6 +16,7 @@ use super::Settings;
 use super::places::{Place, PlaceKey, Places};
 use super::receipts::Receipts;
 use super::received::{Received, give_back_all};
+use crate::boxed::BoxFuture;
 use crate::client::{Client, Closing};
 use crate::connection::{Answer, Connection, Request};
 use crate::consumer::begin::{Beginnings, MOMENT};
@@ -173,32 +174,34 @@ impl Engine {
     }
 
     /// Begins the group at every place where it has not begun yet.
-    pub(super) async fn begin_all(&self) -> Result<()> {
-        for subscription in &self.settings.subscriptions {
-            self.routes.get(&subscription.topic).await?;
-        }
-        let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
-        self.beginnings.begin(&self.routes, topics).await?;
-        self.places.forget();
-        let places = self.places();
-        let mut beginning = Vec::new();
-        for place in places.iter() {
-            beginning.push(self.begin_soon(place));
-        }
-        let (mut any, mut first) = (false, None);
-        let begun = side_by_side(beginning, MOMENT, |begun| {
-            any |= begun.is_ok();
-            if let Err(error) = begun {
-                first.get_or_insert(error);
+    pub(super) fn begin_all(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for subscription in &self.settings.subscriptions {
+                self.routes.get(&subscription.topic).await?;
             }
-            any
-        });
-        // On a broker that is away or silent, the group begins with the next request to it.
-        begun.await;
-        match first {
-            Some(error) if !any || !error.is_retryable() => Err(error),
-            _ => Ok(()),
-        }
+            let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
+            self.beginnings.begin(&self.routes, topics).await?;
+            self.places.forget();
+            let places = self.places();
+            let mut beginning = Vec::new();
+            for place in places.iter() {
+                beginning.push(self.begin_soon(place));
+            }
+            let (mut any, mut first) = (false, None);
+            let begun = side_by_side(beginning, MOMENT, |begun| {
+                any |= begun.is_ok();
+                if let Err(error) = begun {
+                    first.get_or_insert(error);
+                }
+                any
+            });
+            // On a broker that is away or silent, the group begins with the next request to it.
+            begun.await;
+            match first {
+                Some(error) if !any || !error.is_retryable() => Err(error),
+                _ => Ok(()),
+            }
+        })
     }
 
     /// Begins the group at a place. Repeats this while the shard does not know the topic or the
@@ -707,10 +710,12 @@ impl Engine {
     }
 
     /// Ends the long polls, and gives back what was received in advance.
-    pub(super) async fn rest(self: &Arc<Self>) {
-        let _ = tokio::time::timeout(ANSWERS, self.answered()).await;
-        let ready = std::mem::take(&mut self.lock().ready);
-        self.give_back_later(ready.into());
+    pub(super) fn rest(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = tokio::time::timeout(ANSWERS, self.answered()).await;
+            let ready = std::mem::take(&mut self.lock().ready);
+            self.give_back_later(ready.into());
+        })
     }
 
     /// Ends all requests.
@@ -726,26 +731,29 @@ impl Engine {
         }
     }
 
-    pub(super) async fn close(&self, limit: Duration) -> Result<()> {
-        let ready = self.end_calls();
-        let ending = async {
-            // A broker that does not answer must not hold this up.
-            let _ = tokio::time::timeout(ANSWERS.min(limit / 2), self.answered()).await;
-            self.disconnect();
-            let mut tasks = std::mem::take(&mut self.lock().tasks);
-            while tasks.join_next().await.is_some() {}
-            // Those that cannot be given back are redelivered when their time is over.
-            give_back_all(&self.receipts, ready).await;
-        };
-        match tokio::time::timeout(limit, ending).await {
-            Ok(()) => Ok(()),
-            Err(cause) => {
+    pub(super) fn close(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let ready = self.end_calls();
+            let ending = async {
+                // A broker that does not answer must not hold this up.
+                let _ = tokio::time::timeout(ANSWERS.min(limit / 2), self.answered()).await;
                 self.disconnect();
-                let text = format!("prefetched messages could not be released within {limit:?}");
-                let error = Error::new(ErrorKind::Timeout, "close consumer", text);
-                Err(error.on(self.settings.group.as_str()).because(cause))
+                let mut tasks = std::mem::take(&mut self.lock().tasks);
+                while tasks.join_next().await.is_some() {}
+                // Those that cannot be given back are redelivered when their time is over.
+                give_back_all(&self.receipts, ready).await;
+            };
+            match tokio::time::timeout(limit, ending).await {
+                Ok(()) => Ok(()),
+                Err(cause) => {
+                    self.disconnect();
+                    let text =
+                        format!("prefetched messages could not be released within {limit:?}");
+                    let error = Error::new(ErrorKind::Timeout, "close consumer", text);
+                    Err(error.on(self.settings.group.as_str()).because(cause))
+                }
             }
-        }
+        })
     }
 }
 

@@ -19,6 +19,7 @@ pub use received::Received;
 use super::ConsumeFrom;
 use super::missed::{Missed, OnMissed};
 use super::push::check;
+use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
@@ -131,26 +132,32 @@ impl SimpleConsumerBuilder {
 
     /// Starts the consumer. The group then has begun on every shard that responds.
     pub async fn build(self) -> Result<SimpleConsumer> {
-        let subscriptions = check(&self.group, &self.subscriptions)?;
-        check_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
-        let SimpleConsumerBuilder { client, group, from, invisible, on_missed, .. } = self;
-        let keep_unwanted = self.keep_unwanted;
-        let mut settings =
-            Settings { group, subscriptions, from, invisible, keep_unwanted, on_missed };
-        let subscribed = settings.subscriptions.iter().map(|s| (&*s.topic, &*s.filter));
-        let _role = client.inner.pool().registrations.consumes(&settings.group, subscribed);
-        if keep_unwanted {
-            for subscription in &mut settings.subscriptions {
-                let filter = subscription.filter.exact();
-                filter.check().map_err(|error| error.on(&*subscription.topic))?;
-                subscription.filter = Arc::new(filter);
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<SimpleConsumer>> {
+        Box::pin(async move {
+            let subscriptions = check(&self.group, &self.subscriptions)?;
+            check_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
+            let SimpleConsumerBuilder { client, group, from, invisible, on_missed, .. } = self;
+            let keep_unwanted = self.keep_unwanted;
+            let mut settings =
+                Settings { group, subscriptions, from, invisible, keep_unwanted, on_missed };
+            let subscribed = settings.subscriptions.iter().map(|s| (&*s.topic, &*s.filter));
+            let _role = client.inner.pool().registrations.consumes(&settings.group, subscribed);
+            if keep_unwanted {
+                for subscription in &mut settings.subscriptions {
+                    let filter = subscription.filter.exact();
+                    filter.check().map_err(|error| error.on(&*subscription.topic))?;
+                    subscription.filter = Arc::new(filter);
+                }
             }
-        }
-        let engine = Engine::new(&client, settings);
-        let shared = Arc::new(Shared { engine, _role, _client: client });
-        let consumer = SimpleConsumer { shared };
-        consumer.shared.engine.begin_all().await?;
-        Ok(consumer)
+            let engine = Engine::new(&client, settings);
+            let shared = Arc::new(Shared { engine, _role, _client: client });
+            let consumer = SimpleConsumer { shared };
+            consumer.shared.engine.begin_all().await?;
+            Ok(consumer)
+        })
     }
 }
 
