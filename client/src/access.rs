@@ -65,8 +65,7 @@ impl Rule {
     /// Restricts the rule to clients in this network, such as `10.0.0.0/8`, or in any other network
     /// that was added.
     pub fn from_network(mut self, network: &str) -> Result<Rule> {
-        let network =
-            network.parse().map_err(|error| Error::invalid("create an ACL rule", error))?;
+        let network = network.parse().map_err(|error| Error::invalid("make a rule", error))?;
         self.0.sources.push(network);
         Ok(self)
     }

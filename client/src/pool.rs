@@ -282,7 +282,7 @@ impl Shared {
         self.opened.send_modify(|opened| *opened += 1);
         if let Some(earlier) = earlier {
             let text = format!("the broker has moved to {}", connection.address());
-            let error = Error::new(ErrorKind::Unknown, "wait for a response", text);
+            let error = Error::new(ErrorKind::Unknown, "wait for an answer", text);
             earlier.close(error.on(&*earlier.address()));
         }
         Ok(connection)
@@ -435,7 +435,7 @@ impl Shared {
         for slot in slots.into_values() {
             let current = slot.current.lock().expect("nothing panics with it locked").take();
             if let Some(connection) = current {
-                connection.close(Error::closed("wait for a response"));
+                connection.close(Error::closed("wait for an answer"));
             }
         }
     }

@@ -84,7 +84,7 @@ impl Admin {
     /// messages are not replicated, and are lost if another broker is then elected without this
     /// one.
     pub async fn go_on_alone(&self, broker: &str) -> Result<()> {
-        let operation = "continue without slaves";
+        let operation = "go on alone";
         let master = self.member(operation, broker, |found| found.broker_id == 0).await?;
         let args = wire::ChangeRoleArgs { leads: true, alone: true, ..Default::default() };
         self.change_role(operation, &master, args).await?;

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{AbortHandle, Id, JoinSet};
 
-const CHECK: &str = "wait for transaction check-backs";
+const CHECK: &str = "wait for transactions to check";
 /// How often new brokers are looked for.
 const LOOK: Duration = Duration::from_secs(5);
 /// How long one request waits for questions.

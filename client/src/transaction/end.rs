@@ -13,7 +13,7 @@ use ringmq_schema::transaction::{
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const END: &str = "commit or roll back a transaction";
+const END: &str = "end a transaction";
 /// Pause before an end is sent again when it is unknown whether it arrived.
 const PAUSE: Duration = Duration::from_millis(100);
 

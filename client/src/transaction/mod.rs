@@ -93,5 +93,5 @@ fn decided_otherwise(id: &StoredMessageId, decided: Outcome) -> Error {
         Outcome::Committed => "the transaction was committed before",
         _ => "the transaction was rolled back before",
     };
-    Error::new(ErrorKind::Exists, "commit or roll back a transaction", text).on(id.to_string())
+    Error::new(ErrorKind::Exists, "end a transaction", text).on(id.to_string())
 }

@@ -197,7 +197,7 @@ fn take(lines: &Mutex<HashMap<Line, Waiting>>, line: &Line) -> Option<Waiting> {
 }
 
 /// For errors of messages that are given back.
-const GIVE_BACK: &str = "release";
+const GIVE_BACK: &str = "give back";
 
 /// For errors of acknowledgements.
 const ACKNOWLEDGE: &str = "acknowledge";
