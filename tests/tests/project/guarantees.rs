@@ -1,8 +1,9 @@
 //! `docs/internals/guarantees.md` names the test of each rule: each of them exists.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::files::sources;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const TABLES: &str = include_str!("../../../docs/internals/guarantees.md");
 
@@ -39,19 +40,6 @@ fn every_row_names_a_test_or_says_that_there_is_none_yet() {
     for row in rows {
         let last = row.trim_end_matches(" |").rsplit(" | ").next().unwrap();
         assert!(last.contains(".rs::") || last.starts_with("not yet"), "{row}");
-    }
-}
-
-/// The sources below a folder; what is built or hidden is left out.
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        if path.is_dir() && !name.starts_with('.') && name != "target" {
-            sources(&path, found);
-        } else if name.ends_with(".rs") {
-            found.push(path);
-        }
     }
 }
 

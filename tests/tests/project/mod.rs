@@ -1,5 +1,6 @@
 //! The repository itself: its examples, its imports and its manual.
 
 mod examples;
+mod files;
 mod guarantees;
 mod imports;
