@@ -14,6 +14,15 @@
 //! - [`guard`]: an authentication as a server takes it, and its limit on failures.
 //!
 //! Brokers, name servers and clients use the same code, so they cannot disagree.
+//!
+//! A user is stored and spread like a topic (`topics/accounts.rs` in the core), and the newest
+//! change wins. The executor of a connection checks the password (`executor/access.rs` in the
+//! broker). The shard that serves a request authorizes it before any subject sees it
+//! (`users/caller.rs`), because it knows the names behind the ids, and it caches the decision until
+//! the user changes. Name servers learn users from brokers. All connections of a user to a broker
+//! share the counters of its quotas (`quotas.rs`). A gateway is a server of the cluster and names
+//! the user of each request; its `senders.rs` finds that user from the signature of a RocketMQ
+//! client.
 
 pub mod acting;
 pub mod certificates;

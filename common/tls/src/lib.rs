@@ -8,6 +8,11 @@
 //!
 //! Invariant: a server's certificate is always checked against the host that was dialled. Nothing
 //! switches this off.
+//!
+//! Executors, the servers on tokio and the client each use a session with their own sockets. In a
+//! broker, `net/connection.rs` chooses between plain and encrypted bytes, and nothing above it
+//! knows. A connection that moves to another executor takes its session along. Responses that would
+//! be sent from file to socket are read into memory instead (`executor/device.rs`).
 
 #![forbid(unsafe_code)]
 

@@ -16,6 +16,11 @@
 //! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
 //!
 //! `docs/clients/jms.md` says what works.
+//!
+//! A link leads to a topic, or to a source (`taps.rs`) from which a feeder takes as many messages
+//! as the client has credit for. Queues and named subscriptions are consumer groups that pop. The
+//! messages of a client stay invisible to others for as long as it is connected. A transaction is
+//! committed by one record, which any gateway can carry out.
 
 mod client;
 mod codec;

@@ -16,6 +16,12 @@
 //! | `retained.rs` | messages that are kept for later subscribers |
 //!
 //! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
+//!
+//! Rules map an MQTT topic to a RingMQ topic and a tag, and back. One reader for each topic hands
+//! messages to all clients, and a client that is too slow for it reads the log by itself.
+//! Persistent sessions are records of a compacted topic: the newest record that claims a session
+//! says which gateway has it. Each connection has a record too, with its will. So a client id is
+//! unique among all gateways, and they publish the wills of a gateway that died.
 
 mod admission;
 mod connection;

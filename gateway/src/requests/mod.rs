@@ -1,4 +1,10 @@
 //! What clients ask, one module for each subject.
+//!
+//! Remoting clients assign queues among themselves, so the gateway is no member of their groups:
+//! `ringmq::GroupAccess` reads and commits for them. It tells brokers who they are (`sharing.rs`),
+//! and brokers leave them their share if the group also has members (`groups/sharing.rs` in the
+//! core). These clients may connect to a name server, which passes connections whose first byte is
+//! 0 on to a gateway.
 
 mod admin;
 mod consumers;

@@ -5,6 +5,9 @@
 //!   complete round;
 //! - no disk read is needed. The age of a record in a sealed segment is known only to the length of
 //!   that segment.
+//!
+//! With a filter, the shard counts lag and sends the number (`lookup/count.rs`): by tag from the
+//! indexes, by expression from the records, in steps with pauses between them.
 
 use crate::context::Context;
 use crate::groups::offsets::Progress;

@@ -9,6 +9,10 @@
 //! - nothing above a queue's high watermark is handed out (promise: prefix);
 //! - the number of messages in flight is limited per group and queue, and in all (promise:
 //!   bounded).
+//!
+//! Messages are not reserved while they are read from disk: the first request to finish gets them.
+//! The queue that is furthest back in the log is served first, so that one read serves several
+//! queues.
 
 mod ahead;
 mod burial;

@@ -1,4 +1,8 @@
 //! Topics, and their changes by requests, other shards and other brokers.
+//!
+//! A change of a topic or group goes to the home shard, which makes it durable and gives it the
+//! next version. Every other shard writes it into its own log before using it. The change is
+//! acknowledged when all shards have it. A shard that missed one gets it again at the next start.
 
 pub(crate) mod accounts;
 pub(crate) mod admin;
