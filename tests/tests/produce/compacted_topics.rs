@@ -1,4 +1,4 @@
-//! `docs/internals/guarantees.md`, "table": topics that keep the latest message of each key.
+//! `docs/internals/guarantees.md`, "compacted topic": it keeps the latest message of each key.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ErrorKind, Message, Producer, TopicSpec};
