@@ -11,7 +11,9 @@ mod exit_codes;
 #[path = "../../tests/fake/mod.rs"]
 mod fake;
 mod help;
+mod links;
 mod log;
+mod manual;
 mod reference;
 mod servers;
 mod trace;

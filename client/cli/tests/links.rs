@@ -1,0 +1,173 @@
+//! Links in Markdown files, and paths of manual pages in sources, lead to files and headings that
+//! exist. Links to other sites are not followed.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The manual's folder, as sources name it.
+const MANUAL: &str = "docs/";
+
+#[test]
+fn every_link_leads_to_a_file_and_a_heading() {
+    let pages = files(&root(), "md");
+    assert!(pages.contains(&root().join("README.md")), "{pages:?}");
+    let mut broken = Vec::new();
+    for page in pages {
+        for (line, target) in links(&read(&page)) {
+            broken.extend(check(&page, line, page.parent().unwrap(), &target));
+        }
+    }
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn every_page_that_sources_and_alerts_name_exists() {
+    let root = root();
+    let mut sources = files(&root, "rs");
+    sources.push(root.join("client/cli/assets/alerts.yml"));
+    let (mut broken, mut count) = (Vec::new(), 0);
+    for source in sources {
+        for (line, text) in (1..).zip(read(&source).lines()) {
+            for target in named_pages(text) {
+                count += 1;
+                broken.extend(check(&source, line, &root, target));
+            }
+        }
+    }
+    assert!(count > 0, "the alerts name the runbook");
+    assert!(broken.is_empty(), "broken paths:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let manual = root().join(MANUAL);
+    let index = manual.join("README.md");
+    let listed: Vec<PathBuf> =
+        links(&read(&index)).iter().map(|(_, target)| manual.join(target)).collect();
+    let mut missing = files(&manual, "md");
+    missing.retain(|page| *page != index && !listed.contains(page));
+    assert!(missing.is_empty(), "{} does not list {missing:#?}", index.display());
+}
+
+#[test]
+fn links_and_headings_are_read_as_github_reads_them() {
+    let page = "# Users & `ACLs`, [too](a.md)\n\
+                [![](b.png)](c.md#d \"title\") `[code](no.md)` [web](https://example.org)\n\
+                ```sh\n# comment [x](no.md)\n```\n\
+                ## Re-try_it\n## Re-try_it\n\
+                [label]: e.md\n";
+    assert_eq!(anchors(page), ["users--acls-too", "re-try_it", "re-try_it-1"]);
+    let expected = [(1, "a.md"), (2, "b.png"), (2, "c.md#d"), (8, "e.md")];
+    assert_eq!(links(page), expected.map(|(line, target)| (line, target.to_owned())));
+
+    let source = format!("see `{MANUAL}a/b.md#c`, {MANUAL}d.md. Not other{MANUAL}e.md or {MANUAL}");
+    assert_eq!(named_pages(&source), [format!("{MANUAL}a/b.md#c"), format!("{MANUAL}d.md")]);
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+}
+
+fn read(file: &Path) -> String {
+    fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+}
+
+/// All files with this extension below a folder, except hidden ones and what build tools wrote.
+fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        // Cargo tags its target folder, whatever that is called.
+        let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
+        if name.starts_with('.') || name == "node_modules" || is_built {
+            continue;
+        }
+        if entry.file_type().unwrap().is_dir() {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|own| own == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Says what is wrong with a target that stands in a line of `file` and is relative to `base`.
+fn check(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> {
+    let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+    let path = if path.is_empty() { file.to_owned() } else { base.join(path) };
+    let names_heading = !anchor.is_empty() && path.extension().is_some_and(|own| own == "md");
+    let problem = if !path.canonicalize().is_ok_and(|path| path.starts_with(root())) {
+        "no such file in the repository"
+    } else if names_heading && !anchors(&read(&path)).iter().any(|own| own == anchor) {
+        "no such heading"
+    } else {
+        return None;
+    };
+    Some(format!("{}:{line}: {target}: {problem}", file.strip_prefix(root()).unwrap().display()))
+}
+
+/// The lines outside fenced code blocks, with their numbers.
+fn prose(page: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_code = false;
+    (1..).zip(page.lines()).filter(move |(_, line)| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    })
+}
+
+/// The targets of relative links, images and link definitions, with their line numbers.
+fn links(page: &str) -> Vec<(usize, String)> {
+    let mut found = Vec::new();
+    // A code span may continue on the next line, but not in the next paragraph.
+    let mut is_code = false;
+    for (number, line) in prose(page) {
+        is_code &= !line.trim().is_empty();
+        let mut text = String::new();
+        for character in line.chars() {
+            is_code ^= character == '`';
+            if !is_code {
+                text.push(character);
+            }
+        }
+        let inline = text.split("](").skip(1);
+        let defined = text.split_once("]: ").filter(|(label, _)| {
+            label.starts_with('[') && !label.starts_with("[^") && !label.contains(']')
+        });
+        for rest in inline.chain(defined.map(|(_, rest)| rest)) {
+            let target = rest.split([')', ' ']).next().unwrap();
+            if !target.contains(':') {
+                found.push((number, target.to_owned()));
+            }
+        }
+    }
+    found
+}
+
+/// The anchors that GitHub gives the headings of a page.
+fn anchors(page: &str) -> Vec<String> {
+    let mut found: Vec<String> = Vec::new();
+    for (_, line) in prose(page).filter(|(_, line)| line.starts_with('#')) {
+        let Some(heading) = line.trim_start_matches('#').strip_prefix(' ') else { continue };
+        // Only the text of a link counts.
+        let mut parts = heading.trim().split("](");
+        let mut text = parts.next().unwrap().to_owned();
+        text.extend(parts.map(|part| part.split_once(')').map_or(part, |(_, after)| after)));
+        let mut slug = text.to_lowercase().replace(' ', "-");
+        slug.retain(|character| character.is_alphanumeric() || "-_".contains(character));
+        let numbered = (1..).map(|count| format!("{slug}-{count}"));
+        let anchor = [slug.clone()].into_iter().chain(numbered).find(|own| !found.contains(own));
+        found.push(anchor.unwrap());
+    }
+    found
+}
+
+/// The paths of manual pages in a line of source text, with their anchors.
+fn named_pages(line: &str) -> Vec<&str> {
+    line.split(|character: char| !character.is_alphanumeric() && !"/._-#".contains(character))
+        .map(|word| word.trim_start_matches(['.', '/']).trim_end_matches('.'))
+        .filter(|word| word.starts_with(MANUAL) && (word.ends_with(".md") || word.contains(".md#")))
+        .collect()
+}
