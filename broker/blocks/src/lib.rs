@@ -6,7 +6,7 @@
 //! Why: a write of 1 MiB from ordinary pages is 256 pieces of memory. The kernel pins them one by
 //! one and gives them to the disk as 256 segments. Many disks accept fewer at once (virtio without
 //! indirect descriptors: 254 for *all* requests together), so writes wait for each other. From a
-//! huge page it is one segment. `docs/reference/performance.md` has the figures.
+//! huge page it is one segment. `docs/internals/tuning.md` has the measurements.
 //!
 //! glommio takes its buffers only from the global allocator, so this is one:
 //!

@@ -3,7 +3,7 @@
 //! A block was last used some 64 MiB of log ago, so it lies in no cache. An ordinary store first
 //! fetches the line that it is about to overwrite, and evicts lines that are still needed. Stores
 //! past the caches do neither. On CPUs where these are slow, ordinary stores go to lines that were
-//! fetched before ([`ahead`]). `docs/reference/performance.md` has the figures of everything in this folder.
+//! fetched before ([`ahead`]). `docs/internals/tuning.md` has the measurements for this folder.
 //!
 //! Invariant: other CPUs and the device see these bytes only after [`end_copies_past_caches`]. This
 //! thread always sees them.
