@@ -9,12 +9,18 @@
 //! `log-format-1-transactions` is of the first release with transactions. It holds 14 of them in `orders`: 4 committed, 3
 //! rolled back, 7 open, and one of these given up.
 //!
+//! `log-format-1-replica-set` is of 0.2.0 (8a4dd619): the controller's directory and those of two replicas, with their
+//! replica pages, all killed at once. It holds the users `ann` (an administrator) and `shop` (who may publish to `orders`), the
+//! compacted topic `prices`, a retained MQTT message, and 20 messages in `orders`, with a clock jump of -120 s after the tenth.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, ConsumeFrom, Filter, Message, Record};
-use ringmq_tests::server::{BrokerOptions, PATIENCE, namesrv};
-use ringmq_tests::site::{read_topic, wait_for_topic};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Record};
+use ringmq_tests::mqtt::{Mqtt, Version};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
+use ringmq_tests::site::{Site, read_topic, wait_for_topic};
+use ringmq_tests::wait::until_ok;
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -103,11 +109,77 @@ fn a_directory_with_transactions_opens_whole() {
     });
 }
 
-fn opens_whole(sample: &str, check: impl AsyncFn(&Client)) {
+#[test]
+fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_whole() {
+    let folder = unpacked("log-format-1-replica-set");
+    let ringmq = |arguments: &[&str]| {
+        let output = Command::new(binary("ringmq")).args(arguments).current_dir(&folder).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let records = ringmq(&["log", "dump", "replica-1/shard-0000/00000000000000000000.log"]);
+    assert!(records.contains(" leap "), "{records}");
+    ringmq(&["generate", "cluster-key", "key"]);
+    let key = format!("--cluster-key-file={}", folder.path().join("key").display());
+    let controller = format!("--data-dir={}", folder.path().join("names").display());
+    let flags = ["--listen=127.0.0.1:0", "--http-listen=off", "--controller=1", &controller];
+    let flags: Vec<_> = flags.into_iter().chain(["--access=on", &key]).map(Into::into).collect();
+    let mut site =
+        Site::around(folder.path(), vec![Process::start("names", "ringmq-namesrv", &flags)]);
+    for (number, role) in ["--role=sync_master", "--role=slave"].into_iter().enumerate() {
+        let id = format!("--broker-id={number}");
+        let options = site.broker_options("sample", &["--access=on", &key, role, &id]);
+        let data_dir = folder.path().join(format!("replica-{number}"));
+        site.add_broker(BrokerOptions { data_dir, shards: 1, ..options });
+    }
+
+    let connect = async |user: &str| {
+        let client =
+            Client::builder(site.namesrv()).credentials(user, format!("password-of-{user}"));
+        until_ok("the user is known", async || client.clone().connect().await).await
+    };
+    site.runtime().block_on(async {
+        let (ann, shop) = (connect("ann").await, connect("shop").await);
+        wait_for_topic(&ann, "orders").await;
+        wait_for_topic(&ann, "prices").await;
+        let orders = read_topic(&ann, "orders").await;
+        let mut orders: Vec<String> = orders.values().flatten().map(text).collect();
+        orders.sort_unstable();
+        assert_eq!(orders, (0..20).map(|number| format!("order {number:02}")).collect::<Vec<_>>());
+        let prices = read_topic(&ann, "prices").await;
+        let latest: BTreeMap<_, _> =
+            prices[&0].iter().map(|record| (record.keys()[0], text(record))).collect();
+        assert_eq!(latest, [("apple", "3".to_owned()), ("pear", "2".to_owned())].into());
+        let keyless =
+            ann.producer("after").build().await.unwrap().send(Message::new("prices", "4")).await;
+        assert_eq!(keyless.unwrap_err().kind(), ErrorKind::Invalid, "it is still compacted");
+
+        let producer = shop.producer("after").build().await.unwrap();
+        let send = async || producer.send(Message::new("orders", "one more")).await;
+        let _receipt = until_ok("both replicas are in sync", send).await;
+        let denied = producer.send(Message::new("prices", "4").key("plum")).await;
+        assert_eq!(denied.unwrap_err().kind(), ErrorKind::Denied);
+    });
+
+    let site = site.with_gateway(&["--access=on", &key]);
+    let mut device = Mqtt::open(site.gateway().value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(device.greet("device", Some(("ann", "password-of-ann"))), 0);
+    assert_eq!(device.subscribe("hall/lamp", 1), 1);
+    let retained = device.arrived().unwrap();
+    assert_eq!((retained.body.as_slice(), retained.retain), (&b"on"[..], true));
+}
+
+fn unpacked(sample: &str) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let sample = format!("{}/samples/{sample}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let unpacked = Command::new("tar").args(["xzf", &sample, "-C"]).arg(folder.path()).status();
     assert!(unpacked.unwrap().success());
+    folder
+}
+
+fn opens_whole(sample: &str, check: impl AsyncFn(&Client)) {
+    let folder = unpacked(sample);
     let names = namesrv("names");
     let mut options = BrokerOptions::new("sample", &folder.path().join("data"));
     options.namesrv = vec![names.address()];
