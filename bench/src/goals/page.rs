@@ -19,7 +19,7 @@ pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
     writeln!(
         text,
         "**{held} of {} goals hold.** Most compare RingMQ with the least code that does the same \
-         work. Both sides are measured in turns in one run, and a figure is the median of its \
+         work. Both sides are interleaved in one run, and a result is the median of its \
          rounds ([how to read them](README.md#the-benchmark-goals)).\n",
         goals().count()
     )?;
@@ -36,13 +36,10 @@ pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
         let (shown, compared, goals) = (row.shown(), row.compared(), tally(kept));
         writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} | {} |", kept.commit)?;
     }
-    writeln!(
-        text,
-        "\n¹ On a [disk in memory](README.md#a-disk-in-memory): the figure is the CPU's.\n"
-    )?;
+    writeln!(text, "\n¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
     machines(&mut text, all)?;
     writeln!(text, "\n<details><summary>Every goal</summary>\n")?;
-    writeln!(text, "![How near each figure is to its goal](results/goals.svg)\n")?;
+    writeln!(text, "![How near each result is to its goal](results/goals.svg)\n")?;
     writeln!(text, "| | goal | RingMQ | compared with | |\n|---|---|---:|---|---|")?;
     for (subject, kept) in all {
         for row in with_goal(kept) {
@@ -55,7 +52,7 @@ pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
     writeln!(
         text,
         "`ringmq-bench reproduce` writes this page, and `ringmq-bench reproduce NAME` measures one \
-         subject again. The files in [results](results) have every figure and round, with machine, \
+         subject again. The files in [results](results) have every result and round, with machine, \
          commit and command."
     )?;
     Ok(text)

@@ -67,7 +67,7 @@ pub const SUBJECTS: [Subject; 30] = [
     Subject { why_missed: LEAST_CODE, ..subject("load", "Tail latency at 70 % of full speed") },
     subject("idle", "A broker without work"),
     subject("runtimes", "The portable runtime"),
-    subject("replicas", "Two copies of each message"),
+    subject("replicas", "Two replicas of each message"),
     Subject {
         why_missed: "the rounds of one side differ by more than the two sides do",
         ..subject("access", "Access control and TLS")

@@ -28,7 +28,7 @@ const DASHBOARD_NAME: &str = "ringmq-dashboard/";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConnectedClient {
-    /// The id that it chose; `None` for older clients.
+    /// The id that it chose; `None` for clients of 0.1.0.
     pub id: Option<String>,
     /// Name of its application, see [`ClientBuilder::name`](crate::ClientBuilder::name).
     pub name: String,
@@ -39,7 +39,7 @@ pub struct ConnectedClient {
     /// The client whose connections it uses, such as a gateway.
     pub through: Option<String>,
     /// The user as whom it connects; `None` if it names none or a wrong password, and from
-    /// older brokers.
+    /// brokers of 0.1.0.
     pub user: Option<String>,
     /// Where its connections come from.
     pub addresses: BTreeSet<SocketAddr>,
@@ -112,7 +112,7 @@ type Clients = BTreeMap<Who, ConnectedClient>;
 impl Admin {
     /// Returns the clients that are connected to the cluster, sorted. Admin-only clients are
     /// included, dashboards are not; this client is included only if it has producers or consumers.
-    /// Brokers of older versions are left out, unless there are no others.
+    /// Brokers of 0.1.0 are left out, unless there are no others.
     pub async fn clients(&self) -> Result<Vec<ConnectedClient>> {
         self.clients_at(self.masters(LIST).await?).await
     }

@@ -110,7 +110,7 @@ impl Admin {
         Ok(found)
     }
 
-    /// Returns what all topics hold on a broker, sorted by name. Brokers of older versions return
+    /// Returns what all topics hold on a broker, sorted by name. Brokers of 0.1.0 return
     /// an error of kind [`ErrorKind::Unsupported`](crate::ErrorKind).
     pub async fn topic_figures(&self, broker: &BrokerStatus) -> Result<Vec<TopicFigures>> {
         let operation = "list stored messages";

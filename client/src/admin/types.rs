@@ -566,7 +566,7 @@ pub struct ShardStatus {
     /// Why the shard refuses messages at the moment, although it can write: a full disk, for
     /// example.
     pub refuses: Option<String>,
-    /// Disk space that its log takes, in bytes; 0 from older brokers.
+    /// Disk space that its log takes, in bytes; 0 from brokers of 0.1.0.
     pub log_bytes: u64,
     /// Number of queues from which consumers had read more messages than the shard had at its
     /// start. If not 0, its data directory is an older backup.
@@ -575,7 +575,7 @@ pub struct ShardStatus {
     pub follows: bool,
     /// Slaves that replicate this shard's log.
     pub slaves: Vec<SlaveStatus>,
-    /// Size of the disk with the broker's data directory, in bytes; 0 from older brokers.
+    /// Size of the disk with the broker's data directory, in bytes; 0 from brokers of 0.1.0.
     pub disk_bytes: u64,
     /// Free space on this disk.
     pub disk_free_bytes: u64,
@@ -586,7 +586,7 @@ pub struct ShardStatus {
     /// 99 of 100 durable writes ended within this time since the start.
     pub flush_p99: Duration,
     /// CPU time of the thread that runs the shard, since the start. Shards that share a thread report
-    /// the same; 0 from older brokers.
+    /// the same; 0 from brokers of 0.1.0.
     pub busy: Duration,
 }
 

@@ -213,7 +213,7 @@ impl Line {
             if features & FEATURE_ACCESS == 0 {
                 return Ok(0);
             }
-            let text = "the server is too old to act for users: update it";
+            let text = "the server is too old to act for users: upgrade it to 0.2.0 or later";
             return Err(Error::new(ErrorKind::Unsupported, operation, text).on(&*self.address));
         }
         let (number, is_new) = state.actors.of(actor);

@@ -176,7 +176,7 @@ impl Line {
     /// Whether the server knows a user with this password. For a connection that has no user yet.
     pub(crate) async fn knows(&self, credentials: &Credentials, limit: Duration) -> Result<bool> {
         if self.features.load(Ordering::Relaxed) & FEATURE_AUTHENTICATE == 0 {
-            let text = "the server is too old to check passwords";
+            let text = "the server is too old to check passwords: upgrade it to 0.2.0 or later";
             return Err(Error::new(ErrorKind::Unsupported, "connect", text).on(&*self.address));
         }
         match tokio::time::timeout(limit, self.prove(credentials)).await {

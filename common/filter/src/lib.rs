@@ -85,7 +85,7 @@
 //! - RocketMQ has no `LIKE` and no calculations, and takes only strings in an `IN`.
 //! - There are no comments.
 //!
-//! # Older brokers
+//! # Brokers of 0.1.0
 //!
 //! Brokers from before `LIKE` and calculations refuse an expression that needs them, with the position
 //! of the first word that they do not know. They take simple patterns, because `a LIKE 'x%'` is sent as

@@ -317,7 +317,7 @@ impl Engine {
     ) -> Result<Answer> {
         let keep_unwanted = self.settings.keep_unwanted && !place.filter.is_all();
         if keep_unwanted && !connection.keeps_unwanted() {
-            let text = "the broker is too old to keep messages for other filters: update it";
+            let text = "the broker is too old to keep messages for other filters: upgrade it to 0.2.0 or later";
             return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(place.name()));
         }
         let request = Request::new(Opcode::Pop, "receive").shard(place.shard);

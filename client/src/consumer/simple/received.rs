@@ -89,7 +89,7 @@ impl Received {
 
     /// Releases the message as if you had never received it: the group gets it again at once, and
     /// this delivery does not count as an attempt. Use it for messages that you did not begin to
-    /// process. Brokers older than this method count the attempt.
+    /// process. Brokers of 0.1.0 count the attempt.
     pub async fn give_back(self) -> Result<()> {
         let given = self.engine.receipts.give_back(&self.line(), &[self.receipt]).await.pop();
         let done = given.unwrap_or(Ok(())).map_err(|error| error.on(self.name()));

@@ -73,7 +73,7 @@ pub(crate) fn check(facts: &Facts) -> Vec<Finding> {
                 Critical,
                 &name,
                 format!("does not report its status: {why}"),
-                "check its log; brokers of older versions do not support this request",
+                "check its log; brokers of 0.1.0 do not support this request",
                 "RingmqBrokerAway",
             ),
             Ok(report) => {
