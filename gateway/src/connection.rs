@@ -154,9 +154,9 @@ pub(crate) async fn serve(
         // What was read already belongs to the encrypted bytes.
         let whole = sockets::join(Cursor::new(input.freeze()).chain(reader), writer);
         let (reader, writer) = sockets::split(within(idle, gateway.tls.accept(whole)).await?);
-        both(&gateway, &link, (reader, writer), BytesMut::new(), frames).await
+        both(&gateway, &link, (Box::new(reader), Box::new(writer)), BytesMut::new(), frames).await
     } else {
-        both(&gateway, &link, (reader, writer), input, frames).await
+        both(&gateway, &link, (Box::new(reader), Box::new(writer)), input, frames).await
     };
     gateway.clients.disconnected(&Line::Remoting(link));
     served
@@ -175,7 +175,7 @@ pub(crate) async fn within<T>(
 async fn both(
     gateway: &Arc<Gateway>,
     link: &Arc<Link>,
-    (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    (reader, writer): (Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>),
     input: BytesMut,
     frames: mpsc::UnboundedReceiver<Sent>,
 ) -> io::Result<()> {

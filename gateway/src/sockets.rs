@@ -7,6 +7,7 @@ use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
 
 /// Bytes that are read before what is in them is looked at.
 pub(crate) const INPUT_BYTES: usize = 64 << 10;
@@ -14,6 +15,26 @@ pub(crate) const INPUT_BYTES: usize = 64 << 10;
 pub(crate) const SMALL_BYTES: usize = 512;
 /// The system asks a silent client after this time whether it is there. Clients may want no other way.
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(60);
+
+/// A connection with or without TLS. With one type for both, each protocol is compiled once, and a plain
+/// connection has no space for TLS.
+pub(crate) type Stream = Box<dyn Duplex>;
+
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// Does the TLS handshake within `limit`, if the connection has TLS.
+pub(crate) async fn accept(
+    tls: Option<&TlsAcceptor>,
+    stream: TcpStream,
+    limit: Duration,
+) -> io::Result<Stream> {
+    Ok(match tls {
+        Some(tls) => Box::new(within(limit, tls.accept(stream)).await?),
+        None => Box::new(stream),
+    })
+}
 
 /// Waits for the first byte of a client, and leaves it there. `None`: the client has left.
 pub(crate) async fn first(stream: &TcpStream, limit: Duration) -> io::Result<Option<u8>> {

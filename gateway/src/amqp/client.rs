@@ -10,7 +10,6 @@ use super::refusal::{Condition, Refusal};
 use super::session::{Answer, Incoming};
 use super::state::State;
 use super::transactions::{self, Transactions};
-use crate::connection::within;
 use crate::gateway::Gateway;
 use crate::listing::Listed;
 use crate::mqtt::Identity;
@@ -42,10 +41,8 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let (address, limit) = (stream.peer_addr()?.ip(), gateway.config.amqp_connect_timeout);
     let Some(first) = sockets::first(&stream, limit).await? else { return Ok(()) };
-    if first == tls::FIRST || needs_tls {
-        let stream = within(limit, gateway.tls.accept(stream)).await?;
-        return run(gateway, address, stream).await;
-    }
+    let tls = (first == tls::FIRST || needs_tls).then_some(&gateway.tls);
+    let stream = sockets::accept(tls, stream, limit).await?;
     run(gateway, address, stream).await
 }
 
@@ -107,11 +104,7 @@ struct Client {
     stopping: watch::Receiver<bool>,
 }
 
-async fn run(
-    gateway: Arc<Gateway>,
-    address: IpAddr,
-    stream: impl AsyncRead + AsyncWrite,
-) -> io::Result<()> {
+async fn run(gateway: Arc<Gateway>, address: IpAddr, stream: sockets::Stream) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (out, fed) = mpsc::channel(FED_MAX);
     let mut client = Client {

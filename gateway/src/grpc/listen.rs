@@ -5,6 +5,7 @@ use super::service::Service;
 use super::wire::messaging_service_server::MessagingServiceServer;
 use crate::connection::within;
 use crate::gateway::Gateway;
+use crate::sockets;
 use crate::tls;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -13,7 +14,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tonic::codegen::Service as _;
@@ -37,18 +37,12 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, stream: TcpStream) -> io::Resul
         return Ok(());
     }
     let service = Service { gateway: Arc::clone(&gateway), peer, host, waiting: Arc::default() };
-    if first[0] == tls::FIRST {
-        let stream = within(idle, gateway.tls.accept(stream)).await?;
-        return http(&gateway, stream, service).await;
-    }
+    let tls = (first[0] == tls::FIRST).then_some(&gateway.tls);
+    let stream = sockets::accept(tls, stream, idle).await?;
     http(&gateway, stream, service).await
 }
 
-async fn http(
-    gateway: &Gateway,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    service: Service,
-) -> io::Result<()> {
+async fn http(gateway: &Gateway, stream: sockets::Stream, service: Service) -> io::Result<()> {
     let config = &gateway.config;
     let streams = config.requests_max.min(STREAMS_MAX);
     let most = config.request_bytes_max;

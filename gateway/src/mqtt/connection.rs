@@ -13,7 +13,6 @@ use super::session::{Asked, Limits, Session, Step};
 use super::sessions;
 use super::shared;
 use super::wire::{Outgoing, TooLarge};
-use crate::connection::within;
 use crate::gateway::Gateway;
 use crate::listing::Listed;
 use crate::sockets::{self, INPUT_BYTES, SMALL_BYTES, now_ms, read, write};
@@ -45,11 +44,8 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let (address, limit) = (stream.peer_addr()?.ip(), gateway.config.mqtt_connect_timeout);
     let Some(first) = sockets::first(&stream, limit).await? else { return Ok(()) };
-    if first == tls::FIRST || needs_tls {
-        let stream = within(limit, gateway.tls.accept(stream)).await?;
-        // Boxed, so that other connections have no room for it.
-        return run(gateway, address, stream).boxed().await;
-    }
+    let tls = (first == tls::FIRST || needs_tls).then_some(&gateway.tls);
+    let stream = sockets::accept(tls, stream, limit).await?;
     run(gateway, address, stream).await
 }
 
@@ -97,11 +93,7 @@ struct Client {
     listed: Option<Box<Listed>>,
 }
 
-async fn run(
-    gateway: Arc<Gateway>,
-    address: IpAddr,
-    stream: impl AsyncRead + AsyncWrite,
-) -> io::Result<()> {
+async fn run(gateway: Arc<Gateway>, address: IpAddr, stream: sockets::Stream) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let limits = Limits::of(&gateway.config);
     let mut client = Client {
