@@ -280,9 +280,9 @@ keys! {
     mqtt_port: Option<u16>, "Port for MQTT clients; 0 disables it, \"any\" picks a free port";
     amqp_port: Option<u16>, "Port for AMQP 1.0 (JMS) clients; 0 disables it, \"any\" picks a free \
                              port";
-    mqtt_tls_port: Option<u16>, "TLS-only port for MQTT clients, opened if tls_certificate is set; \
+    mqtt_tls_port: Option<u16>, "TLS-only MQTT port; needs mqtt_port and tls_certificate; \
                                  0 disables it";
-    amqp_tls_port: Option<u16>, "TLS-only port for AMQP 1.0 clients, opened if tls_certificate is \
+    amqp_tls_port: Option<u16>, "TLS-only AMQP port, opened if amqp_port and tls_certificate are \
                                  set; 0 disables it";
     http_listen: Option<SocketAddr>, "Listen address for metrics and health checks, or off; port 0 \
                                       picks a free port";
@@ -301,8 +301,8 @@ keys! {
     header_bytes_max: Bytes, "Maximum size of a remoting frame header";
     requests_max: usize, "Maximum number of in-flight requests per connection";
     request_bytes_max: Bytes, "Maximum total size of in-flight requests per connection";
-    answer_bytes_max: Bytes, "Maximum size of unsent responses per client; above it, no more \
-                              messages are fetched for that client";
+    answer_bytes_max: Bytes, "Maximum size of unsent responses per connection; above it, no more \
+                              messages are fetched for that connection";
     groups_max: usize, "Maximum number of consumer groups whose IDs are cached";
     clients_max: usize, "Maximum number of RocketMQ clients registered as producers or consumers";
     transaction_groups_max: usize, "Maximum number of producer groups that use transactions";
@@ -321,7 +321,7 @@ keys! {
     consume_timeout: Duration, "Maximum time that a gRPC push consumer may hold a message before \
                                 it is redelivered";
     young_queue_messages: u64, "Maximum number of messages in a queue for a new consumer group to \
-                                start at its first message";
+                                start at offset 0, provided that no message has expired yet";
     mqtt_topics: String, "Mapping of MQTT topic filters to RingMQ topics, such as \
                           orders/#=orders;devices/+/cmd=commands;#=mqtt";
     mqtt_packet_bytes_max: Bytes, "Maximum size of an MQTT packet";

@@ -111,7 +111,7 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_refused",
-        help: "Messages from MQTT clients that were rejected.",
+        help: "Messages from MQTT clients that were rejected or could not be stored.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_refused.load(Relaxed))],
     },
@@ -148,7 +148,7 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "ringmq_gateway_amqp_messages_refused",
-        help: "Messages from AMQP clients that were rejected.",
+        help: "Messages from AMQP clients that were rejected or could not be stored.",
         is_counter: true,
         values: |figures| vec![(None, figures.amqp_refused.load(Relaxed))],
     },

@@ -94,7 +94,7 @@ pub struct Load {
 pub enum FlushMode {
     /// Acknowledged when the message survives power loss
     Sync,
-    /// Acknowledged when the device has taken the message
+    /// Acknowledged when the message is written to the device, before the flush
     Async,
 }
 

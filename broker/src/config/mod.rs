@@ -136,7 +136,7 @@ settings! {
     /// Interval between DNS lookups of name server host names. The broker registers with every
     /// resolved address, and disconnects from one that is missing from six consecutive lookups.
     namesrv_lookup: Duration = Duration::from_secs(5);
-    /// Directory in which the log is stored.
+    /// Directory in which the logs of all shards are stored.
     data_dir: PathBuf = PathBuf::from("ringmq-data");
     /// Number of shards, each with its own log. Fixed when the data directory is created (auto: one
     /// per available CPU, but at most one per 256 MiB of memory).
@@ -169,7 +169,7 @@ settings! {
     /// Retention time for topics that do not set their own, applied to whole segments; 0 means
     /// unlimited.
     retention: Duration = Duration::from_secs(72 * 3600);
-    /// Retention size for topics that do not set their own; 0 means unlimited.
+    /// Retention size per topic on this broker, unless the topic sets its own; 0 means unlimited.
     retention_bytes: Bytes = Bytes(0);
     /// Time to wait after a system clock jump before retention uses the new time; 0 uses it
     /// immediately.
@@ -312,7 +312,7 @@ settings! {
     /// Maximum number of clients registered on one connection (a gateway registers many); 0 allows
     /// none.
     max_connection_clients: usize = 10_000;
-    /// Maximum number of registered clients on the broker.
+    /// Maximum number of registered clients on the broker. Others work, but are not listed in full.
     max_clients: usize = 100_000;
     /// Maximum memory used for client registrations.
     max_client_bytes: Bytes = Bytes::mib(32);

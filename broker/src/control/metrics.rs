@@ -210,7 +210,7 @@ pub const METRICS: &[Metric] = &[
     }),
     counter(
         "ringmq_popped_kept_back_total",
-        "Attempts to move a popped message to the dead-letter topic that were postponed.",
+        "Postponed moves of popped messages to the dead-letter topic after their last attempt.",
         |p| p.figures.popped_kept_back,
     ),
     gauge("ringmq_registered_clients", "Registered clients.", |p| p.figures.clients),

@@ -16,7 +16,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} rejects messages: its disk is full, or too few replicas are in sync."
+          summary: "{{ $labels.instance }} rejects messages: its disk is full, or it is waiting for unreachable slaves."
           manual: docs/runbook.md#ringmqrefusesmessages
       - alert: RingmqBrokerAway
         expr: max(ringmq_namesrv_brokers_away) > 0

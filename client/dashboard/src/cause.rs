@@ -145,11 +145,11 @@ fn no_consumer(known: &Known<'_>) -> Option<Cause> {
 }
 
 fn switched_off(known: &Known<'_>) -> Option<Cause> {
-    let on = format!("`ringmq group alter {} --consume on` switches it on.", known.group.name);
-    let off = "Consuming is switched off".to_owned();
+    let on = format!("`ringmq group alter {} --consume on` enables it.", known.group.name);
+    let off = "Consumption is disabled".to_owned();
     (!known.consume_enabled).then(|| {
         let place = format!("{}/consuming", page(known));
-        Cause::new(off, "is switched off", on).change("Switch it on…", place)
+        Cause::new(off, "has consumption disabled", on).change("Enable consumption…", place)
     })
 }
 

@@ -42,7 +42,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, shard: "0"}
             exp_annotations:
-              summary: "a rejects messages: its disk is full, or too few replicas are in sync."
+              summary: "a rejects messages: its disk is full, or it is waiting for unreachable slaves."
               manual: docs/runbook.md#ringmqrefusesmessages
       - {eval_time: 13m, alertname: RingmqRefusesMessages}
       - {eval_time: 4m, alertname: RingmqTooFewCopies}

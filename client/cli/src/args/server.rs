@@ -82,17 +82,17 @@ pub struct Dev {
     /// with --broker-port 0]
     #[arg(long)]
     pub gateway_port: Option<u16>,
-    /// Port of the gateway for RocketMQ's gRPC clients; 0 switches it off [default: 8081, or a free
+    /// Port of the gateway for RocketMQ's gRPC clients; 0 disables it [default: 8081, or a free
     /// one with --broker-port 0]
     #[arg(long)]
     pub grpc_port: Option<u16>,
-    /// Port for MQTT clients; 0 switches it off [default: 1883, or a free one with --broker-port 0]
+    /// Port for MQTT clients; 0 disables it [default: 1883, or a free one with --broker-port 0]
     #[arg(long)]
     pub mqtt_port: Option<u16>,
     /// Mapping of MQTT topics to RingMQ topics, as in 'orders/#=orders;#=mqtt'
     #[arg(long, value_name = "PATTERNS", default_value = "#=mqtt")]
     pub mqtt_topics: String,
-    /// Port for JMS clients (AMQP 1.0); 0 switches it off [default: 5672, or a free one with
+    /// Port for JMS clients (AMQP 1.0); 0 disables it [default: 5672, or a free one with
     /// --broker-port 0]
     #[arg(long)]
     pub amqp_port: Option<u16>,

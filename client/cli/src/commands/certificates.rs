@@ -43,7 +43,7 @@ pub(super) fn run(args: &Certificates) -> Result<(), Failure> {
     if let Some(there) = files.iter().map(|file| folder.join(file.name)).find(|path| path.exists())
     {
         let text = format!("{} exists, and certificates are never overwritten", there.display());
-        return Err(Failure::new(text, "name another directory, or move the old files away"));
+        return Err(Failure::new(text, "name another directory, or move the old files aside"));
     }
     for file in &files {
         let path = folder.join(file.name);
@@ -87,7 +87,7 @@ struct Authority {
 }
 
 fn new_authority(days: u16) -> Result<Authority, rcgen::Error> {
-    let mut authority = params(&[], "RingMQ authority", days)?;
+    let mut authority = params(&[], "RingMQ CA", days)?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;

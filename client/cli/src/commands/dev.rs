@@ -101,7 +101,7 @@ pub(super) async fn start_gateway(
             let taken = |clients, port, flag| {
                 eprintln!(
                     "warning: {clients} clients cannot connect: port {port} is taken ({flag} chooses another \
-                     port, and 0 switches it off)"
+                     port, and 0 disables it)"
                 );
             };
             if let Some(port) = grpc_port.filter(|_| gateway.grpc_address().is_none()) {

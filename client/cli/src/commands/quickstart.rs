@@ -138,7 +138,7 @@ fn introduce(
     }
     let durability = match args.flush {
         Flush::Sync => "acknowledged when it survives power loss (SYNC flush)",
-        Flush::Async => "acknowledged when the device has taken it (ASYNC flush)",
+        Flush::Async => "acknowledged when it is written to the device (ASYNC flush)",
     };
     let environment = Environment::read(directory.path());
     eprintln!(

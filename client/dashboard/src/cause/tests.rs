@@ -63,7 +63,7 @@ fn nobody_consumes() {
 fn consuming_is_switched_off() {
     let group = late();
     let text = said(&Known { consume_enabled: false, ..known(&group) });
-    assert!(text.contains("switched off. `ringmq group alter billing --consume on`"), "{text}");
+    assert!(text.contains("is disabled. `ringmq group alter billing --consume on`"), "{text}");
 }
 
 #[test]
