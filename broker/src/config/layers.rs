@@ -12,7 +12,9 @@ pub type Layers = settings::Layers<BrokerConfig>;
 impl Config for BrokerConfig {
     const KEYS: &'static [Key<BrokerConfig>] = KEYS;
     const PREFIX: &'static str = "RINGMQ_";
-    const RESERVED: &'static [&'static str] = &["RINGMQ_CONFIG", "RINGMQ_LOG"];
+    /// The last three are those of clients, and may be set in the shell that starts a broker.
+    const RESERVED: &'static [&'static str] =
+        &["RINGMQ_CONFIG", "RINGMQ_LOG", "RINGMQ_USER", "RINGMQ_PASSWORD", "RINGMQ_PASSWORD_FILE"];
     /// Clients read this variable for name servers, too.
     const ALIASES: &'static [(&'static str, &'static str)] = &[("NAMESRV_ADDR", "namesrv")];
 
@@ -40,7 +42,11 @@ pub fn command() -> clap::Command {
         .help("Validate the settings and the certificate and key files, then exit");
     clap::Command::new("ringmq-broker")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A RingMQ broker. Settings: flag > RINGMQ_NAME in the environment > `ringmq config set` > file > default")
+        .about("RingMQ broker: stores messages and serves producers and consumers")
+        .after_help(
+            "Precedence of settings: flags, then the environment (RINGMQ_DATA_DIR, ...), then `ringmq config \
+             set`, then the file given with --config. RINGMQ_LOG sets what is logged (default: info).",
+        )
         .args([path, print, check])
         .args(settings::arguments::<BrokerConfig>())
 }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 pub(super) fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
     let listener = std::net::TcpListener::bind(address).with_context(|| {
         format!(
-            "cannot serve metrics and health on {address} (is another broker running? port 0 picks one)"
+            "cannot serve metrics and health on {address} (is another broker running? set http_listen: port 0 picks one)"
         )
     })?;
     listener.set_nonblocking(true).context("making the metrics listener non-blocking")?;

@@ -97,3 +97,15 @@ fn a_global_option_before_a_server_is_refused_and_not_ignored() {
         assert!(said.contains(&format!("put its flags after `{verb}`")), "{said}");
     }
 }
+
+#[test]
+fn shells_complete_the_flags_of_servers_and_not_the_global_options() {
+    let script = ringmq().args(["generate", "completions", "fish"]).output().unwrap().stdout;
+    let script = String::from_utf8(script).unwrap();
+    for verb in ["broker", "namesrv", "gateway"] {
+        let condition = format!("__fish_ringmq_using_subcommand {verb}\"");
+        let lines = script.lines().filter(|line| line.contains(&condition));
+        let lines = lines.collect::<Vec<_>>().join("\n");
+        assert!(lines.contains("-l print-config") && !lines.contains("-l yes"), "{verb}: {lines}");
+    }
+}

@@ -202,7 +202,7 @@ pub struct Produce {
     /// Tag of every message
     #[arg(long)]
     pub tag: Option<String>,
-    /// Key of every message; may be repeated
+    /// Key of every message, for lookups; may be repeated. For order, use --group
     #[arg(long = "key", value_name = "KEY")]
     pub keys: Vec<String>,
     /// Message group of every message: all go to one queue, in order

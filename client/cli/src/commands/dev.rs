@@ -163,6 +163,7 @@ fn with_own_options(mut failure: Failure) -> Failure {
         .message
         .replace("--data-dir", "--data")
         .replace("--port ", "--broker-port ")
+        .replace("set http_listen: ", "")
         .replace(
             "port 0 picks one",
             &format!("{port} chooses another port, and 0 picks a free one"),

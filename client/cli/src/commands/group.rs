@@ -60,14 +60,13 @@ struct FiguresRow {
 
 const LIST_COLUMNS: &[Column<ListRow>] = &[
     Column::text("GROUP", |row: &ListRow| row.name.clone()),
-    Column::text("READS", |row: &ListRow| figure(row, |of| of.topics.join(", "))).wide(),
+    Column::text("TOPICS", |row: &ListRow| figure(row, |of| of.topics.join(", "))).wide(),
     Column::text("QUEUES", |row: &ListRow| figure(row, |of| strip(&of.queue_delays_ms))).wide(),
     Column::number("OLDEST", |row: &ListRow| {
         figure(row, |of| age(Duration::from_millis(of.oldest_ms)))
     })
     .wide(),
-    Column::number("WAITING", |row: &ListRow| figure(row, |of| of.waiting_messages.to_string()))
-        .wide(),
+    Column::number("LAG", |row: &ListRow| figure(row, |of| of.waiting_messages.to_string())).wide(),
     Column::number("CONSUMERS", |row: &ListRow| figure(row, |of| of.consumers.to_string())).wide(),
     Column::number("RETRYING", |row: &ListRow| figure(row, |of| of.retrying_messages.to_string()))
         .wide(),

@@ -22,6 +22,15 @@ pub(crate) fn run(words: &[OsString]) -> Option<ExitCode> {
     Some(program(name.chain(words[2..].iter().cloned()).collect()))
 }
 
+/// The verb and the command line of each server.
+pub(super) fn commands() -> [(&'static str, clap::Command); 3] {
+    [
+        ("broker", ringmq_broker::config::command()),
+        ("namesrv", ringmq_namesrv::program::command()),
+        ("gateway", ringmq_gateway::program::command()),
+    ]
+}
+
 /// One of the brokers of `dev --brokers`.
 fn broker_of_dev(arguments: Vec<OsString>) -> ExitCode {
     // Without `dev`, nobody would stop it.

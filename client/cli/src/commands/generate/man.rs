@@ -22,11 +22,7 @@ pub(super) fn pages(directory: &Path) -> Result<(), Failure> {
     command.build();
     write(&command, "ringmq", directory)?;
     #[cfg(target_os = "linux")]
-    for server in [
-        ringmq_broker::config::command(),
-        ringmq_namesrv::program::command(),
-        ringmq_gateway::program::command(),
-    ] {
+    for (_, server) in crate::commands::server::commands() {
         // It replaces the page of the verb, which has the same name and does not list the flags.
         write(&server, server.get_name(), directory)?;
     }

@@ -16,7 +16,7 @@ pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
     match verb {
         GenerateVerb::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::command(), "ringmq", &mut script);
+            clap_complete::generate(*shell, &mut completed(), "ringmq", &mut script);
             output::print(&String::from_utf8_lossy(&script))
         }
         GenerateVerb::Certificates(args) => certificates::run(args),
@@ -42,6 +42,19 @@ pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
         GenerateVerb::Man { dir: None } => output::print(&man::page()?),
         GenerateVerb::Man { dir: Some(dir) } => man::pages(dir),
     }
+}
+
+/// The command line as shells complete it: a server's verb has the server's flags, and no global option.
+fn completed() -> clap::Command {
+    let mut command = Arguments::command();
+    // This hands the global options down to the verbs, so it comes first.
+    command.build();
+    #[cfg(target_os = "linux")]
+    for (verb, server) in super::server::commands() {
+        let place = command.find_subcommand_mut(verb).expect("each server has a verb");
+        *place = server.name(verb).bin_name(format!("ringmq {verb}"));
+    }
+    command
 }
 
 #[cfg(test)]
