@@ -61,7 +61,8 @@ fn later_subscribers_get_the_newest_message_of_each_name_at_every_gateway() {
     site.gateways.remove(0).kill();
     site.gateways.insert(0, gateway(&site.namesrv(), &[]));
     for gateway in 0..2 {
-        let mut client = connect(&site, gateway, Version::V5_0, "after a crash");
+        let mut client =
+            connect(&site, gateway, Version::V5_0, &format!("after a crash {gateway}"));
         assert_eq!(client.subscribe("#", 1), 1);
         let names = [("r3/a/lamp", "on"), ("r3/b/door", "open"), ("r5/a/lamp", "on")];
         let mut expected: Vec<_> = names.map(|(name, body)| kept(name, body.as_bytes())).into();
