@@ -2,23 +2,40 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::gateway::mqtt_sessions::{address, resumed, site};
-use ringmq::ConnectedClient;
+use ringmq::{ConnectedClient, Record};
+use ringmq_schema::names::GATEWAY_TOPIC;
 use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::Process;
-use ringmq_tests::site::Site;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::site::{Site, read_topic, wait_for_topic};
+use ringmq_tests::wait::{eventually, until};
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 
 /// Gateways find a dead one within two seconds.
 const QUICK: &str = "--mqtt-checkpoint-interval=400ms";
 
+/// Gateways that share their client ids. Until its first heartbeat is stored, a gateway admits clients
+/// without telling the others, and a claim that it writes late ends a newer connection.
 fn gateways<const N: usize>(site: &Site, flags: &[&str]) -> [Process; N] {
-    std::array::from_fn(|_| gateway(&site.namesrv(), flags))
+    let all = std::array::from_fn(|_| gateway(&site.namesrv(), flags));
+    // The first client makes a gateway open the topic.
+    for one in &all {
+        Mqtt::connect(address(one), Version::V5_0, &format!("first-{}", one.pid())).leave();
+    }
+    site.run(async |client| {
+        wait_for_topic(&client, GATEWAY_TOPIC).await;
+        until("each gateway has stored a heartbeat", async || {
+            let records = read_topic(&client, GATEWAY_TOPIC).await;
+            let keys = records.values().flatten().flat_map(Record::keys);
+            keys.filter(|key| key.starts_with("gateway/")).collect::<BTreeSet<_>>().len() >= N
+        })
+        .await;
+    });
+    all
 }
 
 /// A client with a retained will. With a delay, its session lasts.
@@ -134,7 +151,7 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
     }
     // A single gateway does it when it starts again.
     left.kill();
-    let [again] = gateways(&site, &[QUICK, "--http-listen=127.0.0.1:0"]);
+    let again = gateway(&site.namesrv(), &[QUICK, "--http-listen=127.0.0.1:0"]);
     eventually("the will is published", || {
         again.metric("ringmq_gateway_mqtt_messages_in_total") == 1.0
     });
@@ -165,7 +182,7 @@ fn a_gateway_that_was_frozen_publishes_no_will_of_a_client_that_has_moved() {
 fn a_gateway_that_stops_takes_no_new_clients_and_sends_the_others_away() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);
-    let [mut one] = gateways(&site, &[]);
+    let mut one = gateway(&site.namesrv(), &[]);
     let at = address(&one);
     let connect = |number| Mqtt::connect(at, Version::V5_0, &format!("device-{number}"));
     let mut devices: Vec<_> = (0..250).map(connect).collect();
@@ -181,7 +198,7 @@ fn a_gateway_that_stops_takes_no_new_clients_and_sends_the_others_away() {
 fn operators_see_clients_of_mqtt_and_jms() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);
-    let [one] = gateways(&site, &["--listed-max=2"]);
+    let one = gateway(&site.namesrv(), &["--listed-max=2"]);
     let expect = |wanted: &[&str]| {
         let line = |client: ConnectedClient| {
             let filters = client.subscriptions.into_iter();
