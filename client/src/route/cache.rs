@@ -31,6 +31,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
+/// Responses, each with the name server that sent it.
+type Answers = Vec<(Arc<NameServer>, Answer)>;
+
 /// All routes are queried again this often, in addition to the pushed changes.
 const REFRESH: Duration = Duration::from_secs(30);
 /// A route without a connected broker is queried again this often, in addition to the pushed
@@ -410,7 +413,7 @@ impl Routes {
         request: Request,
         deadline: Instant,
         build: Build<'a>,
-    ) -> BoxFuture<'a, Result<Vec<(Arc<NameServer>, Answer)>>> {
+    ) -> BoxFuture<'a, Result<Answers>> {
         Box::pin(async move {
             let limit = deadline.saturating_duration_since(Instant::now());
             let ask = |server: Arc<NameServer>| async move {
@@ -420,7 +423,7 @@ impl Routes {
             let mut changes = self.servers.subscribe();
             let mut servers = changes.borrow_and_update().clone();
             let mut asking: FuturesUnordered<_> = servers.iter().cloned().map(ask).collect();
-            let mut answers: Vec<(Arc<NameServer>, Answer)> = Vec::new();
+            let mut answers = Answers::new();
             let mut refused = None;
             let mut until = deadline;
             let has_answered = |answers: &[(Arc<NameServer>, Answer)], server: &Arc<NameServer>| {

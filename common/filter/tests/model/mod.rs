@@ -3,6 +3,7 @@
 //! Nothing here is shared with the crate. Truth is -1, 0 or 1, so that AND is the minimum and OR
 //! the maximum, and numbers are compared digit by digit.
 
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
 #![allow(dead_code, unreachable_pub, reason = "each test uses a part of it")]
 
 use std::cmp::Ordering;
