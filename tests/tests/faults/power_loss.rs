@@ -48,6 +48,11 @@ impl Disk {
         eventually("the file system is let go", || {
             Command::new("umount").arg(mount).output().unwrap().status.success()
         });
+        // A mount namespace that another test made meanwhile keeps the dead file system, and mounting
+        // the same file would return it. A copy gets a loop device of its own.
+        let copy = self.image.with_extension("copy");
+        run("cp", &["--sparse=always", self.image.to_str().unwrap(), copy.to_str().unwrap()]);
+        std::fs::rename(copy, &self.image).unwrap();
     }
 }
 
