@@ -167,6 +167,7 @@ impl Broker {
                 run: term.run,
                 claims: term.claims,
                 leads: !follows,
+                is_confirmed: term.is_confirmed,
             },
             elected: term.elected.clone(),
             lease_ms: config.shard(0, 1, 0).replication.lease_ms,
@@ -302,6 +303,7 @@ impl BrokerHandle {
         // Files that were damaged meanwhile do not keep it from starting again.
         let dial = self.state.dial.clone();
         term.elected = None;
+        term.is_confirmed |= self.state.control.is_confirmed();
         let (clock, mut lead_from_us) = (self.state.clock, 0);
         // What was begun with the log comes first. Then the controller may elect this broker again.
         let next = match (self.state.next_role(), self.state.control.next()) {

@@ -26,7 +26,7 @@ fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlConfig {
         cluster: "test".to_owned(),
         broker: broker.to_owned(),
         broker_id: 0,
-        me: Me { replica: 0, run: 1, claims: true, leads: true },
+        me: Me { replica: 0, run: 1, claims: true, leads: true, is_confirmed: true },
         elected: None,
         lease_ms: 1_000,
         advertise: "127.0.0.1:10911".to_owned(),

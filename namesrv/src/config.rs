@@ -87,8 +87,12 @@ pub struct NamesrvConfig {
     pub election_timeout: Duration,
     /// A master that a majority has not heard of for this long is replaced.
     pub replica_silence: Duration,
-    /// If all replicas of a set crashed, the first to return waits this long for the others.
+    /// How long an election waits for offline replicas, where it may go on without them.
     pub return_wait: Duration,
+    /// After all in-sync replicas restarted, a majority of them is enough for an election.
+    pub elect_by_majority: bool,
+    /// A replica whose clock is further ahead is not elected while another one is in sync.
+    pub max_clock_skew: Duration,
 }
 
 impl NamesrvConfig {
@@ -151,6 +155,8 @@ impl Default for NamesrvConfig {
             election_timeout: Duration::from_millis(600),
             replica_silence: Duration::from_millis(600),
             return_wait: Duration::from_secs(10),
+            elect_by_majority: false,
+            max_clock_skew: Duration::from_secs(60),
         }
     }
 }

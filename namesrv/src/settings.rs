@@ -84,8 +84,13 @@ keys! {
         leader after which a new leader is elected; increase it for slow disks";
     replica_silence: read_duration, show_duration, "Time without a heartbeat from a master after \
         which the controller starts a failover";
-    return_wait: read_duration, show_duration, "Time that the controller waits for the other \
-        replicas when the first one returns after all replicas of a replica set crashed";
+    return_wait: read_duration, show_duration, "Time that an election waits for offline replicas \
+        before a master that stepped down continues, or before elect_by_majority applies";
+    elect_by_majority: read_switch, show_switch, "After all in-sync replicas restarted, elect a \
+        master when a majority of them is back instead of all; messages can be lost if two of \
+        them run on restored disks";
+    max_clock_skew: read_duration, show_duration, "A replica whose clock is further ahead of the \
+        others is not elected while another replica is in sync";
 }
 
 impl Config for NamesrvConfig {

@@ -26,6 +26,8 @@ pub struct Replication {
     pub waits: bool,
     /// Copies that an acknowledgement stands for, the master's included.
     pub min_in_sync: u32,
+    /// With fewer, messages are rejected instead of stored.
+    pub rejects: bool,
     /// An idle master sends its slaves a sign of life after this time, ms.
     pub beat_ms: u64,
     /// A slave that was not heard for this long is not waited for, ms.
@@ -81,6 +83,7 @@ impl Default for Replication {
             address: String::new(),
             waits: false,
             min_in_sync: 2,
+            rejects: false,
             beat_ms: 200,
             silence_ms: 600,
             lag_ms: 2_000,

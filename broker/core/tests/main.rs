@@ -30,6 +30,7 @@ mod rules;
 mod scrub;
 mod segments;
 mod sharing;
+mod stale_replicas;
 mod timers;
 mod transactions;
 mod unwanted;

@@ -71,6 +71,9 @@ settings! {
     /// Minimum number of in-sync replicas, including the master, for a sync_master to report a
     /// write as replicated. With fewer, the message is stored and reported as SlaveNotAvailable.
     min_in_sync: u32 = 2;
+    /// Whether a sync_master with fewer than min_in_sync in-sync replicas rejects messages instead
+    /// of storing them. Producers retry until their timeout.
+    reject_under_replicated: bool = false;
     /// Interval between heartbeats from an idle master to its slaves.
     replica_beat: Duration = Duration::from_millis(200);
     /// Time without a response after which a master considers a slave out of sync and stops waiting
@@ -676,6 +679,7 @@ impl BrokerConfig {
                 address: self.advertise.clone().unwrap_or_default(),
                 waits: self.role == Role::SyncMaster,
                 min_in_sync: self.min_in_sync,
+                rejects: self.reject_under_replicated,
                 beat_ms: ms(self.replica_beat),
                 silence_ms: ms(self.replica_silence),
                 lag_ms: ms(self.replica_lag),

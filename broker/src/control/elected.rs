@@ -19,6 +19,8 @@ pub(crate) struct Orders {
     pub(crate) may_lose: bool,
     /// A master waits for these slaves.
     pub(crate) in_sync: Option<Arc<InSync>>,
+    /// See [`Wish::roster`].
+    pub(crate) roster: Vec<u32>,
 }
 
 /// See the module.
@@ -28,6 +30,8 @@ pub(super) struct Elections {
     is_wanted: AtomicBool,
     /// A controller decides who leads.
     is_governed: AtomicBool,
+    /// See [`Me::is_confirmed`](ringmq_core::elect::Me::is_confirmed).
+    is_confirmed: AtomicBool,
     views: Vec<Mutex<View>>,
     orders: Mutex<Orders>,
     /// Grows with each change of the orders.
@@ -42,6 +46,7 @@ impl Elections {
         Elections {
             is_wanted: AtomicBool::new(false),
             is_governed: AtomicBool::new(false),
+            is_confirmed: AtomicBool::new(false),
             views: (0..shards).map(|_| Mutex::default()).collect(),
             orders: Mutex::default(),
             number: AtomicU64::new(0),
@@ -61,6 +66,11 @@ impl Shared {
     /// Whether a controller decides who leads.
     pub(crate) fn is_governed(&self) -> bool {
         self.elections.is_governed.load(Ordering::Relaxed)
+    }
+
+    /// Whether this process has had the whole log in its present role.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.elections.is_confirmed.load(Ordering::Relaxed)
     }
 
     /// Whether somebody looks at the views of the shards.
@@ -85,8 +95,9 @@ impl Shared {
     }
 
     /// Does what the controller decided.
-    pub(super) fn carry_out(&self, wish: Wish) {
-        let Wish { promise, may_lose, master, in_sync, next } = wish;
+    pub(super) fn carry_out(&self, wish: Wish, is_confirmed: bool) {
+        let Wish { promise, may_lose, master, in_sync, next, roster } = wish;
+        self.elections.is_confirmed.store(is_confirmed, Ordering::Relaxed);
         let is_slave = in_sync.is_none() && next != Some(Next::Follows);
         self.elections.is_governed.store(true, Ordering::Relaxed);
         if is_slave && next.is_none() {
@@ -95,7 +106,7 @@ impl Shared {
         if let Some(next) = next {
             lock(&self.elections.next).get_or_insert(next);
         }
-        let orders = Orders { promise, may_lose, in_sync: in_sync.map(Arc::new) };
+        let orders = Orders { promise, may_lose, in_sync: in_sync.map(Arc::new), roster };
         let mut known = lock(&self.elections.orders);
         if *known == orders {
             return;

@@ -84,6 +84,7 @@ impl Asks {
         let (set, address) = (&config.broker, &config.advertise);
         let id = views.first().map_or(0, |view| view.replica_id);
         let shards: Vec<_> = views.iter().map(|view| ShardLog::new(view.end, view.epoch)).collect();
+        let watermarks: Vec<_> = views.iter().map(|view| view.watermark).collect();
         let promised = views.iter().map(|view| view.promised).max().unwrap_or(0);
         let leads = candidate.leads(views);
         let registered = Registered { leads, promised };
@@ -104,6 +105,7 @@ impl Asks {
                     leads,
                     claims: me.claims,
                     votes: true,
+                    roster: Some(fbb.create_vector(candidate.roster(views))),
                 };
                 RegisterReplica::create(fbb, &args)
             });
@@ -123,10 +125,7 @@ impl Asks {
         if may_answer && self.reported.is_none_or(|at| now >= at + REPEAT) {
             self.reported = Some(now);
             let reached = if leads > 0 { candidate.reached(views) } else { Vec::new() };
-            let watermarks: Vec<_> = match leads {
-                0 => Vec::new(),
-                _ => views.iter().map(|view| view.watermark).collect(),
-            };
+            let watermarks = if leads > 0 { &watermarks[..] } else { &[] };
             session.request(out, Opcode::ReportReplica, |fbb| {
                 let args = ReportReplicaArgs {
                     set: Some(fbb.create_string(set)),
@@ -136,8 +135,11 @@ impl Asks {
                     shards: Some(fbb.create_vector(&shards)),
                     leads,
                     alone: candidate.is_alone(views),
-                    watermarks: Some(fbb.create_vector(&watermarks)),
+                    watermarks: Some(fbb.create_vector(watermarks)),
                     reached: Some(fbb.create_vector(&reached)),
+                    wall_ms: super::wall_ms(),
+                    full: views.iter().any(|view| view.is_full),
+                    lacks_master: views.iter().any(|view| view.lacks_master),
                 };
                 ReportReplica::create(fbb, &args)
             });
@@ -147,7 +149,8 @@ impl Asks {
             let Change { epoch, version, replica, id, add } = change;
             session.request(out, Opcode::ChangeInSync, |fbb| {
                 let set = Some(fbb.create_string(set));
-                let args = ChangeInSyncArgs { set, epoch, version, replica, id, add };
+                let min_in_sync = views.first().map_or(0, |view| view.min_in_sync);
+                let args = ChangeInSyncArgs { set, epoch, version, replica, id, add, min_in_sync };
                 ChangeInSync::create(fbb, &args)
             });
         }
@@ -168,6 +171,8 @@ impl Asks {
                     shards: Some(fbb.create_vector(&shards)),
                     damaged: false,
                     crashed,
+                    restarted: !me.is_confirmed,
+                    watermarks: Some(fbb.create_vector(&watermarks)),
                 };
                 PromiseEpoch::create(fbb, &args)
             });

@@ -135,7 +135,7 @@ impl Links {
         let mut candidate = self.candidate();
         let wish = candidate.wish(&views);
         if wish != Wish::default() {
-            self.shared.carry_out(wish);
+            self.shared.carry_out(wish, candidate.me().is_confirmed);
         }
         asks.update(&self.config, (&candidate, &views), session, out);
         !(self.shared.is_governed() && asks.is_open()) && self.shared.next().is_none()

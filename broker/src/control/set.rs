@@ -2,16 +2,21 @@
 
 use super::dial::connect;
 use super::peer::Peer;
+use crate::advertise::advertised;
 use crate::config::{BrokerConfig, Role};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, random_id};
 use anyhow::{Context, bail};
 use ringmq_core::replicate::page::Page;
-use ringmq_schema::controller::{QueryController, QueryControllerAnswer, QueryControllerArgs};
+use ringmq_schema::controller::{
+    QueryController, QueryControllerAnswer, QueryControllerArgs, RegisterReplica,
+    RegisterReplicaArgs, ShardLog,
+};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs};
 use ringmq_schema::route::{QueryCluster, QueryClusterAnswer, QueryClusterArgs};
 use ringmq_service::tls::Dial;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// A new slave waits for its master for this long.
@@ -75,7 +80,7 @@ pub(crate) fn role(
 /// Returns the role of a broker with an empty directory. If its set has messages, it copies them: its
 /// disk was replaced.
 async fn role_of_new(config: &BrokerConfig, dial: &Dial, advertised: &str) -> anyhow::Result<Role> {
-    let Set { master, has_slaves, is_governed } = find(config, dial).await;
+    let Set { master, has_slaves, is_governed, .. } = find_surely(config, dial).await?;
     let master = master.filter(|master| master != advertised);
     if let Some(master) = &master {
         // Without copies of its log, another broker has this name by mistake. It keeps the name.
@@ -101,6 +106,31 @@ async fn role_of_new(config: &BrokerConfig, dial: &Dial, advertised: &str) -> an
     Ok(config.role)
 }
 
+/// Asks the name servers, for a `sync_master` until one of them knows. With a replaced disk it must not
+/// begin a second log only because it started first.
+async fn find_surely(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Set> {
+    let begun = Instant::now();
+    let has_servers = !config.name_servers().is_empty() || config.endpoint()?.is_some();
+    let mut reported = false;
+    loop {
+        let set = find(config, dial).await;
+        if set.is_sure || set.is_governed || config.role != Role::SyncMaster || !has_servers {
+            return Ok(set);
+        }
+        let why = format!(
+            "the data directory is empty, and no name server can tell whether replica set {} exists",
+            config.broker
+        );
+        if begun.elapsed() > PATIENCE {
+            bail!("{why}: start the name servers, or correct `namesrv`");
+        }
+        if !std::mem::replace(&mut reported, true) {
+            tracing::info!("waiting: {why}");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
 /// Returns the role of a broker that leads. A slave that was promoted leads as its master did.
 pub(crate) fn leading(set: Role, page: Option<&Page>) -> Role {
     match set {
@@ -112,6 +142,7 @@ pub(crate) fn leading(set: Role, page: Option<&Page>) -> Role {
 
 /// Returns the log ids of the master, for a slave without a data directory. Waits for the master.
 pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64>> {
+    let disk = random_id();
     run(async {
         let begun = Instant::now();
         let mut reported = false;
@@ -135,9 +166,40 @@ pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64
                     config.broker
                 );
             }
+            report_empty_disk(config, dial, disk).await;
             tokio::time::sleep(PAUSE).await;
         }
     })?
+}
+
+/// Tells a controller that this replica has lost its disk. An election may be waiting for it, while it
+/// waits for the winner.
+async fn report_empty_disk(config: &BrokerConfig, dial: &Dial, disk: u64) {
+    let address = advertised(config, SocketAddr::new(config.listen, config.port.max(1)));
+    for server in name_servers(config).await {
+        let report = async {
+            if !known_at(config, dial, &server).await?.is_electing {
+                return anyhow::Ok(());
+            }
+            let mut peer = Peer::connect(dial, &server, &config.broker).await?;
+            let asked = peer.ask(Opcode::RegisterReplica, |fbb| {
+                let args = RegisterReplicaArgs {
+                    set: Some(fbb.create_string(&config.broker)),
+                    replica: config.broker_id,
+                    id: disk,
+                    run: disk,
+                    address: Some(fbb.create_string(&address)),
+                    shards: Some(fbb.create_vector(&[ShardLog::new(0, 0)])),
+                    ..Default::default()
+                };
+                RegisterReplica::create(fbb, &args)
+            });
+            asked.await.map(drop)
+        };
+        if let Err(error) = report.await {
+            tracing::debug!("name server {server}: {error:#}");
+        }
+    }
 }
 
 /// Brokers with the name of this one.
@@ -147,6 +209,10 @@ struct Set {
     has_slaves: bool,
     /// A controller knows the set.
     is_governed: bool,
+    /// That controller is electing a master.
+    is_electing: bool,
+    /// A name server responded, and its controller, if it has one, has a leader.
+    is_sure: bool,
 }
 
 /// Returns the address of the broker that leads the set, if one is set or a name server knows one.
@@ -157,19 +223,24 @@ async fn master(config: &BrokerConfig, dial: &Dial) -> Option<String> {
     }
 }
 
-/// Asks the name servers.
-async fn find(config: &BrokerConfig, dial: &Dial) -> Set {
+async fn name_servers(config: &BrokerConfig) -> Vec<String> {
     let mut servers = config.name_servers().to_vec();
     if let Ok(Some(endpoint)) = config.endpoint() {
         servers.extend(endpoint.ask().await.unwrap_or_default());
     }
+    servers
+}
+
+/// Asks the name servers.
+async fn find(config: &BrokerConfig, dial: &Dial) -> Set {
     let mut all = Set::default();
-    for server in servers {
+    for server in name_servers(config).await {
         match known_at(config, dial, &server).await {
             Ok(known) => {
                 all.master = all.master.or(known.master);
                 all.has_slaves |= known.has_slaves;
                 all.is_governed |= known.is_governed;
+                all.is_sure |= known.is_sure;
             }
             Err(error) => tracing::debug!("name server {server}: {error:#}"),
         }
@@ -186,7 +257,7 @@ async fn known_at(config: &BrokerConfig, dial: &Dial, server: &str) -> anyhow::R
         peer.ask(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
     let answer = answer.await?;
     let table = frame::read_large_table::<QueryClusterAnswer<'_>>(&answer)?;
-    let mut set = Set::default();
+    let mut set = Set { is_sure: true, ..Set::default() };
     let brokers = table.brokers().into_iter().flatten();
     for broker in brokers.filter(|b| b.broker() == config.broker && b.idle_ms() < SILENT_MS) {
         match broker.broker_id() {
@@ -199,7 +270,9 @@ async fn known_at(config: &BrokerConfig, dial: &Dial, server: &str) -> anyhow::R
         .ask(Opcode::QueryController, |fbb| QueryController::create(fbb, &QueryControllerArgs {}));
     if let Ok(answer) = answer.await {
         let table = frame::read_large_table::<QueryControllerAnswer<'_>>(&answer)?;
-        set.is_governed = table.sets().iter().flatten().any(|entry| entry.set() == config.broker);
+        let entry = table.sets().into_iter().flatten().find(|entry| entry.set() == config.broker);
+        (set.is_governed, set.is_sure) = (entry.is_some(), table.leader() != 0);
+        set.is_electing = entry.is_some_and(|entry| entry.electing() > 0);
     }
     Ok(set)
 }

@@ -441,9 +441,12 @@ impl Executor {
         let mut taken = self.orders_taken.get();
         let orders = self.state.control.take_orders(&mut taken);
         self.orders_taken.set(taken);
-        let Some(Orders { promise, may_lose, in_sync }) = orders else { return };
+        let Some(Orders { promise, may_lose, in_sync, roster }) = orders else { return };
         let now = self.state.now();
         for at in 0..self.slots.len() {
+            if !roster.is_empty() {
+                self.drive(at, now, Input::Roster(&roster));
+            }
             match &in_sync {
                 Some(in_sync) => self.drive(at, now, Input::InSync(Arc::clone(in_sync))),
                 None => self.drive(at, now, Input::Promise { epoch: promise, may_lose }),

@@ -53,6 +53,8 @@ pub(crate) struct Term {
     pub(crate) claims: bool,
     /// A controller elected it.
     pub(crate) elected: Option<Elected>,
+    /// This process has had the whole log in an earlier role, so its disk is no old copy.
+    pub(crate) is_confirmed: bool,
 }
 
 impl Term {
@@ -63,7 +65,7 @@ impl Term {
         let has_led = || page.is_some_and(|page| page.is_governed && page.leads);
         let claims = role != Role::Slave || has_led();
         let replica_id = page.map_or_else(random_id, |page| page.replica_id);
-        Term { set_role, replica_id, run: random_id(), claims, elected: None }
+        Term { set_role, replica_id, run: random_id(), claims, elected: None, is_confirmed: false }
     }
 }
 

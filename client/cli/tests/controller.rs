@@ -118,7 +118,15 @@ fn the_controller_is_shown_and_another_master_asked_for() {
     register(address, 0, 7);
     ask(address, Opcode::ChangeInSync, |fbb| {
         let set = Some(fbb.create_string("broker-a"));
-        let args = ChangeInSyncArgs { set, epoch: 7, version: 1, replica: 1, id: 6, add: true };
+        let args = ChangeInSyncArgs {
+            set,
+            epoch: 7,
+            version: 1,
+            replica: 1,
+            id: 6,
+            add: true,
+            min_in_sync: 0,
+        };
         ChangeInSync::create(fbb, &args)
     });
     silent("its master is unreachable, and replica 1, which is in sync, is unreachable");

@@ -55,6 +55,8 @@ pub struct BrokerSetStatus {
     pub master: Option<u32>,
     /// The epoch that is being assigned by an election.
     pub electing: Option<u32>,
+    /// Why that election cannot end, and what an operator can do.
+    pub obstacle: Option<String>,
     /// An operator accepted that the master may be missing acknowledged messages.
     pub loss_accepted: bool,
     /// Replicas that both claim to be the master. Neither acts as master until one is chosen.
@@ -200,6 +202,7 @@ fn read_set(entry: &SetEntry<'_>) -> BrokerSetStatus {
         epoch: entry.epoch(),
         master: (entry.master_run() > 0).then(|| entry.master()),
         electing: Some(entry.electing()).filter(|epoch| *epoch > 0),
+        obstacle: entry.obstacle().map(str::to_owned),
         loss_accepted: entry.loss_accepted(),
         rivals: entry.rivals().into_iter().flatten().collect(),
         replicas: replicas.collect(),

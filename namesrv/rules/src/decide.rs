@@ -20,23 +20,45 @@ pub const REPLICAS_MAX: usize = 16;
 
 impl BrokerSet {
     /// Carries out a command, or refuses it.
+    ///
+    /// # Panics
+    /// If the command broke an invariant: that is a bug of the rules, whatever the command.
     pub fn apply(&mut self, command: &Command) -> Result<(), Refused> {
+        let (epoch, version, had_members) = (self.epoch, self.version, !self.in_sync.is_empty());
+        let is_ahead = |set: &BrokerSet| set.election.as_ref().is_none_or(|e| e.epoch > set.epoch);
+        let was_ahead = is_ahead(self);
+        let applied = self.carry_out(command);
+        assert!(self.epoch >= epoch && self.version >= version, "epochs and versions only rise");
+        assert!(!had_members || !self.in_sync.is_empty(), "the in-sync set keeps a member");
+        assert!(!was_ahead || is_ahead(self), "an election assigns a new epoch");
+        if let (Command::Choose { .. }, Ok(())) = (command, &applied) {
+            let is_member = self.master.is_some_and(|m| self.in_sync.contains_key(&m.number));
+            assert!(is_member, "a new master is in sync");
+        }
+        applied
+    }
+
+    fn carry_out(&mut self, command: &Command) -> Result<(), Refused> {
         match command {
             Command::Register(registration) => self.register(registration),
             Command::Change { epoch, version, number, id, add } => {
                 self.check_master(*epoch, *version)?;
                 if *add { self.add(*number, *id) } else { self.remove(*number) }
             }
-            Command::Reached { epoch, version, numbers } => {
+            Command::Reached { epoch, version, numbers, watermarks } => {
                 self.check_master(*epoch, *version)?;
                 for (_, member) in self.in_sync.iter_mut().filter(|(n, _)| numbers.contains(n)) {
                     member.epoch = *epoch;
                 }
+                self.watermarks.resize(self.watermarks.len().max(watermarks.len()), 0);
+                for (recorded, watermark) in self.watermarks.iter_mut().zip(watermarks) {
+                    *recorded = (*recorded).max(*watermark);
+                }
                 Ok(())
             }
-            Command::Call { epoch, version, leaving } => {
+            Command::Call { epoch, version, leaving, is_cut_off } => {
                 self.check(*epoch, *version)?;
-                self.call(*leaving)
+                self.call(*leaving, *is_cut_off)
             }
             Command::FailOver { epoch, version, to, accept_loss } => {
                 self.check(*epoch, *version)?;
@@ -64,6 +86,12 @@ impl BrokerSet {
         let known = self.in_sync.get(&number);
         let is_known = |m: &Member| m.id == promise.id && promise.log_epoch >= m.epoch;
         known.is_some_and(is_known) && !promise.outdated
+    }
+
+    /// Whether this member has registered with another disk than the one that is in sync.
+    pub(crate) fn has_lost_disk(&self, number: Number) -> bool {
+        let known = self.in_sync.get(&number).zip(self.replicas.get(&number));
+        known.is_some_and(|(member, replica)| member.id != replica.id)
     }
 
     fn check(&self, epoch: u32, version: u64) -> Result<(), Refused> {
@@ -118,7 +146,11 @@ impl BrokerSet {
         if !self.rivals.is_empty() {
             return Ok(());
         }
-        if self.in_sync.is_empty() {
+        let is_recovering = self.election.as_ref().is_some_and(|election| election.is_recovery);
+        if is_recovering || self.in_sync.is_empty() && broker.leads == 0 && broker.roster.len() > 1
+        {
+            self.recover(broker);
+        } else if self.in_sync.is_empty() {
             if (broker.claims || broker.leads > 0) && broker.votes {
                 self.adopt(broker);
             }
@@ -143,12 +175,39 @@ impl BrokerSet {
         self.in_sync = BTreeMap::from([(broker.number, member)]);
         self.version += 1;
         if broker.leads > 0 {
-            self.epoch = broker.leads;
+            self.epoch = self.epoch.max(broker.leads);
             self.master = Some(Master { number: broker.number, run: broker.run });
         } else {
-            self.epoch = broker.seen;
+            self.epoch = self.epoch.max(broker.seen);
             self.begin();
         }
+        // An operator may have begun an election before any master had registered.
+        if let Some(election) = self.election.as_mut().filter(|e| e.epoch <= self.epoch) {
+            election.epoch = self.epoch + 1;
+            election.promises.clear();
+        }
+    }
+
+    /// The controller does not know a set that had one before. Any of its replicas may have the newest
+    /// log, so all count as members, until a master that is still running says otherwise.
+    fn recover(&mut self, broker: &Registration) {
+        let is_master = broker.leads > 0 && broker.leads >= self.epoch && !broker.roster.is_empty();
+        if is_master {
+            self.in_sync.clear();
+        }
+        let roster = broker.roster.iter().filter(|_| !is_master);
+        for number in roster.chain([&broker.number]) {
+            // An empty disk counts as a lost one.
+            let has_log = self.replicas.get(number).filter(|replica| replica.seen > 0);
+            let id = has_log.map_or(0, |replica| replica.id);
+            let is_known = self.in_sync.get(number).is_some_and(|member| member.id != 0);
+            if !is_known && (id != 0 || self.in_sync.len() < REPLICAS_MAX) {
+                self.in_sync.insert(*number, Member { id, epoch: 0 });
+            }
+        }
+        self.epoch = self.epoch.max(broker.begun);
+        self.settled = true;
+        self.begin().is_recovery = !is_master;
     }
 
     /// A second master claims a set that was adopted a moment ago.
@@ -220,7 +279,7 @@ impl BrokerSet {
         }
     }
 
-    fn call(&mut self, leaving: Option<Number>) -> Result<(), Refused> {
+    fn call(&mut self, leaving: Option<Number>, is_cut_off: bool) -> Result<(), Refused> {
         self.check_rivals()?;
         if !self.in_sync.keys().any(|number| Some(*number) != leaving) {
             let text = "no other replica is in sync, so none can take over".to_owned();
@@ -234,6 +293,7 @@ impl BrokerSet {
         let leaving = leaving.filter(is_same_run);
         let election = self.begin();
         election.leaving = leaving.or(election.leaving);
+        election.is_cut_off |= is_cut_off;
         Ok(())
     }
 
@@ -250,7 +310,9 @@ impl BrokerSet {
             self.version += 1;
             self.rivals.clear();
             self.settled = true;
-            self.begin();
+            self.watermarks.clear();
+            let epoch = self.begin().epoch;
+            self.loss_epoch = if accept_loss { epoch } else { self.loss_epoch };
             return Ok(());
         }
         let master = self.master.map(|master| master.number);
@@ -339,12 +401,9 @@ impl BrokerSet {
         Ok(())
     }
 
-    fn choose(&mut self, epoch: u32, present: &BTreeSet<Number>) -> Result<(), Refused> {
-        let (now_epoch, now_version) = (self.epoch, self.version);
-        let Some(election) = self.election.as_ref().filter(|election| election.epoch == epoch)
-        else {
-            return Err(Refused::Outdated { epoch, version: now_version, now_epoch, now_version });
-        };
+    /// The replica that wins if the election ends with these, and whether it is a member.
+    pub(crate) fn winner(&self, present: &BTreeSet<Number>) -> Option<(Number, bool)> {
+        let election = self.election.as_ref()?;
         let promised = || election.promises.iter().filter(|(number, _)| present.contains(number));
         let in_sync: Vec<_> = promised().filter(|(n, promise)| self.counts(**n, promise)).collect();
         // Undamaged ones first, then the latest epoch, then the longest log, then the lowest number.
@@ -361,24 +420,36 @@ impl BrokerSet {
         // An operator who names one and accepts a loss gets it.
         let wanted = lossy().filter(|(number, _)| election.wanted == Some(**number));
         let best = best.filter(|best| wanted.is_none_or(|wanted| wanted.0 == best.0));
-        let (members, (number, promise)) = match (best, best.is_none().then(lossy).flatten()) {
-            (Some(best), _) => (in_sync, best),
-            (None, Some(best)) => (vec![best], best),
-            (None, None) => {
-                let text =
-                    format!("no replica that can be the master of epoch {epoch} is connected");
-                return Err(Refused::Impossible(text));
-            }
+        best.or_else(lossy).map(|(number, _)| (*number, best.is_some()))
+    }
+
+    fn choose(&mut self, epoch: u32, present: &BTreeSet<Number>) -> Result<(), Refused> {
+        let (now_epoch, now_version) = (self.epoch, self.version);
+        let Some(election) = self.election.as_ref().filter(|election| election.epoch == epoch)
+        else {
+            return Err(Refused::Outdated { epoch, version: now_version, now_epoch, now_version });
         };
-        let Some(run) = self.replicas.get(number).map(|replica| replica.run) else {
+        let Some((number, is_member)) = self.winner(present) else {
+            let text = format!("no replica that can be the master of epoch {epoch} is connected");
+            return Err(Refused::Impossible(text));
+        };
+        let Some(run) = self.replicas.get(&number).map(|replica| replica.run) else {
             return Err(Refused::Unknown(format!("the replica set has no replica {number}")));
         };
-        let (number, log_epoch) = (*number, promise.log_epoch);
+        let Promise { log_epoch, restarted, .. } = election.promises[&number];
+        let stays = |(n, promise): &(&Number, &Promise)| {
+            **n == number || is_member && present.contains(n) && self.counts(**n, promise)
+        };
         // The others cut off what the new master does not have, so their last epoch may fall.
         let epoch_of = |member: Number| if member == number { log_epoch } else { 0 };
-        let members = members.iter().map(|(n, p)| (**n, Member { id: p.id, epoch: epoch_of(**n) }));
-        self.in_sync = members.collect();
-        self.loss_accepted = best.is_none();
+        let members = election.promises.iter().filter(stays);
+        let members =
+            members.map(|(n, p)| (*n, Member { id: p.id, epoch: epoch_of(*n) })).collect();
+        if election.accept_loss && (restarted || !is_member || election.is_recovery) {
+            (self.loss_epoch, self.watermarks) = (epoch, Vec::new());
+        }
+        self.in_sync = members;
+        self.loss_accepted = !is_member;
         self.master = Some(Master { number, run });
         self.epoch = epoch;
         self.version += 1;

@@ -29,6 +29,12 @@ pub struct Beat {
     pub watermarks: Vec<u64>,
     /// Of a master: the members that have the first unit of the epoch.
     pub reached: Vec<Number>,
+    /// How far its time of day was ahead of this name server's; `None`: it does not say.
+    pub clock_ahead_ms: Option<i64>,
+    /// Its disk has no space for messages.
+    pub is_full: bool,
+    /// Of a slave: it hears no master.
+    pub lacks_master: bool,
 }
 
 /// What one name server thinks of a master.
@@ -50,13 +56,15 @@ pub struct Presence {
     heard: BTreeMap<(String, Number), (u64, Beat)>,
     /// By set: up to where all members have the log of each shard, and the epoch whose master said so.
     common: BTreeMap<String, (u32, Vec<u64>)>,
+    /// By set: the version from which its master wants to remove a slave, and since when.
+    removals: BTreeMap<String, (u64, u64)>,
 }
 
 impl Presence {
     /// Replicas count as away after `silence_ms` without a sign of life.
     pub fn new(silence_ms: u64, now_ms: u64) -> Presence {
         let (heard, common) = (BTreeMap::new(), BTreeMap::new());
-        Presence { started_ms: now_ms, silence_ms, heard, common }
+        Presence { started_ms: now_ms, silence_ms, heard, common, removals: BTreeMap::new() }
     }
 
     /// A replica sent a sign of life. The caller checks that it is registered, so the table here is
@@ -119,11 +127,35 @@ impl Presence {
     /// Whether a log with these ends lacks what a master of `set` said every member has: it is an old
     /// copy of the disk.
     pub fn is_outdated(&self, name: &str, set: &BrokerSet, ends: &[u64]) -> bool {
-        self.common.get(name).is_some_and(|(epoch, common)| {
-            let counts = *epoch >= set.epoch || !set.loss_accepted;
-            let is_same = common.len() == ends.len();
-            counts && is_same && common.iter().zip(ends).any(|(common, end)| end < common)
-        })
+        let lacks = |common: &[u64]| {
+            common.len() == ends.len() && common.iter().zip(ends).any(|(common, end)| end < common)
+        };
+        let waived_below = set.loss_epoch.max(if set.loss_accepted { set.epoch } else { 0 });
+        let heard = self.common.get(name).filter(|(epoch, _)| *epoch >= waived_below);
+        lacks(&set.watermarks) || heard.is_some_and(|(_, common)| lacks(common))
+    }
+
+    /// How far the clock of a replica is ahead of the median of its set, offline replicas included.
+    /// This name server's own clock decides only between two: it may share a host with the wrong one.
+    pub(crate) fn clock_skew_ms(&self, name: &str, set: &BrokerSet, number: Number) -> i64 {
+        let clock = |number: &Number| self.heard.get(&(name.to_owned(), *number))?.1.clock_ahead_ms;
+        let Some(own) = clock(&number) else { return 0 };
+        let mut clocks: Vec<i64> = set.replicas.keys().filter_map(clock).collect();
+        if clocks.len() < 3 {
+            clocks.push(0);
+        }
+        clocks.sort_unstable();
+        own.saturating_sub(clocks[(clocks.len() - 1) / 2])
+    }
+
+    /// Notes that a master wants to remove a slave from this version of the in-sync set. Returns whether
+    /// it has wanted that for long enough to know which slaves are alive.
+    pub(crate) fn has_waited(&mut self, name: &str, version: u64, now_ms: u64) -> bool {
+        let asked = self.removals.entry(name.to_owned()).or_insert((version, now_ms));
+        if asked.0 != version {
+            *asked = (version, now_ms);
+        }
+        now_ms.saturating_sub(asked.1) >= self.silence_ms * 3 / 2
     }
 }
 

@@ -33,6 +33,13 @@ pub struct BrokerSet {
     pub rivals: BTreeSet<Number>,
     /// It was adopted a while ago, or had an election. A second master can no longer dispute it.
     pub settled: bool,
+    /// The last epoch that began with an accepted loss; 0: none.
+    #[serde(default)]
+    pub loss_epoch: u32,
+    /// High watermark of each shard. It is recorded while some replica is not in sync: elections do not
+    /// ask that one, and it may have what an old copy of a member's disk lacks.
+    #[serde(default)]
+    pub watermarks: Vec<u64>,
 }
 
 /// The master of an epoch. It is one run of a process: after a restart it must be elected again.
@@ -47,7 +54,7 @@ pub struct Master {
 /// A member of the in-sync set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Id of the disk that has the messages.
+    /// Id of the disk that has the messages; 0: a recovery waits for it to register.
     pub id: u64,
     /// Its log is known to have had this epoch; 0: not known. A lower one is an old copy.
     pub epoch: u32,
@@ -81,6 +88,23 @@ pub struct Election {
     pub accept_loss: bool,
     /// The replicas that accept nothing of a lower epoch any more.
     pub promises: BTreeMap<Number, Promise>,
+    /// The replica that leaves cannot reach the others, so it does not stay in sync.
+    #[serde(default)]
+    pub is_cut_off: bool,
+    /// The controller has lost its entry, so any replica may have been in sync.
+    #[serde(default)]
+    pub is_recovery: bool,
+}
+
+/// How far one shard of a replica's log goes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ShardEnd {
+    /// Epoch of its last unit.
+    pub epoch: u32,
+    /// Where it ends.
+    pub end: u64,
+    /// The highest high watermark that the replica knows.
+    pub watermark: u64,
 }
 
 /// What a replica says when it gives its promise. Its log does not change from then on, until the
@@ -99,6 +123,12 @@ pub struct Promise {
     pub crashed: bool,
     /// Its log ends before a position that every member once had: an old copy of its disk.
     pub outdated: bool,
+    /// Its process has not had the whole log since it started.
+    #[serde(default)]
+    pub restarted: bool,
+    /// Each shard of the log.
+    #[serde(default)]
+    pub shards: Vec<ShardEnd>,
 }
 
 /// A broker that starts or connects.
@@ -125,6 +155,9 @@ pub struct Registration {
     pub claims: bool,
     /// The epoch in which it leads at the moment; 0: it does not lead.
     pub leads: u32,
+    /// All replicas of the set, as a controller told it before; empty: not known.
+    #[serde(default)]
+    pub roster: BTreeSet<Number>,
 }
 
 /// A change that is asked for. Each names the epoch, and where it matters the version, that it
@@ -154,6 +187,9 @@ pub enum Command {
         version: u64,
         /// Which members.
         numbers: BTreeSet<Number>,
+        /// See [`BrokerSet::watermarks`]; empty: they stay as they are.
+        #[serde(default)]
+        watermarks: Vec<u64>,
     },
     /// An election begins.
     Call {
@@ -163,6 +199,9 @@ pub enum Command {
         version: u64,
         /// The master, if it asks for the election itself.
         leaving: Option<Number>,
+        /// See [`Election::is_cut_off`].
+        #[serde(default)]
+        is_cut_off: bool,
     },
     /// An operator wants another master.
     FailOver {

@@ -12,6 +12,7 @@ use super::types::{Node, NodeId, Raft};
 use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
 use openraft::{Config, SnapshotPolicy};
+use ringmq_rules::candidates::Policy;
 use ringmq_rules::duties::{Duties, Duty};
 use ringmq_rules::liveness::{Beat, Opinion, Presence};
 use ringmq_rules::set::{Command, Master, Refused};
@@ -65,6 +66,7 @@ pub struct Controller {
     started: Instant,
     fault: Mutex<Option<String>>,
     election_timeout_ms: u64,
+    pub(super) policy: Policy,
 }
 
 /// A controller that runs. Dropping it stops it.
@@ -163,10 +165,16 @@ impl Opened {
             started: Instant::now(),
             fault: Mutex::new(None),
             election_timeout_ms,
+            policy: Policy {
+                silence_ms,
+                return_wait_ms: millis(config.return_wait),
+                clock_skew_ms_max: millis(config.max_clock_skew),
+                by_majority: config.elect_by_majority,
+            },
         });
         // The receiver waits for this message.
         let _ = ready.send(Ok(controller.clone()));
-        let duties = Duties::new(silence_ms, millis(config.return_wait));
+        let duties = Duties::new(controller.policy);
         tokio::select! {
             _ = stopped => {}
             () = controller.clone().join_group() => {}
@@ -450,7 +458,10 @@ impl Controller {
             }
         };
         let text = format!("{order:?}");
+        let is_routine =
+            matches!(&order.command, Command::Reached { numbers, .. } if numbers.is_empty());
         match timeout(GIVE_WAIT, self.carry_out(order)).await {
+            Ok(Ok(Ok(_))) if is_routine => {}
             Ok(Ok(Ok(entry))) => {
                 let (epoch, master) = (entry.set.epoch, entry.set.master);
                 tracing::info!(command = text, epoch, ?master, "a replica set changed");

@@ -5,9 +5,13 @@
 
 use super::node::{Controller, Fault};
 use crate::config::NamesrvConfig;
+use crate::shared::wall_ms;
 use crate::wire::{check_address, check_label};
+use ringmq_rules::candidates::{Candidates, Policy};
+use ringmq_rules::decide::REPLICAS_MAX;
+use ringmq_rules::handover;
 use ringmq_rules::liveness::{Beat, Presence};
-use ringmq_rules::set::{BrokerSet, Command, Number, Promise, Refused, Registration};
+use ringmq_rules::set::{BrokerSet, Command, Number, Promise, Refused, Registration, ShardEnd};
 use ringmq_rules::table::{Entry, Order, unknown};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::controller::{
@@ -187,14 +191,12 @@ fn read(
         }
         Opcode::ChangeInSync => {
             let table = table::<ChangeInSync<'_>>(frame)?;
-            let (epoch, version, number) = (table.epoch(), table.version(), table.replica());
-            let (id, add) = (table.id(), table.add());
-            (table.set(), Command::Change { epoch, version, number, id, add })
+            (table.set(), change(controller, &table)?)
         }
         Opcode::StepDown => {
             let table = table::<StepDown<'_>>(frame)?;
             let (epoch, version, leaving) = (table.epoch(), table.version(), Some(table.replica()));
-            (table.set(), Command::Call { epoch, version, leaving })
+            (table.set(), Command::Call { epoch, version, leaving, is_cut_off: false })
         }
         Opcode::PromiseEpoch => {
             let table = table::<PromiseEpoch<'_>>(frame)?;
@@ -255,6 +257,19 @@ fn read(
     Ok(Asked::Give(Order { set: set.to_owned(), command }))
 }
 
+/// Returns the change of the in-sync set, or the election that takes its place.
+fn change(controller: &Controller, table: &ChangeInSync<'_>) -> Result<Command, Refusal> {
+    let (epoch, version, number) = (table.epoch(), table.version(), table.replica());
+    let change = Command::Change { epoch, version, number, id: table.id(), add: table.add() };
+    let known = set_of(controller, table.set()).ok_or_else(|| unknown(table.set()))?;
+    let (asked, now_ms) = ((change, table.min_in_sync()), controller.now_ms());
+    let weighed = handover::weigh((table.set(), &known), &mut controller.presence(), asked, now_ms);
+    weighed.ok_or_else(|| {
+        let text = format!("replica {number} may be running and able to take over: try again");
+        Refusal(Status::NotReady, text)
+    })
+}
+
 /// Refuses to choose a rival while another broker has more: the others would cut their logs.
 fn check_rival(
     controller: &Controller,
@@ -307,6 +322,9 @@ fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
         return Err(bad("id and run must not be 0: both are random numbers".to_owned()));
     }
     let (log_epoch, highest, _) = shards(table.shards())?;
+    if table.roster().is_some_and(|roster| roster.len() > REPLICAS_MAX) {
+        return Err(bad(format!("the roster names more than {REPLICAS_MAX} replicas")));
+    }
     Ok(Registration {
         number: table.replica(),
         id: table.id(),
@@ -318,6 +336,7 @@ fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
         votes: table.votes(),
         claims: table.claims(),
         leads: table.leads(),
+        roster: table.roster().into_iter().flatten().collect(),
     })
 }
 
@@ -363,24 +382,44 @@ fn beat(table: &ReportReplica<'_>) -> Result<Beat, Refusal> {
     let (_, _, ends) = shards(table.shards())?;
     let watermarks: Vec<u64> = table.watermarks().into_iter().flatten().collect();
     let reached: Vec<Number> = table.reached().into_iter().flatten().collect();
-    if watermarks.len() > ends.len() || reached.len() > ringmq_rules::decide::REPLICAS_MAX {
+    if watermarks.len() > ends.len() || reached.len() > REPLICAS_MAX {
         return Err(bad(
             "the report has more watermarks than shards, or too many replicas".to_owned()
         ));
     }
     let (id, run, leads, alone) = (table.id(), table.run(), table.leads(), table.alone());
-    Ok(Beat { id, run, ends, leads, alone, watermarks, reached })
+    let clock_ms = Some(table.wall_ms()).filter(|ms| *ms != 0);
+    let clock_ahead_ms = clock_ms.map(|ms| ms.saturating_sub(wall_ms()));
+    let (is_full, lacks_master) = (table.full(), table.lacks_master());
+    Ok(Beat {
+        id,
+        run,
+        ends,
+        leads,
+        alone,
+        watermarks,
+        reached,
+        clock_ahead_ms,
+        is_full,
+        lacks_master,
+    })
 }
 
 fn promise(controller: &Controller, table: &PromiseEpoch<'_>) -> Result<Promise, Refusal> {
     let (log_epoch, _, ends) = shards(table.shards())?;
     let known = set_of(controller, table.set()).ok_or_else(|| unknown(table.set()))?;
+    let watermarks = table.watermarks().into_iter().flatten().chain(std::iter::repeat(0));
+    let shards = table.shards().into_iter().flatten().zip(watermarks);
+    let shards =
+        shards.map(|(log, watermark)| ShardEnd { epoch: log.epoch(), end: log.end(), watermark });
     Ok(Promise {
         id: table.id(),
         log_epoch,
         length: ends.iter().fold(0, |all, end| all.saturating_add(*end)),
         damaged: table.damaged(),
         crashed: table.crashed(),
+        restarted: table.restarted(),
+        shards: shards.collect(),
         outdated: controller.presence().is_outdated(table.set(), &known, &ends),
     })
 }
@@ -416,13 +455,14 @@ fn status<'a>(
 struct View<'c> {
     group: u64,
     presence: MutexGuard<'c, Presence>,
+    policy: Policy,
     now_ms: u64,
 }
 
 impl View<'_> {
     fn new(controller: &Controller) -> View<'_> {
         let (group, now_ms) = (controller.table(|table| table.group), controller.now_ms());
-        View { group, presence: controller.presence(), now_ms }
+        View { group, presence: controller.presence(), policy: controller.policy, now_ms }
     }
 
     fn write_entry<'a>(
@@ -459,7 +499,11 @@ impl View<'_> {
             })
             .collect();
         let rivals: Vec<u32> = set.rivals.iter().copied().collect();
+        let candidates = Candidates::of((name, set), &self.presence, self.policy, self.now_ms);
+        let obstacle = candidates.and_then(|candidates| candidates.obstacle());
         let args = SetEntryArgs {
+            loss_epoch: set.loss_epoch,
+            obstacle: obstacle.map(|text| fbb.create_string(&text)),
             set: Some(fbb.create_string(name)),
             group: self.group,
             change: *change,

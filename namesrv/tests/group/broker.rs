@@ -209,7 +209,7 @@ fn beat(client: &mut Client, state: &State) -> io::Result<()> {
             let (set, replica, id) = (Some(fbb.create_string("s")), *replica, *id);
             ChangeInSync::create(
                 fbb,
-                &ChangeInSyncArgs { set, epoch, version, replica, id, add: true },
+                &ChangeInSyncArgs { set, epoch, version, replica, id, add: true, min_in_sync: 0 },
             )
         })?;
     }
@@ -223,7 +223,7 @@ fn promise(client: &mut Client, state: &State) -> io::Result<u64> {
         let State { number: replica, id, crashed, promised: epoch, .. } = *state;
         PromiseEpoch::create(
             fbb,
-            &PromiseEpochArgs { set, epoch, replica, id, shards, damaged: false, crashed },
+            &PromiseEpochArgs { set, epoch, replica, id, shards, crashed, ..Default::default() },
         )
     })
 }

@@ -403,6 +403,8 @@ impl<'a> SetEntry<'a> {
   pub const VT_EVERYONE: ::flatbuffers::VOffsetT = 22;
   pub const VT_REPLICAS: ::flatbuffers::VOffsetT = 24;
   pub const VT_RIVALS: ::flatbuffers::VOffsetT = 26;
+  pub const VT_LOSS_EPOCH: ::flatbuffers::VOffsetT = 28;
+  pub const VT_OBSTACLE: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -418,6 +420,8 @@ impl<'a> SetEntry<'a> {
     builder.add_version(args.version);
     builder.add_change(args.change);
     builder.add_group(args.group);
+    if let Some(x) = args.obstacle { builder.add_obstacle(x); }
+    builder.add_loss_epoch(args.loss_epoch);
     if let Some(x) = args.rivals { builder.add_rivals(x); }
     if let Some(x) = args.replicas { builder.add_replicas(x); }
     builder.add_electing(args.electing);
@@ -523,6 +527,22 @@ impl<'a> SetEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(SetEntry::VT_RIVALS, None)}
   }
+  /// The last epoch that began with an accepted loss. Logs of earlier epochs may be truncated below their high watermark.
+  #[inline]
+  pub fn loss_epoch(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(SetEntry::VT_LOSS_EPOCH, Some(0)).unwrap()}
+  }
+  /// Why the election cannot end, for people.
+  #[inline]
+  pub fn obstacle(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(SetEntry::VT_OBSTACLE, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for SetEntry<'_> {
@@ -543,6 +563,8 @@ impl ::flatbuffers::Verifiable for SetEntry<'_> {
      .visit_field::<bool>("everyone", Self::VT_EVERYONE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<ReplicaEntry>>>>("replicas", Self::VT_REPLICAS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("rivals", Self::VT_RIVALS, false)?
+     .visit_field::<u32>("loss_epoch", Self::VT_LOSS_EPOCH, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("obstacle", Self::VT_OBSTACLE, false)?
      .finish();
     Ok(())
   }
@@ -560,6 +582,8 @@ pub struct SetEntryArgs<'a> {
     pub everyone: bool,
     pub replicas: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ReplicaEntry<'a>>>>>,
     pub rivals: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
+    pub loss_epoch: u32,
+    pub obstacle: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for SetEntryArgs<'a> {
   #[inline]
@@ -577,6 +601,8 @@ impl<'a> Default for SetEntryArgs<'a> {
       everyone: false,
       replicas: None,
       rivals: None,
+      loss_epoch: 0,
+      obstacle: None,
     }
   }
 }
@@ -635,6 +661,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SetEntryBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(SetEntry::VT_RIVALS, rivals);
   }
   #[inline]
+  pub fn add_loss_epoch(&mut self, loss_epoch: u32) {
+    self.fbb_.push_slot::<u32>(SetEntry::VT_LOSS_EPOCH, loss_epoch, 0);
+  }
+  #[inline]
+  pub fn add_obstacle(&mut self, obstacle: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(SetEntry::VT_OBSTACLE, obstacle);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SetEntryBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     SetEntryBuilder {
@@ -665,6 +699,8 @@ impl ::core::fmt::Debug for SetEntry<'_> {
       ds.field("everyone", &self.everyone());
       ds.field("replicas", &self.replicas());
       ds.field("rivals", &self.rivals());
+      ds.field("loss_epoch", &self.loss_epoch());
+      ds.field("obstacle", &self.obstacle());
       ds.finish()
   }
 }
@@ -695,6 +731,7 @@ impl<'a> RegisterReplica<'a> {
   pub const VT_LEADS: ::flatbuffers::VOffsetT = 18;
   pub const VT_CLAIMS: ::flatbuffers::VOffsetT = 20;
   pub const VT_VOTES: ::flatbuffers::VOffsetT = 22;
+  pub const VT_ROSTER: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -708,6 +745,7 @@ impl<'a> RegisterReplica<'a> {
     let mut builder = RegisterReplicaBuilder::new(_fbb);
     builder.add_run(args.run);
     builder.add_id(args.id);
+    if let Some(x) = args.roster { builder.add_roster(x); }
     builder.add_leads(args.leads);
     builder.add_promised(args.promised);
     if let Some(x) = args.shards { builder.add_shards(x); }
@@ -793,6 +831,14 @@ impl<'a> RegisterReplica<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(RegisterReplica::VT_VOTES, Some(true)).unwrap()}
   }
+  /// All replicas of its replica set, as it stored them. Left out by a slave that is not `restarted`.
+  #[inline]
+  pub fn roster(&self) -> Option<::flatbuffers::Vector<'a, u32>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(RegisterReplica::VT_ROSTER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RegisterReplica<'_> {
@@ -811,6 +857,7 @@ impl ::flatbuffers::Verifiable for RegisterReplica<'_> {
      .visit_field::<u32>("leads", Self::VT_LEADS, false)?
      .visit_field::<bool>("claims", Self::VT_CLAIMS, false)?
      .visit_field::<bool>("votes", Self::VT_VOTES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("roster", Self::VT_ROSTER, false)?
      .finish();
     Ok(())
   }
@@ -826,6 +873,7 @@ pub struct RegisterReplicaArgs<'a> {
     pub leads: u32,
     pub claims: bool,
     pub votes: bool,
+    pub roster: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
 }
 impl<'a> Default for RegisterReplicaArgs<'a> {
   #[inline]
@@ -841,6 +889,7 @@ impl<'a> Default for RegisterReplicaArgs<'a> {
       leads: 0,
       claims: false,
       votes: true,
+      roster: None,
     }
   }
 }
@@ -891,6 +940,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RegisterReplicaBuilder<'a, 'b
     self.fbb_.push_slot::<bool>(RegisterReplica::VT_VOTES, votes, true);
   }
   #[inline]
+  pub fn add_roster(&mut self, roster: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u32>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RegisterReplica::VT_ROSTER, roster);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RegisterReplicaBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RegisterReplicaBuilder {
@@ -920,6 +973,7 @@ impl ::core::fmt::Debug for RegisterReplica<'_> {
       ds.field("leads", &self.leads());
       ds.field("claims", &self.claims());
       ds.field("votes", &self.votes());
+      ds.field("roster", &self.roster());
       ds.finish()
   }
 }
@@ -949,6 +1003,9 @@ impl<'a> ReportReplica<'a> {
   pub const VT_ALONE: ::flatbuffers::VOffsetT = 16;
   pub const VT_WATERMARKS: ::flatbuffers::VOffsetT = 18;
   pub const VT_REACHED: ::flatbuffers::VOffsetT = 20;
+  pub const VT_WALL_MS: ::flatbuffers::VOffsetT = 22;
+  pub const VT_FULL: ::flatbuffers::VOffsetT = 24;
+  pub const VT_LACKS_MASTER: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -960,6 +1017,7 @@ impl<'a> ReportReplica<'a> {
     args: &'args ReportReplicaArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ReportReplica<'bldr>> {
     let mut builder = ReportReplicaBuilder::new(_fbb);
+    builder.add_wall_ms(args.wall_ms);
     builder.add_run(args.run);
     builder.add_id(args.id);
     if let Some(x) = args.reached { builder.add_reached(x); }
@@ -968,6 +1026,8 @@ impl<'a> ReportReplica<'a> {
     if let Some(x) = args.shards { builder.add_shards(x); }
     builder.add_replica(args.replica);
     if let Some(x) = args.set { builder.add_set(x); }
+    builder.add_lacks_master(args.lacks_master);
+    builder.add_full(args.full);
     builder.add_alone(args.alone);
     builder.finish()
   }
@@ -1040,6 +1100,30 @@ impl<'a> ReportReplica<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(ReportReplica::VT_REACHED, None)}
   }
+  /// Of any replica: its time of day, ms since 1970; 0: not given.
+  #[inline]
+  pub fn wall_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(ReportReplica::VT_WALL_MS, Some(0)).unwrap()}
+  }
+  /// Of any replica: its disk has no space for messages.
+  #[inline]
+  pub fn full(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReportReplica::VT_FULL, Some(false)).unwrap()}
+  }
+  /// Of a slave: it has heard nothing from a master for two heartbeat intervals.
+  #[inline]
+  pub fn lacks_master(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReportReplica::VT_LACKS_MASTER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReportReplica<'_> {
@@ -1057,6 +1141,9 @@ impl ::flatbuffers::Verifiable for ReportReplica<'_> {
      .visit_field::<bool>("alone", Self::VT_ALONE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("watermarks", Self::VT_WATERMARKS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("reached", Self::VT_REACHED, false)?
+     .visit_field::<i64>("wall_ms", Self::VT_WALL_MS, false)?
+     .visit_field::<bool>("full", Self::VT_FULL, false)?
+     .visit_field::<bool>("lacks_master", Self::VT_LACKS_MASTER, false)?
      .finish();
     Ok(())
   }
@@ -1071,6 +1158,9 @@ pub struct ReportReplicaArgs<'a> {
     pub alone: bool,
     pub watermarks: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
     pub reached: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
+    pub wall_ms: i64,
+    pub full: bool,
+    pub lacks_master: bool,
 }
 impl<'a> Default for ReportReplicaArgs<'a> {
   #[inline]
@@ -1085,6 +1175,9 @@ impl<'a> Default for ReportReplicaArgs<'a> {
       alone: false,
       watermarks: None,
       reached: None,
+      wall_ms: 0,
+      full: false,
+      lacks_master: false,
     }
   }
 }
@@ -1131,6 +1224,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReportReplicaBuilder<'a, 'b, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ReportReplica::VT_REACHED, reached);
   }
   #[inline]
+  pub fn add_wall_ms(&mut self, wall_ms: i64) {
+    self.fbb_.push_slot::<i64>(ReportReplica::VT_WALL_MS, wall_ms, 0);
+  }
+  #[inline]
+  pub fn add_full(&mut self, full: bool) {
+    self.fbb_.push_slot::<bool>(ReportReplica::VT_FULL, full, false);
+  }
+  #[inline]
+  pub fn add_lacks_master(&mut self, lacks_master: bool) {
+    self.fbb_.push_slot::<bool>(ReportReplica::VT_LACKS_MASTER, lacks_master, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReportReplicaBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReportReplicaBuilder {
@@ -1158,6 +1263,9 @@ impl ::core::fmt::Debug for ReportReplica<'_> {
       ds.field("alone", &self.alone());
       ds.field("watermarks", &self.watermarks());
       ds.field("reached", &self.reached());
+      ds.field("wall_ms", &self.wall_ms());
+      ds.field("full", &self.full());
+      ds.field("lacks_master", &self.lacks_master());
       ds.finish()
   }
 }
@@ -1184,6 +1292,7 @@ impl<'a> ChangeInSync<'a> {
   pub const VT_REPLICA: ::flatbuffers::VOffsetT = 10;
   pub const VT_ID: ::flatbuffers::VOffsetT = 12;
   pub const VT_ADD: ::flatbuffers::VOffsetT = 14;
+  pub const VT_MIN_IN_SYNC: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1197,6 +1306,7 @@ impl<'a> ChangeInSync<'a> {
     let mut builder = ChangeInSyncBuilder::new(_fbb);
     builder.add_id(args.id);
     builder.add_version(args.version);
+    builder.add_min_in_sync(args.min_in_sync);
     builder.add_replica(args.replica);
     builder.add_epoch(args.epoch);
     if let Some(x) = args.set { builder.add_set(x); }
@@ -1247,6 +1357,14 @@ impl<'a> ChangeInSync<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeInSync::VT_ADD, Some(false)).unwrap()}
   }
+  /// Of a `sync_master`; otherwise 0.
+  #[inline]
+  pub fn min_in_sync(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ChangeInSync::VT_MIN_IN_SYNC, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeInSync<'_> {
@@ -1261,6 +1379,7 @@ impl ::flatbuffers::Verifiable for ChangeInSync<'_> {
      .visit_field::<u32>("replica", Self::VT_REPLICA, false)?
      .visit_field::<u64>("id", Self::VT_ID, false)?
      .visit_field::<bool>("add", Self::VT_ADD, false)?
+     .visit_field::<u32>("min_in_sync", Self::VT_MIN_IN_SYNC, false)?
      .finish();
     Ok(())
   }
@@ -1272,6 +1391,7 @@ pub struct ChangeInSyncArgs<'a> {
     pub replica: u32,
     pub id: u64,
     pub add: bool,
+    pub min_in_sync: u32,
 }
 impl<'a> Default for ChangeInSyncArgs<'a> {
   #[inline]
@@ -1283,6 +1403,7 @@ impl<'a> Default for ChangeInSyncArgs<'a> {
       replica: 0,
       id: 0,
       add: false,
+      min_in_sync: 0,
     }
   }
 }
@@ -1317,6 +1438,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeInSyncBuilder<'a, 'b, A
     self.fbb_.push_slot::<bool>(ChangeInSync::VT_ADD, add, false);
   }
   #[inline]
+  pub fn add_min_in_sync(&mut self, min_in_sync: u32) {
+    self.fbb_.push_slot::<u32>(ChangeInSync::VT_MIN_IN_SYNC, min_in_sync, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeInSyncBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeInSyncBuilder {
@@ -1341,6 +1466,7 @@ impl ::core::fmt::Debug for ChangeInSync<'_> {
       ds.field("replica", &self.replica());
       ds.field("id", &self.id());
       ds.field("add", &self.add());
+      ds.field("min_in_sync", &self.min_in_sync());
       ds.finish()
   }
 }
@@ -1649,6 +1775,8 @@ impl<'a> PromiseEpoch<'a> {
   pub const VT_SHARDS: ::flatbuffers::VOffsetT = 12;
   pub const VT_DAMAGED: ::flatbuffers::VOffsetT = 14;
   pub const VT_CRASHED: ::flatbuffers::VOffsetT = 16;
+  pub const VT_RESTARTED: ::flatbuffers::VOffsetT = 18;
+  pub const VT_WATERMARKS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1661,10 +1789,12 @@ impl<'a> PromiseEpoch<'a> {
   ) -> ::flatbuffers::WIPOffset<PromiseEpoch<'bldr>> {
     let mut builder = PromiseEpochBuilder::new(_fbb);
     builder.add_id(args.id);
+    if let Some(x) = args.watermarks { builder.add_watermarks(x); }
     if let Some(x) = args.shards { builder.add_shards(x); }
     builder.add_replica(args.replica);
     builder.add_epoch(args.epoch);
     if let Some(x) = args.set { builder.add_set(x); }
+    builder.add_restarted(args.restarted);
     builder.add_crashed(args.crashed);
     builder.add_damaged(args.damaged);
     builder.finish()
@@ -1722,6 +1852,22 @@ impl<'a> PromiseEpoch<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(PromiseEpoch::VT_CRASHED, Some(false)).unwrap()}
   }
+  /// Its process has not had the whole log since it started, so its disk may be an old copy.
+  #[inline]
+  pub fn restarted(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(PromiseEpoch::VT_RESTARTED, Some(false)).unwrap()}
+  }
+  /// The highest high watermark that it knows, for each shard.
+  #[inline]
+  pub fn watermarks(&self) -> Option<::flatbuffers::Vector<'a, u64>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(PromiseEpoch::VT_WATERMARKS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PromiseEpoch<'_> {
@@ -1737,6 +1883,8 @@ impl ::flatbuffers::Verifiable for PromiseEpoch<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ShardLog>>>("shards", Self::VT_SHARDS, false)?
      .visit_field::<bool>("damaged", Self::VT_DAMAGED, false)?
      .visit_field::<bool>("crashed", Self::VT_CRASHED, false)?
+     .visit_field::<bool>("restarted", Self::VT_RESTARTED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("watermarks", Self::VT_WATERMARKS, false)?
      .finish();
     Ok(())
   }
@@ -1749,6 +1897,8 @@ pub struct PromiseEpochArgs<'a> {
     pub shards: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ShardLog>>>,
     pub damaged: bool,
     pub crashed: bool,
+    pub restarted: bool,
+    pub watermarks: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
 }
 impl<'a> Default for PromiseEpochArgs<'a> {
   #[inline]
@@ -1761,6 +1911,8 @@ impl<'a> Default for PromiseEpochArgs<'a> {
       shards: None,
       damaged: false,
       crashed: false,
+      restarted: false,
+      watermarks: None,
     }
   }
 }
@@ -1799,6 +1951,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PromiseEpochBuilder<'a, 'b, A
     self.fbb_.push_slot::<bool>(PromiseEpoch::VT_CRASHED, crashed, false);
   }
   #[inline]
+  pub fn add_restarted(&mut self, restarted: bool) {
+    self.fbb_.push_slot::<bool>(PromiseEpoch::VT_RESTARTED, restarted, false);
+  }
+  #[inline]
+  pub fn add_watermarks(&mut self, watermarks: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(PromiseEpoch::VT_WATERMARKS, watermarks);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PromiseEpochBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PromiseEpochBuilder {
@@ -1824,6 +1984,8 @@ impl ::core::fmt::Debug for PromiseEpoch<'_> {
       ds.field("shards", &self.shards());
       ds.field("damaged", &self.damaged());
       ds.field("crashed", &self.crashed());
+      ds.field("restarted", &self.restarted());
+      ds.field("watermarks", &self.watermarks());
       ds.finish()
   }
 }

@@ -37,6 +37,8 @@ pub struct Entry {
     pub master_run: u64,
     /// The master may lack acknowledged messages.
     pub loss_accepted: bool,
+    /// The last epoch that began with an accepted loss; 0: none.
+    pub loss_epoch: u32,
     /// The epoch that is being assigned; 0: none.
     pub electing: u32,
     /// Replicas that are not in sync are asked too.
@@ -66,6 +68,7 @@ impl Entry {
             master: entry.master(),
             master_run: entry.master_run(),
             loss_accepted: entry.loss_accepted(),
+            loss_epoch: entry.loss_epoch(),
             electing: entry.electing(),
             everyone: entry.everyone(),
             is_disputed: entry.rivals().is_some_and(|rivals| !rivals.is_empty()),

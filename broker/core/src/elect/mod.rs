@@ -7,7 +7,9 @@
 //! - a slave joins the in-sync set at the master first: on all shards the master waits for it before
 //!   the controller is asked. A slave leaves at the controller first;
 //! - one change of the in-sync set is under way at a time. It is repeated until the controller has
-//!   decided, because an earlier copy may still be carried out.
+//!   decided, because an earlier copy may still be carried out;
+//! - a process that has not had the whole log since it started says so in its promise: its disk may be
+//!   an old copy.
 
 mod entry;
 #[cfg(test)]
@@ -16,6 +18,7 @@ mod tests;
 pub use entry::{Entry, Known};
 
 use crate::config::{Counted, Elected, InSync};
+use crate::replicate::page::ROSTER_MAX;
 use crate::replicate::view::View;
 
 /// Who this broker is.
@@ -29,6 +32,8 @@ pub struct Me {
     pub claims: bool,
     /// It leads since its start.
     pub leads: bool,
+    /// This process has had the whole log, in this role or an earlier one.
+    pub is_confirmed: bool,
 }
 
 /// A change of the in-sync set.
@@ -69,6 +74,8 @@ pub struct Wish {
     pub in_sync: Option<InSync>,
     /// The broker starts again.
     pub next: Option<Next>,
+    /// The numbers of all replicas, for the replica pages; empty: they keep what they have.
+    pub roster: Vec<u32>,
 }
 
 /// See the module.
@@ -113,10 +120,32 @@ impl Candidate {
         if !is_open || self.entry.change == 0 || self.entry.is_disputed {
             return Wish::default();
         }
-        match self.me.leads {
+        let has_all = |view: &View| {
+            let is_current = self.entry.master_run != 0 && view.epoch >= self.entry.epoch;
+            is_current && if view.leads { self.is_elected() } else { view.has_caught_up }
+        };
+        self.me.is_confirmed |= views.iter().all(has_all);
+        let wish = match self.me.leads {
             true => self.lead(views),
             false => self.follow(views),
+        };
+        assert!(wish.in_sync.is_none() || self.me.leads, "only a master waits for slaves");
+        if let Some(Next::Leads(elected, _)) = &wish.next {
+            let is_this_run = self.is_elected() && elected.epoch == self.entry.epoch;
+            assert!(is_this_run, "a broker leads only the epoch that it was elected for");
         }
+        // A controller that has lost its entries knows only those that have registered since.
+        let is_whole = self.entry.master_run != 0 && self.entry.electing == 0;
+        let roster = self.entry.replicas.iter().filter(|known| is_whole && known.votes);
+        Wish { roster: roster.map(|known| known.replica).take(ROSTER_MAX).collect(), ..wish }
+    }
+
+    /// The replicas that a controller without an entry has to wait for. A slave that is confirmed names
+    /// none: its master may still be running, and needs no election then.
+    pub fn roster<'a>(&self, views: &'a [View]) -> &'a [u32] {
+        let names = self.me.leads || !self.me.is_confirmed;
+        let rosters = views.iter().filter(|_| names).map(|view| &view.roster[..]);
+        rosters.max_by_key(|roster| roster.len()).unwrap_or_default()
     }
 
     fn is_elected(&self) -> bool {
@@ -134,7 +163,9 @@ impl Candidate {
     fn follow(&self, views: &[View]) -> Wish {
         let entry = &self.entry;
         let promise = if self.is_asked(views) { entry.electing } else { entry.epoch };
-        let mut wish = Wish { promise, may_lose: entry.loss_accepted, ..Wish::default() };
+        let missed_loss = views.iter().any(|view| view.epoch < entry.loss_epoch);
+        let may_lose = entry.loss_accepted || missed_loss;
+        let mut wish = Wish { promise, may_lose, ..Wish::default() };
         if self.is_elected() {
             let acknowledged = views.iter().map(|view| view.acknowledged_us).max().unwrap_or(0);
             // The clock of the master before may be slower by a twentieth.

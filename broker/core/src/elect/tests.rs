@@ -27,7 +27,11 @@ fn view(leads: bool, told: u64, whole: &[u32]) -> View {
 }
 
 fn candidate(leads: bool) -> Candidate {
-    Candidate::new(Me { replica: 0, run: RUN, claims: true, leads }, 1_000, None)
+    Candidate::new(
+        Me { replica: 0, run: RUN, claims: true, leads, is_confirmed: false },
+        1_000,
+        None,
+    )
 }
 
 /// A slave that the master waits for, and whether the controller counts it.

@@ -34,7 +34,7 @@ use crate::follow::take::Writes;
 use crate::follow::talk::CREDITS;
 use crate::hole::Hole;
 use crate::log::Segment;
-use crate::replicate::page::PageFile;
+use crate::replicate::page::{PAGE_US, PageFile, Task};
 use crate::replicate::ranges::Ranges;
 use crate::request::Asker;
 use crate::seam::{Action, DiskError, Input, Memory, Now, Outbox};
@@ -42,8 +42,6 @@ use crate::shard::readers::Readers;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;
 
-/// The page says up to where the log is durable. While that changes it is written this often.
-const PAGE_US: u64 = 500_000;
 /// Pause before a segment that could not be made is tried again.
 const RETRY_US: u64 = 1_000_000;
 /// A master that sends nothing for this long is asked on another connection.
@@ -87,6 +85,11 @@ pub struct Follower<M: Memory> {
     promises: Promises,
     /// It led before this start, may have lost what was not durable, and has nothing of another master yet.
     has_crashed: bool,
+    /// Where the log of the last master ended when it was greeted, unless an earlier such end was reached.
+    catch_up_to: Option<u64>,
+    /// When a master last sent a part of the log or a heartbeat.
+    served_us: u64,
+    disk_has_room: bool,
     /// When it last told a master what it has.
     acknowledged_us: u64,
     page_due_us: u64,
@@ -180,6 +183,13 @@ impl<M: Memory> Follower<M> {
                 self.config.take_over(&new);
                 self.readers.take_over(&new);
             }
+            Input::DiskHasRoom(has_room) => self.disk_has_room = has_room,
+            Input::Roster(roster) => {
+                if self.page.page.roster != roster {
+                    self.page.page.roster = roster.to_vec();
+                    self.store_page(out);
+                }
+            }
             Input::Punched { .. } => _ = self.punches.pop_front(),
             Input::Stop => {
                 self.stopping = true;
@@ -192,7 +202,6 @@ impl<M: Memory> Follower<M> {
             | Input::Synced { .. }
             | Input::Peer { .. }
             | Input::Routes(_)
-            | Input::DiskHasRoom(_)
             | Input::InSync(_)
             | Input::TurnEnd
             | Input::Tick => {}
@@ -216,7 +225,7 @@ impl<M: Memory> Follower<M> {
         }
         if self.link == Link::Copies && self.writes.len() >= CREDITS {
             // The master may send nothing before this disk has taken what is here.
-            self.heard.at_us = self.now.mono_us;
+            (self.heard.at_us, self.served_us) = (self.now.mono_us, self.now.mono_us);
         }
         let is_linked = matches!(self.link, Link::Asked | Link::Copies);
         if is_linked && self.now.mono_us >= self.heard.at_us + SILENCE_US {
@@ -232,7 +241,17 @@ impl<M: Memory> Follower<M> {
     /// Whether everything that was begun is done, and the page says where the log ends.
     fn is_settled(&self) -> bool {
         let is_written = self.writes.is_empty() && self.readers.is_quiet() && !self.page_under_way;
-        self.failed.is_some() || is_written && self.page.page.durable == self.writes.flushed()
+        self.failed.is_some() || is_written && !self.is_page_behind()
+    }
+
+    fn is_page_behind(&self) -> bool {
+        let page = &self.page.page;
+        page.durable != self.writes.flushed() || page.watermark < self.watermark()
+    }
+
+    /// The highest high watermark that this replica has known, of what it has had.
+    fn watermark(&self) -> u64 {
+        self.heard.watermark.min(self.writes.flushed()).max(self.page.page.watermark)
     }
 
     fn write_page(&mut self, out: &mut Outbox<M::Block>) {
@@ -266,6 +285,7 @@ impl<M: Memory> Follower<M> {
     /// The page is durable with everything that the next step depends on.
     fn page_written(&mut self, out: &mut Outbox<M::Block>) {
         self.page_under_way = false;
+        assert!(self.promises.under_way >= self.promises.durable, "promised epochs never fall");
         self.page_says[1] = self.page_says[0];
         self.writes.pass_gaps(self.page_says[1].0);
         self.promises.durable = self.promises.under_way;
@@ -275,6 +295,7 @@ impl<M: Memory> Follower<M> {
         }
         match self.link {
             Link::Cuts => {
+                assert_ne!(self.page.page.task, Task::None, "the page records the truncation");
                 let why = "its log has diverged from the master's".to_owned();
                 out.actions.push(Action::Reopen { why });
             }
@@ -328,9 +349,10 @@ impl<M: Memory> Follower<M> {
 
     /// When the next `Tick` is due at the latest, in `Now::mono_us`.
     pub fn next_wake(&self) -> Option<u64> {
-        let has_page = self.page.page.durable != self.writes.flushed() && !self.page_under_way;
+        let has_page = self.is_page_behind() && !self.page_under_way;
         let page = has_page.then_some(self.page_due_us);
-        page.into_iter().chain(self.segment_retry_us).chain(self.readers.next_wake()).min()
+        let own = page.into_iter().chain(self.segment_retry_us).chain(self.master_missed_us());
+        own.chain(self.readers.next_wake()).min()
     }
 
     /// Whether the shard copies, or waits for its master.

@@ -35,8 +35,8 @@ impl<M: Memory> Follower<M> {
         // All of it was synced, and from here on every unit is the master's.
         let has_led = std::mem::replace(&mut page.page.leads, false);
         page.page.durable = end;
-        // An operator may have accepted that the rest is lost.
-        page.page.watermark = page.page.watermark.min(end);
+        // A watermark beyond the end stays: it tells elections that this disk has lost messages.
+        let page_watermark = page.page.watermark.min(end);
         page.page.epochs.cut(end);
         page.store(files)?;
         let promised = page.page.promised;
@@ -44,10 +44,9 @@ impl<M: Memory> Follower<M> {
         let acknowledged_us = if page.exists && !has_led { now.mono_us } else { 0 };
         let promises = Promises { under_way: promised, durable: promised, may_lose: false };
         // A broker that led says nothing of what others have. Its indexes make reading it all cheap.
-        let until = if has_led { end } else { page.page.watermark };
+        let until = if has_led { end } else { page_watermark };
         let readers = Readers::open(config.clone(), memory, files, (&page.page, until), now)?;
         let figures = Figures { torn_bytes, cut_bytes, ..Figures::default() };
-        let page_watermark = page.page.watermark;
         Ok(Follower {
             config,
             now,
@@ -59,6 +58,9 @@ impl<M: Memory> Follower<M> {
             page_due_us: 0,
             promises,
             has_crashed,
+            catch_up_to: None,
+            served_us: now.mono_us,
+            disk_has_room: true,
             acknowledged_us,
             segments,
             segment_retry_us: None,

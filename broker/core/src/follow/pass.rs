@@ -124,6 +124,7 @@ impl<M: Memory> Follower<M> {
             if after > end {
                 return;
             }
+            assert!(after <= self.passed(), "readers get no record above the high watermark");
             let next = if at + bytes == run.len() { next } else { after };
             let holes = self.readers.take(segment, &run[at..at + bytes], next);
             self.holes.extend(holes.into_iter().map(|hole| (after, hole)));
@@ -176,6 +177,10 @@ impl<M: Memory> Follower<M> {
                 Some(_) if from + length as u64 > end => break,
                 Some((unit, is_last)) => {
                     let after = from + length as u64;
+                    assert!(
+                        after <= self.passed(),
+                        "readers get no record above the high watermark"
+                    );
                     let next = if is_last { segment.end() } else { after };
                     let holes = self.readers.take(segment, unit, next);
                     self.holes.extend(holes.into_iter().map(|hole| (after, hole)));

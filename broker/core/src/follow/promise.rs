@@ -46,6 +46,17 @@ impl<M: Memory> Follower<M> {
         }
     }
 
+    /// Whether it has had every acknowledged message since it was opened, whatever its disk had then.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.catch_up_to.is_some_and(|end| end <= self.writes.flushed())
+    }
+
+    /// When [`View::lacks_master`] begins to hold, unless it does already.
+    pub(super) fn master_missed_us(&self) -> Option<u64> {
+        let at_us = self.served_us + 2_000 * self.config.replication.beat_ms;
+        Some(at_us + 1).filter(|_| self.now.mono_us <= at_us)
+    }
+
     /// What a controller has to know.
     pub fn view(&self) -> View {
         let page = &self.page.page;
@@ -53,7 +64,11 @@ impl<M: Memory> Follower<M> {
             is_open: true,
             end: self.writes.flushed(),
             epoch: self.epoch,
-            watermark: self.heard.watermark.min(self.writes.flushed()),
+            watermark: self.watermark(),
+            has_caught_up: self.has_caught_up(),
+            lacks_master: self.master_missed_us().is_none(),
+            is_full: !self.disk_has_room || self.segment_failure.is_some(),
+            roster: page.roster.clone(),
             promised: page.promised,
             is_quiet: self.promises.durable == page.promised && self.writes.is_empty(),
             has_crashed: self.has_crashed,
@@ -68,6 +83,7 @@ impl<M: Memory> Follower<M> {
         let promised = self.page.page.promised;
         let has_begun = self.page.page.epochs.last().is_some_and(|last| last.number >= promised);
         let is_quiet = self.promises.durable == promised && self.writes.is_empty();
-        u64::from(promised) << 1 | u64::from(is_quiet && !has_begun)
+        let caught_up = u64::from(self.has_caught_up()) << 1;
+        u64::from(promised) << 2 | caught_up | u64::from(is_quiet && !has_begun)
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::follow::{Follower, RETRY_US};
 use crate::log::{Segment, check_unit, is_of};
+use crate::replicate::page::Task;
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
 use ringmq_schema::record::UnitHeader;
 use ringmq_schema::replicate::ReplicateFetchAnswer;
@@ -54,6 +55,8 @@ impl<B: Block> Writes<B> {
 
     /// Adds an answer. Without a block there is nothing to write.
     pub(super) fn push(&mut self, position: u64, block: Option<Rc<B>>, next: u64, sent_us: u64) {
+        let end = self.writes.back().map_or(self.flushed, |last| last.next);
+        assert!(position == end && next >= end, "a slave writes only where its log ends");
         let (number, is_gap) = (self.next_number, block.is_none() && next > position);
         let is_done = block.is_none() && !is_gap;
         self.next_number += 1;
@@ -76,6 +79,10 @@ impl<B: Block> Writes<B> {
 
     /// A log without a segment begins here.
     pub(super) fn begin_at(&mut self, position: u64) {
+        // Without a segment, only heartbeats can wait here.
+        self.writes
+            .iter_mut()
+            .for_each(|write| (write.position, write.next) = (position, position));
         self.flushed = position;
     }
 
@@ -150,6 +157,7 @@ impl<M: Memory> Follower<M> {
             block.put(0, run);
             // With a unit of the next master it has everything that this one began with.
             self.has_crashed &= epoch == self.epoch;
+            assert!(epoch >= self.epoch, "epochs never fall within a log");
             self.epoch = epoch;
             let next = if is_full { segment.end() } else { position + run.len() as u64 };
             self.figures.replicated_bytes += run.len() as u64;
@@ -174,6 +182,15 @@ impl<M: Memory> Follower<M> {
         let is_whole = [base, bytes, position].iter().all(|n| n.is_multiple_of(BLOCK_BYTES as u64));
         if !is_whole || position < base || position >= end {
             return Err(format!("a segment of {bytes} bytes at {base} does not have {position}"));
+        }
+        let overlaps = |last: &&Segment| (last.base..last.end()).contains(&base);
+        let last = self.segments.back().filter(overlaps).map(|last| (last.base, last.bytes));
+        if let Some((from, own)) = last.filter(|last| *last != (base, bytes)) {
+            // One of the two files was shortened. The master has all that is in this one.
+            self.truncate(Task::Cut(from), out);
+            return Err(format!(
+                "segment {from} has {own} bytes here and another length there: it is replicated again"
+            ));
         }
         if let Some(known) = self.segments.iter().rev().find(|segment| segment.base == base) {
             return match known.bytes == bytes {

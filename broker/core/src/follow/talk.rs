@@ -62,6 +62,7 @@ impl<M: Memory> Follower<M> {
     pub(super) fn ask_for_more(&mut self, sent_us: u64, out: &mut Outbox<M::Block>) {
         if self.link == Link::Copies && !self.stopping {
             let flushed = self.writes.flushed();
+            assert!(flushed <= self.next, "a slave reports only what is durable");
             self.acknowledged_us = self.now.mono_us;
             self.request(Opcode::ReplicateFetch, out, |fbb| {
                 ReplicateFetch::create(fbb, &ReplicateFetchArgs { flushed, sent_us })
@@ -91,21 +92,22 @@ impl<M: Memory> Follower<M> {
         let epochs = Epochs::read(answer.epochs().iter().flatten().copied());
         self.check_epoch(&epochs)?;
         let (from, end) = (answer.from(), self.next);
-        let seen = self.heard.watermark.min(self.writes.flushed());
-        let watermark = self.page.page.watermark.max(seen);
+        let watermark = self.watermark();
         // A log without a segment has nothing to remove.
         let is_empty = self.segments.is_empty();
         if !is_empty && (answer.anew() || from < end) {
             let shared = if answer.anew() { answer.end() } else { from };
             if shared < watermark && !self.promises.may_lose {
                 return Err(format!(
-                    "it has the log up to {shared} only, and all replicas had it up to {watermark}: messages would be \
-                     lost here. Promote this broker, or remove its data directory"
+                    "it has the log up to {shared} only, but messages were acknowledged up to \
+                     {watermark}. This replica may have their last copy, and keeps it: make it the \
+                     master with `ringmq cluster failover --to {} --accept-loss`, or with `ringmq \
+                     cluster promote` if there is no controller. That discards what the current \
+                     master has stored since",
+                    self.config.replication.replica
                 ));
             }
-            self.page.page.task = if answer.anew() { Task::Anew(from) } else { Task::Cut(from) };
-            self.link = Link::Cuts;
-            self.store_page(out);
+            self.truncate(if answer.anew() { Task::Anew(from) } else { Task::Cut(from) }, out);
             return Ok(());
         }
         if from != end && !is_empty {
@@ -115,7 +117,13 @@ impl<M: Memory> Follower<M> {
             self.next = from;
             self.writes.begin_at(from);
         }
+        if !self.has_caught_up() {
+            self.catch_up_to = Some(answer.end());
+        }
         let page = &mut self.page.page;
+        // What this disk has lost comes from this master, which may have another log there.
+        page.watermark = page.watermark.min(end);
+        self.heard.watermark = self.heard.watermark.min(end);
         if page.epochs == epochs && page.waits == answer.waits() && !self.page_under_way {
             self.begin_copying(out);
         } else {
@@ -124,6 +132,12 @@ impl<M: Memory> Follower<M> {
             self.store_page(out);
         }
         Ok(())
+    }
+
+    /// The shard opens again when the page has the task, and carries it out then.
+    pub(super) fn truncate(&mut self, task: Task, out: &mut Outbox<M::Block>) {
+        (self.page.page.task, self.link) = (task, Link::Cuts);
+        self.store_page(out);
     }
 
     pub(super) fn begin_copying(&mut self, out: &mut Outbox<M::Block>) {
@@ -141,6 +155,7 @@ impl<M: Memory> Follower<M> {
         // A new master does not know it yet.
         let (end, watermark) = (answer.end(), answer.watermark().max(self.heard.watermark));
         self.heard = Heard { end, watermark, ..self.heard };
+        self.served_us = self.now.mono_us;
         self.readers.hear_end(end);
         let has_gone = self.segments.front().is_some_and(|first| first.base < answer.first());
         if has_gone && self.first.is_none() {

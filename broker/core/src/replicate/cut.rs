@@ -14,6 +14,7 @@ pub(crate) fn finish_cut(page: &mut PageFile, files: &mut dyn LogFiles) -> Resul
         Task::Cut(from) => from,
         Task::Anew(_) => 0,
     };
+    assert!(page.exists, "a truncation begins only after the replica page records it");
     let mut gone = 0;
     for SegmentFile { base, bytes } in files.segments()?.into_iter().rev() {
         let end = base + bytes;
@@ -43,6 +44,8 @@ pub(crate) fn finish_cut(page: &mut PageFile, files: &mut dyn LogFiles) -> Resul
             page.page.epochs.cut(from);
         }
     }
+    // It is higher only if an operator accepted a loss, or if the master has deleted that part.
+    page.page.watermark = page.page.watermark.min(from);
     page.page.task = Task::None;
     page.store(files)?;
     Ok(gone)

@@ -58,6 +58,11 @@ impl Epochs {
         self.0.push(epoch);
         let surplus = self.0.len().saturating_sub(EPOCHS_MAX);
         self.0.drain(..surplus);
+        assert!(self.is_rising(), "numbers and starts of epochs rise");
+    }
+
+    fn is_rising(&self) -> bool {
+        self.0.is_sorted_by(|a, b| a.number < b.number && a.start <= b.start)
     }
 
     /// Forgets the epochs that begin at or after the end of the log.
@@ -93,8 +98,7 @@ impl Epochs {
             let (number, id, start) = (reader.u32()?, reader.u64()?, reader.u64()?);
             epochs.push(Epoch { number, id, start });
         }
-        let is_rising = epochs.is_sorted_by(|a, b| a.number < b.number && a.start <= b.start);
-        is_rising.then_some(Epochs(epochs))
+        Some(Epochs(epochs)).filter(Epochs::is_rising)
     }
 }
 

@@ -23,8 +23,9 @@ mod send;
 mod slave;
 pub mod view;
 
-use crate::config::{InSync, Replication};
+use crate::config::{InSync, Replication, ShardConfig};
 use crate::context::Context;
+use crate::context::checks::lacks_disk;
 use crate::replicate::epochs::{Epoch, Epochs};
 use crate::replicate::members::Members;
 use crate::replicate::own_page::OwnPage;
@@ -164,6 +165,19 @@ impl Replicas {
         }
     }
 
+    /// The controller says which replicas there are.
+    pub(crate) fn note_roster<M: Memory>(
+        &mut self,
+        cx: &Context<M>,
+        roster: &[u32],
+        out: &mut Outbox<M::Block>,
+    ) {
+        if self.page.get().roster != roster {
+            self.page.get_mut().roster = roster.to_vec();
+            self.store_page(cx, out);
+        }
+    }
+
     /// Whether it may answer: without contact to its members, another broker may lead by now.
     pub(crate) fn has_lease(&self, settings: &Replication, now: Now) -> bool {
         self.members.as_ref().is_none_or(|members| members.grant_lease(now, settings))
@@ -173,6 +187,7 @@ impl Replicas {
     pub(crate) fn view<M: Memory>(&self, cx: &Context<M>) -> View {
         // No slave becomes a member before a restart of this broker would wait for its election.
         let knows_controller = self.page.is_durable();
+        let settings = &cx.config.replication;
         View {
             // Before its first unit is durable, the epoch may still be lost with the power.
             is_open: self.has_begun(cx),
@@ -184,7 +199,10 @@ impl Replicas {
             replica_id: self.page.get().replica_id,
             told: self.members.as_ref().filter(|_| knows_controller).map_or(0, |m| m.number),
             slaves: self.views.clone(),
-            lacks_lease: !self.has_lease(&cx.config.replication, cx.now),
+            lacks_lease: !self.has_lease(settings, cx.now),
+            roster: self.page.get().roster.clone(),
+            is_full: lacks_disk(cx, 0).is_some(),
+            min_in_sync: if settings.waits { settings.min_in_sync } else { 0 },
             ..View::default()
         }
     }
@@ -228,6 +246,22 @@ impl Replicas {
         let members = self.members.as_ref().and_then(Members::flushed);
         let ends = waited_for.map(|slave| slave.flushed).chain(members);
         ends.map(|flushed| flushed.max(watermark)).min().unwrap_or(u64::MAX)
+    }
+
+    /// Rejects messages that would be under-replicated, if the settings ask for that.
+    #[inline]
+    pub(crate) fn check_minimum(&self, config: &ShardConfig) -> Handled {
+        if !config.replication.rejects || !self.is_too_small(&config.replication) {
+            return Ok(());
+        }
+        let text = format!(
+            "replica set {} has {} in-sync replicas, and `min_in_sync` is {}: the message is not \
+             stored (`reject_under_replicated`)",
+            config.broker,
+            self.member_count(),
+            config.replication.min_in_sync
+        );
+        Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) })
     }
 
     /// How messages are acknowledged that all members have.
@@ -303,8 +337,9 @@ impl Replicas {
         }
         if request.log_id() != log_id {
             let text = format!(
-                "shard {} of broker {} has the log {log_id:016x}, not {:016x}: remove the slave's \
-                 data directory so that it replicates this log from the start",
+                "shard {} of broker {} has the log {log_id:016x}, not {:016x}: the slave's messages \
+                 are in no log of this master. If they are not needed, start the slave with \
+                 another, empty data directory",
                 cx.config.shard,
                 cx.config.broker,
                 request.log_id()
@@ -327,6 +362,7 @@ impl Replicas {
         let common = self.epochs.common(end, &epochs, request.end());
         let common = common.filter(|common| *common >= first);
         let (from, anew) = (common.unwrap_or(first), common.is_none());
+        assert!(from <= end.max(first), "a slave continues within the master's log");
         let mut slave = Slave::new(from, cx.now);
         slave.connection = asker.connection;
         slave.id = request.replica_id();
@@ -349,7 +385,7 @@ impl Replicas {
         result: Result<(), DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        for (asker, table) in self.page.written(result.is_err()) {
+        for (asker, table) in self.page.written(result.is_err(), out) {
             let handled = match &result {
                 Ok(()) => self.greet(cx, asker, &table, out),
                 Err(error) => {
@@ -474,6 +510,10 @@ impl Replicas {
             return;
         }
         self.judge(cx);
+        // What a master without a controller has alone is given up by the operator who promotes another.
+        if self.members.is_some() || self.member_count() > 1 {
+            self.page.note_watermark((cx.common_end(), cx.stopping), cx.now.mono_us, out);
+        }
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
         cx.figures.leases_lost += u64::from(self.has_had_lease && !has_lease);
         (self.has_had_lease, cx.lacks_lease) = (has_lease, !has_lease);
@@ -520,6 +560,6 @@ impl Replicas {
         let is_missing = cx.log.watermark() < cx.log.flushed();
         let since = *self.stopping_us.get_or_insert(cx.now.mono_us);
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
-        is_missing && has_lease && cx.now.mono_us < since + STOP_US
+        (is_missing && has_lease || self.page.is_written_now()) && cx.now.mono_us < since + STOP_US
     }
 }

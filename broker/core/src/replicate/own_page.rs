@@ -2,8 +2,11 @@
 //!
 //! Invariant: a slave hears of an epoch only when this page has it durably. Otherwise a master that
 //! loses power could forget the epoch, and the slave would remove its log as that of another master.
+//!
+//! The page also gets the high watermark, so that this replica does not truncate below it as a slave.
+//! Nothing waits for that. One write is in flight at a time, so a power failure tears one block at most.
 
-use crate::replicate::page::{Page, PageFile};
+use crate::replicate::page::{PAGE_US, Page, PageFile};
 use crate::request::Asker;
 use crate::seam::{Action, ConnectionId, Outbox};
 
@@ -14,10 +17,14 @@ const GREETINGS_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct OwnPage {
     file: PageFile,
-    /// Writes that have not ended.
-    under_way: u32,
-    /// The last write failed.
-    has_failed: bool,
+    /// A write has not ended.
+    is_writing: bool,
+    /// The page changed since that write began.
+    is_owed: bool,
+    /// The disk may lack more of the page than its watermark.
+    is_changed: bool,
+    /// The watermark is not written again before this time, in `Now::mono_us`.
+    watermark_due_us: u64,
     /// Greetings of slaves, with their tables.
     held: Vec<(Asker, Vec<u8>)>,
 }
@@ -25,7 +32,14 @@ pub(super) struct OwnPage {
 impl OwnPage {
     /// What was read, or written, before the shard serves.
     pub(super) fn new(file: PageFile) -> OwnPage {
-        OwnPage { file, under_way: 0, has_failed: false, held: Vec::new() }
+        OwnPage {
+            file,
+            is_writing: false,
+            is_owed: false,
+            is_changed: false,
+            watermark_due_us: 0,
+            held: Vec::new(),
+        }
     }
 
     pub(super) fn get(&self) -> &Page {
@@ -43,14 +57,37 @@ impl OwnPage {
 
     /// Whether the disk has the page as it is here.
     pub(super) fn is_durable(&self) -> bool {
-        self.file.exists && self.under_way == 0 && !self.has_failed
+        self.file.exists && !self.is_changed
     }
 
     /// Writes the page.
     pub(super) fn store<B>(&mut self, out: &mut Outbox<B>) {
-        let (block, bytes) = self.file.next();
-        self.under_way += 1;
-        out.actions.push(Action::WritePage { block, bytes });
+        self.is_changed = true;
+        self.write(out);
+    }
+
+    /// Writes a high watermark that has risen, unless one was written a moment ago and it is not the
+    /// last one.
+    pub(super) fn note_watermark<B>(
+        &mut self,
+        (watermark, is_last): (u64, bool),
+        now_us: u64,
+        out: &mut Outbox<B>,
+    ) {
+        let is_due = is_last || now_us >= self.watermark_due_us;
+        if is_due && watermark > self.file.page.watermark && !self.is_writing && self.is_durable() {
+            self.file.page.watermark = watermark;
+            self.watermark_due_us = now_us + PAGE_US;
+            self.write(out);
+        }
+    }
+
+    fn write<B>(&mut self, out: &mut Outbox<B>) {
+        self.is_owed = std::mem::replace(&mut self.is_writing, true);
+        if !self.is_owed {
+            let (block, bytes) = self.file.next();
+            out.actions.push(Action::WritePage { block, bytes });
+        }
     }
 
     /// Keeps a greeting until the page is durable. A connection has one greeting at most. Returns false
@@ -66,13 +103,24 @@ impl OwnPage {
 
     /// Whether a write is under way.
     pub(super) fn is_written_now(&self) -> bool {
-        self.under_way > 0
+        self.is_writing
     }
 
     /// A write has ended. Returns the greetings that waited for it.
-    pub(super) fn written(&mut self, has_failed: bool) -> Vec<(Asker, Vec<u8>)> {
-        self.under_way = self.under_way.saturating_sub(1);
-        self.has_failed = has_failed;
+    pub(super) fn written<B>(
+        &mut self,
+        has_failed: bool,
+        out: &mut Outbox<B>,
+    ) -> Vec<(Asker, Vec<u8>)> {
+        self.is_writing = false;
+        if has_failed {
+            self.file.repeat_block();
+        }
+        if self.is_owed {
+            self.write(out);
+            return Vec::new();
+        }
+        self.is_changed &= has_failed;
         std::mem::take(&mut self.held)
     }
 

@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! u32 CRC-32 of the rest, u8 version, u8 leads, u8 task, u8 waits, u64 counter, u64 log_id, u64 replica_id,
-//! u32 promised, u32 1 if a controller elects the master, u64 durable, u64 watermark, u64 position of the task, u32 epochs, (u32 number, u64 id, u64 start)*
+//! u32 promised, u32 1 if a controller elects the master, u64 durable, u64 watermark, u64 position of the task, u32 epochs, (u32 number, u64 id, u64 start)*,
+//! u32 replicas, (u32 number)*
 //! ```
 
 use crate::replicate::epochs::Epochs;
@@ -14,6 +15,10 @@ use crate::state::records::Reader;
 use ringmq_schema::checksum::crc32;
 
 const VERSION: u8 = 1;
+/// A position that changes all the time is written at most this often.
+pub(crate) const PAGE_US: u64 = 500_000;
+/// Most replicas that a page names.
+pub const ROSTER_MAX: usize = 16;
 
 /// What a replica does to its log before it copies more.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -44,12 +49,16 @@ pub struct Page {
     pub is_governed: bool,
     /// The log is durable on this replica up to here.
     pub durable: u64,
-    /// Up to here, all replicas had the log when the page was written.
+    /// Up to here, all members had the log when the page was written. It falls only if an operator
+    /// accepts a loss, or if the log itself has lost that part.
     pub watermark: u64,
     /// What was begun.
     pub task: Task,
     /// Who wrote the log.
     pub epochs: Epochs,
+    /// The numbers of all replicas that the controller knew. A controller that has lost its entries
+    /// waits for them.
+    pub roster: Vec<u32>,
 }
 
 impl Page {
@@ -68,6 +77,10 @@ impl Page {
             out.extend_from_slice(&number.to_le_bytes());
         }
         self.epochs.write(&mut out);
+        assert!(self.roster.len() <= ROSTER_MAX, "the roster fits the block");
+        for number in [self.roster.len() as u32].iter().chain(&self.roster) {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
         out.resize(BLOCK_BYTES, 0);
         let checksum = crc32(&out[4..]);
         out[..4].copy_from_slice(&checksum.to_le_bytes());
@@ -92,7 +105,10 @@ impl Page {
             _ => return None,
         };
         let epochs = Epochs::parse(&mut reader)?;
+        let count = reader.u32().filter(|count| *count as usize <= ROSTER_MAX)?;
+        let roster = (0..count).map(|_| reader.u32()).collect::<Option<_>>()?;
         let page = Page {
+            roster,
             log_id,
             replica_id,
             leads,
@@ -113,6 +129,8 @@ impl Page {
 pub(crate) struct PageFile {
     pub(crate) page: Page,
     counter: u64,
+    /// In the last page that was read or written.
+    promised: u32,
     /// Whether the file exists.
     pub(crate) exists: bool,
 }
@@ -128,19 +146,28 @@ impl PageFile {
         let newest =
             valid.filter(|(page, _)| page.log_id == log_id).max_by_key(|(_, counter)| *counter);
         Ok(match newest {
-            Some((page, counter)) => PageFile { page, counter, exists: true },
+            Some((page, counter)) => {
+                PageFile { promised: page.promised, page, counter, exists: true }
+            }
             None => {
                 let page = Page { log_id, replica_id, leads: true, ..Page::default() };
-                PageFile { page, counter: 0, exists: false }
+                PageFile { page, counter: 0, promised: 0, exists: false }
             }
         })
     }
 
     /// The block to write next, and what it gets.
     pub(crate) fn next(&mut self) -> (u64, Vec<u8>) {
+        assert!(self.page.promised >= self.promised, "a promise is never taken back");
+        self.promised = self.page.promised;
         self.counter += 1;
         self.exists = true;
         (self.counter % 2, self.page.write(self.counter))
+    }
+
+    /// The last write failed, so the other block is the only valid one: the next write must spare it.
+    pub(crate) fn repeat_block(&mut self) {
+        self.counter += 1;
     }
 
     /// Writes the page before the shard serves.
@@ -163,6 +190,7 @@ mod tests {
         let (log_id, replica_id, durable, watermark) = (5, 6, 1 << 40, 7);
         let (leads, waits, promised, is_governed) = (true, true, 77, true);
         Page {
+            roster: (0..ROSTER_MAX as u32).collect(),
             promised,
             is_governed,
             log_id,

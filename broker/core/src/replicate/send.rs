@@ -60,6 +60,9 @@ impl Slave {
         let Some(Asker { connection, correlation, opcode, .. }) = self.credits.pop_front() else {
             return;
         };
+        assert!(part.next >= self.cursor, "a slave gets the log in order");
+        let is_written = part.slices.is_empty() || self.cursor < cx.log.written();
+        assert!(is_written, "only what the device has taken is sent");
         let segment = cx.log.segment_of(self.cursor);
         let args = ReplicateFetchAnswerArgs {
             position: self.cursor,

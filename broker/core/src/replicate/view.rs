@@ -23,7 +23,7 @@ pub struct View {
     pub end: u64,
     /// See `end`.
     pub epoch: u32,
-    /// Up to here, all members have the log.
+    /// Up to here, all members had the log. It is beyond `end` if this disk has lost a part of it.
     pub watermark: u64,
     /// The highest epoch that it promised.
     pub promised: u32,
@@ -43,4 +43,14 @@ pub struct View {
     pub told: u64,
     /// See [`SlaveView`].
     pub slaves: Vec<SlaveView>,
+    /// A slave that has had everything that its master had when they connected.
+    pub has_caught_up: bool,
+    /// A slave that has heard nothing from a master for two heartbeat intervals.
+    pub lacks_master: bool,
+    /// Its disk has no space for messages.
+    pub is_full: bool,
+    /// Of a `sync_master`; otherwise 0.
+    pub min_in_sync: u32,
+    /// See [`Page::roster`](super::page::Page::roster).
+    pub roster: Vec<u32>,
 }

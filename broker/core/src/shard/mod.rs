@@ -163,8 +163,12 @@ impl<M: Memory> Shard<M> {
                 self.replicas.told(&self.cx, &told, out);
                 self.settle(out);
             }
+            Input::Roster(roster) => self.replicas.note_roster(&self.cx, roster, out),
             Input::PageWritten { result } => {
                 self.replicas.page_written(&mut self.cx, result, out);
+                if self.cx.stopping {
+                    self.settle(out);
+                }
             }
             Input::Promise { .. } | Input::Linked | Input::Unlinked | Input::FromMaster { .. } => {}
         }
@@ -317,6 +321,7 @@ impl<M: Memory> Shard<M> {
         }
         match opcode {
             Opcode::Produce => {
+                self.replicas.check_minimum(&self.cx.config)?;
                 let begun = (&mut self.timers, &mut self.transacting);
                 produce(&mut self.cx, begun, asker, frame, out)
             }

@@ -154,6 +154,8 @@ impl<M: Memory> Shard<M> {
         if page.exists || elected.is_some() {
             // The units from here on are this replica's own.
             (page.page.leads, page.page.durable) = (true, end);
+            // Only an operator lets a replica lead that has lost a part of its log.
+            page.page.watermark = page.page.watermark.min(end);
             page.page.waits = config.replication.waits;
             page.page.epochs.cut(end);
             page.page.epochs.begin(begins);

@@ -130,6 +130,9 @@ fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
         );
         return Some(("two brokers claim to be its master".to_owned(), advice));
     }
+    if let Some((fault, advice)) = set.obstacle.as_ref().and_then(|text| text.split_once(": ")) {
+        return Some((format!("it has no master: {fault}"), advice.to_owned()));
+    }
     let mut members = set.replicas.iter().filter(|replica| replica.in_sync);
     if members.any(|member| !is_silent(member)) {
         return None;

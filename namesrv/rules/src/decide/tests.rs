@@ -28,7 +28,7 @@ fn change(set: &mut BrokerSet, number: Number, add: bool) -> Result<(), Refused>
 
 fn call(set: &mut BrokerSet, leaving: Option<Number>) -> Result<(), Refused> {
     let (epoch, version) = (set.epoch, set.version);
-    set.apply(&Command::Call { epoch, version, leaving })
+    set.apply(&Command::Call { epoch, version, leaving, is_cut_off: false })
 }
 
 fn fail_over(set: &mut BrokerSet, to: Option<Number>, accept_loss: bool) -> Result<(), Refused> {
@@ -149,7 +149,8 @@ fn a_newer_epoch_counts_more_than_a_longer_tail_of_an_old_one() {
 fn a_replaced_disk_and_an_old_copy_of_a_disk_do_not_count() {
     let mut set = led_by_0(&[1, 2, 3]);
     let version = set.version;
-    set.apply(&Command::Reached { epoch: 1, version, numbers: [2].into() }).unwrap();
+    set.apply(&Command::Reached { epoch: 1, version, numbers: [2].into(), watermarks: Vec::new() })
+        .unwrap();
     set.register(&Registration { id: 99, ..broker(1, false) }).unwrap();
     call(&mut set, None).unwrap();
     promise(&mut set, 1, Promise { id: 99, ..said(1, 1, 900) }).unwrap();

@@ -2,21 +2,24 @@
 
 use super::*;
 use crate::liveness::Beat;
-use crate::set::Registration;
+use crate::set::{Promise, Registration};
 
 /// A set whose replica 0 leads epoch 1, with 1 and 2 in sync. Ids are 10 + the number, runs 1.
-struct World {
-    table: Table,
-    presence: Presence,
-    duties: Duties,
-    now_ms: u64,
+pub(super) struct World {
+    pub(super) table: Table,
+    pub(super) presence: Presence,
+    pub(super) duties: Duties,
+    pub(super) now_ms: u64,
+    /// What each replica reports besides its identity.
+    pub(super) beats: [Beat; 3],
 }
 
 impl World {
-    fn new() -> World {
+    pub(super) fn new() -> World {
         let (table, presence) = (Table::default(), Presence::new(600, 0));
-        let duties = Duties::new(600, 10_000);
-        let mut world = World { table, presence, duties, now_ms: 10_000 };
+        let duties = Duties::new(Policy::default());
+        let mut world =
+            World { table, presence, duties, now_ms: 10_000, beats: Default::default() };
         for number in 0..3 {
             let (id, leads) = (u64::from(number) + 10, u32::from(number == 0));
             let known = Registration { number, id, leads, run: 1, ..Registration::default() };
@@ -35,19 +38,24 @@ impl World {
         world
     }
 
-    fn set(&self) -> &BrokerSet {
+    pub(super) fn set(&self) -> &BrokerSet {
         &self.table.sets["s"].set
     }
 
-    fn give(&mut self, command: Command) {
+    pub(super) fn give(&mut self, command: Command) {
         let order = Order { set: "s".to_owned(), command };
         self.table.apply(1, &order).unwrap();
     }
 
-    fn hear(&mut self, numbers: &[Number]) {
+    pub(super) fn hear(&mut self, numbers: &[Number]) {
         for number in numbers {
             let leads = u32::from(*number == 0);
-            let beat = Beat { id: u64::from(*number) + 10, run: 1, leads, ..Beat::default() };
+            let beat = Beat {
+                id: u64::from(*number) + 10,
+                run: 1,
+                leads,
+                ..self.beats[*number as usize].clone()
+            };
             self.presence.beat("s", *number, beat, self.now_ms);
         }
     }
@@ -60,7 +68,7 @@ impl World {
     }
 
     /// Hears of these replicas for `ms`, and returns what was done in the end, if anything was.
-    fn pass(&mut self, ms: u64, numbers: &[Number]) -> Option<Duty> {
+    pub(super) fn pass(&mut self, ms: u64, numbers: &[Number]) -> Option<Duty> {
         for _ in 0..ms / 100 {
             self.now_ms += 100;
             self.hear(numbers);
@@ -72,13 +80,13 @@ impl World {
         None
     }
 
-    fn call(&mut self) {
+    pub(super) fn call(&mut self) {
         let BrokerSet { epoch, version, .. } = *self.set();
-        self.give(Command::Call { epoch, version, leaving: None });
+        self.give(Command::Call { epoch, version, leaving: None, is_cut_off: false });
     }
 }
 
-fn chosen(duty: Option<Duty>) -> Vec<Number> {
+pub(super) fn chosen(duty: Option<Duty>) -> Vec<Number> {
     match duty {
         Some(Duty::Give(Order { command: Command::Choose { present, .. }, .. })) => {
             present.into_iter().collect()

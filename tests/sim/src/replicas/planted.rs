@@ -86,6 +86,10 @@ pub enum Bug {
     EmptyIsElected,
     /// An old approval is taken for a new one.
     OldApprovalCounts,
+    /// A replica that restarted is taken to have what it had before.
+    RestartIsUnnoticed,
+    /// A controller that has lost its disks takes the first master that it sees.
+    RosterIsForgotten,
 }
 
 impl Bug {
@@ -120,6 +124,8 @@ impl Bug {
         Bug::ShrinksTooEarly,
         Bug::EmptyIsElected,
         Bug::OldApprovalCounts,
+        Bug::RestartIsUnnoticed,
+        Bug::RosterIsForgotten,
     ];
 
     /// Whether it concerns sets with a controller.

@@ -123,7 +123,7 @@ impl World {
             self.loses_disk(broker);
             self.trace(|| format!("broker {broker} has an empty disk"));
         } else if self.random.percent(percent)
-            && self.is_noticed(broker)
+            && self.may_restore(broker)
             && let Some(older) = self.brokers[broker].older.take()
         {
             self.brokers[broker].disk = older;
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// It may not lead before a master knows what it has.
-    fn loses_disk(&mut self, broker: usize) {
+    pub(super) fn loses_disk(&mut self, broker: usize) {
         if !self.planted.is(Bug::EmptyIsPromoted) {
             self.fit.retain(|fit| *fit != broker);
         }

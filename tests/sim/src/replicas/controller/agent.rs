@@ -7,7 +7,7 @@ use ringmq_core::config::{Elected, InSync};
 use ringmq_core::elect::{Candidate, Change, Me, Next};
 use ringmq_core::replicate::view::View;
 use ringmq_rules::liveness::Beat;
-use ringmq_rules::set::{Command, Promise, Registration};
+use ringmq_rules::set::{Command, Promise, Registration, ShardEnd};
 use std::sync::Arc;
 
 /// A request without an effect is repeated after this time, and a sign of life is due.
@@ -19,6 +19,7 @@ pub(super) struct Orders {
     pub(super) promise: u32,
     pub(super) may_lose: bool,
     pub(super) in_sync: Option<Arc<InSync>>,
+    pub(super) roster: Vec<u32>,
 }
 
 /// See the module.
@@ -34,6 +35,8 @@ pub(super) struct Agent {
     pub(super) past: Past,
     /// Number of the last news of its shard.
     pub(super) news: u64,
+    /// How far its clock is ahead of the name servers'.
+    pub(super) clock_ahead_ms: i64,
     /// The epochs that it leads and has promised, as it registered. `None`: it has to.
     registered: Option<(u32, u32)>,
     /// The controller has accepted that.
@@ -46,7 +49,7 @@ pub(super) struct Agent {
 
 impl Default for Agent {
     fn default() -> Agent {
-        let me = Me { replica: 0, run: 0, claims: false, leads: false };
+        let me = Me { replica: 0, run: 0, claims: false, leads: false, is_confirmed: false };
         Agent::new(me, 0, None, Past::default())
     }
 }
@@ -65,6 +68,7 @@ impl Agent {
             restarts: false,
             past,
             news: 0,
+            clock_ahead_ms: 0,
             registered: None,
             is_known: false,
             not_before_us: 0,
@@ -122,6 +126,7 @@ impl Agent {
                 votes: true,
                 claims: me.claims,
                 leads,
+                roster: candidate.roster(views).iter().copied().collect(),
             })));
             return texts;
         }
@@ -140,6 +145,9 @@ impl Agent {
                 alone: false,
                 watermarks: if leads > 0 { vec![view.watermark] } else { Vec::new() },
                 reached: if leads > 0 { candidate.reached(views) } else { Vec::new() },
+                clock_ahead_ms: Some(self.clock_ahead_ms),
+                is_full: view.is_full,
+                lacks_master: view.lacks_master,
             };
             texts.push(Text::Report(beat));
         }
@@ -159,6 +167,12 @@ impl Agent {
                 damaged: false,
                 crashed: view.has_crashed,
                 outdated: false,
+                restarted: !me.is_confirmed,
+                shards: vec![ShardEnd {
+                    epoch: view.epoch,
+                    end: view.end,
+                    watermark: view.watermark,
+                }],
             };
             texts.push(Text::Give(Command::Promise { epoch, number: me.replica, promise }));
         }
@@ -170,6 +184,11 @@ impl Agent {
         let (entry, number) = (self.candidate.entry(), self.candidate.me().replica);
         let leads = self.is_known && entry.epoch > 0 && self.candidate.leads(views) == entry.epoch;
         let (epoch, version) = (entry.epoch, entry.version);
-        leads.then_some(Text::Give(Command::Call { epoch, version, leaving: Some(number) }))
+        leads.then_some(Text::Give(Command::Call {
+            epoch,
+            version,
+            leaving: Some(number),
+            is_cut_off: false,
+        }))
     }
 }

@@ -6,6 +6,7 @@
 //! | `agent` | a broker towards it: what it asks for, and what follows from the answers |
 //! | `post` | requests and answers, on their way |
 //! | `leads` | who led when, and whether two ever answered at the same time |
+//! | `outage` | a restart of everything, snapshots of disks, full disks and wrong clocks |
 //! | `planted` | faults that the judge must find |
 //! | `trouble` | cuts between brokers and controller, lost disks, operators |
 //!
@@ -14,6 +15,7 @@
 
 mod agent;
 mod leads;
+mod outage;
 mod planted;
 mod post;
 mod register;
@@ -23,10 +25,12 @@ use super::World;
 use super::broker::Broker;
 use super::events::{Event, Happens};
 use super::planted::Bug;
+use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::{Verdict, violation};
 use agent::{Agent, Orders};
 use leads::Led;
+use outage::WRONG_CLOCK_MS;
 use post::Letter;
 use register::Register;
 use ringmq_core::elect::{Me, Next, Wish};
@@ -87,7 +91,7 @@ impl World {
         let page = page_of(&one.disk);
         let agent = &mut elections.agents[broker];
         let elected = agent.take_election();
-        let Me { mut run, mut claims, .. } = agent.candidate.me();
+        let Me { mut run, mut claims, is_confirmed, .. } = agent.candidate.me();
         if elected.is_none() {
             run = number;
         }
@@ -102,7 +106,8 @@ impl World {
             Some(page) => page.is_governed || !page.leads,
         };
         let follows = elected.is_none() && (agent.restarts || is_slave);
-        let me = Me { replica: broker as u32, run, claims, leads: !follows };
+        let is_confirmed = is_confirmed && agent.restarts;
+        let me = Me { replica: broker as u32, run, claims, leads: !follows, is_confirmed };
         let lease_ms = self.plan.config.replication.lease_ms;
         let past = std::mem::take(&mut agent.past);
         *agent = Agent::new(me, lease_ms, elected.as_ref(), past);
@@ -134,6 +139,7 @@ impl World {
         }
         let now_us = self.now_us;
         let Some(elections) = &mut self.elections else { return Ok(()) };
+        let clock_ms = self.brokers[broker].now(now_us).wall_ms - Clock::new().now().wall_ms;
         let Some(core) = &self.brokers[broker].core else { return Ok(()) };
         let mut views = [core.view()];
         if !views[0].is_open {
@@ -141,9 +147,13 @@ impl World {
         }
         let agent = &mut elections.agents[broker];
         agent.shows(&self.planted, &mut views[0]);
+        views[0].is_full |= now_us < agent.past.full_until_us;
+        let error_ms = if now_us < agent.past.ahead_until_us { WRONG_CLOCK_MS } else { 0 };
+        agent.clock_ahead_ms = clock_ms - (now_us / 1000) as i64 + error_ms;
         let wish = agent.candidate.wish(&views);
         agent.mistakes(&self.planted);
-        for text in agent.requests(&views, now_us) {
+        for mut text in agent.requests(&views, now_us) {
+            planted::says(&self.planted, &mut text);
             self.posts(broker, text);
         }
         self.obeys(broker, wish)
@@ -155,7 +165,7 @@ impl World {
         if wish == Wish::default() {
             return Ok(());
         }
-        let Wish { promise, may_lose, master, in_sync, next } = wish;
+        let Wish { promise, may_lose, master, in_sync, next, roster } = wish;
         let is_slave = in_sync.is_none() && next != Some(Next::Follows);
         if is_slave && next.is_none() {
             agent.master = master.and_then(|master| master.parse().ok());
@@ -169,11 +179,14 @@ impl World {
         let Some(elections) = &mut self.elections else { return Ok(()) };
         let agent = &mut elections.agents[broker];
         let in_sync = in_sync.map(|told| Arc::new(agent.tells(&self.planted, told)));
-        let orders = Orders { promise, may_lose, in_sync };
+        let orders = Orders { promise, may_lose, in_sync, roster };
         if agent.orders.as_ref() == Some(&orders) {
             return Ok(());
         }
         agent.orders = Some(orders.clone());
+        if !orders.roster.is_empty() {
+            self.feed(broker, Input::Roster(&orders.roster))?;
+        }
         match orders.in_sync {
             Some(in_sync) => self.feed(broker, Input::InSync(in_sync)),
             None if self.planted.is(Bug::PromiseIsIgnored) => Ok(()),

@@ -3,21 +3,41 @@
 
 use super::super::planted::{Bug, Planted};
 use super::agent::Agent;
+use super::post::Text;
 use ringmq_core::config::InSync;
 use ringmq_core::elect::Entry;
 use ringmq_core::replicate::view::View;
+use ringmq_rules::set::Command;
 
 /// What a broker remembers across its starts, for the faults and for the judge.
 #[derive(Debug, Default)]
 pub(super) struct Past {
     /// It has an old copy of its disk, and did not catch up yet.
     pub(super) has_old_disk: bool,
+    /// After a restart of everything it stays down until then.
+    pub(super) returns_us: u64,
+    /// Until then it reports a full disk, and a clock that is days ahead.
+    pub(super) full_until_us: u64,
+    pub(super) ahead_until_us: u64,
     /// The master that it connected to last.
     pub(super) copied: Option<usize>,
     /// The longest log that it had, and its epoch.
     shown: (u64, u32),
     /// Entries that it got.
     entries: Vec<Entry>,
+}
+
+/// What a broker tells the controller.
+pub(super) fn says(planted: &Planted, text: &mut Text) {
+    match text {
+        Text::Give(Command::Promise { promise, .. }) if planted.is(Bug::RestartIsUnnoticed) => {
+            promise.restarted = false;
+        }
+        Text::Give(Command::Register(broker)) if planted.is(Bug::RosterIsForgotten) => {
+            broker.roster.clear();
+        }
+        _ => {}
+    }
 }
 
 impl Agent {

@@ -137,6 +137,9 @@ impl World {
                 ));
             }
         }
+        let replication = &self.plan.config.replication;
+        let min = if replication.waits { replication.min_in_sync } else { 0 };
+        let Some(command) = elections.register.weigh(command, min, now_ms) else { return Ok(()) };
         let changes = matches!(command, Command::Change { .. });
         match elections.register.give(command, now_ms) {
             Ok(entry) => {

@@ -1,20 +1,22 @@
 //! The controller of the name servers: a table that all of them agree on, so here it is one.
 
+use super::outage::WRONG_CLOCK_MS;
 use ringmq_core::elect::{Entry, Known};
+use ringmq_rules::candidates::Policy;
 use ringmq_rules::duties::{Duties, Duty};
+use ringmq_rules::handover::weigh;
 use ringmq_rules::liveness::{Beat, Presence};
 use ringmq_rules::set::{BrokerSet, Command, Promise, Refused};
 use ringmq_rules::table::{Order, Table, unknown};
 
 const SET: &str = "set";
-/// After all members died, the first to return waits this long for the others, ms.
-const RETURN_WAIT_MS: u64 = 10_000;
 
 /// See the module.
 pub(super) struct Register {
     pub(super) table: Table,
     presence: Presence,
     duties: Duties,
+    silence_ms: u64,
     /// Commands that were carried out.
     changes: u64,
     /// No majority of the name servers is there before this time.
@@ -26,7 +28,8 @@ impl Register {
         Register {
             table: Table { group: 1, ..Table::default() },
             presence: Presence::new(silence_ms, 0),
-            duties: Duties::new(silence_ms, RETURN_WAIT_MS),
+            duties: Duties::new(Policy { silence_ms, ..Policy::default() }),
+            silence_ms,
             changes: 0,
             out_until_us: 0,
         }
@@ -48,6 +51,22 @@ impl Register {
     /// Another name server leads the controller: it begins to measure times anew.
     pub(super) fn turns_over(&mut self) {
         self.duties.rest();
+    }
+
+    /// All name servers start again.
+    pub(super) fn restarts(&mut self, now_ms: u64, loses_disks: bool) {
+        self.presence = Presence::new(self.silence_ms, now_ms);
+        self.duties.rest();
+        if loses_disks {
+            self.table.sets.clear();
+            self.table.group += 1;
+        }
+    }
+
+    /// What is done instead of a command; `None`: nothing yet.
+    pub(super) fn weigh(&mut self, command: Command, min: u32, now_ms: u64) -> Option<Command> {
+        let Some(entry) = self.table.sets.get(SET) else { return Some(command) };
+        weigh((SET, &entry.set), &mut self.presence, (command, min), now_ms)
     }
 
     /// Whether it takes a log for an old copy.
@@ -92,13 +111,34 @@ impl Register {
     pub(super) fn look(&mut self, now_ms: u64) -> Result<(), String> {
         for duty in self.duties.due(&self.table, &self.presence, now_ms) {
             let (Duty::Give(order) | Duty::Doubt(_, order)) = duty;
+            let before = self.set().cloned().unwrap_or_default();
             // An earlier one of the same moment may have changed what it names.
             if let Err(refused @ Refused::Impossible(_)) = self.give(order.command.clone(), now_ms)
             {
                 return Err(format!("the controller wants {order:?}, and refuses it: {refused}"));
             }
+            if matches!(order.command, Command::Choose { .. }) {
+                self.check_clock(&before, now_ms)?;
+            }
         }
         Ok(())
+    }
+
+    /// A new master has no wrong clock, unless no other member had a disk.
+    fn check_clock(&self, before: &BrokerSet, now_ms: u64) -> Result<(), String> {
+        let Some(master) = self.set().and_then(|set| set.master) else { return Ok(()) };
+        let last = self.presence.last(SET, master.number, now_ms);
+        let ahead_ms = last.and_then(|(_, beat)| beat.clock_ahead_ms).unwrap_or(0);
+        let has_others = before.in_sync.iter().any(|(number, member)| {
+            *number != master.number
+                && before.replicas.get(number).is_some_and(|r| r.id == member.id)
+        });
+        // Its clock may have gone wrong after it was named.
+        let was_named = before.election.as_ref().is_some_and(|e| e.wanted == Some(master.number));
+        match ahead_ms > WRONG_CLOCK_MS / 2 && has_others && !was_named {
+            true => Err(format!("{master:?} is elected with a clock that is {ahead_ms} ms ahead")),
+            false => Ok(()),
+        }
     }
 
     /// What brokers are told.
@@ -124,6 +164,7 @@ impl Register {
             master: set.master.map_or(0, |master| master.number),
             master_run: set.master.map_or(0, |master| master.run),
             loss_accepted: set.loss_accepted,
+            loss_epoch: set.loss_epoch,
             electing: election.map_or(0, |election| election.epoch),
             everyone: election.is_some_and(|election| election.accept_loss),
             is_disputed: !set.rivals.is_empty(),

@@ -1,11 +1,11 @@
 //! What happens to a set with a controller, and not to others.
 
 use super::super::World;
-use super::super::compare::whole_to;
 use super::disk_id;
+use super::outage::is_governed;
 use crate::Verdict;
 use ringmq_core::elect::Next;
-use ringmq_rules::set::{Command, Promise};
+use ringmq_rules::set::Command;
 
 impl World {
     /// A fault between brokers and controller. Returns false if there is none, or it is none of these.
@@ -18,7 +18,7 @@ impl World {
         let until_us = self.now_us + self.random.below(us);
         let slaves: Vec<usize> = (0..controller).filter(|broker| *broker != master).collect();
         let (mut cuts, mut what) = (Vec::new(), "the master is cut off from");
-        let kind = self.random.below(8);
+        let kind = self.random.below(12);
         if matches!(kind, 0 | 1) {
             cuts.extend(slaves.iter().map(|slave| (master, *slave)));
         }
@@ -52,6 +52,15 @@ impl World {
                 }
             }
             7 => return Ok(false),
+            8 | 9 => {
+                self.takes_snapshot();
+                return Ok(false);
+            }
+            10 if self.random.percent(50) => return self.everything_restarts().map(|()| true),
+            10 | 11 => {
+                self.becomes_unfit(until_us + us);
+                return Ok(false);
+            }
             _ => {}
         }
         for (one, other) in &cuts {
@@ -82,6 +91,10 @@ impl World {
     pub(in super::super) fn returns_to_set(&mut self, broker: usize) -> Verdict {
         let Some(elections) = &self.elections else { return Ok(()) };
         let agent = &elections.agents[broker];
+        if agent.past.returns_us > self.now_us {
+            self.events.at(agent.past.returns_us, super::Event::Return { broker });
+            return Ok(());
+        }
         if let (true, Some(Next::Leads(_, from_us))) = (agent.restarts, &agent.next) {
             let from_us = self.brokers[broker].world_us(*from_us);
             if from_us > self.now_us {
@@ -95,7 +108,7 @@ impl World {
     }
 
     /// Whether another replica that can be elected has everything, whatever happens to this disk.
-    fn may_lose_disk(&mut self, broker: usize) -> bool {
+    pub(super) fn may_lose_disk(&mut self, broker: usize) -> bool {
         let others = self.counted(broker).unwrap_or_default();
         let Some(elections) = &self.elections else { return false };
         let changes = |text: &super::post::Text| {
@@ -107,13 +120,9 @@ impl World {
         !others.is_empty() && !is_electing && !is_changing
     }
 
-    /// Whether the older copy of a disk lacks what the controller has heard that all members have. It
-    /// cannot tell other copies from the disk itself.
-    pub(in super::super) fn is_noticed(&self, broker: usize) -> bool {
-        let Some(elections) = &self.elections else { return true };
-        let Some(older) = &self.brokers[broker].older else { return false };
-        let length = whole_to(older, &self.judge);
-        elections.register.is_outdated(&Promise { length, ..Promise::default() })
+    /// Whether the older copy of a disk may take its place.
+    pub(in super::super) fn may_restore(&self, broker: usize) -> bool {
+        self.elections.is_none() || self.brokers[broker].older.as_ref().is_some_and(is_governed)
     }
 
     /// The disk of a broker is an old copy, or empty.

@@ -1,0 +1,44 @@
+//! A master that is cut off from its slaves hands over to them, if they can reach `min_in_sync`
+//! without it and it cannot without them.
+//!
+//! A master cannot tell slaves that died from slaves that it cannot reach. The name servers can, so
+//! they weigh each request to remove a slave. Either outcome keeps every acknowledged message.
+
+use crate::liveness::Presence;
+use crate::set::{BrokerSet, Command, Number};
+
+/// Returns what to do instead of a request to change the in-sync set: the request itself, an
+/// election, or `None` if it is too early to tell. `min_in_sync` is 0 for an `async_master`.
+pub fn weigh(
+    (name, set): (&str, &BrokerSet),
+    presence: &mut Presence,
+    (command, min_in_sync): (Command, u32),
+    now_ms: u64,
+) -> Option<Command> {
+    let Command::Change { epoch, version, number, add: false, .. } = command else {
+        return Some(command);
+    };
+    let Some(master) = set.master.map(|master| master.number) else { return Some(command) };
+    // A master that never reached this slave was just elected. If it handed over too, replicas
+    // that all cannot reach each other would do so for ever.
+    let was_reached = set.in_sync.get(&number).is_some_and(|member| member.epoch == epoch);
+    let is_current = (epoch, version) == (set.epoch, set.version) && set.election.is_none();
+    let others = set.replicas.iter().filter(|(n, replica)| **n != master && replica.votes);
+    let here = others.filter(|(n, replica)| presence.is_here(name, **n, replica.id, now_ms));
+    let here: Vec<Number> = here.map(|(number, _)| *number).collect();
+    let min = min_in_sync as usize;
+    if !is_current || !was_reached || min < 2 || here.len() < min || !here.contains(&number) {
+        return Some(command);
+    }
+    let lacks_master =
+        |n: &&Number| presence.last(name, **n, now_ms).is_some_and(|(_, beat)| beat.lacks_master);
+    let cut_off: Vec<Number> = here.iter().filter(lacks_master).copied().collect();
+    let with_master = 1 + here.len() - cut_off.len();
+    let can_lead = cut_off.contains(&number) && !set.has_lost_disk(number);
+    if cut_off.len() >= min && with_master < min && can_lead {
+        return Some(Command::Call { epoch, version, leaving: Some(master), is_cut_off: true });
+    }
+    // By then dead slaves count as offline, and live ones have said whether they hear the master.
+    let is_needed = set.in_sync.len() <= min;
+    (!is_needed || presence.has_waited(name, version, now_ms)).then_some(command)
+}
