@@ -6,6 +6,7 @@
 pub mod amqp;
 pub mod certificates;
 pub mod consume;
+pub mod damage;
 pub mod durability;
 pub mod elections;
 #[cfg(all(feature = "faults", target_os = "linux"))]
@@ -14,7 +15,9 @@ pub mod grpc;
 pub mod hand_over;
 pub mod member;
 pub mod mqtt;
+pub mod proxy;
 pub mod remoting;
+pub mod replica_set;
 pub mod runtime;
 pub mod server;
 pub mod site;

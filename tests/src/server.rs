@@ -5,7 +5,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::thread::JoinHandle;
 
 pub use crate::wait::{PATIENCE, eventually};
 
@@ -59,7 +60,10 @@ fn forget_package(cargo: &mut Command) {
 pub struct Process {
     name: String,
     child: Child,
-    ready: String,
+    /// The ready line, or `None` once the process has ended without one.
+    ready: Arc<OnceLock<Option<String>>>,
+    log: Arc<Mutex<String>>,
+    logger: Option<JoinHandle<()>>,
 }
 
 impl Process {
@@ -79,7 +83,19 @@ impl Process {
 
     /// The same with a command that ends as a server, such as one that limits what the server may
     /// do.
-    pub fn try_run(name: &str, mut command: Command) -> Result<Process, String> {
+    pub fn try_run(name: &str, command: Command) -> Result<Process, String> {
+        let mut process = Process::spawn(name, command)?;
+        if process.ready.wait().is_some() {
+            return Ok(process);
+        }
+        let log = process.end();
+        let status = process.child.wait().map_err(|error| error.to_string())?;
+        Err(format!("{status}: {log}"))
+    }
+
+    /// Starts a server, and does not wait for its ready line: a slave with an empty directory
+    /// prints it only once there is a master.
+    pub fn spawn(name: &str, mut command: Command) -> Result<Process, String> {
         // RINGMQ_* are a server's settings, and our own switches are none of them. All tests can
         // run on either runtime.
         let ours = |key: &str| key.starts_with("RINGMQ_") && key != "RINGMQ_RUNTIME";
@@ -97,38 +113,45 @@ impl Process {
         let stderr = child.stderr.take().expect("piped");
         let title = name.to_owned();
         // Standard error is read all the time: a full pipe would stop the server.
-        let errors = std::thread::spawn(move || {
-            let mut text = String::new();
+        let log: Arc<Mutex<String>> = Arc::default();
+        let into = Arc::clone(&log);
+        let logger = Some(std::thread::spawn(move || {
             for line in BufReader::new(stderr).lines().map_while(Result::ok) {
                 eprintln!("[{title}] {line}");
-                text.push_str(&line);
-                text.push('\n');
+                into.lock().expect("not poisoned").extend([line.as_str(), "\n"]);
             }
-            text
+        }));
+        let ready: Arc<OnceLock<Option<String>>> = Arc::default();
+        let into = Arc::clone(&ready);
+        std::thread::spawn(move || {
+            let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
+            into.get_or_init(|| lines.find(|line| line.starts_with("ready")));
+            lines.for_each(drop);
         });
-        let mut lines = BufReader::new(stdout);
-        let mut ready = String::new();
-        loop {
-            ready.clear();
-            if lines.read_line(&mut ready).unwrap_or(0) == 0 {
-                let _ = child.kill();
-                let status = child.wait().map_err(|error| error.to_string())?;
-                let text = errors.join().unwrap_or_default();
-                return Err(format!("{status}: {text}"));
-            }
-            if ready.starts_with("ready") {
-                break;
-            }
+        Ok(Process { name: name.to_owned(), child, ready, log, logger })
+    }
+
+    /// What it has written to standard error so far.
+    pub fn log(&self) -> String {
+        self.log.lock().expect("not poisoned").clone()
+    }
+
+    /// kill -9, unless it has ended. Returns all that it wrote to standard error.
+    pub fn end(&mut self) -> String {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if let Some(logger) = self.logger.take() {
+            let _ = logger.join();
         }
-        std::thread::spawn(move || lines.lines().map_while(Result::ok).for_each(drop));
-        Ok(Process { name: name.to_owned(), child, ready })
+        self.log()
     }
 
     /// The value of `key=value` in the ready line.
     pub fn value(&self, key: &str) -> &str {
         let prefix = format!("{key}=");
-        let found = self.ready.split_whitespace().find_map(|word| word.strip_prefix(&prefix));
-        found.unwrap_or_else(|| panic!("{} says no {key}: {}", self.name, self.ready))
+        let ready = self.ready.wait().as_deref().unwrap_or_default();
+        let found = ready.split_whitespace().find_map(|word| word.strip_prefix(&prefix));
+        found.unwrap_or_else(|| panic!("{} says no {key}: {ready}", self.name))
     }
 
     /// Where it listens.

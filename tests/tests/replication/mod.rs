@@ -1,5 +1,6 @@
 //! Replica sets: what is acknowledged survives its master.
 
+mod candidates;
 mod promoted;
 mod replicas;
 mod slave_readers;

@@ -1,0 +1,68 @@
+//! What a bad disk, or an operator with a backup, does to the data directory of a stopped broker.
+#![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Waits until a killed broker has left its directory: the kernel completes its writes for some
+/// milliseconds more, and holds the lock until then.
+pub fn wait_until_unlocked(directory: &Path) {
+    if let Ok(lock) = File::open(directory.join("lock")) {
+        lock.lock().expect("the file can be locked");
+    }
+}
+
+/// Replaces `to` with a copy of `from`.
+pub fn copy(from: &Path, to: &Path) {
+    wipe(to);
+    fs::create_dir(to).expect("there is space");
+    for entry in fs::read_dir(from).expect("it is a directory").flatten() {
+        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        if source.is_dir() {
+            copy(&source, &target);
+        } else if let Err(error) = fs::copy(&source, &target) {
+            // The kernel completes a rename that a paused broker had begun.
+            assert_eq!(error.kind(), ErrorKind::NotFound, "{}: {error}", source.display());
+        }
+    }
+}
+
+/// Removes a directory, if it is there.
+pub fn wipe(directory: &Path) {
+    if directory.exists() {
+        fs::remove_dir_all(directory).expect("nobody uses it");
+    }
+}
+
+/// The files of a shard whose names end so and that are not blank, in the order of the log. Each
+/// comes with its length without the zeros at its end.
+pub fn files(directory: &Path, shard: u16, suffix: &str) -> Vec<(PathBuf, u64)> {
+    let entries = fs::read_dir(directory.join(format!("shard-{shard:04}"))).expect("it is a shard");
+    let paths = entries.flatten().map(|entry| entry.path());
+    let used = |path: PathBuf| {
+        let last = fs::read(&path).expect("it is a file").iter().rposition(|byte| *byte != 0)?;
+        Some((path, last as u64 + 1))
+    };
+    let mut files: Vec<_> =
+        paths.filter(|path| path.to_string_lossy().ends_with(suffix)).filter_map(used).collect();
+    files.sort();
+    files
+}
+
+/// Cuts a file off.
+pub fn shorten(path: &Path, bytes: u64) {
+    open(path).set_len(bytes).expect("it can be written");
+}
+
+/// Flips one bit, counted from the beginning of the file.
+pub fn flip(path: &Path, bit: u64) {
+    let (file, mut byte) = (open(path), [0]);
+    file.read_exact_at(&mut byte, bit / 8).expect("the file is that long");
+    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], bit / 8).expect("it can be written");
+}
+
+fn open(path: &Path) -> File {
+    OpenOptions::new().read(true).write(true).open(path).expect("the file is there")
+}

@@ -1,0 +1,274 @@
+//! Which replica may be the master: none that is stale, cut off from the others, out of disk space
+//! or ahead of time, while a better one exists.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq::{ErrorKind, Message, MessageType, TopicSpec};
+use ringmq_tests::damage;
+use ringmq_tests::proxy::Proxy;
+use ringmq_tests::replica_set::Server::{self, Replica};
+use ringmq_tests::replica_set::{RETURN_WAIT, ReplicaSet, SET};
+use ringmq_tests::server::{PATIENCE, binary};
+use ringmq_tests::wait::until_ok;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+const TOPIC: &str = "orders";
+
+/// Beside `return_wait`, a controller that has just started waits 2.5 s for brokers to return, and
+/// 3 s for a rival of a master that it adopts. These waits overlap.
+const CONTROLLER_WAITS: Duration = Duration::from_millis(4500);
+
+/// On the disk of the build, of which more than 1 % is used.
+fn folder() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+/// Starts the servers with replica 0 as the master, and sends the numbers below 200.
+fn start(set: &mut ReplicaSet) {
+    set.start_all();
+    set.wait("the topic is created", |set| {
+        let topic = TopicSpec::new(TOPIC).queues(4).message_type(MessageType::Unspecified);
+        match set.runtime.block_on(set.client().admin().create_topic(topic)) {
+            Err(error) if error.kind() != ErrorKind::Exists => Err(error.to_string()),
+            _ => Ok(()),
+        }
+    });
+    send(set, numbers(0..200));
+    // On a busy machine there may have been an election.
+    set.wait("replica 0 is the master", |set| match set.wait_until_healed() {
+        0 => Ok(()),
+        _ => {
+            let asked = set.runtime.block_on(set.client().admin().fail_over(SET, Some(0), false));
+            Err(format!("{asked:?}"))
+        }
+    });
+}
+
+fn numbers(range: Range<u64>) -> Vec<Message> {
+    range.map(|number| Message::new(TOPIC, format!("{number:300}"))).collect()
+}
+
+/// Sends messages until each is acknowledged with `SendOk`.
+fn send(set: &ReplicaSet, messages: Vec<Message>) {
+    set.runtime.block_on(async {
+        let producer = set.client().producer("p").build().await.unwrap();
+        until_ok("the messages are acknowledged", async || {
+            let mut deliveries = Vec::new();
+            for message in &messages {
+                deliveries.push(producer.enqueue(message.clone()).await?);
+            }
+            for delivery in deliveries {
+                let _ = delivery.await?;
+            }
+            Ok::<(), ringmq::Error>(())
+        })
+        .await;
+        producer.close(PATIENCE).await.unwrap();
+    });
+}
+
+/// The topic has the numbers below `end`, and no others.
+fn assert_stored(set: &mut ReplicaSet, end: u64) {
+    let all: BTreeSet<u64> = (0..end).collect();
+    set.wait("every acknowledged message is there", |set| {
+        let number = |body: &[u8]| String::from_utf8_lossy(body).trim().parse::<u64>().unwrap();
+        let found: BTreeSet<u64> = set.read(TOPIC)?.iter().map(|it| number(it.body())).collect();
+        assert!(found.is_subset(&all), "delivered early: {:?}", found.difference(&all));
+        if found == all { Ok(()) } else { Err(format!("{} of {end}", found.len())) }
+    });
+}
+
+/// Waits until another replica than 0 is the master, and returns it.
+fn next_master(set: &mut ReplicaSet) -> usize {
+    set.wait("a slave becomes the master", |set| match set.master()? {
+        0 => Err("replica 0 is still the master".to_owned()),
+        master => Ok(master),
+    })
+}
+
+/// Kills the master when no slave has a longer log than the other, so that replica 1 would win by
+/// its number. Returns the next master.
+fn kill_master(set: &mut ReplicaSet) -> usize {
+    set.wait_until_healed();
+    set.wait("the logs are equally long", |set| {
+        let status = set.status()?;
+        let ends: BTreeSet<u64> = status.replicas.iter().map(|replica| replica.log_end).collect();
+        if ends.len() == 1 { Ok(()) } else { Err(format!("{status:?}")) }
+    });
+    set.kill(&[Replica(0)]);
+    next_master(set)
+}
+
+/// A set whose in-sync replicas and master stay the same on a busy machine.
+fn patient_set(folder: &Path) -> ReplicaSet {
+    let mut set = ReplicaSet::new(folder);
+    for number in 0..3 {
+        set.add_flags(Server::Names(number), &["--replica-silence=2s"]);
+        set.add_flags(Replica(number), &["--replica-silence=10s", "--replica-lag=10s"]);
+    }
+    set
+}
+
+/// After a crash of all servers, starts the name servers and the replica `stale`, which has lost
+/// some of the 400 messages, and the other replicas only when every wait of the controller is over.
+fn assert_stale_replica_waits(set: &mut ReplicaSet, stale: usize) {
+    Server::NAMES.into_iter().chain([Replica(stale)]).for_each(|server| set.start(server));
+    set.wait("the controller hears of the stale replica", |set| {
+        let status = set.status()?;
+        let replica = status.replicas.iter().find(|replica| replica.number as usize == stale);
+        replica.and_then(|replica| replica.idle).map(drop).ok_or_else(|| format!("{status:?}"))
+    });
+    let heard = Instant::now();
+    while heard.elapsed() < CONTROLLER_WAITS + RETURN_WAIT {
+        assert_ne!(set.master(), Ok(stale), "the stale replica was elected");
+        std::thread::park_timeout(Duration::from_millis(200));
+    }
+    Server::ALL.into_iter().for_each(|server| set.start(server));
+    set.wait_until_healed();
+    assert_stored(set, 400);
+    let log = set.log().to_lowercase();
+    let discards = |line: &&str| {
+        let verbs = ["remove ", "delete ", "move "];
+        line.contains("directory") && verbs.iter().any(|verb| line.contains(verb))
+    };
+    assert_eq!(log.lines().find(discards), None, "a server advises discarding data");
+}
+
+/// promise: ack-is-durable
+#[test]
+fn a_slave_restored_from_an_old_copy_is_not_elected_after_a_full_outage() {
+    let folder = folder();
+    let (mut set, backup) = (patient_set(folder.path()), folder.path().join("backup"));
+    start(&mut set);
+    set.back_up(Replica(1), &backup);
+    send(&set, numbers(200..400));
+    set.wait_until_healed();
+    set.kill(&Server::ALL);
+    damage::copy(&backup, &set.directory(Replica(1)));
+    assert_stale_replica_waits(&mut set, 1);
+}
+
+/// promise: ack-is-durable
+#[test]
+fn a_slave_with_a_shortened_segment_is_not_elected_after_a_full_outage() {
+    let folder = folder();
+    let mut set = patient_set(folder.path());
+    start(&mut set);
+    send(&set, numbers(200..400));
+    set.wait_until_healed();
+    set.kill(&Server::ALL);
+    for shard in 0..2 {
+        let (segment, bytes) = damage::files(&set.directory(Replica(1)), shard, ".log").remove(0);
+        damage::shorten(&segment, (bytes / 2).next_multiple_of(4096));
+    }
+    assert_stale_replica_waits(&mut set, 1);
+}
+
+/// promise: ack-is-durable
+#[test]
+fn a_former_master_is_not_elected_after_all_name_servers_lost_their_disks() {
+    let folder = folder();
+    let mut set = patient_set(folder.path());
+    start(&mut set);
+    kill_master(&mut set);
+    send(&set, numbers(200..400));
+    set.kill(&Server::ALL);
+    Server::NAMES.into_iter().for_each(|server| damage::wipe(&set.directory(server)));
+    assert_stale_replica_waits(&mut set, 0);
+}
+
+#[test]
+fn a_master_that_is_cut_off_from_both_slaves_is_replaced() {
+    let folder = folder();
+    let mut set = ReplicaSet::new(folder.path());
+    let proxies = [0, 1, 2].map(|number| Proxy::new(&set.runtime, set.address(Replica(number))));
+    for (number, proxy) in proxies.iter().enumerate() {
+        set.add_flags(Replica(number), &[&format!("--advertise={}", proxy.address)]);
+    }
+    start(&mut set);
+    // Slaves connect to their master, so this leaves the two slaves in touch with each other.
+    proxies[0].cut(true);
+    next_master(&mut set);
+    send(&set, numbers(200..400));
+    assert_stored(&mut set, 400);
+    proxies[0].cut(false);
+    set.wait_until_healed();
+    assert_stored(&mut set, 400);
+}
+
+/// Starts a set, and then makes the disk of one replica full: of the two limits on free space the
+/// lower one applies, and only this replica has no low limit in bytes.
+fn start_and_fill(folder: &Path, full: Server) -> ReplicaSet {
+    let (mut set, file) = (patient_set(folder), folder.join("broker.toml"));
+    std::fs::write(&file, "disk_free_percent = 0\n").unwrap();
+    set.add_flags(full, &[&format!("--config={}", file.display()), "--disk-free-bytes=1000 TiB"]);
+    start(&mut set);
+    let mut command = Command::new(binary("ringmq"));
+    command.args(["--namesrv", &set.namesrv(), "config", "set", SET, "disk_free_percent=99"]);
+    set.wait("the disk is full", |set| {
+        let metric = |name| set.process(full).metric(name);
+        if metric("ringmq_disk_free_bytes") < metric("ringmq_disk_watermark_bytes") {
+            return Ok(());
+        }
+        Err(format!("{:?}", command.output()))
+    });
+    set
+}
+
+#[test]
+fn a_slave_with_a_full_disk_is_not_elected_while_another_has_space() {
+    let folder = folder();
+    let mut set = start_and_fill(folder.path(), Replica(1));
+    assert_eq!(kill_master(&mut set), 2, "the replica with space is the master");
+    assert_stored(&mut set, 200);
+}
+
+#[test]
+fn a_master_with_a_full_disk_is_replaced() {
+    let folder = folder();
+    let mut set = start_and_fill(folder.path(), Replica(0));
+    next_master(&mut set);
+    send(&set, numbers(200..400));
+    assert_stored(&mut set, 400);
+}
+
+/// A library that sets the wall clock of a process four days ahead.
+const CLOCK_AHEAD: &str = "
+#define _GNU_SOURCE
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    int result = syscall(SYS_clock_gettime, clock, now);
+    if (result == 0 && clock == CLOCK_REALTIME) now->tv_sec += 4 * 86400;
+    return result;
+}
+";
+
+/// promise: never-early
+#[test]
+fn a_slave_whose_clock_is_days_ahead_is_not_elected_while_another_can_be() {
+    let folder = folder();
+    let (source, library) = (folder.path().join("ahead.c"), folder.path().join("ahead.so"));
+    std::fs::write(&source, CLOCK_AHEAD).unwrap();
+    let built =
+        Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    assert!(built.unwrap().success());
+    let mut set = patient_set(folder.path());
+    set.preload(Replica(1), &library);
+    (0..3).for_each(|number| set.add_flags(Replica(number), &["--delay-hold=0"]));
+    start(&mut set);
+    let delayed = |range, delay| -> Vec<Message> {
+        numbers(range).into_iter().map(|message| message.deliver_after(delay)).collect()
+    };
+    send(&set, delayed(1000..1020, Duration::from_secs(86_400)));
+    assert_eq!(kill_master(&mut set), 2, "the replica with the right time is the master");
+    // Timers fire in the order of their times, so early ones would be there before these.
+    send(&set, delayed(200..220, Duration::from_millis(500)));
+    assert_stored(&mut set, 220);
+}
