@@ -13,6 +13,7 @@ const SEEDS: u64 = 400;
 const FAULTS: &[(u64, &str)] = &[
     (7704, "a copy that ended with a hole left out what came after it in the same segment"),
     (7652, "a master lost its power, and forgot an epoch that its slave had copied"),
+    (255, "a slave that had lost its last segments forgot the epochs of the one before"),
     (479, "a broker was elected that lacked what the master before had acknowledged"),
 ];
 /// A planted bug must be found within so many seeds.

@@ -349,7 +349,7 @@ impl<M: Memory> Follower<M> {
 
     /// When the next `Tick` is due at the latest, in `Now::mono_us`.
     pub fn next_wake(&self) -> Option<u64> {
-        let has_page = self.is_page_behind() && !self.page_under_way;
+        let has_page = self.is_page_behind() && !self.page_under_way && self.failed.is_none();
         let page = has_page.then_some(self.page_due_us);
         let own = page.into_iter().chain(self.segment_retry_us).chain(self.master_missed_us());
         own.chain(self.readers.next_wake()).min()

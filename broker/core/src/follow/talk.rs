@@ -92,7 +92,7 @@ impl<M: Memory> Follower<M> {
         let epochs = Epochs::read(answer.epochs().iter().flatten().copied());
         self.check_epoch(&epochs)?;
         let (from, end) = (answer.from(), self.next);
-        let watermark = self.watermark();
+        let watermark = self.watermark().min(end);
         // A log without a segment has nothing to remove.
         let is_empty = self.segments.is_empty();
         if !is_empty && (answer.anew() || from < end) {

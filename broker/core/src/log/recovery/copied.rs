@@ -57,6 +57,8 @@ pub(crate) fn recover_copy(
     // Writes to several segments may have been under way, so a later one says nothing of those before.
     'segments: for segment in &segments {
         end = segment.base;
+        // The segments after the last one may be lost, whatever the page says.
+        is_behind |= segments.back().is_some_and(|last| last.base == segment.base);
         is_behind |= whole <= segment.end() || files.index_bytes(segment.base)?.is_none();
         if !is_behind {
             continue;
