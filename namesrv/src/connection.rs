@@ -34,7 +34,7 @@ const HELLO_BYTES_MAX: u32 = 64 << 10;
 /// Requests are answered and pushes built until this many bytes wait to be sent.
 const OUT_BYTES: usize = 1 << 20;
 /// Most requests of a connection that wait for the controller. A broker needs two for each set.
-const ASKED_MAX: usize = 64;
+pub(crate) const ASKED_MAX: usize = 64;
 /// Room made for each read.
 const READ_BYTES: usize = 16 << 10;
 /// A refused connection stays open for this long, so that the refusal arrives.

@@ -64,7 +64,7 @@ impl Collector for Figures {
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         if let Some(controller) = &self.0.controller {
-            let leads = controller.leader().is_some_and(|(leader, _)| leader == controller.node());
+            let leads = controller.working_leader() == Some(controller.node());
             let gauge = ConstGauge::new(i64::from(leads));
             let (name, help) = (
                 "ringmq_controller_is_leader",

@@ -360,6 +360,17 @@ impl RouteTable {
         Some((session, &self.sessions.get(&session)?.live.as_ref()?.broker))
     }
 
+    /// Returns the master of that name, connected or away.
+    pub fn master(&self, name: &str) -> Option<&Broker> {
+        let away = || self.away.get(&(name.to_owned(), 0)).map(|away| &*away.table.broker);
+        self.holder(name, 0).map(|(_, broker)| broker).or_else(away)
+    }
+
+    /// Returns the broker that a session speaks for.
+    pub fn broker(&self, session: Session) -> Option<&Broker> {
+        Some(&self.sessions.get(&session)?.live.as_ref()?.broker)
+    }
+
     /// The session has ended. Its broker is away since `since_ms`, if the session still speaks for
     /// it. Returns the topics whose route changed.
     pub fn remove(&mut self, session: Session, since_ms: u64) -> Vec<Arc<str>> {

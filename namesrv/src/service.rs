@@ -8,6 +8,7 @@
 //!   (promise: no-trust).
 
 use crate::config::NamesrvConfig;
+use crate::controller::admission::{in_other_cluster, other_cluster};
 use crate::controller::node::Controller;
 use crate::controller::requests::are_for_controller;
 use crate::liveness::Liveness;
@@ -434,6 +435,7 @@ impl Service {
         let broker = wire::broker(&table).or_else(|fault| refused(Status::BadRequest, fault))?;
         let topics =
             wire::topics(table.topics()).or_else(|fault| refused(Status::BadRequest, fault))?;
+        self.check_cluster(&broker)?;
         self.check_name(session, &broker, now)?;
         let (name, id, count) = (broker.name.clone(), broker.id, topics.len());
         let announced = (table.version(), table.hash());
@@ -466,6 +468,29 @@ impl Service {
         refused(Status::Denied, message)
     }
 
+    /// Refuses a broker whose name is that of a replica set in another cluster. The controller knows
+    /// the cluster of a set. Without it the master decides, so that no slave can keep a master out.
+    fn check_cluster(&self, broker: &Broker) -> Result<(), Refused> {
+        let Broker { name, cluster, address, .. } = broker;
+        let by_controller = self.controller.as_ref().and_then(|controller| {
+            controller.table(|table| {
+                let set = &table.sets.get(name)?.set;
+                let is_named = set.replicas.values().any(|replica| !replica.cluster.is_empty());
+                is_named.then(|| other_cluster(set, cluster).map(str::to_owned))
+            })
+        });
+        let by_master = || {
+            let master = self.table.master(name).filter(|_| broker.id > 0)?;
+            (master.cluster != *cluster).then(|| master.cluster.clone())
+        };
+        match by_controller.unwrap_or_else(by_master) {
+            Some(there) => {
+                refused(Status::Denied, in_other_cluster(name, &there, (address, cluster)))
+            }
+            None => Ok(()),
+        }
+    }
+
     fn changes(&mut self, session: Session, frame: &Frame<'_>) -> Result<Outcome, Refused> {
         let table = large_table::<BrokerChanges>(frame, Opcode::BrokerChanges)?;
         let topics =
@@ -476,6 +501,13 @@ impl Service {
 
     fn heartbeat(&mut self, session: Session, frame: &Frame<'_>) -> Result<Outcome, Refused> {
         let table = table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
+        // It may have registered before the brokers of the set did.
+        if let Some(Err(refused)) = self.table.broker(session).map(|own| self.check_cluster(own)) {
+            self.liveness.forget(session);
+            let changed = self.table.remove_for_good(session);
+            self.wake(&changed);
+            return Err(refused);
+        }
         let need_full = self.table.heartbeat(session, table.version(), table.hash())?;
         Ok(Outcome { changed: Vec::new(), need_full })
     }

@@ -2,27 +2,9 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::group::broker::{Broker, State, register, step_down};
+use crate::group::broker::{Broker, State, brokers, disk, register, step_down};
 use crate::group::client::Client;
 use crate::group::{PATIENCE, Servers, until};
-
-/// A broker with messages of its own. Number 0 would lead without a controller.
-fn disk(number: u32) -> State {
-    let (id, run) = (u64::from(number) + 10, 100 * u64::from(number) + 1);
-    State { number, id, run, claims: number == 0, log_epoch: 1, end: 50, ..State::default() }
-}
-
-/// Starts the brokers 0 to `count - 1`, and waits until 0 leads and all are in sync.
-fn brokers(servers: &Servers, count: u32) -> Vec<Broker> {
-    let mut all = vec![Broker::start(servers.addresses.values(), disk(0))];
-    all[0].leads_after(0);
-    all.extend((1..count).map(|number| Broker::start(servers.addresses.values(), disk(number))));
-    until("all are in sync", || {
-        let entry = all[0].state().entry.clone();
-        (entry.in_sync().len() == count as usize).then_some(())
-    });
-    all
-}
 
 #[test]
 fn a_silent_master_is_replaced_and_follows_when_it_returns() {

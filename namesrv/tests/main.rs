@@ -2,8 +2,11 @@
 
 mod bad_input;
 mod brokers;
+mod clusters;
 mod controller;
 mod controller_input;
+mod controller_network;
+mod controller_recovery;
 mod gateways;
 #[cfg(target_os = "linux")]
 mod group;

@@ -100,6 +100,7 @@ impl Asks {
                     id,
                     run: me.run,
                     address: Some(address),
+                    cluster: Some(fbb.create_string(&config.cluster)),
                     shards: Some(fbb.create_vector(&shards)),
                     promised,
                     leads,

@@ -8,7 +8,7 @@ use ringmq_schema::controller::{
     QueryControllerAnswer, QueryControllerArgs, SetEntry,
 };
 use ringmq_schema::opcode::Opcode;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -21,12 +21,14 @@ const STEP: Duration = Duration::from_millis(20);
 #[non_exhaustive]
 pub struct ControllerStatus {
     /// Number of the name server that is the controller leader. `None`: no majority of them is
-    /// connected, so no master can be elected.
+    /// connected, or they commit nothing, so no master can be elected.
     pub leader: Option<u64>,
     /// Sorted by number.
     pub servers: Vec<ControllerServer>,
     /// Sorted by name.
     pub sets: Vec<BrokerSetStatus>,
+    /// Why the controller rejected brokers in the last seconds. Each text names the broker.
+    pub rejected: Vec<String>,
 }
 
 /// A name server of the controller.
@@ -39,7 +41,7 @@ pub struct ControllerServer {
     pub address: String,
     /// Whether it responded.
     pub answers: bool,
-    /// Why it takes no part.
+    /// Why it takes no part, or commits nothing.
     pub fault: Option<String>,
 }
 
@@ -98,7 +100,7 @@ impl Admin {
             }
             sleep(STEP).await;
         };
-        let mut status = ControllerStatus { leader: None, servers: Vec::new(), sets: Vec::new() };
+        let (mut leaders, mut rejected) = (BTreeMap::new(), BTreeSet::new());
         let mut servers: BTreeMap<u64, ControllerServer> = BTreeMap::new();
         let mut sets: BTreeMap<String, (u64, BrokerSetStatus)> = BTreeMap::new();
         let unknown = |number| {
@@ -107,7 +109,8 @@ impl Admin {
         };
         for answer in &answers {
             let table = answer.read::<QueryControllerAnswer<'_>>(operation)?;
-            status.leader = status.leader.or(Some(table.leader()).filter(|leader| *leader > 0));
+            leaders.insert(table.node(), table.leader());
+            rejected.extend(table.rejected().into_iter().flatten().map(str::to_owned));
             for voter in table.voters().into_iter().flatten() {
                 let server = servers.entry(voter.node()).or_insert_with_key(|n| unknown(*n));
                 server.address = voter.address().to_owned();
@@ -118,9 +121,14 @@ impl Admin {
                 merge(&mut sets, &entry);
             }
         }
-        status.servers = servers.into_values().collect();
-        status.sets = sets.into_values().map(|(_, set)| set).collect();
-        Ok(status)
+        // A leader knows better than its followers whether it has a majority.
+        let agrees = |leader: &u64| leaders.get(leader).is_none_or(|own| own == leader);
+        Ok(ControllerStatus {
+            leader: leaders.values().copied().filter(|leader| *leader > 0).find(agrees),
+            servers: servers.into_values().collect(),
+            sets: sets.into_values().map(|(_, set)| set).collect(),
+            rejected: rejected.into_iter().collect(),
+        })
     }
 
     /// Fails over a replica set to another broker: replica `to`, or the best candidate. A replica

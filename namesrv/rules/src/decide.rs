@@ -138,6 +138,7 @@ impl BrokerSet {
             id: broker.id,
             run: broker.run,
             address: broker.address.clone(),
+            cluster: broker.cluster.clone(),
             seen: broker.seen.max(broker.leads),
             votes: broker.votes,
         };

@@ -69,6 +69,9 @@ pub struct Replica {
     pub run: u64,
     /// host:port for clients and replicas.
     pub address: String,
+    /// Its cluster; empty: not known.
+    #[serde(default)]
+    pub cluster: String,
     /// The highest epoch that it has seen, in its log or in a promise.
     pub seen: u32,
     /// Whether it may be in the in-sync set.
@@ -142,6 +145,9 @@ pub struct Registration {
     pub run: u64,
     /// See [`Replica::address`].
     pub address: String,
+    /// See [`Replica::cluster`].
+    #[serde(default)]
+    pub cluster: String,
     /// Last epoch of its log; of several shards the lowest. 0: the log is empty.
     pub log_epoch: u32,
     /// The same, of several shards the highest.

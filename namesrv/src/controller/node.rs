@@ -4,7 +4,10 @@
 //! The thread is not that of the name server's connections: its writes wait for the disk, and
 //! routes are served meanwhile.
 
-use super::peers::{Ask, Call, Heard, Link, Network, Who};
+use super::admission::Rejections;
+use super::health::Health;
+use super::peers::{Ask, Call, Copied, Heard, Peers, Who};
+use super::restore::open_machine;
 use super::store::log::LogStore;
 use super::store::machine::{self, Machine};
 use super::store::{self, Directory, Identity};
@@ -33,14 +36,17 @@ const HEARTBEATS: u64 = 6;
 const SNAPSHOT_EVERY: u64 = 1_000;
 const ENTRIES_KEPT: u64 = 100;
 /// Most bytes of a snapshot in one frame; as JSON they are four times as long.
-const SNAPSHOT_CHUNK: u64 = 128 << 10;
+const SNAPSHOT_CHUNK: u64 = 32 << 10;
+/// A connection that owes a response is replaced after this many times `election_timeout`. The same
+/// time is allowed for a chunk of a snapshot.
+const SILENT_TIMEOUTS: u32 = 2;
 /// Most entries in one frame.
 const ENTRIES_PER_FRAME: u64 = 64;
 /// How often the leader looks for something to do.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Longest wait for a command to be carried out.
 const GIVE_WAIT: Duration = Duration::from_secs(2);
-/// Longest wait for the opinion of another name server.
+/// Longest wait for the opinion of another name server, unless a vote may take longer.
 const OPINION_WAIT: Duration = Duration::from_millis(300);
 
 /// Why a request was not carried out, or may not have been.
@@ -59,14 +65,15 @@ pub struct Controller {
     raft: Raft,
     machine: Machine,
     identity: Identity,
-    /// The group as it was configured.
-    peers: BTreeMap<NodeId, String>,
-    dial: Dial,
+    peers: Peers,
     presence: Mutex<Presence>,
     started: Instant,
-    fault: Mutex<Option<String>>,
-    election_timeout_ms: u64,
     pub(super) policy: Policy,
+    health: Mutex<Health>,
+    rejections: Mutex<Rejections>,
+    /// Held during a change of the name servers, which has several steps.
+    pub(super) changing: tokio::sync::Mutex<()>,
+    election_timeout: Duration,
 }
 
 /// A controller that runs. Dropping it stops it.
@@ -119,7 +126,6 @@ pub fn start(config: &NamesrvConfig, address: &str, dial: Dial) -> anyhow::Resul
 struct Opened {
     directory: Directory,
     log: LogStore,
-    machine: Machine,
     peers: BTreeMap<NodeId, String>,
     config: NamesrvConfig,
     dial: Dial,
@@ -139,8 +145,7 @@ impl Opened {
         let disk = uuid::Uuid::new_v4().as_u64_pair().1;
         let directory = store::open(&config.data_dir, node, disk)?;
         let log = LogStore::open(&config.data_dir)?;
-        let machine = Machine::open(&config.data_dir, log.purged())?;
-        Ok(Opened { directory, log, machine, peers, config: config.clone(), dial })
+        Ok(Opened { directory, log, peers, config: config.clone(), dial })
     }
 
     async fn run(
@@ -148,36 +153,40 @@ impl Opened {
         stopped: oneshot::Receiver<()>,
         ready: &mpsc::Sender<anyhow::Result<Arc<Controller>>>,
     ) -> anyhow::Result<()> {
-        let Opened { directory, log, machine, peers, config, dial } = self;
+        let Opened { directory, log, peers, config, dial } = self;
         let millis = |time: Duration| time.as_millis() as u64;
         let silence_ms = millis(config.replica_silence);
-        let election_timeout_ms = millis(config.election_timeout);
-        let raft_config = Arc::new(raft_config(election_timeout_ms)?);
-        let raft =
-            Raft::new(config.controller, raft_config, Network(dial.clone()), log, machine.clone());
+        let election_timeout = config.election_timeout;
+        let raft_config = Arc::new(raft_config(millis(election_timeout))?);
+        let peers = Peers::new(peers, dial, election_timeout * SILENT_TIMEOUTS);
+        let machine = open_machine(&config.data_dir, directory.identity, &log, &peers).await?;
+        let log = log.behind(machine.stored());
+        let raft = Raft::new(config.controller, raft_config, peers.clone(), log, machine.clone());
         let controller = Arc::new(Controller {
             raft: raft.await.context("starting the Raft library")?,
             machine,
             identity: directory.identity,
             peers,
-            dial,
             presence: Mutex::new(Presence::new(silence_ms, 0)),
             started: Instant::now(),
-            fault: Mutex::new(None),
-            election_timeout_ms,
             policy: Policy {
                 silence_ms,
                 return_wait_ms: millis(config.return_wait),
                 clock_skew_ms_max: millis(config.max_clock_skew),
                 by_majority: config.elect_by_majority,
             },
+            health: Mutex::new(Health::new(election_timeout)),
+            rejections: Mutex::default(),
+            changing: tokio::sync::Mutex::new(()),
+            election_timeout,
         });
         // The receiver waits for this message.
         let _ = ready.send(Ok(controller.clone()));
         let duties = Duties::new(controller.policy);
         tokio::select! {
             _ = stopped => {}
-            () = controller.clone().join_group() => {}
+            () = controller.clone().keep_group() => {}
+            () = controller.clone().watch_health() => {}
             () = controller.clone().look_after(duties) => {}
         }
         controller.raft.shutdown().await.context("stopping the Raft library")
@@ -191,7 +200,7 @@ fn raft_config(election_timeout_ms: u64) -> anyhow::Result<Config> {
         // Each name server waits for a random time between these two.
         election_timeout_min: election_timeout_ms / 2,
         election_timeout_max: election_timeout_ms,
-        install_snapshot_timeout: election_timeout_ms,
+        install_snapshot_timeout: election_timeout_ms * u64::from(SILENT_TIMEOUTS),
         max_payload_entries: ENTRIES_PER_FRAME,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
         snapshot_max_chunk_size: SNAPSHOT_CHUNK,
@@ -231,7 +240,7 @@ impl Controller {
             return self.carry_out(order.clone()).await;
         }
         let call = Call { to: Some((leader, node.disk)), ask: Ask::Give(order.clone()) };
-        Link::new(&self.dial, &node.address).call(&call).await
+        self.peers.call(&node.address, &call).await
     }
 
     /// Carries out a command as the leader.
@@ -245,19 +254,34 @@ impl Controller {
             Err(refused) => return Ok(Err(refused)),
             Ok(unchanged) => unchanged,
         };
-        let sender = match &order.command {
-            Command::Register(broker) => Some((broker.number, broker.id)),
-            Command::Promise { number, promise, .. } => Some((*number, promise.id)),
-            _ => None,
-        };
-        if let Some((number, id)) = sender {
-            self.presence().touch(&order.set, number, id, self.now_ms());
-        }
+        self.touch(&order);
         if let Some(entry) = unchanged {
             return Ok(Ok(entry));
         }
-        let written = self.raft.client_write(order).await.map_err(io::Error::other)?;
+        let written = self.raft.client_write(order.clone()).await.map_err(io::Error::other)?;
+        self.touch(&order);
         written.data.ok_or_else(|| io::Error::other("the entry was no command"))
+    }
+
+    /// Counts a request as a heartbeat, if it is of the start of a broker that the table has.
+    /// Otherwise a broker that has moved would keep its own old address alive, and be refused for it.
+    fn touch(&self, order: &Order) {
+        let (number, id) = match &order.command {
+            Command::Register(new) if self.knows(&order.set, new.number, (new.id, new.run)) => {
+                (new.number, new.id)
+            }
+            Command::Promise { number, promise, .. } => (*number, promise.id),
+            _ => return,
+        };
+        self.presence().touch(&order.set, number, id, self.now_ms());
+    }
+
+    /// Whether the replica has registered with this id and run.
+    fn knows(&self, set: &str, number: u32, start: (u64, u64)) -> bool {
+        self.table(|table| {
+            let replica = table.sets.get(set).and_then(|entry| entry.set.replicas.get(&number));
+            replica.is_some_and(|replica| (replica.id, replica.run) == start)
+        })
     }
 
     /// Returns the entry of a set as soon as it has changed after `after`, or after `wait`.
@@ -279,11 +303,7 @@ impl Controller {
 
     /// Takes a sign of life. Fails if the replica has to register first.
     pub fn beat(&self, set: &str, number: u32, beat: Beat) -> Result<(), Refused> {
-        let is_known = |table: &Table| {
-            let replica = table.sets.get(set).and_then(|entry| entry.set.replicas.get(&number));
-            replica.is_some_and(|replica| (replica.id, replica.run) == (beat.id, beat.run))
-        };
-        if !self.machine.table(is_known) {
+        if !self.knows(set, number, (beat.id, beat.run)) {
             let text = format!("replica {number} of {set:?} has not registered since it started");
             return Err(Refused::Unknown(text));
         }
@@ -323,12 +343,16 @@ impl Controller {
 
     /// Returns the name servers that vote, also if a change is not agreed on yet.
     pub fn voters(&self) -> BTreeMap<NodeId, Node> {
-        machine::voters(self.raft.metrics().borrow().membership_config.membership())
+        self.locate(machine::voters(self.raft.metrics().borrow().membership_config.membership()))
     }
 
     /// Returns the name servers that vote. Any minority of them may fail.
     pub fn settled_voters(&self) -> BTreeMap<NodeId, Node> {
-        self.machine.voters()
+        self.locate(self.machine.voters())
+    }
+
+    fn locate(&self, voters: BTreeMap<NodeId, Node>) -> BTreeMap<NodeId, Node> {
+        voters.iter().map(|(id, node)| (*id, self.peers.locate(*id, node))).collect()
     }
 
     /// Returns the leader that this name server follows, or itself.
@@ -339,24 +363,31 @@ impl Controller {
             (metrics.current_leader?, metrics.millis_since_quorum_ack)
         };
         let mut voters = self.voters();
-        // The library lets a leader go on without a majority.
-        let is_cut_off =
-            voters.len() > 1 && silent_ms.is_some_and(|ms| ms > 2 * self.election_timeout_ms);
+        // The library lets a leader go on without a majority, and one that restarts begins without.
+        let is_long = |ms| Duration::from_millis(ms) > 2 * self.election_timeout;
+        let is_cut_off = leader == self.node() && voters.len() > 1 && silent_ms.is_none_or(is_long);
         Some((leader, voters.remove(&leader)?)).filter(|_| !is_cut_off)
     }
 
-    /// Why this name server takes no part.
+    /// Returns the leader, if commands are committed.
+    pub fn working_leader(&self) -> Option<NodeId> {
+        self.leader().map(|(leader, _)| leader).filter(|_| self.fault().is_none())
+    }
+
+    /// Why this name server takes no part, or commits nothing.
     pub fn fault(&self) -> Option<String> {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.health().fault()
     }
 
     /// Answers another name server of the group.
     pub async fn answer(&self, body: &[u8]) -> Vec<u8> {
         let told = match serde_json::from_slice::<Call>(body) {
             Err(error) => Err(format!("the request cannot be read: {error}")),
-            Ok(Call { to: Some(to), .. }) if to != (self.identity.node, self.identity.disk) => {
-                let Identity { node, disk } = self.identity;
-                Err(format!("this is name server {node} on disk {disk:016x}, not {to:?}"))
+            Ok(Call { to: Some(to), .. }) if to.0 != self.identity.node => {
+                Err(format!("it is name server {}, not {}", self.identity.node, to.0))
+            }
+            Ok(Call { to: Some((_, disk)), .. }) if disk != self.identity.disk => {
+                Err(format!("it has lost its disk {disk:016x}"))
             }
             Ok(Call { ask, .. }) => self.tell(ask).await,
         };
@@ -385,7 +416,17 @@ impl Controller {
                 self.take_in(node, at, members).await.map_err(|error| format!("{error:#}"))?;
                 ok(&())
             }
+            Ask::CopySnapshot { node, disk } => ok(&self.copy_snapshot(node, disk)?),
         }
+    }
+
+    fn copy_snapshot(&self, node: NodeId, disk: u64) -> Result<Copied, String> {
+        let members = self.raft.metrics().borrow().membership_config.clone();
+        if members.membership().get_node(&node).is_none_or(|known| known.disk != disk) {
+            return Err(format!("name server {node} on disk {disk:016x} is not in its quorum"));
+        }
+        let (meta, table) = self.machine.snapshot().ok_or("it has no snapshot")?;
+        Ok(Copied { meta, table: String::from_utf8(table).map_err(|error| error.to_string())? })
     }
 
     fn heard(&self, set: &str, master: Master) -> Heard {
@@ -397,20 +438,29 @@ impl Controller {
     }
 
     pub(super) fn who(&self) -> Who {
-        Who { disk: self.identity.disk, peers: self.peers.clone(), members: self.voters() }
+        let peers = self.peers.configured().clone();
+        Who { disk: self.identity.disk, peers, members: self.voters() }
     }
 
     /// How other name servers are reached.
-    pub(super) fn dial(&self) -> &Dial {
-        &self.dial
+    pub(super) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.election_timeout
     }
 
     pub(super) fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    pub(super) fn set_fault(&self, fault: Option<String>) {
-        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+    pub(super) fn health(&self) -> MutexGuard<'_, Health> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn rejections(&self) -> MutexGuard<'_, Rejections> {
+        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Does the leader's duties, while this name server leads.
@@ -422,7 +472,7 @@ impl Controller {
             if let Err(error) = ended {
                 let fault = format!("the controller of this name server has stopped: {error}");
                 tracing::error!("{fault}; restart it");
-                self.set_fault(Some(fault));
+                self.health().stopped = Some(fault);
                 return std::future::pending().await;
             }
             let leader = self.leader().map(|(leader, _)| leader);
@@ -481,8 +531,10 @@ impl Controller {
         for (id, node) in voters.into_iter().filter(|(id, _)| *id != self.identity.node) {
             let ask = Ask::Heard { set: order.set.clone(), master };
             let call = Call { to: Some((id, node.disk)), ask };
-            let mut link = Link::new(&self.dial, &node.address);
-            asked.spawn(async move { timeout(OPINION_WAIT, link.call::<Heard>(&call)).await });
+            let (peers, wait) = (self.peers.clone(), OPINION_WAIT.max(self.election_timeout / 2));
+            asked.spawn(
+                async move { timeout(wait, peers.call::<Heard>(&node.address, &call)).await },
+            );
         }
         let mut silent = 1;
         while let Some(told) = asked.join_next().await {

@@ -1,34 +1,29 @@
-//! Requests between the name servers of a controller, and the connections for them.
+//! Requests between the name servers of a controller, and where each of them is.
 //!
-//! They are frames with opcode `Controller`, and JSON inside.
+//! They are frames with opcode `Controller`, and JSON inside. The address in `peers` counts before
+//! the one in the Raft log, so name servers can move. A wrong address does no harm: requests name the
+//! number and the disk that they are for.
 
-use super::types::{Node, NodeId, Types};
+use super::link::{Link, Reply};
+use super::store::machine::Meta;
+use super::types::{LogId, Node, NodeId, Types, Vote};
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use ringmq_access::exchange::{self, Credentials, Exchange, Next};
 use ringmq_rules::liveness::Opinion;
 use ringmq_rules::set::Master;
 use ringmq_rules::table::Order;
-use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs, Refusal};
-use ringmq_schema::controller::{PeerMessage, PeerMessageArgs};
-use ringmq_schema::error::Status;
-use ringmq_schema::frame::{self, ANY_SHARD, FEATURE_ACCESS, FEATURE_AUTHENTICATE, HEADER_BYTES};
-use ringmq_schema::limits::FETCH_BYTES_MAX;
-use ringmq_schema::opcode::Opcode;
 use ringmq_service::tls::Dial;
-use ringmq_tls::Stream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 
 /// How long the leader waits before it tries an unreachable name server again.
 const RETRY: Duration = Duration::from_millis(100);
@@ -53,6 +48,11 @@ pub(super) enum Ask {
         node: NodeId,
         at: Node,
         members: BTreeSet<NodeId>,
+    },
+    /// Give your snapshot to this member of your group.
+    CopySnapshot {
+        node: NodeId,
+        disk: u64,
     },
 }
 
@@ -81,33 +81,70 @@ pub(super) struct Who {
     pub(super) members: BTreeMap<NodeId, Node>,
 }
 
-/// A connection to another name server. It connects when it is used.
-#[derive(Debug)]
-pub(super) struct Link {
-    dial: Dial,
-    address: String,
-    stream: Option<Stream>,
+/// Answer to [`Ask::CopySnapshot`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Copied {
+    pub(super) meta: Meta,
+    pub(super) table: String,
 }
 
-impl Link {
-    pub(super) fn new(dial: &Dial, address: &str) -> Link {
-        Link { dial: dial.clone(), address: address.to_owned(), stream: None }
+/// The other name servers. Clones share one connection to each.
+#[derive(Debug, Clone)]
+pub(super) struct Peers {
+    configured: Arc<BTreeMap<NodeId, String>>,
+    links: Arc<Mutex<BTreeMap<String, Link>>>,
+    dial: Dial,
+    silence: Duration,
+    runtime: Handle,
+}
+
+impl Peers {
+    /// Connections run on the caller's runtime, and are replaced after `silence` without a response.
+    pub(super) fn new(
+        configured: BTreeMap<NodeId, String>,
+        dial: Dial,
+        silence: Duration,
+    ) -> Peers {
+        let (configured, links) = (Arc::new(configured), Arc::default());
+        Peers { configured, links, dial, silence, runtime: Handle::current() }
+    }
+
+    /// The group as it was configured.
+    pub(super) fn configured(&self) -> &BTreeMap<NodeId, String> {
+        &self.configured
+    }
+
+    /// Returns a member of the Raft log with the address that it has today.
+    pub(super) fn locate(&self, id: NodeId, node: &Node) -> Node {
+        Node { address: self.configured.get(&id).unwrap_or(&node.address).clone(), disk: node.disk }
     }
 
     /// Asks, and waits for the answer. It may be cancelled at any time.
-    pub(super) async fn call<T: DeserializeOwned>(&mut self, call: &Call) -> io::Result<T> {
-        let body = serde_json::to_vec(call)?;
-        // Only a whole exchange leaves the connection in a known state.
-        if let Some(mut stream) = self.stream.take()
-            && let Ok(answer) = exchange(&mut stream, &body).await
-        {
-            self.stream = Some(stream);
-            return decode(&answer);
-        }
-        let mut stream = connect(&self.dial, &self.address).await?;
-        let answer = exchange(&mut stream, &body).await?;
-        self.stream = Some(stream);
-        decode(&answer)
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        call: &Call,
+    ) -> io::Result<T> {
+        let (link, body) = (self.link(address), serde_json::to_vec(call)?);
+        let mut reply = match call.ask {
+            Ask::Who => link.send(body)?,
+            _ => link.send_in_turn(body).await?,
+        };
+        decode(&reply.wait().await?)
+    }
+
+    /// Closes the connections to all other addresses, once they are no longer used.
+    pub(super) fn keep(&self, addresses: BTreeSet<&str>) {
+        self.links().retain(|address, _| addresses.contains(address.as_str()));
+    }
+
+    fn link(&self, address: &str) -> Link {
+        let new = || Link::new(&self.runtime, &self.dial, address, self.silence);
+        self.links().entry(address.to_owned()).or_insert_with(new).clone()
+    }
+
+    fn links(&self) -> MutexGuard<'_, BTreeMap<String, Link>> {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -116,115 +153,85 @@ fn decode<T: DeserializeOwned>(answer: &[u8]) -> io::Result<T> {
     answer.map_err(io::Error::other)
 }
 
-async fn connect(dial: &Dial, address: &str) -> io::Result<Stream> {
-    let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
-    let mut stream = dial.secure(address, socket).await?;
-    let mut out = Vec::new();
-    FrameBuilder::new().request(&mut out, Opcode::Hello, ANY_SHARD, 1, &[], |fbb| {
-        let client = Some(fbb.create_string("ringmq-namesrv"));
-        let version = u16::from(frame::VERSION);
-        Hello::create(fbb, &HelloArgs { version, client, ..HelloArgs::default() })
-    });
-    stream.write_all(&out).await?;
-    stream.flush().await?;
-    let hello = read(&mut stream).await?;
-    let hello = frame::read_table::<HelloAnswer<'_>>(&hello).map_err(io::Error::other)?;
-    if let Some(credentials) = dial.credentials()
-        && hello.features() & FEATURE_AUTHENTICATE != 0
-        && let Err(error) = authenticate(&mut stream, credentials).await
-        && hello.features() & FEATURE_ACCESS != 0
-    {
-        return Err(error);
-    }
-    Ok(stream)
-}
-
-async fn authenticate(stream: &mut Stream, credentials: &Credentials) -> io::Result<()> {
-    let (mut exchange, mut message) = Exchange::begin(credentials);
-    loop {
-        let mut out = Vec::new();
-        FrameBuilder::new().request(&mut out, Opcode::Authenticate, ANY_SHARD, 1, &[], |fbb| {
-            exchange::write(fbb, &message)
-        });
-        stream.write_all(&out).await?;
-        stream.flush().await?;
-        let answer = read(stream).await?;
-        match exchange.answered(credentials, &answer).map_err(io::Error::other)? {
-            Next::Done => return Ok(()),
-            Next::Send(next, text) => (exchange, message) = (next, text),
-        }
-    }
-}
-
-async fn exchange(stream: &mut Stream, body: &[u8]) -> io::Result<Vec<u8>> {
-    let mut out = Vec::new();
-    FrameBuilder::new().request(&mut out, Opcode::Controller, ANY_SHARD, 2, &[], |fbb| {
-        let body = Some(fbb.create_vector(body));
-        PeerMessage::create(fbb, &PeerMessageArgs { body })
-    });
-    stream.write_all(&out).await?;
-    stream.flush().await?;
-    let table = read(stream).await?;
-    let message = frame::read_table::<PeerMessage<'_>>(&table).map_err(io::Error::other)?;
-    Ok(message.body().bytes().to_vec())
-}
-
-/// Reads the table of one answer.
-async fn read(stream: &mut Stream) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; HEADER_BYTES];
-    stream.read_exact(&mut bytes).await?;
-    let limit = FETCH_BYTES_MAX as u32;
-    let header = frame::parse_header(&bytes, limit).map_err(io::Error::other)?;
-    let length = header.map_or(HEADER_BYTES, |header| header.length.get() as usize);
-    bytes.resize(length, 0);
-    stream.read_exact(&mut bytes[HEADER_BYTES..]).await?;
-    let frame = frame::parse(&bytes, limit).map_err(io::Error::other)?;
-    let frame = frame.ok_or_else(|| io::Error::other("half a frame"))?;
-    if frame.header.status() == Status::Ok {
-        return Ok(frame.table.to_vec());
-    }
-    let refusal = frame::read_table::<Refusal<'_>>(frame.table).ok();
-    let message = refusal.and_then(|refusal| refusal.message()).unwrap_or_default();
-    Err(io::Error::other(format!("{}: {message}", frame.header.status())))
-}
-
-/// Makes the connections of the Raft library.
-#[derive(Debug)]
-pub(super) struct Network(pub(super) Dial);
-
-impl RaftNetworkFactory<Types> for Network {
+impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &Node) -> Peer {
-        Peer { target, disk: node.disk, link: Link::new(&self.0, &node.address) }
+        let link = self.link(&self.locate(target, node).address);
+        Peer { target, disk: node.disk, link, entries: None, heartbeat: None }
     }
 }
 
 /// One name server, as the Raft library sees it.
+///
+/// The library waits for the response to an append for one heartbeat interval only, and then sends
+/// the same again. So an append that it gave up stays in flight here, and its response answers the
+/// repetition. To Raft, that is a response which the network delayed.
 #[derive(Debug)]
 pub(super) struct Peer {
     target: NodeId,
     disk: u64,
     link: Link,
+    /// The library sends heartbeats between the repetitions, so each kind has a place of its own.
+    entries: Option<Append>,
+    heartbeat: Option<Append>,
+}
+
+/// An append in flight.
+#[derive(Debug)]
+struct Append {
+    key: AppendKey,
+    /// The entry up to which the logs match if it succeeds.
+    last: Option<LogId>,
+    reply: Reply,
+}
+
+/// What a repetition has in common with the first attempt. It may have more entries.
+#[derive(Debug, PartialEq, Eq)]
+struct AppendKey {
+    vote: Vote,
+    previous: Option<LogId>,
+    /// Of a heartbeat, which is how followers learn of a commit without delay.
+    committed: Option<LogId>,
+}
+
+type Failed<E> = RPCError<NodeId, Node, RaftError<NodeId, E>>;
+
+fn unreachable<E: std::error::Error>(error: &io::Error) -> RPCError<NodeId, Node, E> {
+    RPCError::Unreachable(Unreachable::new(error))
 }
 
 impl Peer {
-    async fn ask<T, E>(&mut self, ask: Ask) -> Result<T, RPCError<NodeId, Node, E>>
+    fn send(&self, ask: Ask) -> io::Result<Reply> {
+        self.link.send(serde_json::to_vec(&Call { to: Some((self.target, self.disk)), ask })?)
+    }
+
+    fn in_flight(&mut self, is_heartbeat: bool) -> &mut Option<Append> {
+        if is_heartbeat { &mut self.heartbeat } else { &mut self.entries }
+    }
+
+    async fn ask<T, E>(&self, ask: Ask) -> Result<T, RPCError<NodeId, Node, E>>
     where
         T: DeserializeOwned,
         E: DeserializeOwned + std::error::Error,
     {
-        let call = Call { to: Some((self.target, self.disk)), ask };
-        match self.link.call::<Result<T, E>>(&call).await {
+        let body = async { self.send(ask)?.wait().await }.await;
+        self.read(body)
+    }
+
+    #[allow(clippy::result_large_err)] // The library's error.
+    fn read<T, E>(&self, body: io::Result<Vec<u8>>) -> Result<T, RPCError<NodeId, Node, E>>
+    where
+        T: DeserializeOwned,
+        E: DeserializeOwned + std::error::Error,
+    {
+        match body.and_then(|body| decode::<Result<T, E>>(&body)) {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) => Err(RPCError::RemoteError(RemoteError::new(self.target, error))),
-            Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
+            Err(error) => Err(unreachable(&error)),
         }
     }
 }
-
-type Failed<E> = RPCError<NodeId, Node, RaftError<NodeId, E>>;
 
 impl RaftNetwork<Types> for Peer {
     async fn append_entries(
@@ -232,7 +239,26 @@ impl RaftNetwork<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, Node, RaftError<NodeId>>> {
-        self.ask(Ask::Append(request)).await
+        let is_heartbeat = request.entries.is_empty();
+        let committed = request.leader_commit.filter(|_| is_heartbeat);
+        let key = AppendKey { vote: request.vote, previous: request.prev_log_id, committed };
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let append = match self.in_flight(is_heartbeat).take().filter(|sent| sent.key == key) {
+            Some(sent) => sent,
+            None => match self.send(Ask::Append(request)) {
+                Ok(reply) => Append { key, last, reply },
+                Err(error) => return Err(unreachable(&error)),
+            },
+        };
+        let sent_last = append.last;
+        let body = self.in_flight(is_heartbeat).insert(append).reply.wait().await;
+        *self.in_flight(is_heartbeat) = None;
+        Ok(match self.read::<_, RaftError<NodeId>>(body)? {
+            AppendEntriesResponse::Success if sent_last < last => {
+                AppendEntriesResponse::PartialSuccess(sent_last)
+            }
+            response => response,
+        })
     }
 
     async fn install_snapshot(

@@ -3,6 +3,7 @@
 //! Many of them wait, for a majority or for a change, so each is a future. Input is checked before
 //! the future is made.
 
+use super::admission::{HOLDS_NUMBER_MS, check_cluster, check_number};
 use super::node::{Controller, Fault};
 use crate::config::NamesrvConfig;
 use crate::shared::wall_ms;
@@ -31,8 +32,6 @@ use std::time::Duration;
 
 /// Most shards of a broker.
 const SHARDS_MAX: usize = 1_024;
-/// A replica that was heard of within this time keeps its number.
-const HOLDS_NUMBER_MS: u64 = 3_000;
 
 /// An answer to come: a whole frame.
 pub(crate) type Answer = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
@@ -181,7 +180,7 @@ fn read(
         Opcode::RegisterReplica => {
             let table = table::<RegisterReplica<'_>>(frame)?;
             let broker = registration(&table)?;
-            check_room(controller, config, table.set(), &broker)?;
+            admit(controller, config, table.set(), &broker)?;
             (table.set(), Command::Register(broker))
         }
         Opcode::ReportReplica => {
@@ -318,6 +317,7 @@ fn shards(list: Option<Vector<'_, ShardLog>>) -> Result<(u32, u32, Vec<u64>), Re
 fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
     check_label("set", table.set()).map_err(bad)?;
     check_address(table.address()).map_err(bad)?;
+    table.cluster().map_or(Ok(()), |cluster| check_label("cluster", cluster)).map_err(bad)?;
     if table.id() == 0 || table.run() == 0 {
         return Err(bad("id and run must not be 0: both are random numbers".to_owned()));
     }
@@ -330,6 +330,7 @@ fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
         id: table.id(),
         run: table.run(),
         address: table.address().to_owned(),
+        cluster: table.cluster().unwrap_or_default().to_owned(),
         log_epoch,
         begun: highest,
         seen: highest.max(table.promised()),
@@ -340,8 +341,24 @@ fn registration(table: &RegisterReplica<'_>) -> Result<Registration, Refusal> {
     })
 }
 
-/// Refuses a set too many, and a second broker that was started under the number of another one:
-/// they would take it from each other for ever.
+/// Checks a registration, and notes a rejection for operators.
+fn admit(
+    controller: &Controller,
+    config: &NamesrvConfig,
+    set: &str,
+    broker: &Registration,
+) -> Result<(), Refusal> {
+    let checked = check_room(controller, config, set, broker);
+    match &checked {
+        Ok(()) => controller.rejections().remove(&broker.address),
+        Err(Refusal(_, why)) => {
+            controller.rejections().add(&broker.address, why, controller.now_ms())
+        }
+    }
+    checked
+}
+
+/// Refuses a set too many, and a broker that does not belong into its set.
 fn check_room(
     controller: &Controller,
     config: &NamesrvConfig,
@@ -359,23 +376,10 @@ fn check_room(
         );
         return Err(Refusal(Status::TooMany, text));
     };
-    let number = broker.number;
-    let holder = known.replicas.get(&number);
-    // A copy of a data directory has the same id.
-    let is_other = |holder: &&ringmq_rules::set::Replica| {
-        (holder.id, holder.run) != (broker.id, broker.run) && holder.address != broker.address
-    };
-    let Some(holder) = holder.filter(is_other) else { return Ok(()) };
+    let denied = |text| Refusal(Status::Denied, text);
+    check_cluster((set, &known), broker).map_err(denied)?;
     let (presence, now_ms) = (controller.presence(), controller.now_ms());
-    let last = presence.last(set, number, now_ms);
-    if last.is_some_and(|(idle_ms, beat)| beat.id == holder.id && idle_ms < HOLDS_NUMBER_MS) {
-        let text = format!(
-            "replica {number} of {set} already runs at {}: give the one at {} another broker_id, or another name",
-            holder.address, broker.address
-        );
-        return Err(Refusal(Status::Denied, text));
-    }
-    Ok(())
+    check_number((set, &known), broker, (&presence, now_ms)).map_err(denied)
 }
 
 fn beat(table: &ReportReplica<'_>) -> Result<Beat, Refusal> {
@@ -441,12 +445,15 @@ fn status<'a>(
             Voter::create(fbb, &VoterArgs { node: *node, address })
         })
         .collect();
+    let rejected = controller.rejections().recent(controller.now_ms());
+    let rejected: Vec<_> = rejected.iter().map(|why| fbb.create_string(why)).collect();
     let args = QueryControllerAnswerArgs {
         node: controller.node(),
-        leader: controller.leader().map_or(0, |(leader, _)| leader),
+        leader: controller.working_leader().unwrap_or(0),
         voters: Some(fbb.create_vector(&voters)),
         sets: Some(fbb.create_vector(&sets)),
         fault: controller.fault().map(|fault| fbb.create_string(&fault)),
+        rejected: Some(fbb.create_vector(&rejected)),
     };
     QueryControllerAnswer::create(fbb, &args)
 }

@@ -2,7 +2,7 @@
 //! thread for each name server speaks with it.
 
 use super::client::{Client, Entry};
-use super::until;
+use super::{PATIENCE, Servers, until};
 use ringmq_schema::controller::{
     ChangeInSync, ChangeInSyncArgs, PromiseEpoch, PromiseEpochArgs, RegisterReplica,
     RegisterReplicaArgs, ReportReplica, ReportReplicaArgs, SetEntry, ShardLog, StepDown,
@@ -26,6 +26,9 @@ pub struct State {
     pub id: u64,
     pub run: u64,
     pub claims: bool,
+    pub cluster: Option<&'static str>,
+    /// Is added to its port.
+    pub moved: u32,
     pub log_epoch: u32,
     pub end: u64,
     pub crashed: bool,
@@ -72,6 +75,24 @@ impl State {
         }
         false
     }
+}
+
+/// A broker with messages of its own. Number 0 would lead without a controller.
+pub fn disk(number: u32) -> State {
+    let (id, run) = (u64::from(number) + 10, 100 * u64::from(number) + 1);
+    State { number, id, run, claims: number == 0, log_epoch: 1, end: 50, ..State::default() }
+}
+
+/// Starts the brokers 0 to `count - 1`, and waits until 0 leads and all are in sync.
+pub fn brokers(servers: &Servers, count: u32) -> Vec<Broker> {
+    let mut all = vec![Broker::start(servers.addresses.values(), disk(0))];
+    all[0].leads_after(0);
+    all.extend((1..count).map(|number| Broker::start(servers.addresses.values(), disk(number))));
+    until("all are in sync", || {
+        let entry = all[0].state().entry.clone();
+        (entry.in_sync().len() == count as usize).then_some(())
+    });
+    all
 }
 
 pub struct Broker {
@@ -179,13 +200,29 @@ fn speak(address: &str, state: &Mutex<State>) -> io::Result<()> {
 pub fn register(client: &mut Client, state: &State) -> io::Result<u64> {
     client.send(Opcode::RegisterReplica, |fbb| {
         let set = Some(fbb.create_string("s"));
-        let address = Some(fbb.create_string(&format!("127.0.0.1:{}", 1 + state.number)));
+        let address =
+            Some(fbb.create_string(&format!("127.0.0.1:{}", 1 + state.number + state.moved)));
+        let cluster = state.cluster.map(|cluster| fbb.create_string(cluster));
         let shards = Some(fbb.create_vector(&state.shards()));
         let State { number: replica, id, run, promised, leads, claims, .. } = *state;
         let known =
             RegisterReplicaArgs { set, address, shards, replica, id, run, ..Default::default() };
-        RegisterReplica::create(fbb, &RegisterReplicaArgs { promised, leads, claims, ..known })
+        RegisterReplica::create(
+            fbb,
+            &RegisterReplicaArgs { promised, leads, claims, cluster, ..known },
+        )
     })
+}
+
+/// Registers, and waits for the response.
+pub fn registered(client: &mut Client, state: &State) -> Result<Entry, String> {
+    register(client, state).unwrap();
+    match client.receive(PATIENCE).unwrap().unwrap() {
+        (_, _, Status::Ok, table) => {
+            Ok(Entry::new(&frame::read_table::<SetEntry<'_>>(&table).unwrap()))
+        }
+        (_, _, status, table) => Err(format!("{status}: {}", super::client::message(&table))),
+    }
 }
 
 fn beat(client: &mut Client, state: &State) -> io::Result<()> {

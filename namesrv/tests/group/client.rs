@@ -1,5 +1,6 @@
 //! A connection to a name server, and entries as they arrive.
 
+use ringmq_access::exchange::{self, Credentials, Exchange, Next};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs, Refusal};
 use ringmq_schema::controller::SetEntry;
@@ -8,6 +9,7 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{RegisterBroker, RegisterBrokerArgs};
+use ringmq_tls::{BlockingStream, Connector};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -64,7 +66,8 @@ pub fn message(table: &[u8]) -> String {
 }
 
 pub struct Client {
-    stream: TcpStream,
+    socket: TcpStream,
+    stream: BlockingStream,
     input: Vec<u8>,
     correlation: u64,
 }
@@ -73,9 +76,29 @@ type Fbb = FlatBufferBuilder<'static>;
 
 impl Client {
     pub fn connect(address: &str) -> io::Result<Client> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        let mut client = Client { stream, input: Vec::new(), correlation: 0 };
+        Client::greet(address, None)
+    }
+
+    /// Connects with TLS, and authenticates.
+    pub fn secure(address: &str, (tls, user): &(Connector, Credentials)) -> io::Result<Client> {
+        let mut client = Client::greet(address, Some(tls))?;
+        let (mut exchange, mut message) = Exchange::begin(user);
+        loop {
+            let (_, table) =
+                client.call(Opcode::Authenticate, |fbb| exchange::write(fbb, &message));
+            match exchange.answered(user, &table).unwrap() {
+                Next::Done => return Ok(client),
+                Next::Send(next, text) => (exchange, message) = (next, text),
+            }
+        }
+    }
+
+    fn greet(address: &str, tls: Option<&Connector>) -> io::Result<Client> {
+        let socket = TcpStream::connect(address)?;
+        socket.set_nodelay(true)?;
+        let session = tls.map(|tls| tls.session(address)).transpose()?;
+        let stream = BlockingStream::new(socket.try_clone()?, session)?;
+        let mut client = Client { socket, stream, input: Vec::new(), correlation: 0 };
         client.send(Opcode::Hello, |fbb| {
             Hello::create(fbb, &HelloArgs { version: 1, ..HelloArgs::default() })
         })?;
@@ -92,6 +115,7 @@ impl Client {
         self.correlation += 1;
         FrameBuilder::new().request(&mut out, opcode, ANY_SHARD, self.correlation, &[], build);
         self.stream.write_all(&out)?;
+        self.stream.flush()?;
         Ok(self.correlation)
     }
 
@@ -105,7 +129,7 @@ impl Client {
                 self.input.drain(..length);
                 return Ok(Some(answer));
             }
-            self.stream.set_read_timeout(Some(wait))?;
+            self.socket.set_read_timeout(Some(wait))?;
             let mut bytes = [0; 16 << 10];
             match self.stream.read(&mut bytes) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),

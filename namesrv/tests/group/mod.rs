@@ -4,13 +4,17 @@
 
 pub mod broker;
 pub mod client;
+pub mod proxy;
 
 use client::{Client, Entry};
+use proxy::Proxy;
+use ringmq_access::exchange::Credentials;
 use ringmq_schema::controller::{
     FailOver, FailOverArgs, QueryController, QueryControllerAnswer, QueryControllerArgs,
 };
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
+use ringmq_tls::Connector;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -47,6 +51,12 @@ pub struct Status {
 pub struct Servers {
     folder: TempDir,
     pub addresses: BTreeMap<u64, String>,
+    /// `None`: the default. Other tests use the disk and the CPUs too, so it is longer.
+    pub election_timeout: Option<&'static str>,
+    /// Where the others reach one, if not at its address.
+    proxies: BTreeMap<u64, String>,
+    flags: Vec<String>,
+    guard: Option<(Connector, Credentials)>,
     running: BTreeMap<u64, Child>,
 }
 
@@ -54,24 +64,76 @@ impl Servers {
     /// Starts three.
     pub fn start() -> Servers {
         let mut servers = Servers::prepare();
-        for number in 1..=3 {
-            servers.run(number);
-        }
-        servers.elected();
+        servers.run_all();
         servers
+    }
+
+    /// Starts all, and waits for a leader.
+    pub fn run_all(&mut self) {
+        self.addresses.clone().into_keys().for_each(|number| self.run(number));
+        self.elected();
+    }
+
+    pub fn prepare() -> Servers {
+        Servers {
+            folder: tempfile::tempdir().unwrap(),
+            addresses: Servers::addresses(1),
+            election_timeout: Some("2s"),
+            proxies: BTreeMap::new(),
+            flags: Vec::new(),
+            guard: None,
+            running: BTreeMap::new(),
+        }
     }
 
     /// Chooses three addresses. The ports have to stay the same over restarts, so they are on
     /// loopback addresses that no outgoing connection uses.
-    pub fn prepare() -> Servers {
+    pub fn addresses(first_host: u64) -> BTreeMap<u64, String> {
         let [high, low] = (std::process::id() as u16).to_be_bytes();
         let address = |number: u64| {
             let listener =
                 TcpListener::bind((format!("127.{}.{low}.{number}", high | 1), 0)).unwrap();
             listener.local_addr().unwrap().to_string()
         };
-        let addresses = (1..=3).map(|number| (number, address(number))).collect();
-        Servers { folder: tempfile::tempdir().unwrap(), addresses, running: BTreeMap::new() }
+        (1..=3).zip(first_host..).map(|(number, host)| (number, address(host))).collect()
+    }
+
+    /// Has them reach each other through proxies.
+    pub fn delay(&mut self, round_trip: Duration) -> Vec<Proxy> {
+        let start = |(number, address): (&u64, &String)| {
+            let proxy = Proxy::start(address, round_trip);
+            self.proxies.insert(*number, proxy.address.clone());
+            proxy
+        };
+        self.addresses.iter().map(start).collect()
+    }
+
+    /// Has them demand TLS and a password.
+    pub fn secure(&mut self) {
+        let all = self.addresses.values().chain(self.proxies.values());
+        let hosts: Vec<_> = all.map(|address| ringmq_tls::host_of(address).to_owned()).collect();
+        let made = rcgen::generate_simple_self_signed(hosts).unwrap();
+        let path = |name: &str| self.folder.path().join(name);
+        let key = "k".repeat(32);
+        std::fs::write(path("tls-cert"), made.cert.pem()).unwrap();
+        std::fs::write(path("tls-key"), made.signing_key.serialize_pem()).unwrap();
+        ringmq_service::cluster_key::write(&path("cluster-key-file"), &key).unwrap();
+        let flag = |name| format!("--{name}={}", path(name).display());
+        self.flags = ["tls-cert", "tls-key", "cluster-key-file"].map(flag).into();
+        self.flags.push("--access=on".to_owned());
+        let trusted = ringmq_tls::files::authorities(&path("tls-cert")).unwrap();
+        self.guard = Some((Connector::new(trusted, None).unwrap(), Credentials::of_server(&key)));
+    }
+
+    pub fn client(&self, number: u64) -> std::io::Result<Client> {
+        match &self.guard {
+            Some(guard) => Client::secure(&self.addresses[&number], guard),
+            None => Client::connect(&self.addresses[&number]),
+        }
+    }
+
+    pub fn running(&self) -> Vec<u64> {
+        self.running.keys().copied().collect()
     }
 
     pub fn data(&self, number: u64) -> PathBuf {
@@ -80,15 +142,15 @@ impl Servers {
 
     /// Starts one, and waits until it listens.
     pub fn run(&mut self, number: u64) {
-        let peers: Vec<_> =
-            self.addresses.iter().map(|(n, address)| format!("{n}={address}")).collect();
+        let peer = |(n, address)| format!("{n}={}", self.proxies.get(n).unwrap_or(address));
+        let peers: Vec<_> = self.addresses.iter().map(peer).collect();
         let log = self.folder.path().join(format!("{number}.txt"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         let mut child = Command::new(env!("CARGO_BIN_EXE_ringmq-namesrv"))
             .args(["--listen", &self.addresses[&number], "--controller", &number.to_string()])
             .args(["--peers", &peers.join(",")])
-            // Other tests use the disk and the CPUs too.
-            .args(["--election-timeout", "2s"])
+            .args(self.election_timeout.map(|time| format!("--election-timeout={time}")))
+            .args(&self.flags)
             .arg("--data-dir")
             .arg(self.data(number))
             .stdout(Stdio::piped())
@@ -109,7 +171,7 @@ impl Servers {
     }
 
     pub fn status(&self, number: u64) -> Option<Status> {
-        let mut client = Client::connect(&self.addresses[&number]).ok()?;
+        let mut client = self.client(number).ok()?;
         let (_, table) = client.call(Opcode::QueryController, |fbb| {
             QueryController::create(fbb, &QueryControllerArgs {})
         });

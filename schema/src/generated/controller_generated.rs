@@ -732,6 +732,7 @@ impl<'a> RegisterReplica<'a> {
   pub const VT_CLAIMS: ::flatbuffers::VOffsetT = 20;
   pub const VT_VOTES: ::flatbuffers::VOffsetT = 22;
   pub const VT_ROSTER: ::flatbuffers::VOffsetT = 24;
+  pub const VT_CLUSTER: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -745,6 +746,7 @@ impl<'a> RegisterReplica<'a> {
     let mut builder = RegisterReplicaBuilder::new(_fbb);
     builder.add_run(args.run);
     builder.add_id(args.id);
+    if let Some(x) = args.cluster { builder.add_cluster(x); }
     if let Some(x) = args.roster { builder.add_roster(x); }
     builder.add_leads(args.leads);
     builder.add_promised(args.promised);
@@ -839,6 +841,14 @@ impl<'a> RegisterReplica<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(RegisterReplica::VT_ROSTER, None)}
   }
+  /// Its cluster. Brokers of 0.2.0 name none.
+  #[inline]
+  pub fn cluster(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(RegisterReplica::VT_CLUSTER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RegisterReplica<'_> {
@@ -858,6 +868,7 @@ impl ::flatbuffers::Verifiable for RegisterReplica<'_> {
      .visit_field::<bool>("claims", Self::VT_CLAIMS, false)?
      .visit_field::<bool>("votes", Self::VT_VOTES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("roster", Self::VT_ROSTER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("cluster", Self::VT_CLUSTER, false)?
      .finish();
     Ok(())
   }
@@ -874,6 +885,7 @@ pub struct RegisterReplicaArgs<'a> {
     pub claims: bool,
     pub votes: bool,
     pub roster: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
+    pub cluster: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for RegisterReplicaArgs<'a> {
   #[inline]
@@ -890,6 +902,7 @@ impl<'a> Default for RegisterReplicaArgs<'a> {
       claims: false,
       votes: true,
       roster: None,
+      cluster: None,
     }
   }
 }
@@ -944,6 +957,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RegisterReplicaBuilder<'a, 'b
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RegisterReplica::VT_ROSTER, roster);
   }
   #[inline]
+  pub fn add_cluster(&mut self, cluster: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RegisterReplica::VT_CLUSTER, cluster);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RegisterReplicaBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RegisterReplicaBuilder {
@@ -974,6 +991,7 @@ impl ::core::fmt::Debug for RegisterReplica<'_> {
       ds.field("claims", &self.claims());
       ds.field("votes", &self.votes());
       ds.field("roster", &self.roster());
+      ds.field("cluster", &self.cluster());
       ds.finish()
   }
 }
@@ -2452,6 +2470,7 @@ impl<'a> QueryControllerAnswer<'a> {
   pub const VT_VOTERS: ::flatbuffers::VOffsetT = 8;
   pub const VT_SETS: ::flatbuffers::VOffsetT = 10;
   pub const VT_FAULT: ::flatbuffers::VOffsetT = 12;
+  pub const VT_REJECTED: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2465,6 +2484,7 @@ impl<'a> QueryControllerAnswer<'a> {
     let mut builder = QueryControllerAnswerBuilder::new(_fbb);
     builder.add_leader(args.leader);
     builder.add_node(args.node);
+    if let Some(x) = args.rejected { builder.add_rejected(x); }
     if let Some(x) = args.fault { builder.add_fault(x); }
     if let Some(x) = args.sets { builder.add_sets(x); }
     if let Some(x) = args.voters { builder.add_voters(x); }
@@ -2480,7 +2500,7 @@ impl<'a> QueryControllerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(QueryControllerAnswer::VT_NODE, Some(0)).unwrap()}
   }
-  /// 0: it knows none, so there is no majority.
+  /// 0: it knows none, or nothing is committed.
   #[inline]
   pub fn leader(&self) -> u64 {
     // Safety:
@@ -2502,13 +2522,21 @@ impl<'a> QueryControllerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SetEntry>>>>(QueryControllerAnswer::VT_SETS, None)}
   }
-  /// Why this name server takes no part.
+  /// Why this name server takes no part, or commits nothing.
   #[inline]
   pub fn fault(&self) -> Option<&'a str> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(QueryControllerAnswer::VT_FAULT, None)}
+  }
+  /// Why it rejected brokers in the last seconds.
+  #[inline]
+  pub fn rejected(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryControllerAnswer::VT_REJECTED, None)}
   }
 }
 
@@ -2523,6 +2551,7 @@ impl ::flatbuffers::Verifiable for QueryControllerAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Voter>>>>("voters", Self::VT_VOTERS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<SetEntry>>>>("sets", Self::VT_SETS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("fault", Self::VT_FAULT, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("rejected", Self::VT_REJECTED, false)?
      .finish();
     Ok(())
   }
@@ -2533,6 +2562,7 @@ pub struct QueryControllerAnswerArgs<'a> {
     pub voters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Voter<'a>>>>>,
     pub sets: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SetEntry<'a>>>>>,
     pub fault: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub rejected: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
 }
 impl<'a> Default for QueryControllerAnswerArgs<'a> {
   #[inline]
@@ -2543,6 +2573,7 @@ impl<'a> Default for QueryControllerAnswerArgs<'a> {
       voters: None,
       sets: None,
       fault: None,
+      rejected: None,
     }
   }
 }
@@ -2573,6 +2604,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryControllerAnswerBuilder<
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryControllerAnswer::VT_FAULT, fault);
   }
   #[inline]
+  pub fn add_rejected(&mut self, rejected: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryControllerAnswer::VT_REJECTED, rejected);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryControllerAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryControllerAnswerBuilder {
@@ -2595,6 +2630,7 @@ impl ::core::fmt::Debug for QueryControllerAnswer<'_> {
       ds.field("voters", &self.voters());
       ds.field("sets", &self.sets());
       ds.field("fault", &self.fault());
+      ds.field("rejected", &self.rejected());
       ds.finish()
   }
 }

@@ -1,6 +1,7 @@
 //! The Raft log: votes and entries in one file, and in memory.
 
 use super::super::types::{LogEntry, LogId, NodeId, Types, Vote};
+use super::machine::Stored;
 use super::records::Records;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogId, RaftLogReader, StorageError, StorageIOError};
@@ -67,7 +68,10 @@ struct Inner {
 
 /// See the module.
 #[derive(Debug, Clone)]
-pub struct LogStore(Arc<Mutex<Inner>>);
+pub struct LogStore {
+    inner: Arc<Mutex<Inner>>,
+    snapshot: Option<Stored>,
+}
 
 fn encode(records: &[Record]) -> io::Result<Vec<Vec<u8>>> {
     records.iter().map(|record| serde_json::to_vec(record).map_err(io::Error::other)).collect()
@@ -82,7 +86,33 @@ impl LogStore {
         for record in records {
             state.take(serde_json::from_slice(&record)?);
         }
-        Ok(LogStore(Arc::new(Mutex::new(Inner { path, file, state }))))
+        Ok(LogStore { inner: Arc::new(Mutex::new(Inner { path, file, state })), snapshot: None })
+    }
+
+    /// Returns a log that drops entries only when this snapshot has them. The library asks for that
+    /// while the snapshot from the leader is still to be written.
+    #[must_use]
+    pub fn behind(self, snapshot: Stored) -> LogStore {
+        LogStore { snapshot: Some(snapshot), ..self }
+    }
+
+    /// Drops the entries that contradict a snapshot which ends with `last`.
+    pub fn drop_conflicts(&self, last: Option<LogId>) -> io::Result<()> {
+        let Some(last) = last else { return Ok(()) };
+        let own = self.lock().state.entries.get(&last.index).map(|entry| entry.log_id);
+        if own.is_none_or(|own| own == last) {
+            return Ok(());
+        }
+        self.write(vec![Record::Truncate(last.index)], true)
+    }
+
+    /// Drops the entries of a durable snapshot which ends with `last`.
+    pub fn drop_up_to(&self, last: Option<LogId>) -> io::Result<()> {
+        let Some(last) = last else { return Ok(()) };
+        let mut inner = self.lock();
+        inner.state.take(Record::Purge(last));
+        inner.file = Records::replace(&inner.path, &encode(&inner.state.records())?)?;
+        Ok(())
     }
 
     /// Returns the last entry that the snapshot must have.
@@ -91,7 +121,7 @@ impl LogStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self, records: Vec<Record>, durable: bool) -> io::Result<()> {
@@ -165,10 +195,9 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError<NodeId>> {
-        let mut inner = self.lock();
-        inner.state.take(Record::Purge(upto));
-        let records = encode(&inner.state.records()).map_err(|error| failed(&error))?;
-        inner.file = Records::replace(&inner.path, &records).map_err(|error| failed(&error))?;
-        Ok(())
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.wait_for(upto).await.map_err(|error| failed(&error))?;
+        }
+        self.drop_up_to(Some(upto)).map_err(|error| failed(&error))
     }
 }

@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-type Meta = SnapshotMeta<NodeId, Node>;
+/// What a snapshot says of itself.
+pub type Meta = SnapshotMeta<NodeId, Node>;
 
 #[derive(Debug, Clone, Default)]
 struct State {
@@ -29,6 +30,19 @@ struct Inner {
     path: PathBuf,
     state: Mutex<State>,
     changes: watch::Sender<()>,
+    stored: watch::Sender<Result<Option<LogId>, String>>,
+}
+
+/// The last entry of the snapshot on disk, or why the next one could not be written.
+#[derive(Debug, Clone)]
+pub struct Stored(watch::Receiver<Result<Option<LogId>, String>>);
+
+impl Stored {
+    /// Waits until the snapshot on disk has this entry.
+    pub async fn wait_for(&mut self, entry: LogId) -> io::Result<()> {
+        let stored = self.0.wait_for(|last| !last.as_ref().is_ok_and(|last| *last < Some(entry)));
+        stored.await.map_err(io::Error::other)?.clone().map(drop).map_err(io::Error::other)
+    }
 }
 
 /// See the module. Clones share one table.
@@ -49,7 +63,23 @@ impl Machine {
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let (changes, _) = watch::channel(());
-        Ok(Machine(Arc::new(Inner { path, state: Mutex::new(state), changes })))
+        let (stored, _) = watch::channel(Ok(state.applied));
+        Ok(Machine(Arc::new(Inner { path, state: Mutex::new(state), changes, stored })))
+    }
+
+    /// Replaces the snapshot in a directory that is not open.
+    pub fn store(directory: &Path, meta: &Meta, data: &[u8]) -> io::Result<()> {
+        write(&directory.join("snapshot"), meta, data)
+    }
+
+    /// Returns what follows the snapshot on disk.
+    pub fn stored(&self) -> Stored {
+        Stored(self.0.stored.subscribe())
+    }
+
+    /// Returns the newest snapshot.
+    pub fn snapshot(&self) -> Option<(Meta, Vec<u8>)> {
+        self.lock().snapshot.clone()
     }
 
     /// Looks at the table. This takes a lock, so `look` must be short.
@@ -72,9 +102,17 @@ impl Machine {
     }
 
     fn write(&self, meta: &Meta, data: &[u8]) -> io::Result<()> {
-        let records = [serde_json::to_vec(meta)?, data.to_vec()];
-        Records::replace(&self.0.path, &records).map(drop)
+        let written = write(&self.0.path, meta, data);
+        let stored = written.as_ref().map(|()| meta.last_log_id).map_err(io::Error::to_string);
+        drop(self.0.stored.send_replace(stored));
+        written
     }
+}
+
+fn write(path: &Path, meta: &Meta, data: &[u8]) -> io::Result<()> {
+    // A snapshot that cannot be read would keep the name server from starting.
+    serde_json::from_slice::<Table>(data)?;
+    Records::replace(path, &[serde_json::to_vec(meta)?, data.to_vec()]).map(drop)
 }
 
 /// Returns the voters of a group with their nodes.
@@ -171,7 +209,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<Snapshot<Types>>, StorageError<NodeId>> {
-        let snapshot = self.lock().snapshot.clone();
+        let snapshot = self.snapshot();
         Ok(snapshot.map(|(meta, data)| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
     }
 }

@@ -6,7 +6,8 @@
 //! DIR/snapshot   the table of sets at one moment
 //! ```
 //!
-//! All three are [`records`]: JSON with a checksum.
+//! All three are [`records`]: JSON with a checksum. The log drops entries only after a snapshot that
+//! has them is durable.
 
 pub mod log;
 pub mod machine;
@@ -19,6 +20,10 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::Path;
+
+/// What helps a name server that cannot use its data directory.
+pub(super) const REMEDY: &str = "move the directory aside, and start this name server with a --controller number that was \
+     never used";
 
 /// Who a data directory belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,12 +49,10 @@ pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<Directory> {
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("{} is in use by another name server", path.display()))?;
     let (file, log) = (path.join("identity"), path.join("log"));
-    let remedy = "move the directory aside, and start this name server with a --controller number \
-                  that was never used";
     let known = records::read(&file)?.records;
     let Some(known) = known.first() else {
         let is_new = records::read(&log)?.records.is_empty();
-        ensure!(is_new, "{} is missing or corrupt, but there is a log: {remedy}", file.display());
+        ensure!(is_new, "{} is missing or corrupt, but there is a log: {REMEDY}", file.display());
         // The log is there first: an identity without it means that votes are lost.
         Records::replace(&log, &[])?;
         let identity = Identity { node, disk };
@@ -65,7 +68,7 @@ pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<Directory> {
          {node} a data directory of its own",
         path.display()
     );
-    ensure!(log.exists(), "{} is gone, and with it what was voted: {remedy}", log.display());
+    ensure!(log.exists(), "{} is gone, and with it what was voted: {REMEDY}", log.display());
     Ok(Directory { identity, _lock: lock })
 }
 

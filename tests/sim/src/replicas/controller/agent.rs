@@ -120,6 +120,7 @@ impl Agent {
                 id,
                 run: me.run,
                 address: me.replica.to_string(),
+                cluster: String::new(),
                 log_epoch: view.epoch,
                 begun: view.epoch,
                 seen: view.epoch.max(view.promised),

@@ -1,0 +1,59 @@
+//! A broker that has the name of a replica set in another cluster.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
+
+use crate::group::broker::{State, disk, registered};
+use crate::group::client::Client;
+use crate::group::until;
+use crate::peer::{Came, Peer, config, start};
+use ringmq_namesrv::NamesrvConfig;
+use ringmq_schema::frame;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::route::*;
+
+fn route(peer: &mut Peer, cluster: &str, broker_id: u32) -> Came {
+    peer.call(Opcode::RegisterBroker, |fbb| {
+        let (cluster, broker) = (Some(fbb.create_string(cluster)), Some(fbb.create_string("s")));
+        let address = Some(fbb.create_string(&format!("127.0.0.1:{}", 1 + broker_id)));
+        let known = RegisterBrokerArgs { cluster, broker, address, ..Default::default() };
+        RegisterBroker::create(fbb, &RegisterBrokerArgs { broker_id, shards: 1, ..known })
+    })
+}
+
+#[test]
+fn a_slave_of_another_cluster_is_not_listed_whoever_registers_first() {
+    let server = start(config());
+    let [mut early, mut master, mut slave, mut late] = [(); 4].map(|()| Peer::new(&server));
+    assert!(!route(&mut early, "test", 5).need_full());
+    assert!(!route(&mut master, "shop", 0).need_full());
+    assert!(!route(&mut slave, "shop", 2).need_full());
+    for refused in [early.heartbeat(0, 0), route(&mut late, "test", 6)] {
+        let why = refused.refusal();
+        assert!(why.contains("is in the cluster shop") && why.contains("is in test"), "{why}");
+    }
+    let answer =
+        late.call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
+    let listed = frame::read_table::<QueryClusterAnswer>(&answer.table).unwrap();
+    let listed = listed.brokers().into_iter().chain(listed.away()).flatten();
+    assert_eq!(listed.map(|broker| broker.broker_id()).collect::<Vec<_>>(), [0, 2]);
+    server.stop().unwrap();
+}
+
+#[test]
+fn the_controller_rejects_a_broker_of_another_cluster_but_lets_a_replica_change_its_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = start(NamesrvConfig { controller: 1, data_dir: folder.path().into(), ..config() });
+    let mut client = Client::connect(&server.address().to_string()).unwrap();
+    let of = |cluster, number| State { cluster, ..disk(number) };
+    until("there is a leader", || registered(&mut client, &of(Some("shop"), 0)).ok());
+    let refused = registered(&mut client, &of(Some("test"), 1)).unwrap_err();
+    assert!(refused.contains("Denied") && refused.contains("--cluster shop"), "{refused}");
+    let refused = route(&mut Peer::new(&server), "test", 0).refusal();
+    assert!(refused.contains("--cluster shop"), "{refused}");
+    // A broker of 0.2.0 names no cluster.
+    registered(&mut client, &of(None, 2)).unwrap();
+    let entry = registered(&mut client, &of(Some("renamed"), 2)).unwrap();
+    assert_eq!(entry.replicas.into_keys().collect::<Vec<_>>(), [0, 2]);
+    assert!(!route(&mut Peer::new(&server), "renamed", 3).need_full());
+    server.stop().unwrap();
+}
