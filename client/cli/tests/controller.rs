@@ -52,10 +52,14 @@ fn ask<T>(
 
 /// Registers a replica. `leads`: the epoch in which it does; 0: it does not.
 fn register(address: SocketAddr, replica: u32, leads: u32) {
+    register_at(address, "127.0.0.1:10911", (replica, leads), 6);
+}
+
+fn register_at(address: SocketAddr, broker: &str, (replica, leads): (u32, u32), run: u64) {
     ask(address, Opcode::RegisterReplica, |fbb| {
-        let (set, address) = (fbb.create_string("broker-a"), fbb.create_string("127.0.0.1:10911"));
+        let (set, address) = (fbb.create_string("broker-a"), fbb.create_string(broker));
         let shards = Some(fbb.create_vector(&[ShardLog::new(4_096, leads)]));
-        let (set, address, id, run) = (Some(set), Some(address), 5 + u64::from(replica), 6);
+        let (set, address, id) = (Some(set), Some(address), 5 + u64::from(replica));
         let known = RegisterReplicaArgs {
             set,
             address,
@@ -130,6 +134,52 @@ fn the_controller_is_shown_and_another_master_asked_for() {
         ChangeInSync::create(fbb, &args)
     });
     silent("its master is unreachable, and replica 1, which is in sync, is unreachable");
+    server.stop().expect("it stops");
+}
+
+#[test]
+fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
+    let directory = directory();
+    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+    let data_dir = directory.path().join("controller");
+    let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
+    let shows = |address: SocketAddr, command: &[&str], what: &str, before: &dyn Fn()| {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            before();
+            let mut program = ringmq();
+            program.args(["--namesrv", &address.to_string()]).args(command);
+            let shown = text(&program.output().expect("it runs").stdout);
+            if shown.contains(what) {
+                return shown;
+            }
+            assert!(Instant::now() < deadline, "{what:?} is not in {shown}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    };
+    let server = NameServer::start(config.clone()).expect("a name server");
+    let address = server.address();
+    shows(address, &["cluster", "controller"], "  leader", &|| {});
+    register(address, 1, 0);
+    let master = || register(address, 0, 7);
+    let shown =
+        shows(address, &["cluster", "controller"], "degraded: replica 1 is offline", &master);
+    assert!(shown.contains("  offline  ") && !shown.contains("behind"), "{shown}");
+    shows(address, &["doctor"], "already runs at 127.0.0.1:10911", &|| {
+        master();
+        register_at(address, "127.0.0.1:10912", (0, 0), 66);
+    });
+    shows(address, &["doctor"], "broker-a: its master is unreachable", &|| {});
+    server.stop().expect("it stops");
+
+    // The second name server never starts. It accepts connections, and says nothing.
+    let second = std::net::TcpListener::bind(listen).expect("loopback has a port");
+    let second = second.local_addr().expect("it is bound").to_string();
+    let mut config = NamesrvConfig { data_dir: directory.path().join("other"), ..config };
+    config.peers.0.extend([(1, address.to_string()), (2, second.clone())]);
+    let server = NameServer::start(config).expect("a name server");
+    let shown = shows(server.address(), &["doctor"], &format!("2 at {second}"), &|| {});
+    assert!(shown.contains("the controller has no quorum"), "{shown}");
     server.stop().expect("it stops");
 }
 

@@ -22,6 +22,7 @@ struct ControllerRow {
     leader: Option<u64>,
     name_servers: Vec<ServerRow>,
     sets: Vec<SetRow>,
+    rejected: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -60,6 +61,7 @@ struct ReplicaRow {
     replica: u32,
     address: String,
     in_sync: bool,
+    offline: bool,
     last_heard_ms: Option<u64>,
     log_end: u64,
 }
@@ -70,6 +72,7 @@ impl From<&ReplicaStatus> for ReplicaRow {
             replica: replica.number,
             address: replica.address.clone(),
             in_sync: replica.in_sync,
+            offline: is_silent(replica),
             last_heard_ms: replica.idle.map(milliseconds),
             log_end: replica.log_end,
         }
@@ -165,6 +168,21 @@ fn leaderless(set: &BrokerSetStatus) -> Option<(String, String)> {
     Some((fault, advice))
 }
 
+/// Which replicas of a set that serves could not take over.
+fn degraded(set: &BrokerSetStatus) -> Option<String> {
+    let lacking = set.replicas.iter().filter(|replica| !replica.in_sync || is_silent(replica));
+    let lacking = lacking.map(|replica| {
+        let how = if is_silent(replica) { "offline" } else { "behind" };
+        format!("replica {} is {how}", replica.number)
+    });
+    let mut lacking: Vec<String> = lacking.collect();
+    if lacking.is_empty() {
+        return None;
+    }
+    lacking.extend(set.loss_accepted.then(|| "a loss was accepted".to_owned()));
+    Some(format!("degraded: {}", lacking.join(", ")))
+}
+
 impl From<&BrokerSetStatus> for SetRow {
     fn from(set: &BrokerSetStatus) -> SetRow {
         let rivals: Vec<_> = set.rivals.iter().map(u32::to_string).collect();
@@ -176,8 +194,8 @@ impl From<&BrokerSetStatus> for SetRow {
                 Some((fault, _)) => fault,
                 None => format!("elects a master for epoch {epoch}"),
             },
-            None => match fault(set) {
-                Some((fault, _)) => fault,
+            None => match fault(set).map(|(fault, _)| fault).or_else(|| degraded(set)) {
+                Some(fault) => fault,
                 None if set.loss_accepted => "ok, a loss was accepted".to_owned(),
                 None => "ok".to_owned(),
             },
@@ -227,6 +245,7 @@ impl SetRow {
         replicas.into_iter().map(move |replica| {
             let role = match replica.in_sync {
                 _ if master == Some(replica.replica) => "master",
+                _ if replica.offline => "offline",
                 true => "in sync",
                 false => "behind",
             };
@@ -256,6 +275,7 @@ pub(super) async fn show(admin: &Admin, global: &Global) -> Result<(), Failure> 
         leader: status.leader,
         name_servers: status.servers.iter().map(name_server).collect(),
         sets: status.sets.iter().map(SetRow::from).collect(),
+        rejected: status.rejected.clone(),
     };
     if global.output == Form::Json {
         output::json("controller", &row)?;
@@ -264,6 +284,9 @@ pub(super) async fn show(admin: &Admin, global: &Global) -> Result<(), Failure> 
         output::print("\n")?;
         let lines: Vec<Line> = row.sets.into_iter().flat_map(SetRow::lines).collect();
         output::list(global.output, "replicas", &lines, REPLICA_COLUMNS)?;
+        for why in &row.rejected {
+            eprintln!("the controller rejects a broker: {}", output::line(why, 1000));
+        }
     }
     check_majority(&status)?;
     let found = status.sets.iter().find_map(|set| Some((&set.name, fault(set)?)));
@@ -277,7 +300,13 @@ fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
         return Ok(());
     }
     let message = "the controller has no quorum of name servers, so no master can be elected";
-    let advice = "start the missing name servers; running brokers keep working meanwhile";
+    let advice = match status.servers.iter().any(|server| server.fault.is_some()) {
+        true => {
+            "`ringmq cluster controller` shows the cause in the state of each name server; running \
+             brokers keep working meanwhile"
+        }
+        false => "start the missing name servers; running brokers keep working meanwhile",
+    };
     Err(Failure { exit: Exit::Unreachable, ..Failure::new(message.to_owned(), advice) })
 }
 

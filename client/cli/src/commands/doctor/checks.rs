@@ -110,7 +110,8 @@ fn name_servers(facts: &Facts, found: &mut Findings) {
             "controller",
             "the controller has no quorum of name servers, so no master can be elected if one \
              fails",
-            "`ringmq cluster controller` shows which are missing: start them again",
+            "`ringmq cluster controller` shows which are missing or cannot commit: start or \
+             repair them",
             "RingmqNoElections",
         );
     }

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
-use ringmq::{Admin, BrokerReport, BrokerStatus, Client, ErrorKind};
+use ringmq::{Admin, BrokerReport, BrokerStatus, Client, ControllerStatus, ErrorKind};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ pub(crate) struct Facts {
     /// Name servers that do not answer, with the reason. Those behind a URL are not asked one by one.
     pub(crate) silent_name_servers: Vec<(String, String)>,
     pub(crate) has_elections: Option<bool>,
+    pub(crate) controller: Option<ControllerStatus>,
     pub(crate) brokers: Vec<Known>,
     pub(crate) away: Vec<BrokerStatus>,
     pub(crate) letters: Vec<Letters>,
@@ -89,14 +90,15 @@ pub(crate) async fn gather(
 ) -> Result<Facts, Failure> {
     let reports = reports(admin);
     let (silent, reports, letters) = tokio::join!(silent(servers, global), reports, letters(admin));
-    let has_elections = match admin.controller().await {
-        Ok(status) => Some(status.leader.is_some()),
+    let controller = match admin.controller().await {
+        Ok(status) => Some(status),
         Err(error) if error.kind() == ErrorKind::Unsupported => None,
         Err(error) => return Err(error.into()),
     };
     let mut facts = Facts {
         silent_name_servers: silent?,
-        has_elections,
+        has_elections: controller.as_ref().map(|status| status.leader.is_some()),
+        controller,
         brokers: reports?,
         away: admin.brokers_away().await?,
         letters: letters?,

@@ -6,6 +6,7 @@
 
 mod access;
 mod checks;
+mod controller;
 mod facts;
 
 use ringmq::Admin;
@@ -65,6 +66,7 @@ pub(super) async fn findings(
 fn examine(facts: &Facts) -> Vec<Finding> {
     let mut findings = checks::check(facts);
     findings.extend(facts.unready.findings());
+    findings.extend(facts.controller.iter().flat_map(controller::findings));
     if facts.brokers.is_empty() {
         findings.push(Finding {
             urgency: Urgency::Critical,
