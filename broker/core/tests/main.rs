@@ -6,6 +6,7 @@ mod again;
 mod append_and_fetch;
 mod beginnings;
 mod catch_up;
+mod claims;
 mod clients;
 mod crash_points;
 mod definitions;

@@ -110,6 +110,8 @@ impl Candidate {
     /// Takes an entry. They come in any order.
     pub fn learn(&mut self, entry: Entry) {
         if entry.group != self.entry.group || entry.change >= self.entry.change {
+            // A former master that has a successor must not claim the set from a new controller.
+            self.me.claims &= entry.master_run == 0 || entry.master == self.me.replica;
             self.entry = entry;
         }
     }
