@@ -8,7 +8,7 @@
 //!   (promise: no-trust).
 
 use crate::config::NamesrvConfig;
-use crate::controller::admission::{in_other_cluster, other_cluster};
+use crate::controller::admission::{cluster_of, in_other_cluster};
 use crate::controller::node::Controller;
 use crate::controller::requests::are_for_controller;
 use crate::liveness::Liveness;
@@ -473,17 +473,10 @@ impl Service {
     fn check_cluster(&self, broker: &Broker) -> Result<(), Refused> {
         let Broker { name, cluster, address, .. } = broker;
         let by_controller = self.controller.as_ref().and_then(|controller| {
-            controller.table(|table| {
-                let set = &table.sets.get(name)?.set;
-                let is_named = set.replicas.values().any(|replica| !replica.cluster.is_empty());
-                is_named.then(|| other_cluster(set, cluster).map(str::to_owned))
-            })
+            controller.table(|table| cluster_of(&table.sets.get(name)?.set).map(str::to_owned))
         });
-        let by_master = || {
-            let master = self.table.master(name).filter(|_| broker.id > 0)?;
-            (master.cluster != *cluster).then(|| master.cluster.clone())
-        };
-        match by_controller.unwrap_or_else(by_master) {
+        let by_master = || Some(self.table.master(name).filter(|_| broker.id > 0)?.cluster.clone());
+        match by_controller.or_else(by_master).filter(|there| there != cluster) {
             Some(there) => {
                 refused(Status::Denied, in_other_cluster(name, &there, (address, cluster)))
             }

@@ -7,6 +7,7 @@ use crate::group::client::Client;
 use crate::group::until;
 use crate::peer::{Came, Peer, config, start};
 use ringmq_namesrv::NamesrvConfig;
+use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::*;
@@ -40,20 +41,23 @@ fn a_slave_of_another_cluster_is_not_listed_whoever_registers_first() {
 }
 
 #[test]
-fn the_controller_rejects_a_broker_of_another_cluster_but_lets_a_replica_change_its_cluster() {
+fn the_controller_rejects_a_broker_of_another_cluster_whoever_registers_first() {
     let folder = tempfile::tempdir().unwrap();
     let server = start(NamesrvConfig { controller: 1, data_dir: folder.path().into(), ..config() });
     let mut client = Client::connect(&server.address().to_string()).unwrap();
     let of = |cluster, number| State { cluster, ..disk(number) };
-    until("there is a leader", || registered(&mut client, &of(Some("shop"), 0)).ok());
-    let refused = registered(&mut client, &of(Some("test"), 1)).unwrap_err();
+    until("there is a leader", || registered(&mut client, &of(Some("test"), 1)).ok());
+    registered(&mut client, &of(Some("shop"), 0)).unwrap();
+    let refused =
+        until("the set is settled", || registered(&mut client, &of(Some("test"), 1)).err());
     assert!(refused.contains("Denied") && refused.contains("--cluster shop"), "{refused}");
+    registered(&mut client, &of(Some("test"), 3)).unwrap_err();
+    // Not even while the master is offline.
     let refused = route(&mut Peer::new(&server), "test", 0).refusal();
     assert!(refused.contains("--cluster shop"), "{refused}");
+    assert_eq!(route(&mut Peer::new(&server), "shop", 0).status, Status::Ok);
     // A broker of 0.2.0 names no cluster.
-    registered(&mut client, &of(None, 2)).unwrap();
-    let entry = registered(&mut client, &of(Some("renamed"), 2)).unwrap();
-    assert_eq!(entry.replicas.into_keys().collect::<Vec<_>>(), [0, 2]);
-    assert!(!route(&mut Peer::new(&server), "renamed", 3).need_full());
+    let entry = registered(&mut client, &of(None, 2)).unwrap();
+    assert_eq!(entry.replicas.into_keys().collect::<Vec<_>>(), [0, 1, 2]);
     server.stop().unwrap();
 }

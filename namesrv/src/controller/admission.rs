@@ -35,23 +35,25 @@ pub(super) fn check_number(
     Ok(())
 }
 
-/// Refuses a broker of another cluster. A data directory that the set knows may change its cluster,
-/// so that a cluster can be renamed one broker at a time.
+/// Refuses a broker of another cluster. Brokers of 0.2.0 name none.
 pub(super) fn check_cluster(
     (name, set): (&str, &BrokerSet),
     broker: &Registration,
 ) -> Result<(), String> {
-    let is_known = set.replicas.get(&broker.number).is_some_and(|known| known.id == broker.id);
-    match other_cluster(set, &broker.cluster).filter(|_| !is_known) {
-        Some(there) => Err(in_other_cluster(name, there, (&broker.address, &broker.cluster))),
+    let here = broker.cluster.as_str();
+    match cluster_of(set).filter(|there| !here.is_empty() && *there != here) {
+        Some(there) => Err(in_other_cluster(name, there, (&broker.address, here))),
         None => Ok(()),
     }
 }
 
-/// Returns the cluster of a set that has no replica in `cluster`. Brokers of 0.2.0 name none.
-pub(crate) fn other_cluster<'s>(set: &'s BrokerSet, cluster: &str) -> Option<&'s str> {
-    let named = || set.replicas.values().map(|r| r.cluster.as_str()).filter(|c| !c.is_empty());
-    named().next().filter(|_| !cluster.is_empty() && named().all(|there| there != cluster))
+/// Returns the cluster of a set, if it is known: that of its in-sync replicas, once nobody can dispute
+/// them. A broker that merely registered first must not keep the right ones out.
+pub(crate) fn cluster_of(set: &BrokerSet) -> Option<&str> {
+    let members = set.in_sync.iter().filter(|_| set.settled).filter_map(|(number, member)| {
+        set.replicas.get(number).filter(|replica| replica.id == member.id)
+    });
+    members.map(|replica| replica.cluster.as_str()).find(|cluster| !cluster.is_empty())
 }
 
 /// The error for the broker at `address`.
