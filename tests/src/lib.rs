@@ -5,6 +5,7 @@
 
 pub mod amqp;
 pub mod certificates;
+pub mod chaos;
 pub mod consume;
 pub mod damage;
 pub mod durability;
@@ -16,6 +17,9 @@ pub mod hand_over;
 pub mod member;
 pub mod mqtt;
 pub mod proxy;
+// The generator of the simulation, without the core that its crate would bring along.
+#[path = "../sim/src/random.rs"]
+pub mod random;
 pub mod remoting;
 pub mod replica_set;
 pub mod runtime;

@@ -1,6 +1,7 @@
 //! Replica sets: what is acknowledged survives its master.
 
 mod candidates;
+mod chaos;
 mod promoted;
 mod replicas;
 mod slave_readers;
