@@ -6,6 +6,7 @@ mod codegen;
 mod dist;
 mod faults;
 mod interop;
+mod prove;
 
 use anyhow::{Context, bail, ensure};
 use std::path::{Path, PathBuf};
@@ -16,6 +17,9 @@ Usage: cargo xtask <task>
 
   check            formatting, clippy, documentation, tests: what .ci/run asks for first
   sim [SEED...]    the simulated world; with seeds, each is replayed with its trace
+  prove --minutes N [--seed FIRST]
+                   fresh seeds of both simulations, and of real processes under pairs of
+                   faults; prints a command that replays each failure
   codegen          makes the committed code from schema/fbs and gateway/proto again (needs
                    flatc 25.x)
   dev [ARG...]     name server and broker that stay up, data in ./ringmq-data
@@ -33,6 +37,7 @@ fn main() -> ExitCode {
     let result = match task.as_str() {
         "check" => none(&rest).and_then(|()| check()),
         "sim" => sim(&rest),
+        "prove" => prove::run(&rest),
         "codegen" => none(&rest).and_then(|()| codegen::run()),
         #[cfg(feature = "protobuf")]
         "protobuf" => none(&rest).and_then(|()| codegen::protobuf()),

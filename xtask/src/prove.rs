@@ -1,0 +1,282 @@
+//! `cargo xtask prove`: fresh seeds of both simulations and of real processes, for as long as asked.
+//!
+//! The suites are ordinary tests. They run in interleaved batches, and their output is read for
+//! counts and failing seeds. A batch that fails, or that prints no counts, is never taken as clean.
+
+use crate::cargo;
+use anyhow::{Context, bail, ensure};
+use std::fmt::Write as _;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+const MINUTES_MAX: u64 = 7 * 24 * 60;
+/// Leaves space for every seed that follows the first.
+const SEED_MAX: u64 = u64::MAX / 2;
+
+/// A test that takes seeds from the environment.
+#[derive(Debug)]
+struct Suite {
+    title: &'static str,
+    program: &'static str,
+    test: &'static str,
+    /// How its lines of counts and failures begin.
+    prefix: &'static str,
+    /// Seeds of one batch.
+    batch: u64,
+    is_simulated: bool,
+}
+
+const SUITES: [Suite; 3] = [
+    Suite {
+        title: "simulated brokers",
+        program: "sim",
+        test: "simulation_seeds_are_clean",
+        prefix: "simulation: ",
+        batch: 200,
+        is_simulated: true,
+    },
+    Suite {
+        title: "simulated replica sets",
+        program: "sim",
+        test: "sets_of_replicas_lose_nothing",
+        prefix: "replicas: ",
+        batch: 100,
+        is_simulated: true,
+    },
+    Suite {
+        title: "real processes",
+        program: "live",
+        test: "pairs_of_faults_lose_nothing",
+        prefix: "chaos: ",
+        batch: 1,
+        is_simulated: false,
+    },
+];
+
+#[derive(Debug, PartialEq, Eq)]
+struct Options {
+    minutes: u64,
+    seed: Option<u64>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Failure {
+    what: String,
+    replay: String,
+}
+
+/// What one suite has done.
+#[derive(Debug, Default)]
+struct Tally {
+    seeds: u64,
+    /// The sums of what the real processes count, by name.
+    counts: Vec<(String, u64)>,
+    failures: Vec<Failure>,
+    spent: Duration,
+}
+
+pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
+    let options = parse(args)?;
+    crate::run(cargo(&["test", "--workspace", "--test", "sim", "--test", "live", "--no-run"]))?;
+    crate::run(cargo(&["build", "--workspace", "--bins", "--examples"]))?;
+    // No run uses a seed in each microsecond, so no later run repeats one.
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).context("reading the clock")?;
+    let first = options.seed.unwrap_or(now.as_micros() as u64);
+    println!("seeds from {first} on, for {} min", options.minutes);
+    let (mut tallies, begun) = (<[Tally; 3]>::default(), Instant::now());
+    let limit = Duration::from_secs(options.minutes * 60);
+    while begun.elapsed() < limit || tallies.iter().any(|tally| tally.seeds == 0) {
+        let next = SUITES.iter().zip(&mut tallies).min_by_key(|(_, tally)| tally.spent);
+        let (suite, tally) = next.expect("there are suites");
+        run_batch(suite, first + tally.seeds, tally)?;
+    }
+    print!("\n{}", report(&tallies));
+    let failures: usize = tallies.iter().map(|tally| tally.failures.len()).sum();
+    ensure!(failures == 0, "failures: {failures}");
+    Ok(())
+}
+
+fn parse(args: &[String]) -> anyhow::Result<Options> {
+    let (mut minutes, mut seed) = (None, None);
+    let mut words = args.iter().flat_map(|arg| arg.splitn(2, '='));
+    while let Some(flag) = words.next() {
+        let (into, range) = match flag {
+            "--minutes" => (&mut minutes, 1..=MINUTES_MAX),
+            "--seed" => (&mut seed, 0..=SEED_MAX),
+            _ => bail!("unknown argument {flag:?}: use --minutes N, and optionally --seed N"),
+        };
+        let text = words.next().unwrap_or_default();
+        let Some(number) = text.parse().ok().filter(|number| range.contains(number)) else {
+            bail!("{flag} takes a number from {} to {}, not {text:?}", range.start(), range.end());
+        };
+        ensure!(into.replace(number).is_none(), "{flag} is given twice");
+    }
+    Ok(Options { minutes: minutes.context("say for how long, as in --minutes 10")?, seed })
+}
+
+fn run_batch(suite: &Suite, first: u64, tally: &mut Tally) -> anyhow::Result<()> {
+    let mut command = cargo(&suite.args());
+    // These would replace the batch with one seed, or change its seeds.
+    command.env_remove("RINGMQ_SIM_SEED").env_remove("RINGMQ_SIM_STEP");
+    let begun = Instant::now();
+    let output = command.envs(suite.variables(first)).output().context("starting cargo")?;
+    tally.spent += begun.elapsed();
+    let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).join("\n");
+    let before = tally.failures.len();
+    tally.add(suite, first, output.status.success(), &text);
+    if tally.failures.len() == before {
+        println!("{}: {} seeds", suite.title, tally.seeds);
+        return Ok(());
+    }
+    // Real processes may take another course in a replay, so their logs are kept.
+    let folder = crate::target().join("prove");
+    let path = folder.join(format!("{}-{first}.log", suite.test));
+    let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, text));
+    written.with_context(|| format!("writing {}", path.display()))?;
+    println!("{}: FAILED, with the output in {}", suite.title, path.display());
+    tally.failures[before..].iter().for_each(|it| println!("  replay: {}", it.replay));
+    Ok(())
+}
+
+impl Suite {
+    fn args(&self) -> [&'static str; 7] {
+        ["test", "--workspace", "--test", self.program, self.test, "--", "--nocapture"]
+    }
+
+    /// The environment of the batch that begins with the seed `first`.
+    fn variables(&self, first: u64) -> [(&'static str, String); 2] {
+        let variables = match self.is_simulated {
+            true => [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch)],
+            false => [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch)],
+        };
+        variables.map(|(name, number)| (name, number.to_string()))
+    }
+
+    fn replay_batch(&self, first: u64) -> String {
+        let variables = self.variables(first).map(|(name, value)| format!("{name}={value}"));
+        format!("{} cargo {}", variables.join(" "), self.args().join(" "))
+    }
+
+    fn replay_seed(&self, seed: u64) -> String {
+        match self.is_simulated {
+            true => format!("RINGMQ_SIM_SEED={seed} cargo {}", self.args().join(" ")),
+            false => self.replay_batch(seed),
+        }
+    }
+}
+
+impl Tally {
+    /// Takes the output of a batch.
+    fn add(&mut self, suite: &Suite, first: u64, has_passed: bool, output: &str) {
+        let (before, mut has_counts) = (self.failures.len(), false);
+        self.seeds += suite.batch;
+        // With one thread, the test harness leaves the name of the test at the beginning of a line.
+        for (_, line) in output.lines().filter_map(|line| line.split_once(suite.prefix)) {
+            let seed = line.strip_prefix("seed ").and_then(|rest| rest.split([' ', ':']).next());
+            if let Some(seed) = seed.and_then(|seed| seed.parse().ok()) {
+                let (what, replay) = (line.to_owned(), suite.replay_seed(seed));
+                self.failures.push(Failure { what, replay });
+            } else if line.starts_with(|first: char| first.is_ascii_digit()) {
+                has_counts = true;
+                if !suite.is_simulated {
+                    self.count(line.split(';').next().unwrap_or(line));
+                }
+            }
+        }
+        if self.failures.len() == before && !(has_passed && has_counts) {
+            let what = format!("the batch from seed {first} on ended without a result");
+            self.failures.push(Failure { what, replay: suite.replay_batch(first) });
+        }
+    }
+
+    /// Adds a list such as `3 rounds, 0 lost`.
+    fn count(&mut self, list: &str) {
+        for (number, name) in list.split(", ").filter_map(|item| item.split_once(' ')) {
+            let Ok(number) = number.parse::<u64>() else { continue };
+            match self.counts.iter_mut().find(|(known, _)| known == name) {
+                Some((_, sum)) => *sum += number,
+                None => self.counts.push((name.to_owned(), number)),
+            }
+        }
+    }
+}
+
+fn report(tallies: &[Tally; 3]) -> String {
+    let mut text = String::new();
+    for (suite, tally) in SUITES.iter().zip(tallies) {
+        let counts: String = tally.counts.iter().map(|(name, n)| format!(", {n} {name}")).collect();
+        let (seeds, failures) = (tally.seeds, tally.failures.len());
+        let _ = writeln!(text, "{}: {seeds} seeds{counts}; failures: {failures}", suite.title);
+        for Failure { what, replay } in &tally.failures {
+            let _ = writeln!(text, "  {what}\n    replay: {replay}");
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(line: &str) -> Result<Options, String> {
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        parse(&args).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn prove_takes_minutes_and_a_seed_and_refuses_all_else() {
+        assert_eq!(parsed("--minutes 10"), Ok(Options { minutes: 10, seed: None }));
+        assert_eq!(
+            parsed("--seed 0 --minutes=10080"),
+            Ok(Options { minutes: 10080, seed: Some(0) })
+        );
+        for (line, error) in [
+            ("", "say for how long"),
+            ("--seed 1", "say for how long"),
+            ("--minutes", "--minutes takes a number from 1 to 10080, not \"\""),
+            ("--minutes 0", "not \"0\""),
+            ("--minutes 10081", "not \"10081\""),
+            ("--minutes 1.5", "not \"1.5\""),
+            ("--minutes 1 --seed 18446744073709551615", "--seed takes a number"),
+            ("--minutes 1 --minutes 2", "--minutes is given twice"),
+            ("10", "unknown argument \"10\""),
+        ] {
+            let found = parsed(line).unwrap_err();
+            assert!(found.contains(error), "{line}: {found}");
+        }
+    }
+
+    #[test]
+    fn prove_reports_counts_and_a_replay_for_each_failure() {
+        let mut tallies = <[Tally; 3]>::default();
+        let mut add = |at: usize, first, has_passed, output| {
+            tallies[at].add(&SUITES[at], first, has_passed, output);
+        };
+        add(0, 1, true, "test a ... simulation: 200 seeds clean, 9 crashes (1 power losses)");
+        add(0, 201, false, "simulation: seed 207 and 2 like it: lost\nsimulation: 197 seeds clean");
+        add(1, 1, false, "replicas: seed 5: a gap\nreplicas: 100 seeds, 1 failed, Summary");
+        add(2, 1, true, "[names-1] WARN\nchaos: 3 rounds, 500 acknowledged, 0 lost; Pairs");
+        add(2, 2, false, "chaos: seed 2: round 1\nchaos: 1 rounds, 90 acknowledged, 4 lost; Pairs");
+        let expected = "\
+simulated brokers: 400 seeds; failures: 1
+  seed 207 and 2 like it: lost
+    replay: RINGMQ_SIM_SEED=207 cargo test --workspace --test sim simulation_seeds_are_clean -- --nocapture
+simulated replica sets: 100 seeds; failures: 1
+  seed 5: a gap
+    replay: RINGMQ_SIM_SEED=5 cargo test --workspace --test sim sets_of_replicas_lose_nothing -- --nocapture
+real processes: 2 seeds, 4 rounds, 590 acknowledged, 4 lost; failures: 1
+  seed 2: round 1
+    replay: RINGMQ_CHAOS_SEED=2 RINGMQ_CHAOS_ROUNDS=3 cargo test --workspace --test live pairs_of_faults_lose_nothing -- --nocapture
+";
+        assert_eq!(report(&tallies), expected);
+    }
+
+    #[test]
+    fn prove_fails_a_batch_that_panics_or_runs_no_test() {
+        for (has_passed, output) in [(false, "thread panicked"), (true, "running 0 tests")] {
+            let mut tally = Tally::default();
+            tally.add(&SUITES[1], 7, has_passed, output);
+            let [Failure { replay, .. }] = &tally.failures[..] else { panic!("{tally:?}") };
+            assert!(replay.starts_with("RINGMQ_SIM_FIRST=7 RINGMQ_SIM_SEEDS=100 cargo test"));
+        }
+    }
+}
