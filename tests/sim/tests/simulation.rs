@@ -23,6 +23,12 @@ fn number(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")))
 }
 
+/// On a full disk a hole is punched before the index of its segment can be written.
+#[test]
+fn an_index_may_list_messages_of_a_hole() {
+    run(1_798_262_682_057_917, None, false).unwrap_or_else(|found| panic!("{found}"));
+}
+
 #[test]
 fn simulation_seeds_are_clean() {
     if let Some(seed) = number("RINGMQ_SIM_SEED") {

@@ -53,6 +53,8 @@ pub(super) struct Beside {
     spares: Vec<Vec<u8>>,
     /// Holes that no sync has covered, by block.
     holes: BTreeSet<u64>,
+    /// Blocks that were ever punched.
+    pub(super) punched: BTreeSet<u64>,
     /// All blocks that were given back.
     given_back: BTreeSet<u64>,
     /// Units of which a bit is wrong.
@@ -336,6 +338,7 @@ impl Disk {
         self.put_in_view(position, &vec![0; bytes as usize]);
         let blocks = (position..position + bytes).step_by(BLOCK_BYTES);
         self.beside.holes.extend(blocks.clone());
+        self.beside.punched.extend(blocks.clone());
         self.beside.given_back.extend(blocks);
     }
 

@@ -125,7 +125,10 @@ impl Disk {
                 let at = base + u64::from(entry.place) * ringmq_core::index::PLACE_BYTES;
                 let said = ((queue.id.topic, queue.id.queue), offset);
                 let found = lie.remove(&at);
-                if found != Some(said) && !self.is_rotten(at..at + 1) {
+                // On a full disk a hole may come first, to make space for the index.
+                let block = at - at % ringmq_core::seam::BLOCK_BYTES as u64;
+                let is_in_hole = found.is_none() && self.beside.punched.contains(&block);
+                if found != Some(said) && !is_in_hole && !self.is_rotten(at..at + 1) {
                     return Err(format!("index {base} says {said:?} of {at}: there is {found:?}"));
                 }
             }
