@@ -4,7 +4,7 @@
 //! - only `Hello` is served before `Hello`;
 //! - every request that wants an answer gets one, here or from a shard.
 
-use super::access::sender_of;
+use super::access::{Refusal, sender_of};
 use super::executor::Executor;
 use super::operator;
 use super::state::BrokerState;
@@ -12,6 +12,7 @@ use crate::config::Role;
 use crate::control::wall_ms;
 use crate::net::connection::Connection;
 use crate::net::held::Held;
+use ringmq_access::Caller;
 use ringmq_core::{Greeting, Input, Now};
 use ringmq_schema::admin::ChangeRole;
 use ringmq_schema::connection::{
@@ -26,6 +27,7 @@ use ringmq_schema::limits;
 use ringmq_schema::opcode::{Opcode, Permission, Place};
 use ringmq_schema::placement::HOME_SHARD;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// Pause that a client with too many requests in flight is asked for.
 const RETRY_AFTER_MS: u32 = 10;
@@ -102,144 +104,153 @@ fn one(
         refuse(Status::HelloRequired, "the first request of a connection must be Hello");
         return Done::Refused;
     };
-    let is_open = opcode.permission() == Permission::Open;
-    if header.acts_for() != 0 && !is_open && executor.state.checks_access() {
-        match sender_of(connection, header) {
-            Ok(caller) if !header.is_one_way() => {
+    let request = Request { executor, connection, opcode, frame };
+    let serve = || {
+        request.recognize()?;
+        if let Some(shard) = request.route(own)? {
+            let caller = request.admit(bytes.len(), now)?;
+            request.hand_over(shard, caller.as_ref(), (now, waited_us), bytes);
+        }
+        Ok::<(), Refusal>(())
+    };
+    if let Err((status, message, retry_after_ms)) = serve() {
+        let more = RefusalArgs { retry_after_ms, ..RefusalArgs::default() };
+        self::refuse(executor, connection, header, status, &message, &more);
+    }
+    Done::GoOn
+}
+
+/// A request of a connection that has said `Hello`. Its steps stand in the order of their checks.
+struct Request<'a> {
+    executor: &'a Rc<Executor>,
+    connection: &'a Rc<Connection>,
+    opcode: Opcode,
+    frame: Frame<'a>,
+}
+
+impl Request<'_> {
+    /// Checks that the opcode is served, and that its sender has authenticated.
+    #[inline]
+    fn recognize(&self) -> Result<(), Refusal> {
+        let Request { executor, connection, opcode, frame: Frame { header, .. } } = *self;
+        let is_checked = executor.state.checks_access() && opcode.permission() != Permission::Open;
+        if header.acts_for() != 0 && is_checked {
+            let caller = sender_of(connection, header)?;
+            if !header.is_one_way() {
                 connection.visitor.acted.borrow_mut().insert(header.correlation.get(), caller);
             }
-            Ok(_) => {}
-            Err((status, message, _)) => return refuse(status, &message),
         }
+        if !opcode.is_served() {
+            let message = format!("{} is not served by this version", opcode.name());
+            return Err((Status::Unsupported, message, 0));
+        }
+        if is_checked { executor.recognize(connection, opcode) } else { Ok(()) }
     }
-    if !opcode.is_served() {
-        let message = format!("{} is not served by this version", opcode.name());
-        return refuse(Status::Unsupported, &message);
-    }
-    if executor.state.checks_access()
-        && !is_open
-        && let Err((status, message, retry_after_ms)) = executor.recognize(connection, opcode)
-    {
-        let more = RefusalArgs { retry_after_ms, ..RefusalArgs::default() };
-        self::refuse(executor, connection, header, status, &message, &more);
-        return Done::GoOn;
-    }
-    let shard = match opcode.place() {
-        Place::Connection if opcode == Opcode::Authenticate => {
-            if let Err((status, message, retry_after_ms)) = executor.authenticate(connection, frame)
-            {
-                let more = RefusalArgs { retry_after_ms, ..RefusalArgs::default() };
-                self::refuse(executor, connection, header, status, &message, &more);
+
+    /// Returns the shard of the request. `None`: it concerns the connection, and has been served.
+    #[inline]
+    fn route(&self, own: u16) -> Result<Option<u16>, Refusal> {
+        let Request { executor, opcode, frame: Frame { header, .. }, .. } = *self;
+        let shard = match opcode.place() {
+            // The same checks hold as for a request to a shard.
+            Place::Connection if operator::answers(opcode) => own,
+            Place::Connection => return self.serve_here().map(|()| None),
+            Place::NameServer => {
+                let message =
+                    format!("{} is served by name servers, this is a broker", opcode.name());
+                return Err((Status::Unsupported, message, 0));
             }
-            return Done::GoOn;
+            Place::Home => HOME_SHARD,
+            Place::Shard if header.shard.get() == ANY_SHARD => own,
+            Place::Shard => header.shard.get(),
+        };
+        let shards = executor.state.shards();
+        if shard >= shards {
+            let message = format!("there is no shard {shard}, this broker has {shards}");
+            return Err((Status::BadRequest, message, 0));
         }
-        Place::Connection if opcode == Opcode::ActFor => {
-            match executor.act_for(connection, &frame) {
-                Ok(()) => done(executor, connection, header),
-                Err((status, message, _)) => return refuse(status, &message),
+        Ok(Some(shard))
+    }
+
+    fn serve_here(&self) -> Result<(), Refusal> {
+        let Request { executor, connection, opcode, frame } = *self;
+        match opcode {
+            Opcode::Authenticate => executor.authenticate(connection, frame)?,
+            Opcode::ActFor => {
+                executor.act_for(connection, &frame)?;
+                done(executor, connection, frame.header);
             }
-            return Done::GoOn;
-        }
-        Place::Connection if opcode == Opcode::SealSecret => {
-            if let Err((status, message, _)) = executor.seal_secret(connection, &frame) {
-                return refuse(status, &message);
+            Opcode::SealSecret => executor.seal_secret(connection, &frame)?,
+            Opcode::ChangeRole => {
+                if executor.state.checks_access() {
+                    executor.check_caller(connection, &frame)?;
+                }
+                executor.audit_request(connection, opcode, &frame);
+                change_role(executor, connection, frame);
             }
-            return Done::GoOn;
+            _ => ping(executor, connection, frame),
         }
-        Place::Connection if opcode == Opcode::ChangeRole => {
-            if executor.state.checks_access()
-                && let Err((status, message, _)) = executor.check_caller(connection, &frame)
-            {
-                return refuse(status, &message);
+        Ok(())
+    }
+
+    /// Checks the limits of the broker, the connection and the user. Returns the caller, if access is
+    /// checked.
+    #[inline]
+    fn admit(&self, bytes: usize, now: Now) -> Result<Option<Arc<Caller>>, Refusal> {
+        let Request { executor, connection, opcode, frame } = *self;
+        let header = frame.header;
+        // A master that stops waits until its slaves have everything.
+        let is_for_slaves = matches!(opcode, Opcode::ReplicateFetch | Opcode::ReplicateEpochs);
+        if executor.state.is_stopping() && !is_for_slaves {
+            return Err((Status::NotReady, "the broker is stopping".to_owned(), 0));
+        }
+        if connection.output_is_full(&executor.settings()) && !header.is_one_way() {
+            // These requests were read before the last answers were made: one `recv` may bring
+            // thousands.
+            let message = "this connection is not reading its responses: the limit of unsent bytes is reached";
+            return Err((Status::TooManyInFlight, message.to_owned(), RETRY_AFTER_MS));
+        }
+        let most = executor.settings().max_in_flight;
+        if connection.in_flight() >= most {
+            let message =
+                format!("this connection has {most} requests in flight; that is the limit");
+            return Err((Status::TooManyInFlight, message, RETRY_AFTER_MS));
+        }
+        if !executor.state.checks_access() {
+            return Ok(None);
+        }
+        let caller = sender_of(connection, header)?;
+        if !caller.is_server() {
+            let log = |(_, message, _): &Refusal| {
+                tracing::debug!(user = &*caller.user, "refused: {message}")
+            };
+            executor.check_knows_users().inspect_err(log)?;
+        }
+        executor.check_quota((connection, &caller.user), (opcode, header), bytes, now.mono_us)?;
+        if operator::answers(opcode) {
+            executor.check_caller(connection, &frame)?;
+        }
+        Ok(Some(caller))
+    }
+
+    /// Gives the request to its shard, or to the part of the executor that serves operators.
+    #[inline]
+    fn hand_over(&self, shard: u16, caller: Option<&Arc<Caller>>, time: (Now, u64), bytes: &[u8]) {
+        let Request { executor, connection, opcode, frame } = *self;
+        if !frame.header.is_one_way() {
+            connection.requested(opcode, frame.header.correlation.get(), bytes.len());
+            if matches!(opcode.place(), Place::Home | Place::Connection) {
+                executor.audit_request(connection, opcode, &frame);
             }
-            executor.audit_request(connection, opcode, &frame);
-            return change_role(executor, connection, frame);
         }
-        // The same checks hold as for a request to a shard.
-        Place::Connection if operator::answers(opcode) => own,
-        Place::Connection => {
-            ping(executor, connection, frame);
-            return Done::GoOn;
+        if operator::answers(opcode) {
+            return operator::begin(executor, connection, frame);
         }
-        Place::NameServer => {
-            let message = format!("{} is served by name servers, this is a broker", opcode.name());
-            return refuse(Status::Unsupported, &message);
+        if executor.slot_of(shard).is_none() {
+            connection.reached_out.set(true);
         }
-        Place::Home => HOME_SHARD,
-        Place::Shard if header.shard.get() == ANY_SHARD => own,
-        Place::Shard => header.shard.get(),
-    };
-    if shard >= executor.state.shards() {
-        let message =
-            format!("there is no shard {shard}, this broker has {}", executor.state.shards());
-        return refuse(Status::BadRequest, &message);
+        executor.request(time, shard, (connection.id, caller), frame, bytes);
     }
-    // A master that stops waits until its slaves have everything.
-    let is_for_slaves = matches!(opcode, Opcode::ReplicateFetch | Opcode::ReplicateEpochs);
-    if executor.state.is_stopping() && !is_for_slaves {
-        return refuse(Status::NotReady, "the broker is stopping");
-    }
-    if connection.output_is_full(&executor.settings()) && !header.is_one_way() {
-        // These requests were read before the last answers were made: one `recv` may bring
-        // thousands.
-        let message =
-            "this connection is not reading its responses: the limit of unsent bytes is reached";
-        let more = RefusalArgs { retry_after_ms: RETRY_AFTER_MS, ..RefusalArgs::default() };
-        self::refuse(executor, connection, header, Status::TooManyInFlight, message, &more);
-        return Done::GoOn;
-    }
-    let most = executor.settings().max_in_flight;
-    if connection.in_flight() >= most {
-        let message = format!("this connection has {most} requests in flight; that is the limit");
-        let more = RefusalArgs { retry_after_ms: RETRY_AFTER_MS, ..RefusalArgs::default() };
-        self::refuse(executor, connection, header, Status::TooManyInFlight, &message, &more);
-        return Done::GoOn;
-    }
-    let caller = match executor.state.checks_access().then(|| sender_of(connection, header)) {
-        Some(Err((status, message, _))) => return refuse(status, &message),
-        caller => caller.and_then(Result::ok),
-    };
-    if let Some(caller) = caller.as_ref().filter(|caller| !caller.is_server())
-        && let Err((status, message, retry_after_ms)) = executor.check_knows_users()
-    {
-        tracing::debug!(user = &*caller.user, "refused: {message}");
-        let more = RefusalArgs { retry_after_ms, ..RefusalArgs::default() };
-        self::refuse(executor, connection, header, status, &message, &more);
-        return Done::GoOn;
-    }
-    if let Some(caller) = &caller
-        && let Err((status, message, retry_after_ms)) = executor.check_quota(
-            (connection, &caller.user),
-            (opcode, header),
-            bytes.len(),
-            now.mono_us,
-        )
-    {
-        let more = RefusalArgs { retry_after_ms, ..RefusalArgs::default() };
-        self::refuse(executor, connection, header, status, &message, &more);
-        return Done::GoOn;
-    }
-    if operator::answers(opcode)
-        && executor.state.checks_access()
-        && let Err((status, message, _)) = executor.check_caller(connection, &frame)
-    {
-        return refuse(status, &message);
-    }
-    if !header.is_one_way() {
-        connection.requested(opcode, header.correlation.get(), bytes.len());
-        if matches!(opcode.place(), Place::Home | Place::Connection) {
-            executor.audit_request(connection, opcode, &frame);
-        }
-    }
-    if operator::answers(opcode) {
-        operator::begin(executor, connection, frame);
-        return Done::GoOn;
-    }
-    if executor.slot_of(shard).is_none() {
-        connection.reached_out.set(true);
-    }
-    executor.request((now, waited_us), shard, (connection.id, caller.as_ref()), frame, bytes);
-    Done::GoOn
 }
 
 fn hello(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>) -> Done {
@@ -355,11 +366,10 @@ fn answer_hello(
 }
 
 /// The broker starts again in another role when the answer is sent.
-fn change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>) -> Done {
+fn change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>) {
     let (header, state) = (frame.header, &executor.state);
     let refuse = |status: Status, message: &str| {
         refuse(executor, connection, header, status, message, &RefusalArgs::default());
-        Done::GoOn
     };
     let Ok(request) = frame::read_table::<ChangeRole<'_>>(frame.table) else {
         return refuse(Status::BadRequest, "malformed ChangeRole request");
@@ -414,7 +424,6 @@ fn change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Fram
         }
     }
     done(executor, connection, header);
-    Done::GoOn
 }
 
 /// Answers that a request was carried out.
