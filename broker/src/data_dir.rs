@@ -1,7 +1,7 @@
 //! The data directory: who it belongs to, and that only one broker uses it.
 //!
 //! ```text
-//! DIR/ringmq.toml             format, identity, number of shards, identity of each log; made once
+//! DIR/ringmq.toml             format, identity, number of shards, identity of each log
 //! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
 //! DIR/lock                    held locked for the life of the process
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
@@ -10,19 +10,20 @@
 //!
 //! Invariants:
 //! - nothing is read or written before the lock is held;
-//! - `ringmq.toml` appears whole and durable, or not at all, and never changes; the directory's own
-//!   name is durable before.
+//! - `ringmq.toml` appears whole and durable, or not at all; the directory's own name is durable
+//!   before;
+//! - only its format changes, upwards and when the log needs it ([`Format`]).
 
 use crate::disk::presence::{is_gone, leads_to};
 use anyhow::{Context, bail};
-use ringmq_core::DiskError;
+use ringmq_core::{DiskError, Format};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
-/// Version of all files in the directory that this program writes.
-const FORMAT: u32 = 1;
 const IDENTITY: &str = "ringmq.toml";
 const LOCK: &str = "lock";
 
@@ -31,6 +32,10 @@ const LOCK: &str = "lock";
 #[serde(deny_unknown_fields)]
 struct Identity {
     format: u32,
+    /// For the error of a release that does not know the format. Format 1 has none, because its
+    /// releases refuse unknown keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    oldest_release: Option<String>,
     cluster: String,
     broker: String,
     broker_id: u32,
@@ -44,6 +49,8 @@ struct Identity {
 pub(crate) struct DataDir {
     path: PathBuf,
     identity: Identity,
+    /// Locked while it is raised.
+    format: Mutex<Format>,
     log_ids: Vec<u64>,
     lock: File,
 }
@@ -91,7 +98,8 @@ impl DataDir {
         };
         check(&identity, owner, wanted, path)?;
         let log_ids = log_ids(&identity, &file)?;
-        let dir = DataDir { path: path.to_owned(), identity, log_ids, lock };
+        let format = Mutex::new(Format(identity.format).max(Format::FIRST));
+        let dir = DataDir { path: path.to_owned(), identity, format, log_ids, lock };
         for shard in 0..dir.shards() {
             let path = dir.shard_path(shard);
             fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -108,6 +116,27 @@ impl DataDir {
     /// Returns the number of shards, fixed when the directory was made.
     pub(crate) fn shards(&self) -> u16 {
         self.identity.shards
+    }
+
+    /// Returns the format that the directory names.
+    pub(crate) fn format(&self) -> Format {
+        *self.format.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records durably that the directory has at least this format.
+    pub(crate) fn raise_format(&self, format: Format) -> anyhow::Result<()> {
+        let mut present = self.format.lock().unwrap_or_else(PoisonError::into_inner);
+        if format > *present {
+            let release = format.oldest_release();
+            let oldest_release = Some(release.to_owned());
+            let identity = Identity { format: format.0, oldest_release, ..self.identity.clone() };
+            // A shorter retention must be stored on a full disk too.
+            store(&self.path, &identity)
+                .or_else(|error| overwrite_format(&self.path, format).map_err(|_| error))?;
+            *present = format;
+            tracing::info!(format = format.0, "the data directory needs RingMQ {release} or later");
+        }
+        Ok(())
     }
 
     /// Returns the identity of a shard's log.
@@ -169,10 +198,14 @@ fn parse(text: &str, file: &Path) -> anyhow::Result<Identity> {
     let table: toml::Table =
         toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))?;
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
-    if format > i64::from(FORMAT) {
+    if format > i64::from(Format::NEWEST.0) {
+        let release = table.get("oldest_release").and_then(toml::Value::as_str);
         bail!(
-            "{} has format {format}, but this version only reads {FORMAT}: start the newer version that made it",
-            file.display()
+            "{} was written by a newer version of RingMQ: it has format {format}, and this version \
+             reads formats up to {}. Keep the data directory as it is, and start {}",
+            file.display(),
+            Format::NEWEST.0,
+            release.map_or("the newer version".to_owned(), |oldest| format!("{oldest} or later")),
         );
     }
     toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))
@@ -190,14 +223,21 @@ fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity>
     sync_names_above(path)?;
     let log_ids = logs.iter().map(|id| format!("{id:016x}")).collect();
     let identity = Identity {
-        format: FORMAT,
+        format: Format::FIRST.0,
+        oldest_release: None,
         cluster: owner.cluster.to_owned(),
         broker: owner.broker.to_owned(),
         broker_id: owner.broker_id,
         shards: logs.len() as u16,
         log_ids,
     };
-    let text = toml::to_string(&identity).context("cannot write the broker's identity as TOML")?;
+    store(path, &identity)?;
+    Ok(identity)
+}
+
+/// Writes `ringmq.toml` so that a crash leaves the old one or the new one.
+fn store(path: &Path, identity: &Identity) -> anyhow::Result<()> {
+    let text = toml::to_string(identity).context("cannot write the broker's identity as TOML")?;
     let (new, file) = (path.join("ringmq.toml.new"), path.join(IDENTITY));
     let write = || -> std::io::Result<()> {
         let mut out = File::create(&new)?;
@@ -206,8 +246,19 @@ fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity>
         fs::rename(&new, &file)
     };
     write().with_context(|| format!("cannot write {}", file.display()))?;
-    sync_directory(path)?;
-    Ok(identity)
+    sync_directory(path)
+}
+
+/// Changes the one digit of the format in place, which needs no free space and cannot be torn.
+fn overwrite_format(path: &Path, format: Format) -> anyhow::Result<()> {
+    const KEY: &str = "format = ";
+    const _: () = assert!(Format::NEWEST.0 <= 9);
+    let file = path.join(IDENTITY);
+    anyhow::ensure!(fs::read_to_string(&file)?.starts_with(KEY), "it was edited");
+    let out = OpenOptions::new().write(true).open(&file)?;
+    out.write_all_at(format.0.to_string().as_bytes(), KEY.len() as u64)?;
+    out.sync_all()?;
+    sync_directory(path)
 }
 
 fn first_shard_folder(path: &Path) -> anyhow::Result<Option<String>> {
@@ -314,6 +365,21 @@ mod tests {
         let again = DataDir::open(dir.path(), OWNER, 8, None).unwrap();
         assert_eq!(again.shards(), 3);
         assert_eq!((0..3).map(|shard| again.log_id(shard)).collect::<Vec<_>>(), ids);
+    }
+
+    #[test]
+    fn the_format_only_rises_also_if_no_new_file_can_be_made() {
+        for is_full in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let first = DataDir::open(dir.path(), OWNER, 1, None).unwrap();
+            if is_full {
+                fs::create_dir(dir.path().join("ringmq.toml.new")).unwrap();
+            }
+            first.raise_format(Format::OF_0_3).unwrap();
+            first.raise_format(Format::FIRST).unwrap();
+            drop(first);
+            assert_eq!(DataDir::open(dir.path(), OWNER, 1, None).unwrap().format(), Format::OF_0_3);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Settings, limits and figures of a shard.
 
+use crate::format::Format;
 use crate::left::Left;
 
 /// How durable a message is when it is acknowledged.
@@ -104,6 +105,8 @@ pub struct ShardConfig {
     pub shards: u16,
     /// Identity of this shard's log: random, made with the data directory.
     pub log_id: u64,
+    /// Format of the data directory when the shard is opened.
+    pub format: Format,
     /// Name of the broker.
     pub broker: String,
     /// Flush mode of topics and messages that do not set one.
@@ -305,6 +308,7 @@ impl ShardConfig {
             shard,
             shards,
             log_id,
+            format: Format::FIRST,
             broker: "broker-a".to_owned(),
             flush: FlushMode::Sync,
             segment_bytes: 256 << 20,

@@ -27,6 +27,7 @@ pub mod elect;
 mod fetch;
 mod filter;
 mod follow;
+mod format;
 mod groups;
 pub mod hole;
 pub mod index;
@@ -63,6 +64,7 @@ mod users;
 
 pub use config::{Figures, FlushMode, Host, LATENESS_BOUNDS_MS, Replication, ShardConfig};
 pub use follow::Follower;
+pub use format::Format;
 pub use left::Left;
 pub use log::error::OpenError;
 pub use replica::Replica;

@@ -1,5 +1,6 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
+use crate::format::Format;
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
 use std::sync::Arc;
@@ -156,6 +157,14 @@ pub enum Change {
         /// `None`: it is deleted.
         user: Option<Arc<User>>,
     },
+}
+
+impl Change {
+    /// The format that a data directory needs to hold this change. Whatever the last release cannot
+    /// read has an arm here.
+    pub fn format(&self) -> Format {
+        Format::FIRST
+    }
 }
 
 /// One change of the registry of topics and groups. Versions count up from 1 without a gap.

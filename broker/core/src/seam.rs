@@ -21,6 +21,7 @@
 //!   latest, and at least once a second.
 
 use crate::config::{InSync, ShardConfig};
+use crate::format::Format;
 use crate::index::{Indexed, SegmentRows};
 use crate::left::Left;
 use crate::peer::{Member, PeerMessage};
@@ -336,6 +337,9 @@ pub enum Action<B> {
         /// Whether it must have reached the medium before `Written` is reported.
         durable: bool,
     },
+    /// Record durably that the data directory has at least this format, before any later action
+    /// begins. There is no answer. If it fails, every later write must fail.
+    RaiseFormat(Format),
     /// Make durable what was written between these positions before this action.
     Sync {
         /// Number for `Synced`.

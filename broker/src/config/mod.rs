@@ -606,6 +606,7 @@ impl BrokerConfig {
             shard,
             shards,
             log_id,
+            format: ringmq_core::Format::FIRST,
             broker: self.broker.clone(),
             flush: self.flush,
             segment_bytes: self.segment_bytes.0,

@@ -299,7 +299,11 @@ async fn ids(
     let (mut ids, mut is_set) = (Vec::new(), false);
     for shard in 0..shards {
         let answer = peer.ask_shard(Opcode::ReplicateEpochs, shard, |fbb| {
-            let args = ReplicateEpochsArgs { replica: config.broker_id, ..Default::default() };
+            let args = ReplicateEpochsArgs {
+                replica: config.broker_id,
+                format: ringmq_core::Format::NEWEST.0,
+                ..Default::default()
+            };
             ReplicateEpochs::create(fbb, &args)
         });
         let answer = answer.await?;

@@ -11,7 +11,7 @@ use crate::disk::memory::LogBlock;
 use crate::disk::names::failed;
 use crate::disk::recovery::write_replica_page;
 use ringmq_core::index::SegmentRows;
-use ringmq_core::{BLOCK_BYTES, Block, ConnectionId, DiskError, Input, Slice};
+use ringmq_core::{BLOCK_BYTES, Block, ConnectionId, DiskError, Format, Input, Slice};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,6 +27,14 @@ impl Executor {
         block: Rc<LogBlock>,
         durable: bool,
     ) {
+        if let Some(error) = self.slots[at].format_failure.get() {
+            let (executor, result) = (Rc::clone(self), Err(error.clone()));
+            return self.tasks.spawn(async move {
+                // The shard's actions are still being carried out.
+                executor.runtime.sleep(Duration::from_millis(1)).await;
+                executor.complete(at, Input::Written { write, result });
+            });
+        }
         self.slots[at].disk.announce(position, block.bytes().len(), durable);
         let executor = Rc::clone(self);
         let begun = Instant::now();
@@ -42,6 +50,15 @@ impl Executor {
             }
             executor.ended(at, ticket, Input::Written { write, result });
         });
+    }
+
+    /// Blocks the executor, so that no write overtakes it. That happens once for each format in the
+    /// life of a directory.
+    pub(super) fn raise_format(&self, at: usize, format: Format) {
+        if let Err(error) = self.state.data.raise_format(format) {
+            let operation = "recording the format of the data directory".to_owned();
+            let _ = self.slots[at].format_failure.set(failed(operation, format!("{error:#}")));
+        }
     }
 
     pub(super) fn sync(self: &Rc<Self>, at: usize, sync: u64, from: u64, to: u64) {

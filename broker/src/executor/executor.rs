@@ -22,10 +22,10 @@ use crate::sys::runtime::{Runtime, Tasks};
 use ringmq_access::Caller;
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::replicate::view::View;
-use ringmq_core::{Action, ConnectionId, Input, Now, Outbox, Replica, Slice};
+use ringmq_core::{Action, ConnectionId, DiskError, Input, Now, Outbox, Replica, Slice};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame::Frame;
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -65,6 +65,8 @@ pub(crate) struct Slot {
     /// Queues that are reported as shorter than consumers had read.
     pub(crate) queues_set_back: Cell<u64>,
     pub(crate) has_stopped: Cell<bool>,
+    /// Why the directory does not name the format that the log needs. Then nothing is written.
+    pub(super) format_failure: OnceCell<DiskError>,
     /// [`Replica::news`] when the control plane was shown the shard last.
     news: Cell<u64>,
 }
@@ -91,6 +93,7 @@ impl Slot {
             lacks_segments: Cell::new(false),
             lacks_holes: Cell::new(false),
             has_stopped: Cell::new(false),
+            format_failure: OnceCell::new(),
             news: Cell::new(0),
         }
     }
@@ -282,6 +285,7 @@ impl Executor {
                 Action::Write { write, position, block, durable } => {
                     self.write(at, write, position, block, durable);
                 }
+                Action::RaiseFormat(format) => self.raise_format(at, format),
                 Action::Sync { sync, from, to } => self.sync(at, sync, from, to),
                 Action::MakeSegment { base, bytes } => self.make_segment(at, base, bytes),
                 Action::Read { read, position, bytes } => self.read(at, read, position, bytes),

@@ -202,6 +202,166 @@ impl<'a> Epoch {
 
 }
 
+/// The broker settings that delete messages. The highest number means unlimited.
+// struct Retention, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct Retention(pub [u8; 24]);
+impl Default for Retention { 
+  fn default() -> Self { 
+    Self([0; 24])
+  }
+}
+impl ::core::fmt::Debug for Retention {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("Retention")
+      .field("time_ms", &self.time_ms())
+      .field("bytes", &self.bytes())
+      .field("tombstones_ms", &self.tombstones_ms())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Retention {}
+impl<'a> ::flatbuffers::Follow<'a> for Retention {
+  type Inner = &'a Retention;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a Retention>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a Retention {
+  type Inner = &'a Retention;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<Retention>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for Retention {
+    type Output = Retention;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const Retention as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Retention {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> Retention {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    time_ms: u64,
+    bytes: u64,
+    tombstones_ms: u64,
+  ) -> Self {
+    let mut s = Self([0; 24]);
+    s.set_time_ms(time_ms);
+    s.set_bytes(bytes);
+    s.set_tombstones_ms(tombstones_ms);
+    s
+  }
+
+  pub fn time_ms(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_time_ms(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn bytes(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_bytes(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn tombstones_ms(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[16..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_tombstones_ms(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[16..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 pub enum ReplicateEpochsOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -225,6 +385,9 @@ impl<'a> ReplicateEpochs<'a> {
   pub const VT_EPOCHS: ::flatbuffers::VOffsetT = 10;
   pub const VT_END: ::flatbuffers::VOffsetT = 12;
   pub const VT_ADDRESS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_FORMAT: ::flatbuffers::VOffsetT = 16;
+  pub const VT_RETENTION: ::flatbuffers::VOffsetT = 18;
+  pub const VT_OVERRIDES: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -239,6 +402,9 @@ impl<'a> ReplicateEpochs<'a> {
     builder.add_end(args.end);
     builder.add_replica_id(args.replica_id);
     builder.add_log_id(args.log_id);
+    builder.add_overrides(args.overrides);
+    if let Some(x) = args.retention { builder.add_retention(x); }
+    builder.add_format(args.format);
     if let Some(x) = args.address { builder.add_address(x); }
     if let Some(x) = args.epochs { builder.add_epochs(x); }
     builder.add_replica(args.replica);
@@ -293,6 +459,30 @@ impl<'a> ReplicateEpochs<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ReplicateEpochs::VT_ADDRESS, None)}
   }
+  /// The newest format of a data directory that it reads; 0: format 1.
+  #[inline]
+  pub fn format(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ReplicateEpochs::VT_FORMAT, Some(0)).unwrap()}
+  }
+  /// What its own configuration retains. Missing before 0.3.0.
+  #[inline]
+  pub fn retention(&self) -> Option<&'a Retention> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<Retention>(ReplicateEpochs::VT_RETENTION, None)}
+  }
+  /// Checksum of the overrides that `ChangeConfig` made and that it has.
+  #[inline]
+  pub fn overrides(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ReplicateEpochs::VT_OVERRIDES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateEpochs<'_> {
@@ -307,6 +497,9 @@ impl ::flatbuffers::Verifiable for ReplicateEpochs<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Epoch>>>("epochs", Self::VT_EPOCHS, false)?
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("address", Self::VT_ADDRESS, false)?
+     .visit_field::<u32>("format", Self::VT_FORMAT, false)?
+     .visit_field::<Retention>("retention", Self::VT_RETENTION, false)?
+     .visit_field::<u32>("overrides", Self::VT_OVERRIDES, false)?
      .finish();
     Ok(())
   }
@@ -318,6 +511,9 @@ pub struct ReplicateEpochsArgs<'a> {
     pub epochs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Epoch>>>,
     pub end: u64,
     pub address: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub format: u32,
+    pub retention: Option<&'a Retention>,
+    pub overrides: u32,
 }
 impl<'a> Default for ReplicateEpochsArgs<'a> {
   #[inline]
@@ -329,6 +525,9 @@ impl<'a> Default for ReplicateEpochsArgs<'a> {
       epochs: None,
       end: 0,
       address: None,
+      format: 0,
+      retention: None,
+      overrides: 0,
     }
   }
 }
@@ -363,6 +562,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateEpochsBuilder<'a, 'b
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ReplicateEpochs::VT_ADDRESS, address);
   }
   #[inline]
+  pub fn add_format(&mut self, format: u32) {
+    self.fbb_.push_slot::<u32>(ReplicateEpochs::VT_FORMAT, format, 0);
+  }
+  #[inline]
+  pub fn add_retention(&mut self, retention: &Retention) {
+    self.fbb_.push_slot_always::<&Retention>(ReplicateEpochs::VT_RETENTION, retention);
+  }
+  #[inline]
+  pub fn add_overrides(&mut self, overrides: u32) {
+    self.fbb_.push_slot::<u32>(ReplicateEpochs::VT_OVERRIDES, overrides, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateEpochsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateEpochsBuilder {
@@ -386,6 +597,9 @@ impl ::core::fmt::Debug for ReplicateEpochs<'_> {
       ds.field("epochs", &self.epochs());
       ds.field("end", &self.end());
       ds.field("address", &self.address());
+      ds.field("format", &self.format());
+      ds.field("retention", &self.retention());
+      ds.field("overrides", &self.overrides());
       ds.finish()
   }
 }
@@ -735,6 +949,8 @@ impl<'a> ReplicateFetchAnswer<'a> {
   pub const VT_END: ::flatbuffers::VOffsetT = 14;
   pub const VT_WATERMARK: ::flatbuffers::VOffsetT = 16;
   pub const VT_SENT_US: ::flatbuffers::VOffsetT = 18;
+  pub const VT_FORMAT: ::flatbuffers::VOffsetT = 20;
+  pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -743,7 +959,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args ReplicateFetchAnswerArgs
+    args: &'args ReplicateFetchAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ReplicateFetchAnswer<'bldr>> {
     let mut builder = ReplicateFetchAnswerBuilder::new(_fbb);
     builder.add_sent_us(args.sent_us);
@@ -754,6 +970,8 @@ impl<'a> ReplicateFetchAnswer<'a> {
     builder.add_segment_bytes(args.segment_bytes);
     builder.add_segment(args.segment);
     builder.add_position(args.position);
+    if let Some(x) = args.settings { builder.add_settings(x); }
+    builder.add_format(args.format);
     builder.finish()
   }
 
@@ -821,6 +1039,23 @@ impl<'a> ReplicateFetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(ReplicateFetchAnswer::VT_SENT_US, Some(0)).unwrap()}
   }
+  /// Not 0: from this run on the log has this format. The slave records that before it writes the run.
+  #[inline]
+  pub fn format(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ReplicateFetchAnswer::VT_FORMAT, Some(0)).unwrap()}
+  }
+  /// The settings of the replica set as their record has them: in the home shard's first answer, and
+  /// after each change.
+  #[inline]
+  pub fn settings(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(ReplicateFetchAnswer::VT_SETTINGS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
@@ -837,11 +1072,13 @@ impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<u64>("watermark", Self::VT_WATERMARK, false)?
      .visit_field::<u64>("sent_us", Self::VT_SENT_US, false)?
+     .visit_field::<u32>("format", Self::VT_FORMAT, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("settings", Self::VT_SETTINGS, false)?
      .finish();
     Ok(())
   }
 }
-pub struct ReplicateFetchAnswerArgs {
+pub struct ReplicateFetchAnswerArgs<'a> {
     pub position: u64,
     pub segment: u64,
     pub segment_bytes: u64,
@@ -850,8 +1087,10 @@ pub struct ReplicateFetchAnswerArgs {
     pub end: u64,
     pub watermark: u64,
     pub sent_us: u64,
+    pub format: u32,
+    pub settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
-impl<'a> Default for ReplicateFetchAnswerArgs {
+impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
   #[inline]
   fn default() -> Self {
     ReplicateFetchAnswerArgs {
@@ -863,6 +1102,8 @@ impl<'a> Default for ReplicateFetchAnswerArgs {
       end: 0,
       watermark: 0,
       sent_us: 0,
+      format: 0,
+      settings: None,
     }
   }
 }
@@ -905,6 +1146,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchAnswerBuilder<'
     self.fbb_.push_slot::<u64>(ReplicateFetchAnswer::VT_SENT_US, sent_us, 0);
   }
   #[inline]
+  pub fn add_format(&mut self, format: u32) {
+    self.fbb_.push_slot::<u32>(ReplicateFetchAnswer::VT_FORMAT, format, 0);
+  }
+  #[inline]
+  pub fn add_settings(&mut self, settings: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ReplicateFetchAnswer::VT_SETTINGS, settings);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateFetchAnswerBuilder {
@@ -930,6 +1179,8 @@ impl ::core::fmt::Debug for ReplicateFetchAnswer<'_> {
       ds.field("end", &self.end());
       ds.field("watermark", &self.watermark());
       ds.field("sent_us", &self.sent_us());
+      ds.field("format", &self.format());
+      ds.field("settings", &self.settings());
       ds.finish()
   }
 }

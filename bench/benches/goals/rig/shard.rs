@@ -209,6 +209,7 @@ impl LoneShard {
                     | Action::Peer { .. }
                     | Action::Topic(_)
                     | Action::User(_)
+                    | Action::RaiseFormat(_)
                     | Action::WatchRoute { .. }
                     | Action::MemberLeft { .. }
                     | Action::WritePage { .. }

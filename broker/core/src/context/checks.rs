@@ -1,6 +1,7 @@
 //! Checks that are common to many requests.
 
 use crate::context::Context;
+use crate::format::Format;
 use crate::log::room::Need;
 use crate::peer::QueueId;
 use crate::request::{Handled, Refuse, refuse};
@@ -50,6 +51,19 @@ impl<M: Memory> Context<M> {
             return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::DiskFull, text) });
         }
         Ok(())
+    }
+
+    /// Refuses a change that needs this format while a connected slave cannot read it.
+    pub(crate) fn check_format(&self, needed: Format) -> Handled {
+        let Some((_, replica)) = self.oldest_slave.filter(|(reads, _)| *reads < needed) else {
+            return Ok(());
+        };
+        let (broker, release) = (&self.config.broker, needed.oldest_release());
+        let text = format!(
+            "this needs RingMQ {release} on every replica of {broker}, and slave {replica} runs an \
+             older version: upgrade it first. Nothing was changed"
+        );
+        Err(refuse(Status::Unsupported, text))
     }
 
     /// Refuses messages of this many bytes when they cannot be taken.

@@ -18,6 +18,7 @@ use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
 use crate::context::waiting::Waiting;
 use crate::filter::Programs;
+use crate::format::Format;
 use crate::index::{Entry, PageCache};
 use crate::left::Departures;
 use crate::log::Log;
@@ -65,6 +66,10 @@ pub(crate) struct Context<M: Memory> {
     /// A consumer waits until the log is durable up to this position.
     pub(crate) sync_wanted: u64,
     pub(crate) stopping: bool,
+    /// The format that the log needs.
+    pub(crate) format: Format,
+    /// The connected slave that reads the fewest formats: the newest of them, and its number.
+    pub(crate) oldest_slave: Option<(Format, u32)>,
     /// Slaves have yet to copy the log from here on.
     pub(crate) slaves_from: u64,
     /// Base of the segment that gets a hole as soon as all members have the hole's record.

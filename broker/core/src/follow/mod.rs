@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `open` | finds the end of the log, or cuts it first |
 //! | `talk` | asks the master, and decides where to continue |
+//! | `news` | takes the format of the log and the settings of the replica set |
 //! | `take` | checks units and hands them to the device |
 //! | `pass` | hands units on to the tables, once all replicas have them |
 //! | `serve` | answers requests |
@@ -20,6 +21,7 @@
 //! - nothing is cut off before the replica page says so durably. After a crash, the next start
 //!   continues to cut.
 
+mod news;
 mod open;
 mod pass;
 mod promise;

@@ -1,6 +1,7 @@
 //! Takes write units from the master, and writes them.
 
 use crate::follow::{Follower, RETRY_US};
+use crate::format::NEWER;
 use crate::log::{Segment, check_unit, is_of};
 use crate::replicate::page::Task;
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
@@ -242,6 +243,9 @@ impl<M: Memory> Follower<M> {
             }
             is_full = match check_unit(unit, true) {
                 Ok(is_last) => is_last,
+                Err(NEWER) => {
+                    return Err(format!("the unit at {position} cannot be read: {NEWER}"));
+                }
                 Err(what) => return wrong(what),
             };
             epoch = header.epoch.get();

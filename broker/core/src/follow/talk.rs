@@ -1,6 +1,7 @@
 //! What a slave asks its master, and what it does with the answers.
 
 use crate::follow::{Follower, Heard, Link};
+use crate::format::Format;
 use crate::replicate::epochs::Epochs;
 use crate::replicate::page::Task;
 use crate::seam::{Action, Memory, Outbox};
@@ -48,7 +49,16 @@ impl<M: Memory> Follower<M> {
         self.request(Opcode::ReplicateEpochs, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let address = Some(fbb.create_string(&address));
-            let args = ReplicateEpochsArgs { log_id, replica, replica_id, epochs, end, address };
+            let args = ReplicateEpochsArgs {
+                log_id,
+                replica,
+                replica_id,
+                epochs,
+                end,
+                address,
+                format: Format::NEWEST.0,
+                ..Default::default()
+            };
             ReplicateEpochs::create(fbb, &args)
         });
     }
@@ -151,6 +161,7 @@ impl<M: Memory> Follower<M> {
     fn copy(&mut self, frame: &Frame<'_>, out: &mut Outbox<M::Block>) -> Result<(), String> {
         let answer = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
+        self.hear_news(&answer, out)?;
         self.take(&answer, frame.run, out)?;
         // A new master does not know it yet.
         let (end, watermark) = (answer.end(), answer.watermark().max(self.heard.watermark));

@@ -20,10 +20,19 @@ pub enum OpenError {
         /// What differs.
         what: String,
     },
+    /// A record with correct checksums, of a kind or layout that this version does not know.
+    #[error(
+        "the record at position {position} was written by a newer version of RingMQ. Nothing was \
+         changed; keep the data directory as it is, and start the newer version"
+    )]
+    Newer {
+        /// Position of the record, or of its write unit.
+        position: u64,
+    },
     /// A record with correct checksums but impossible contents.
     #[error(
-        "the record at position {position} is intact, but {what}. Nothing was changed; please \
-         report this, and move the data directory aside to start empty"
+        "the record at position {position} is intact, but {what}. Nothing was changed; keep \
+         the data directory, which may be the last copy of its messages, and please report this"
     )]
     Impossible {
         /// Position of the record.
@@ -43,8 +52,8 @@ pub enum OpenError {
     /// The log begins after position 0, and no unit names a whole snapshot.
     #[error(
         "the log begins at position {start}, and the snapshot of the earlier state is corrupt or \
-         missing. Nothing was changed; restore the newest segments from a backup, or move the data \
-         directory aside to start empty"
+         missing. Nothing was changed; keep the data directory, which may be the last copy of its \
+         messages, and restore the newest segments from another replica or a backup"
     )]
     NoSnapshot {
         /// First position of the log.

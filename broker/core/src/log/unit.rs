@@ -4,9 +4,10 @@
 //! records, then padding up to whole blocks. So the next unit begins in a new block, and an
 //! acknowledged byte is never written again.
 
+use crate::format::NEWER;
 use crate::log::Touched;
 use crate::seam::{BLOCK_BYTES, Block, Memory};
-use ringmq_schema::record::{self, Kind, RecordError, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{self, Kind, RecordError, RecordHeader, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::rc::Rc;
 
@@ -129,7 +130,9 @@ pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static s
     let (position, epoch) = (header.position.get(), header.epoch);
     let (mut at, mut seal) = (UNIT_HEADER_BYTES, false);
     while at < unit.len() {
-        let (next, found) = record::read_one(unit, at).map_err(|error| reason(&error))?;
+        let (next, found) = record::read_one(unit, at).map_err(|error| {
+            if is_newer(&unit[at..], position + at as u64) { NEWER } else { reason(&error) }
+        })?;
         match found {
             Some(found) => {
                 found.check_header().map_err(|error| reason(&error))?;
@@ -152,6 +155,17 @@ pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static s
         at = next;
     }
     Ok(seal)
+}
+
+/// Whether an intact record begins here whose kind or version is unknown.
+#[cold]
+fn is_newer(bytes: &[u8], position: u64) -> bool {
+    RecordHeader::ref_from_prefix(bytes).is_ok_and(|(header, _)| {
+        let prefix = header.prefix;
+        (Kind::from_code(prefix.kind).is_none() || prefix.version > record::VERSION)
+            && header.header_checksum.get() == header.computed_checksum()
+            && header.position.get() == position
+    })
 }
 
 fn reason(error: &RecordError) -> &'static str {

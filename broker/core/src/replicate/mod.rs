@@ -16,6 +16,7 @@
 pub(crate) mod cut;
 pub mod epochs;
 pub mod members;
+mod news;
 mod own_page;
 pub mod page;
 pub(crate) mod ranges;
@@ -26,8 +27,10 @@ pub mod view;
 use crate::config::{InSync, Replication, ShardConfig};
 use crate::context::Context;
 use crate::context::checks::lacks_disk;
+use crate::format::Format;
 use crate::replicate::epochs::{Epoch, Epochs};
 use crate::replicate::members::Members;
+use crate::replicate::news::too_old;
 use crate::replicate::own_page::OwnPage;
 use crate::replicate::page::PageFile;
 use crate::replicate::ranges::Ranges;
@@ -325,7 +328,10 @@ impl Replicas {
         out: &mut Outbox<M::Block>,
     ) -> Handled {
         let request = read::<ReplicateEpochs<'_>>(table)?;
-        let log_id = cx.config.log_id;
+        let (log_id, reads) = (cx.config.log_id, Format(request.format()).max(Format::FIRST));
+        if reads < cx.format {
+            return Err(too_old(cx));
+        }
         if request.log_id() == 0 {
             self.check_place(cx, &request, asker.connection)?;
             let in_set = self.is_in_set();
@@ -337,9 +343,9 @@ impl Replicas {
         }
         if request.log_id() != log_id {
             let text = format!(
-                "shard {} of broker {} has the log {log_id:016x}, not {:016x}: the slave's messages \
-                 are in no log of this master. If they are not needed, start the slave with \
-                 another, empty data directory",
+                "shard {} of broker {} has the log {log_id:016x}, not {:016x}. The slave's data \
+                 directory may be the last copy of its messages: keep it. If the master lost its \
+                 disk, promote the slave; otherwise give the slave another, empty directory",
                 cx.config.shard,
                 cx.config.broker,
                 request.log_id()
@@ -365,7 +371,7 @@ impl Replicas {
         assert!(from <= end.max(first), "a slave continues within the master's log");
         let mut slave = Slave::new(from, cx.now);
         slave.connection = asker.connection;
-        slave.id = request.replica_id();
+        (slave.id, slave.reads) = (request.replica_id(), reads);
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
         let (epochs, waits) = (self.epochs.sent().collect::<Vec<_>>(), cx.config.replication.waits);

@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::log::{Segment, check_unit, is_of};
 use crate::reads::{Owner, ReadId};
+use crate::replicate::news::too_old;
 use crate::replicate::slave::Slave;
 use crate::request::Asker;
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox, Slice};
@@ -57,9 +58,11 @@ impl Slave {
         part: Part<M::Block>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(Asker { connection, correlation, opcode, .. }) = self.credits.pop_front() else {
-            return;
-        };
+        let Some(asker) = self.credits.pop_front() else { return };
+        if self.reads < cx.format {
+            return cx.refuse(asker, &too_old(cx), out);
+        }
+        let Asker { connection, correlation, opcode, .. } = asker;
         assert!(part.next >= self.cursor, "a slave gets the log in order");
         let is_written = part.slices.is_empty() || self.cursor < cx.log.written();
         assert!(is_written, "only what the device has taken is sent");
@@ -73,6 +76,8 @@ impl Slave {
             end: cx.log.written_to(),
             watermark: cx.common_end(),
             sent_us: cx.now.mono_us,
+            format: self.format_to_tell(cx),
+            settings: None,
         };
         let run = part.slices.iter().map(|slice| slice.range.len()).sum();
         let (head, slices) = (out.heads.len(), out.slices.len());

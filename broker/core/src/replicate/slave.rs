@@ -1,6 +1,7 @@
 //! What a master knows of one slave, and whether it waits for it.
 
 use crate::config::Replication;
+use crate::format::Format;
 use crate::request::Asker;
 use crate::seam::{ConnectionId, Now};
 use std::collections::VecDeque;
@@ -23,6 +24,10 @@ pub(super) struct Slave {
     /// Its replica id.
     pub(super) id: u64,
     pub(super) address: String,
+    /// The newest format that it reads.
+    pub(super) reads: Format,
+    /// The format that it was told.
+    pub(super) told_format: Format,
     pub(super) standing: Standing,
     /// Requests that wait for something to copy.
     pub(super) credits: VecDeque<Asker>,
@@ -53,6 +58,8 @@ impl Slave {
             connection: ConnectionId::MAX,
             id: 0,
             address: String::new(),
+            reads: Format::FIRST,
+            told_format: Format::FIRST,
             standing: Standing::Behind,
             credits: VecDeque::new(),
             cursor,

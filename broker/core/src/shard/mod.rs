@@ -166,6 +166,7 @@ impl<M: Memory> Shard<M> {
             Input::Roster(roster) => self.replicas.note_roster(&self.cx, roster, out),
             Input::PageWritten { result } => {
                 self.replicas.page_written(&mut self.cx, result, out);
+                self.cx.oldest_slave = self.replicas.oldest_slave();
                 if self.cx.stopping {
                     self.settle(out);
                 }
@@ -293,7 +294,9 @@ impl<M: Memory> Shard<M> {
         // Slaves copy the log while the shard starts and stops too: it may wait for them.
         match opcode {
             Opcode::ReplicateEpochs => {
-                return self.replicas.greet(&mut self.cx, asker, frame.table, out);
+                self.replicas.greet(&mut self.cx, asker, frame.table, out)?;
+                self.cx.oldest_slave = self.replicas.oldest_slave();
+                return Ok(());
             }
             Opcode::ReplicateFetch => return self.replicas.fetch(&self.cx, asker, frame.table),
             Opcode::ReplicateRead => {
@@ -480,6 +483,7 @@ impl<M: Memory> Shard<M> {
         self.replies.close(&self.cx, connection);
         self.clients.close(connection);
         self.replicas.close(&self.cx, connection);
+        self.cx.oldest_slave = self.replicas.oldest_slave();
         for group in self.groups.groups.values_mut() {
             group.connection_closed(connection, now.mono_us);
         }

@@ -242,6 +242,8 @@ impl<M: Memory> Shard<M> {
                 can_transfer: true,
                 sync_wanted: 0,
                 stopping: false,
+                format: config.format,
+                oldest_slave: None,
                 slaves_from: u64::MAX,
                 next_hole: None,
                 is_copy: false,

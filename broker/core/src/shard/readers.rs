@@ -17,6 +17,7 @@
 //! - what the slave does not have yet is waited for, and never reported as missing.
 
 use crate::config::{Figures, ShardConfig};
+use crate::format::NEWER;
 use crate::hole::Hole;
 use crate::index::Entry;
 use crate::log::error::OpenError;
@@ -251,7 +252,7 @@ impl<M: Memory> Readers<M> {
         let cx = &mut self.shard.cx;
         cx.log.note_copied(None, header);
         let Some(kind) = kind else {
-            self.fault = Some("this version does not know its kind");
+            self.fault = Some(NEWER);
             return;
         };
         let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
@@ -334,7 +335,7 @@ impl<M: Memory> Readers<M> {
             }
         });
         if read.is_none() {
-            *fault = Some("a slice of a snapshot does not parse");
+            *fault = Some(NEWER);
         }
         if *is_whole && !was_whole {
             let topics = state.queues.topics();
@@ -494,6 +495,7 @@ impl<M: Memory> Readers<M> {
 
     fn check_serving(&self, watermark: u64) -> Handled {
         let why = match (self.fault, self.fenced.first()) {
+            (Some(NEWER), _) => format!("it cannot read a record of its log: {NEWER}"),
             (Some(fault), _) => format!("its log has an invalid record: {fault}"),
             (None, Some(Fenced { from, to, .. })) => {
                 format!("its log is corrupt from {from} to {to}")

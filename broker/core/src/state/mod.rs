@@ -10,6 +10,7 @@ mod lacking;
 pub(crate) mod records;
 pub(crate) mod replay;
 
+use crate::format::NEWER;
 use crate::groups::beginnings::Beginnings;
 use crate::groups::offsets::Offsets;
 use crate::hole::{Hole, Holes};
@@ -122,8 +123,7 @@ impl State {
         match kind {
             Kind::Epoch => {}
             Kind::Topic | Kind::Group => {
-                let change = records::read_change(payload)
-                    .ok_or("a topic or group record does not parse")?;
+                let change = records::read_change(payload).ok_or(NEWER)?;
                 return self.apply_change(&change, header.epoch.get(), log.is_damaged);
             }
             Kind::Offsets => {
@@ -133,10 +133,10 @@ impl State {
                         self.set_committed(entry, at_ms);
                     }
                 })
-                .ok_or("an offsets record does not parse")?;
+                .ok_or(NEWER)?;
             }
             Kind::Owner => {
-                let owner = records::read_owner(payload).ok_or("an owner record does not parse")?;
+                let owner = records::read_owner(payload).ok_or(NEWER)?;
                 // Take an owner of an unknown topic too: the ownership may arrive before the topic
                 // does.
                 if !self.gone.topics.contains(&owner.queue.topic) {
@@ -144,8 +144,7 @@ impl State {
                 }
             }
             Kind::Begin => {
-                records::read_all_began(payload, |began| self.begin(began))
-                    .ok_or("the record of a group that begins does not parse")?;
+                records::read_all_began(payload, |began| self.begin(began)).ok_or(NEWER)?;
             }
             Kind::Pop => {
                 let State { pops, gone, .. } = self;
@@ -154,13 +153,12 @@ impl State {
                         pops.apply(group, queue, op);
                     }
                 })
-                .ok_or("a record of popped messages does not parse")?;
+                .ok_or(NEWER)?;
                 pops.note_time(at_ms);
             }
             Kind::Timer => self.apply_timer(header, log),
             Kind::TimerEnd => {
-                let (key, queue) = records::read_timer(payload)
-                    .ok_or("the record of a recalled message does not parse")?;
+                let (key, queue) = records::read_timer(payload).ok_or(NEWER)?;
                 self.recall(key, queue);
             }
             Kind::Half => {
@@ -172,23 +170,21 @@ impl State {
                 }
             }
             Kind::TransactionEnd => {
-                let (first, is_given_up) = records::read_transaction_end(payload)
-                    .ok_or("the end of a transaction does not parse")?;
+                let (first, is_given_up) = records::read_transaction_end(payload).ok_or(NEWER)?;
                 match is_given_up {
                     true => self.transactions.give_up(first),
                     false => self.roll_back(first, header.store_ms.get()),
                 }
             }
             Kind::Hole => {
-                let hole = Hole::read(payload).ok_or("a hole's record does not parse")?;
+                let hole = Hole::read(payload).ok_or(NEWER)?;
                 self.holes.insert(hole);
             }
             Kind::Leap => {
-                let found = Leap::read_all(&mut Reader(payload))
-                    .ok_or("a clock jump record does not parse")?;
+                let found = Leap::read_all(&mut Reader(payload)).ok_or(NEWER)?;
                 found.into_iter().for_each(|leap| self.leaps.add(leap));
             }
-            _ => return Err("this version does not know its kind"),
+            _ => return Err(NEWER),
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! messages.
 //!
 //! Little endian; fixed fields first, names last; each payload starts with a version byte. Reading
-//! is bounds checked: a payload that does not parse is damage, never a panic.
+//! is bounds checked: an intact payload that does not parse is of a newer version, never a panic.
 
 use crate::peer::{
     Change, GroupSettings, Origin, Ownership, QueueId, RegistryChange, RetryPauses, TopicSettings,

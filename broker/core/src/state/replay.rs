@@ -4,6 +4,7 @@
 //! offset of a lost message is never given to another one.
 
 use crate::config::ShardConfig;
+use crate::format::NEWER;
 use crate::hole::Hole;
 use crate::index::{
     DirectoryReader, Entry, Header, IndexError, PAGE_BYTES, Pages, QueueRows, Section, SegmentRows,
@@ -205,7 +206,7 @@ impl Tables {
             }
             state.restore(item);
         })
-        .ok_or("a slice of a snapshot does not parse")
+        .ok_or(NEWER)
     }
 
     fn take_message(
@@ -292,7 +293,7 @@ impl Replay for Tables {
     ) -> Result<(), &'static str> {
         let header = record.header;
         let Some(kind) = Kind::from_code(header.prefix.kind) else {
-            return Err("this version does not know its kind");
+            return Err(NEWER);
         };
         self.note_time(kind, header.store_ms.get());
         if state {

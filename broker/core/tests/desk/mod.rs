@@ -115,6 +115,8 @@ pub struct Desk {
     pub asks: Vec<(String, u64, u32)>,
     /// What it found out about damage.
     pub findings: Vec<Finding>,
+    /// Formats that the data directory was to record.
+    pub formats: Vec<ringmq_core::Format>,
     /// Why members left their groups.
     pub left: Vec<Left>,
     /// No segment can be created.
@@ -247,6 +249,7 @@ impl Desk {
             peers: Vec::new(),
             asks: Vec::new(),
             findings: Vec::new(),
+            formats: Vec::new(),
             left: Vec::new(),
             full: false,
             capacity: u64::MAX,
@@ -443,6 +446,7 @@ impl Desk {
                         next.push(Input::Mended { result: Ok(()) });
                     }
                     Action::Report(finding) => self.findings.push(finding),
+                    Action::RaiseFormat(format) => self.formats.push(format),
                     Action::Topic(_) | Action::User(_) | Action::WatchRoute { .. } => {}
                     other @ (Action::ToMaster { .. }
                     | Action::Unlink { .. }

@@ -231,6 +231,7 @@ impl Planted {
             end: answer.end(),
             watermark: answer.end(),
             sent_us: answer.sent_us(),
+            ..ReplicateFetchAnswerArgs::default()
         };
         let mut spoilt = Vec::new();
         self.frames.answer(&mut spoilt, opcode, correlation, frame.run.len(), |fbb| {

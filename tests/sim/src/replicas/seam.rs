@@ -151,6 +151,7 @@ impl World {
             )),
             Action::Topic(_)
             | Action::User(_)
+            | Action::RaiseFormat(_)
             | Action::WatchRoute { .. }
             | Action::MemberLeft { .. } => Ok(()),
             Action::Stopped | Action::Reopen { .. } => Ok(()),

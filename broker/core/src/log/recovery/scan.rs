@@ -1,6 +1,7 @@
 //! Reads units one after the other, and tells a torn tail from damage.
 
 use crate::config::ShardConfig;
+use crate::format::NEWER;
 use crate::log::error::OpenError;
 use crate::log::recovery::Replay;
 use crate::log::{Segment, check_unit, is_of};
@@ -114,6 +115,7 @@ impl Scan {
         // The whole unit is checked before any record of it counts.
         let seal = match check_unit(unit, true) {
             Ok(seal) => seal,
+            Err(NEWER) => return Err(OpenError::Newer { position }),
             Err(what) => return Ok(Found::Nothing(what)),
         };
         let mut at = UNIT_HEADER_BYTES;
@@ -124,9 +126,10 @@ impl Scan {
             if let Some(record) = record {
                 self.records += 1;
                 if let Err(what) = replay.record(segment, &record, position >= from) {
-                    return Err(OpenError::Impossible {
-                        position: position + at as u64,
-                        what: what.to_owned(),
+                    let position = position + at as u64;
+                    return Err(match what {
+                        NEWER => OpenError::Newer { position },
+                        _ => OpenError::Impossible { position, what: what.to_owned() },
                     });
                 }
             }

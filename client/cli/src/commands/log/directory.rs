@@ -13,7 +13,7 @@ use crate::args::Global;
 use crate::failure::{Exit, Failure};
 
 /// The newest known format of a data directory.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = ringmq_core::Format::NEWEST.0;
 pub(super) const IDENTITY: &str = "ringmq.toml";
 /// What `ringmq config set` changed, if it did.
 pub(super) const CHANGES: &str = "config-set.toml";
@@ -190,7 +190,8 @@ fn identity(path: &Path) -> Result<Option<Identity>, Failure> {
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
     if format > i64::from(FORMAT) {
         let message = format!(
-            "{} has format {format}, and this version of ringmq supports formats up to {FORMAT}",
+            "{} was written by a newer version: it has format {format}, and this version of ringmq \
+             supports formats up to {FORMAT}",
             file.display()
         );
         return Err(Failure::new(message, "use the ringmq of the same version as the broker"));

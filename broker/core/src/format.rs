@@ -1,0 +1,30 @@
+//! Formats of a data directory: which releases can read what it holds.
+//!
+//! Invariants:
+//! - a directory keeps its format until a record needs a newer one, so an upgrade can be rolled back;
+//! - the directory names the newer format durably before such a record is written, on a master and
+//!   on a slave ([`Action::RaiseFormat`](crate::Action::RaiseFormat));
+//! - a slave gets nothing of a log whose format it cannot read.
+//!
+//! [`Change::format`](crate::peer::Change::format) says which format a change needs.
+
+/// See the module.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Format(pub u32);
+
+impl Format {
+    /// Everything that 0.2.0 reads.
+    pub const FIRST: Format = Format(1);
+    /// Also what 0.3.0 added.
+    pub const OF_0_3: Format = Format(2);
+    /// The newest that this version reads.
+    pub const NEWEST: Format = Format::OF_0_3;
+
+    /// The oldest release that reads all of this format.
+    pub fn oldest_release(self) -> &'static str {
+        if self <= Format::FIRST { "0.2.0" } else { "0.3.0" }
+    }
+}
+
+/// Why a record with correct checksums cannot be read. It is not corruption: the record must stay.
+pub(crate) const NEWER: &str = "it was written by a newer version of RingMQ";
