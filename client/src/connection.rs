@@ -374,6 +374,12 @@ impl Line {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_KEEP_UNWANTED != 0
     }
 
+    /// Whether the broker has compacted topics. They have no feature of their own, and came in the
+    /// same release as this one.
+    pub(crate) fn has_compacted_topics(&self) -> bool {
+        self.features.load(Ordering::Relaxed) & frame::FEATURE_AUTHENTICATE != 0
+    }
+
     /// Whether the server serves only users that it knows.
     pub(crate) fn asks_for_users(&self) -> bool {
         self.features.load(Ordering::Relaxed) & FEATURE_ACCESS != 0

@@ -41,6 +41,9 @@ impl Admin {
             check_queues(operation, &spec)?;
             let brokers = self.brokers_of(operation, &spec).await?;
             let places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
+            if spec.latest_per_key {
+                self.check_compaction(operation, name, &places).await?;
+            }
             let (opcode, spreads, stamp) =
                 (Opcode::CreateTopic, spec.brokers.is_empty(), new_change());
             let change = Change { opcode, operation, name, spreads };
@@ -54,6 +57,36 @@ impl Admin {
             })
             .await
         })
+    }
+
+    /// Fails if one of these brokers would refuse a compacted topic that the others create.
+    async fn check_compaction(
+        &self,
+        operation: &'static str,
+        topic: &str,
+        brokers: &[&str],
+    ) -> Result<()> {
+        let asker = self.asker();
+        let names: Vec<Arc<str>> = brokers.iter().map(|broker| Arc::from(*broker)).collect();
+        let mut asking = Vec::new();
+        for name in &names {
+            asking.push(asker.control(name));
+        }
+        let mut old = Vec::new();
+        for (name, connection) in brokers.iter().zip(futures_util::future::join_all(asking).await) {
+            // The request itself reports a broker that is unreachable.
+            if connection.is_ok_and(|connection| !connection.has_compacted_topics()) {
+                old.push(*name);
+            }
+        }
+        if old.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "compacted topics need RingMQ 0.2.0 or later: upgrade {} first. Nothing was created",
+            old.join(", ")
+        );
+        Err(Error::new(ErrorKind::Unsupported, operation, text).on(topic))
     }
 
     /// Whether every broker wants producers to create topics by sending to them

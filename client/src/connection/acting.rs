@@ -138,6 +138,10 @@ impl Connection {
         self.line.keeps_unwanted()
     }
 
+    pub(crate) fn has_compacted_topics(&self) -> bool {
+        self.line.has_compacted_topics()
+    }
+
     /// Whether the server serves only users that it knows.
     pub(crate) fn asks_for_users(&self) -> bool {
         self.line.asks_for_users()

@@ -5,4 +5,5 @@ mod containers;
 mod dashboard;
 mod dashboard_access;
 mod dashboard_changes;
+mod mixed_versions;
 mod operator;

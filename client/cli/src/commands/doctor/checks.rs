@@ -69,11 +69,13 @@ pub(crate) fn check(facts: &Facts) -> Vec<Finding> {
             slave => format!("{} (slave {})", broker.status.broker, slave - 1),
         };
         match &broker.report {
+            // `versions` names it.
+            Err(_) if broker.is_too_old => {}
             Err(why) => found.add(
                 Critical,
                 &name,
                 format!("does not report its status: {why}"),
-                "check its log; brokers of 0.1.0 do not support this request",
+                "check its log",
                 "RingmqBrokerAway",
             ),
             Ok(report) => {
@@ -278,12 +280,22 @@ fn copies(name: &str, broker: &Known, found: &mut Findings) {
     }
 }
 
+/// The release whose brokers do not report their status.
+const UNCHECKED: &str = "0.1.0";
+
 fn versions(facts: &Facts, found: &mut Findings) {
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for broker in &facts.brokers {
-        if let Ok(report) = &broker.report {
-            versions.entry(&report.version).or_default().push(&broker.status.broker);
-        }
+        let version = match &broker.report {
+            Ok(report) => super::super::release_of(report),
+            Err(_) if broker.is_too_old => UNCHECKED,
+            Err(_) => continue,
+        };
+        versions.entry(version).or_default().push(&broker.status.broker);
+    }
+    if let Some(names) = versions.get(UNCHECKED) {
+        let text = format!("brokers of {UNCHECKED} cannot be checked: {}", names.join(", "));
+        found.add(Note, "cluster", text, "upgrade them", None);
     }
     if versions.len() > 1 {
         let each =

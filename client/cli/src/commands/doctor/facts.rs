@@ -41,13 +41,15 @@ pub(crate) struct Known {
     pub(crate) status: BrokerStatus,
     /// Its report, or why there is none.
     pub(crate) report: Result<BrokerReport, String>,
+    /// There is none because its release does not know the request.
+    pub(crate) is_too_old: bool,
     pub(crate) figures: Figures,
 }
 
 impl Known {
     pub(crate) fn new(status: BrokerStatus, report: Result<BrokerReport, String>) -> Known {
         let metrics = report.as_ref().map_or("", |report| &report.metrics);
-        Known { status, figures: Figures::read(metrics), report }
+        Known { status, is_too_old: false, figures: Figures::read(metrics), report }
     }
 
     /// Free bytes on its disk, and how many it wants there at least.
@@ -125,8 +127,9 @@ async fn causes(admin: &Admin, facts: &Facts) -> BTreeMap<String, String> {
 pub(crate) async fn reports(admin: &Admin) -> Result<Vec<Known>, Failure> {
     let brokers = admin.brokers().await?.into_iter();
     let asking = brokers.map(async |status| {
-        let report = admin.broker_report(&status).await.map_err(|error| chain(&error));
-        Known::new(status, report)
+        let report = admin.broker_report(&status).await;
+        let is_too_old = report.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unsupported);
+        Known { is_too_old, ..Known::new(status, report.map_err(|error| chain(&error))) }
     });
     Ok(join_all(asking).await)
 }
