@@ -2,6 +2,8 @@
 
 use crate::format::Format;
 use crate::left::Left;
+use crate::settings::{Retention, SharedSettings};
+use std::sync::Arc;
 
 /// How durable a message is when it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +46,10 @@ pub struct Replication {
     pub elected: Option<Elected>,
     /// Consumers that read old messages are sent to a slave that has them.
     pub read_from_slaves: bool,
+    /// What this broker's own configuration retains, without overrides.
+    pub retention: Retention,
+    /// The settings of the replica set that the runtime has put in force.
+    pub settings: Arc<SharedSettings>,
 }
 
 /// A broker is the master of its set in this epoch.
@@ -92,6 +98,8 @@ impl Default for Replication {
             lease_ms: 1_000,
             elected: None,
             read_from_slaves: false,
+            retention: Retention::default(),
+            settings: Arc::default(),
         }
     }
 }
@@ -300,6 +308,7 @@ impl ShardConfig {
         self.groups = new.groups;
         self.members = new.members;
         self.create_groups = new.create_groups;
+        self.replication.settings = Arc::clone(&new.replication.settings);
     }
 
     /// Defaults for shard `shard` of `shards`.

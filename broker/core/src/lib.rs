@@ -52,6 +52,7 @@ pub mod route;
 mod run;
 mod scrub;
 pub mod seam;
+pub mod settings;
 mod shard;
 mod snapshot;
 mod state;

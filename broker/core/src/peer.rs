@@ -1,6 +1,7 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
 use crate::format::Format;
+use crate::settings::SharedSettings;
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
 use std::sync::Arc;
@@ -143,6 +144,8 @@ pub enum Change {
     },
     /// True: the broker takes no messages and no new topics. False: it takes them again.
     Drained(bool),
+    /// The replica set has new settings.
+    Settings(Arc<SharedSettings>),
     /// A topic or group that does not exist here was deleted on another broker.
     DeletedElsewhere {
         /// True for a group, false for a topic.
@@ -163,7 +166,10 @@ impl Change {
     /// The format that a data directory needs to hold this change. Whatever the last release cannot
     /// read has an arm here.
     pub fn format(&self) -> Format {
-        Format::FIRST
+        match self {
+            Change::Settings(_) => Format::OF_0_3,
+            _ => Format::FIRST,
+        }
     }
 }
 

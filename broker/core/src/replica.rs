@@ -9,6 +9,7 @@ use crate::follow::Follower;
 use crate::log::error::OpenError;
 use crate::replicate::view::View;
 use crate::seam::{Fenced, Input, LogFiles, Memory, Now, Outbox};
+use crate::settings::SharedSettings;
 use crate::shard::{GroupLag, Shard};
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
@@ -119,6 +120,15 @@ impl<M: Memory> Replica<M> {
         match self {
             Replica::Leads(shard) => shard.config(),
             Replica::Follows(follower) => follower.config(),
+        }
+    }
+
+    /// The settings of the replica set that the log has, if any.
+    pub fn shared_settings(&self) -> Option<Arc<SharedSettings>> {
+        match self {
+            Replica::Leads(shard) => shard.shared_settings(),
+            // A slave goes by what its master tells it: its log may be far behind.
+            Replica::Follows(_) => None,
         }
     }
 

@@ -53,6 +53,15 @@ pub(crate) fn push_answer<B>(connection: ConnectionId, start: usize, out: &mut O
     out.actions.push(Action::Answer { connection, head: start..out.heads.len(), slices });
 }
 
+/// Adds an answer that is a whole frame already, unless that is empty.
+pub(crate) fn push_frame<B>(connection: ConnectionId, frame: &[u8], out: &mut Outbox<B>) {
+    if !frame.is_empty() {
+        let start = out.heads.len();
+        out.heads.extend_from_slice(frame);
+        push_answer(connection, start, out);
+    }
+}
+
 /// Verifies the table of a request.
 pub(crate) fn read<'a, T>(table: &'a [u8]) -> Result<T::Inner, Refuse>
 where

@@ -26,6 +26,7 @@ use crate::index::{Indexed, SegmentRows};
 use crate::left::Left;
 use crate::peer::{Member, PeerMessage};
 use crate::route::{TopicChange, TopicRoutes, UserChange};
+use crate::settings::{SettingsChange, SharedSettings};
 use ringmq_access::Caller;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::frame::Frame;
@@ -276,6 +277,8 @@ pub enum Input<'a, B> {
     DiskHasRoom(bool),
     /// New settings. Those that `ShardConfig::take_over` names count from here on.
     Settings(Box<ShardConfig>),
+    /// For the home shard of a master: change the settings of the replica set.
+    ChangeSettings(Box<SettingsChange>),
     /// Whether [`Action::Transfer`] can be carried out. Assumed to be true until this input comes.
     CanTransfer(bool),
     /// The connection to the master is open. This and the next two inputs are for shards that copy
@@ -430,6 +433,9 @@ pub enum Action<B> {
     Topic(TopicChange),
     /// Tell the name servers that a user was created, changed or deleted, in the same way.
     User(UserChange),
+    /// The replica set has these settings, whatever was known before: put them in force with
+    /// [`Input::Settings`], and keep them for the next start. Only the home shard leaves this action.
+    Settings(Arc<SharedSettings>),
     /// Send the routes of this topic over all brokers, now and after each change.
     WatchRoute {
         /// Its name.

@@ -30,6 +30,7 @@ mod retries;
 mod rules;
 mod scrub;
 mod segments;
+mod settings;
 mod sharing;
 mod stale_replicas;
 mod timers;

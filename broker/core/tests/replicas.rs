@@ -38,6 +38,10 @@ pub(crate) struct Slave {
     /// Ranges that it asks its master for.
     pub(crate) asks: Vec<(u64, u32)>,
     pub(crate) findings: Vec<Finding>,
+    /// Formats that it recorded, each with the end of its log at that time.
+    pub(crate) formats: Vec<(ringmq_core::Format, u64)>,
+    /// What its master told it last.
+    pub(crate) settings: Option<std::sync::Arc<ringmq_core::settings::SharedSettings>>,
 }
 
 pub(crate) fn settings(replica: u32) -> ShardConfig {
@@ -72,6 +76,8 @@ impl Slave {
             reads,
             asks,
             findings,
+            formats: Vec::new(),
+            settings: None,
         }
     }
 
@@ -137,6 +143,14 @@ impl Slave {
                     }
                     Action::Report(finding) => {
                         self.findings.push(finding);
+                        continue;
+                    }
+                    Action::RaiseFormat(format) => {
+                        self.formats.push((format, self.follower.figures().flushed));
+                        continue;
+                    }
+                    Action::Settings(settings) => {
+                        self.settings = Some(settings);
                         continue;
                     }
                     Action::Unlink { why } => {

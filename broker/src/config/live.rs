@@ -5,18 +5,22 @@
 //! ```
 //!
 //! Invariants:
-//! - a change counts only when it is in the file, so a restart finds it;
+//! - a change counts only when a restart finds it: in the file, or in the log of a replica set;
+//! - once a replica set has settings in its log, they replace those of each directory. The file is
+//!   then a copy, for a replica that has only a part of the log;
 //! - flags and variables of the environment win over the file. So a setting that has one cannot be
 //!   changed here: the next start would take the change back.
 
+use super::overrides::{InForce, LIVE, Own};
 use super::{BrokerConfig, KEYS, Layers, Source};
 use crate::data_dir::sync_directory;
 use anyhow::Context as _;
+use ringmq_core::ShardConfig;
+use ringmq_core::settings::SharedSettings;
 use ringmq_service::settings::{ConfigError, Key, nearest};
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,34 +28,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(crate) const CHANGES: &str = "config-set.toml";
 /// Takes a change back.
 const DEFAULT: &str = "default";
-
-/// Settings whose readers see a new value: those of `ShardConfig::take_over`, of the free space,
-/// and what executors read from `Executor::settings`.
-pub(crate) const LIVE: &[&str] = &[
-    "retention",
-    "retention_bytes",
-    "scrub_rate",
-    "disk_free_bytes",
-    "disk_free_percent",
-    "max_connections",
-    "max_in_flight",
-    "max_in_flight_bytes",
-    "max_output_bytes",
-    "handshake_timeout",
-    "idle_timeout",
-    "frame_timeout",
-    "max_request_wait",
-    "max_pop_in_flight",
-    "max_pop_unwanted",
-    "max_open_transactions",
-    "max_latest_keys",
-    "keep_deleted_keys",
-    "max_topics",
-    "max_queues",
-    "max_groups",
-    "max_members",
-    "create_groups",
-];
+/// Begins the line of the file that has the settings of the replica set, as their record has them.
+const SHARED: &str = "# replica set: ";
 
 /// A setting in force, as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,22 +40,27 @@ pub(crate) struct Shown {
     pub(crate) before: Option<String>,
 }
 
+/// A change that was validated.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// Each setting as it will be.
+    pub(crate) shown: Vec<Shown>,
+    /// Each name with its new value; `None` removes the override.
+    pub(crate) overrides: Vec<(String, Option<String>)>,
+    before: Arc<InForce>,
+    after: InForce,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Live {
-    /// All settings without those of the file.
-    below: Layers,
-    file: PathBuf,
-    /// More connections than this would take the log its files.
-    connections_most: usize,
+    own: Own,
     changes: AtomicU64,
     /// Executors read it, so it is never locked for long.
-    config: Mutex<Arc<BrokerConfig>>,
-    /// What the file has. Locked while it is written.
-    changed: Mutex<Changed>,
+    in_force: Mutex<Arc<InForce>>,
+    /// Locked while the file is written.
+    writing: Mutex<()>,
 }
-
-type Changed = BTreeMap<&'static str, String>;
 
 impl Live {
     /// Takes over the changes in the data directory. `below` has the source of each setting.
@@ -87,37 +70,38 @@ impl Live {
         if file.exists() {
             layers.later_file(&file)?;
         }
-        let (from_file, mut changed) = (Source::File(file.clone()), BTreeMap::new());
+        let (from_file, mut local) = (Source::File(file.clone()), SharedSettings::default());
         for key in KEYS.iter().filter(|key| layers.source(key.name) == from_file) {
             let value = layers.text_of(key.name).unwrap_or_default().to_owned();
             (key.set)(config, &value).map_err(|reason| {
                 let (at, value) = (from_file.clone(), value.clone());
                 ConfigError::Value { at, key: key.name, value, reason }
             })?;
-            changed.insert(key.name, value);
+            local.overrides.insert(key.name.to_owned(), value);
         }
         config.check()?;
-        Ok(Live {
-            below,
-            file,
-            connections_most: config.max_connections,
-            changes: AtomicU64::new(0),
-            config: Mutex::new(Arc::new(config.clone())),
-            changed: Mutex::new(changed),
-        })
+        let settings = read_shared(&file).unwrap_or_else(|| local.clone());
+        let mut own = Own::new(config, &local, below, file);
+        let in_force = own.apply((config, &local), Arc::new(settings));
+        config.clone_from(&in_force.config);
+        own.connections_most = config.max_connections;
+        Ok(Live::new(own, in_force))
+    }
+
+    fn new(own: Own, in_force: InForce) -> Live {
+        let in_force = Mutex::new(Arc::new(in_force));
+        Live { own, changes: AtomicU64::new(0), in_force, writing: Mutex::new(()) }
     }
 
     /// For a broker that starts with these settings, which follow from those before and from the
     /// machine.
     pub(crate) fn start(&self, config: &BrokerConfig, connections_most: usize) -> Live {
-        Live {
-            below: self.below.clone(),
-            file: self.file.clone(),
-            connections_most,
-            changes: AtomicU64::new(0),
-            config: Mutex::new(Arc::new(config.clone())),
-            changed: Mutex::new(lock(&self.changed).clone()),
-        }
+        let in_force = InForce { config: Arc::new(config.clone()), ..InForce::clone(&self.now()) };
+        Live::new(Own { connections_most, ..self.own.clone() }, in_force)
+    }
+
+    fn now(&self) -> Arc<InForce> {
+        Arc::clone(&lock(&self.in_force))
     }
 
     /// Grows with each change.
@@ -127,105 +111,167 @@ impl Live {
 
     /// Returns the settings in force.
     pub(crate) fn config(&self) -> Arc<BrokerConfig> {
-        Arc::clone(&lock(&self.config))
+        Arc::clone(&self.now().config)
+    }
+
+    /// Whether the overrides are those of a replica set, and so change only through its log.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.now().settings.number > 0
+    }
+
+    /// Adds what a shard compares with other replicas.
+    pub(crate) fn complete(&self, shard: &mut ShardConfig) {
+        shard.replication.retention = self.own.retention;
+        shard.replication.settings = Arc::clone(&self.now().settings);
     }
 
     /// Returns every setting with its source.
     pub(crate) fn show(&self) -> Vec<Shown> {
-        let (changed, config) = (lock(&self.changed), self.config());
+        let in_force = self.now();
         let show = |key: &Key<BrokerConfig>| Shown {
             key: key.name,
-            value: without_secret(key.name, (key.show)(&config)),
-            source: self.source(&changed, key.name).to_string(),
+            value: without_secret(key.name, (key.show)(&in_force.config)),
+            source: self.own.source(&in_force, key.name),
             before: None,
         };
         KEYS.iter().map(show).collect()
     }
 
-    /// Changes all of these settings, or none if one is refused. With `dry_run` it only returns what
-    /// would change.
-    pub(crate) fn change(
-        &self,
-        wanted: &[(&str, &str)],
-        dry_run: bool,
-    ) -> Result<Vec<Shown>, String> {
-        let mut changed = lock(&self.changed);
-        let (mut next, present) = (changed.clone(), self.config());
-        let mut config = BrokerConfig::clone(&present);
-        let mut keys = Vec::new();
+    /// Validates a change of all of these settings. `is_shared`: it is for the replica set.
+    pub(crate) fn plan(&self, wanted: &[(&str, &str)], is_shared: bool) -> Result<Plan, String> {
+        let before = self.now();
+        let mut next = SharedSettings::clone(&before.settings);
+        next.number = next.number.saturating_add(u64::from(is_shared));
+        let mut config = BrokerConfig::clone(&before.config);
+        let (mut keys, mut overrides) = (Vec::new(), Vec::new());
         for (name, value) in wanted {
-            let key = self.changeable(name)?;
-            let set = |config: &mut BrokerConfig, value: &str| {
-                (key.set)(config, value).map_err(|reason| format!("{}: {reason}", key.name))
-            };
+            let key = changeable(name)?;
+            // An override that came from another replica can be removed whatever is set here.
+            if *value != DEFAULT || !next.overrides.contains_key(key.name) {
+                self.own.check_unpinned(key.name)?;
+            }
             if *value == DEFAULT {
-                next.remove(key.name);
-                let default = (key.show)(&BrokerConfig::default());
-                set(&mut config, self.below.text_of(key.name).unwrap_or(&default))?;
+                next.overrides.remove(key.name);
             } else {
                 // Here a wrong value deletes messages at once.
                 if let Some(doubt) = (key.doubt)(value) {
                     return Err(format!("{}: {doubt}", key.name));
                 }
-                set(&mut config, value)?;
-                next.insert(key.name, (key.show)(&config));
+                (key.set)(&mut config, value).map_err(|why| format!("{}: {why}", key.name))?;
+                next.overrides.insert(key.name.to_owned(), (key.show)(&config));
             }
+            overrides.push((key.name.to_owned(), next.overrides.get(key.name).cloned()));
             keys.push(key);
         }
         config.check().map_err(|error| error.to_string())?;
-        if config.max_connections > self.connections_most {
+        if config.max_connections > self.own.connections_most {
             return Err(format!(
                 "max_connections: at most {} until the next start, because of the limit of open files",
-                self.connections_most
+                self.own.connections_most
             ));
         }
+        let after = self.own.apply((&before.config, &before.settings), Arc::new(next));
         let shown = keys.iter().map(|key| Shown {
             key: key.name,
-            value: (key.show)(&config),
-            source: self.source(&next, key.name).to_string(),
-            before: Some((key.show)(&present)),
+            value: (key.show)(&after.config),
+            source: self.own.source(&after, key.name),
+            before: Some((key.show)(&before.config)),
         });
-        let shown = shown.collect();
-        if !dry_run {
-            write(&self.file, &next).map_err(|error| format!("{error:#}"))?;
-            *changed = next;
-            *lock(&self.config) = Arc::new(config);
-            self.changes.fetch_add(1, Ordering::Release);
-        }
-        Ok(shown)
+        Ok(Plan { shown: shown.collect(), overrides, before, after })
     }
 
-    fn changeable(&self, name: &str) -> Result<&'static Key<BrokerConfig>, String> {
-        let wanted = name.replace('-', "_");
-        let Some(key) = KEYS.iter().find(|key| key.name == wanted) else {
-            let near =
-                nearest::<BrokerConfig>(&wanted).map(|near| format!(": did you mean {near}?"));
-            return Err(format!("there is no setting {name:?}{}", near.unwrap_or_default()));
-        };
-        if !LIVE.contains(&key.name) {
-            let all = LIVE.join(", ");
-            return Err(format!(
-                "{} takes effect only after a restart: set it with a flag, an environment variable \
-                 or a file. These settings can be changed at runtime: {all}",
-                key.name
-            ));
+    /// Whether the overrides are as planned.
+    pub(crate) fn has(&self, plan: &Plan) -> bool {
+        let (now, planned) = (self.now(), &plan.after.settings.overrides);
+        plan.overrides.iter().all(|(key, _)| now.settings.overrides.get(key) == planned.get(key))
+    }
+
+    /// Changes all of these settings in this directory, or none if one is refused. With `dry_run` it
+    /// only returns what would change.
+    pub(crate) fn change(
+        &self,
+        wanted: &[(&str, &str)],
+        dry_run: bool,
+    ) -> Result<Vec<Shown>, String> {
+        let _writing = lock(&self.writing);
+        let plan = self.plan(wanted, false)?;
+        if dry_run {
+            return Ok(plan.shown);
         }
-        match self.below.source(key.name) {
-            source @ (Source::Environment(_) | Source::Flag(_) | Source::Program) => Err(format!(
-                "{} is set by {source}, which takes precedence at the next start: change it there, \
-                 and restart the broker",
-                key.name
-            )),
-            _ => Ok(key),
+        if plan.before.settings.number == 0 {
+            write(&self.own.file, &plan.after).map_err(|error| format!("{error:#}"))?;
+            let mut in_force = lock(&self.in_force);
+            if Arc::ptr_eq(&in_force, &plan.before) {
+                self.replace(&mut in_force, plan.after);
+                return Ok(plan.shown);
+            }
+        }
+        // The settings of the replica set came meanwhile, and will replace the file.
+        match self.has(&plan) {
+            true => Ok(plan.shown),
+            false => Err("the replica set has just changed its settings: try again".to_owned()),
         }
     }
 
-    fn source(&self, changed: &Changed, key: &str) -> Source {
-        match changed.contains_key(key) {
-            true => Source::File(self.file.clone()),
-            false => self.below.source(key),
-        }
+    /// Puts the settings of the replica set in force, without waiting for the disk. Returns whether
+    /// they are new; then [`Live::store`] is to follow.
+    pub(crate) fn adopt(&self, settings: Arc<SharedSettings>) -> bool {
+        self.adopt_if(settings, |known, new| known != new)
     }
+
+    /// The same for settings from a log, which may be older than those that are known.
+    pub(crate) fn adopt_newer(&self, settings: Arc<SharedSettings>) -> bool {
+        self.adopt_if(settings, |known, new| known != new && known.number <= new.number)
+    }
+
+    fn adopt_if(
+        &self,
+        settings: Arc<SharedSettings>,
+        is_new: fn(&SharedSettings, &SharedSettings) -> bool,
+    ) -> bool {
+        let mut in_force = lock(&self.in_force);
+        let is_new = is_new(&in_force.settings, &settings);
+        if is_new {
+            let next = self.own.apply((&in_force.config, &in_force.settings), settings);
+            self.replace(&mut in_force, next);
+        }
+        is_new
+    }
+
+    fn replace(&self, in_force: &mut Arc<InForce>, next: InForce) {
+        for key in KEYS.iter().filter(|key| LIVE.contains(&key.name)) {
+            let (before, value) = ((key.show)(&in_force.config), (key.show)(&next.config));
+            if value != before {
+                let source = self.own.source(&next, key.name);
+                tracing::info!(key = key.name, value, before, source, "a setting was changed");
+            }
+        }
+        *in_force = Arc::new(next);
+        self.changes.fetch_add(1, Ordering::Release);
+    }
+
+    /// Writes what is in force into the file.
+    pub(crate) fn store(&self) -> anyhow::Result<()> {
+        let _writing = lock(&self.writing);
+        write(&self.own.file, &self.now())
+    }
+}
+
+fn changeable(name: &str) -> Result<&'static Key<BrokerConfig>, String> {
+    let wanted = name.replace('-', "_");
+    let Some(key) = KEYS.iter().find(|key| key.name == wanted) else {
+        let near = nearest::<BrokerConfig>(&wanted).map(|near| format!(": did you mean {near}?"));
+        return Err(format!("there is no setting {name:?}{}", near.unwrap_or_default()));
+    };
+    if !LIVE.contains(&key.name) {
+        let all = LIVE.join(", ");
+        return Err(format!(
+            "{} takes effect only after a restart: set it with a flag, an environment variable or \
+             a file. These settings can be changed at runtime: {all}",
+            key.name
+        ));
+    }
+    Ok(key)
 }
 
 /// What is locked is replaced as a whole, so a panic elsewhere does not damage it.
@@ -257,13 +303,31 @@ fn without_secret(key: &str, value: String) -> String {
     }
 }
 
+/// The settings of the replica set in the file. If they cannot be read, its other lines count until
+/// the log or the master brings them again.
+fn read_shared(file: &Path) -> Option<SharedSettings> {
+    let text = fs::read_to_string(file).ok()?;
+    let digits = text.lines().find_map(|line| line.strip_prefix(SHARED))?;
+    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
+    SharedSettings::from_bytes(&bytes?)
+}
+
 /// Writes the file so that a crash leaves the old one or the new one.
-fn write(file: &Path, changed: &Changed) -> anyhow::Result<()> {
+fn write(file: &Path, in_force: &InForce) -> anyhow::Result<()> {
     let mut text =
         "# Made by `ringmq config set`. Flags and variables of the environment win over it.\n"
             .to_owned();
-    for (key, value) in changed {
+    let settings = &in_force.settings;
+    for (key, value) in settings.overrides.iter().filter(|(key, _)| !in_force.unused.contains(*key))
+    {
         text.push_str(&format!("{key} = {value:?}\n"));
+    }
+    if settings.number > 0 {
+        text.push_str("# The next line decides. Change it with `ringmq config set` only.\n");
+        text.push_str(SHARED);
+        settings.to_bytes().iter().for_each(|byte| text.push_str(&format!("{byte:02x}")));
+        text.push('\n');
     }
     let new = file.with_extension("toml.new");
     let write = || {
@@ -328,6 +392,43 @@ mod tests {
             assert!(error.contains(why), "{key}: {error}");
         }
         assert_eq!((live.changes(), live.config().retention.as_secs()), (0, 72 * 3600));
+    }
+
+    fn shown(live: &Live, key: &str) -> (String, String) {
+        let shown = live.show().into_iter().find(|shown| shown.key == key).unwrap();
+        (shown.value, shown.source)
+    }
+
+    #[test]
+    fn the_settings_of_a_set_replace_those_of_the_directory_and_never_retain_less() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut below = Layers::default();
+        for (key, value) in [("retention", "10s"), ("max_groups", "5")] {
+            below.put(key, value.to_owned(), Source::Flag(format!("--{key}"))).unwrap();
+        }
+        below.put("retention_bytes", "1 MiB".to_owned(), Source::File("b.toml".into())).unwrap();
+        let (_, first) = live(folder.path(), below.clone());
+        first.change(&[("max_topics", "7")], false).unwrap();
+        let overrides = [("retention", "30d"), ("max_groups", "9"), ("of_the_future", "1")];
+        let settings = Arc::new(SharedSettings {
+            number: 3,
+            overrides: overrides.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            masters: [(1, ringmq_core::settings::Retention([1, u64::MAX, 1]))].into(),
+        });
+        assert!(first.adopt(Arc::clone(&settings)) && !first.adopt(settings));
+        first.store().unwrap();
+        for live in [first, live(folder.path(), below).1] {
+            assert!(
+                !live.adopt_newer(Arc::new(SharedSettings { number: 2, ..Default::default() }))
+            );
+            let config = live.config();
+            assert_eq!((config.retention.as_secs(), config.retention_bytes.0), (30 * 86_400, 0));
+            assert_eq!((config.max_topics, config.max_groups), (100_000, 5));
+            assert!(shown(&live, "retention_bytes").1.starts_with("replica 1"));
+            assert_eq!(shown(&live, "max_groups").1, "flag --max_groups");
+            assert!(live.change(&[("max_topics", "7")], false).is_err(), "only through the log");
+            assert_eq!(live.plan(&[("retention", "default")], true).unwrap().shown[0].value, "10s");
+        }
     }
 
     #[test]

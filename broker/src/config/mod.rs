@@ -7,6 +7,7 @@
 mod layers;
 pub(crate) mod live;
 mod memory;
+pub(crate) mod overrides;
 mod value;
 
 pub use layers::{ConfigError, Layers, Source, command};

@@ -148,12 +148,19 @@ impl Executor {
         slots: Vec<Slot>,
         runtime: Runtime,
     ) -> Rc<Executor> {
+        // The log of any shard may have had newer settings than this one was opened with. Retention
+        // must not run once without them.
+        let (changes, config) = (state.live.changes(), state.live.config());
+        for slot in slots.iter().filter(|_| changes > 0) {
+            let input = state.settings_input(&config, slot.number);
+            slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
+        }
         let slot_of = |shard| slots.iter().position(|slot| slot.number == shard);
         let slot_of = (0..state.shards()).map(slot_of).collect();
         Rc::new(Executor {
             id,
-            settings: RefCell::new(state.live.config()),
-            changes_taken: Cell::new(0),
+            settings: RefCell::new(config),
+            changes_taken: Cell::new(changes),
             state,
             slots,
             slot_of,
@@ -192,9 +199,7 @@ impl Executor {
         }
         let (config, now) = (self.state.live.config(), self.state.now());
         for (at, slot) in self.slots.iter().enumerate() {
-            let log_id = self.state.data.log_id(slot.number);
-            let settings = config.shard(slot.number, self.state.shards(), log_id);
-            self.drive(at, now, Input::Settings(Box::new(settings)));
+            self.drive(at, now, self.state.settings_input(&config, slot.number));
         }
         *self.settings.borrow_mut() = config;
         self.turn.set();
@@ -310,6 +315,7 @@ impl Executor {
                 },
                 Action::Topic(change) => self.state.control.topic(change),
                 Action::User(change) => self.state.control.user(change),
+                Action::Settings(settings) => self.adopt_settings(settings),
                 Action::WatchRoute { topic } => self.state.control.watch(topic, slot.number),
                 Action::MemberLeft { group, member, client, why } => {
                     let (member, why) = (format_args!("{member:032x}"), why.name());

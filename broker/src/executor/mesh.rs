@@ -31,6 +31,8 @@ pub(crate) enum Parcel {
     Connection { fd: OwnedFd, tls: Option<Box<Session>>, head: Vec<u8> },
     /// A frame for one of the receiver's shards. With a `caller`, the shard checks what that may do.
     Request { shard: u16, connection: ConnectionId, caller: Option<Arc<Caller>>, frame: Vec<u8> },
+    /// For the home shard, which the receiver runs.
+    Settings(Box<ringmq_core::settings::SettingsChange>),
     /// A frame for one of the receiver's connections.
     Answer { connection: ConnectionId, frame: Vec<u8> },
     /// A connection that had sent requests to the receiver is closed.

@@ -27,6 +27,7 @@ mod parcels;
 mod quotas;
 mod repair;
 mod serve;
+mod settings;
 pub(crate) mod state;
 pub(crate) mod tick;
 
@@ -139,6 +140,7 @@ fn open_shards(
     for number in (0..state.shards()).filter(|shard| state.executor_of(*shard) == id) {
         let folder = state.data.shard_path(number);
         let mut config = state.config.shard(number, state.shards(), state.data.log_id(number));
+        state.live.complete(&mut config);
         config.format = state.data.format();
         config.replication.epoch_id = random_id();
         config.replication.replica_id = state.term.replica_id;
@@ -157,6 +159,12 @@ fn open_shards(
         let opened = Replica::open(config, state.follows(), BlockMemory, &mut files, now, &mut out);
         let shard = opened
             .with_context(|| format!("shard {number} in {} does not open", folder.display()))?;
+        if let Some(settings) = shard.shared_settings()
+            && state.live.adopt_newer(settings)
+        {
+            state.settings_changed();
+            state.store_settings();
+        }
         // A slave may have removed segments.
         let disk = Disk::new(folder, files.list(), spares, limits, runtime);
         let figures = shard.figures();

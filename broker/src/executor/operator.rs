@@ -4,10 +4,15 @@
 //! for the disk, so a thread does both.
 
 use super::executor::Executor;
+use super::mesh::Parcel;
 use super::state::BrokerState;
-use crate::config::live::{LIVE, Shown};
+use crate::config::live::{Plan, Shown};
+use crate::config::overrides::LIVE;
 use crate::control::{Scraper, wall_ms};
+use crate::disk::recovery::last_page;
 use crate::net::connection::Connection;
+use ringmq_core::ConnectionId;
+use ringmq_core::settings::SettingsChange;
 use ringmq_schema::admin::{
     ChangeConfig, ChangeConfigAnswer, ChangeConfigAnswerArgs, QueryBroker, QueryBrokerAnswer,
     QueryBrokerAnswerArgs, Setting, SettingArgs,
@@ -17,12 +22,24 @@ use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::HOME_SHARD;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Whether these requests are for this module.
 pub(super) fn answers(opcode: Opcode) -> bool {
     matches!(opcode, Opcode::QueryBroker | Opcode::ChangeConfig)
+}
+
+/// A slave waits this long for a change that its master has just made.
+const CHANGE_PATIENCE: Duration = Duration::from_secs(2);
+
+/// What follows from a request.
+enum Outcome {
+    Answer(Vec<u8>),
+    /// The home shard answers, when the replica set has the change.
+    Replicate(Box<SettingsChange>),
 }
 
 /// Begins with a request, and answers it when it is done.
@@ -34,55 +51,65 @@ pub(super) fn begin(executor: &Rc<Executor>, connection: &Rc<Connection>, frame:
     let runtime = executor.runtime.with_threads(1);
     let (executor, connection) = (Rc::clone(executor), Rc::clone(connection));
     executor.clone().tasks.spawn(async move {
-        let name = runtime.name();
-        let answer = runtime.blocking(move || answer(&state, name, (opcode, correlation), &table));
-        let answer = answer.await;
-        if !is_one_way {
-            executor.audit_answers(&connection, &answer);
-            connection.answered(&answer);
-            connection.push(&answer, &[]);
-            executor.to_flush(connection);
-            executor.turn.set();
+        let (name, id) = (runtime.name(), connection.id);
+        let outcome = runtime.blocking(move || {
+            let outcome = match opcode == Opcode::ChangeConfig.code() {
+                true => change(&state, (id, correlation), &table),
+                false => query(&state, name, correlation, &table).map(Outcome::Answer),
+            };
+            outcome.unwrap_or_else(|reason| {
+                let mut out = Vec::new();
+                FrameBuilder::new().refuse(
+                    &mut out,
+                    opcode,
+                    correlation,
+                    Status::BadRequest,
+                    &reason,
+                );
+                Outcome::Answer(out)
+            })
+        });
+        match outcome.await {
+            Outcome::Answer(_) if is_one_way => {}
+            Outcome::Answer(answer) => {
+                executor.audit_answers(&connection, &answer);
+                connection.answered(&answer);
+                connection.push(&answer, &[]);
+                executor.to_flush(connection);
+                executor.turn.set();
+            }
+            Outcome::Replicate(mut change) => {
+                if is_one_way {
+                    change.response.clear();
+                }
+                let state = &executor.state;
+                state.mesh.send(state.executor_of(HOME_SHARD), Parcel::Settings(change));
+            }
         }
     });
 }
 
-fn answer(
+fn query(
     state: &BrokerState,
     runtime: &'static str,
-    (opcode, correlation): (u16, u64),
+    correlation: u64,
     table: &[u8],
-) -> Vec<u8> {
-    let (mut frames, mut out) = (FrameBuilder::new(), Vec::new());
-    let refused = if opcode == Opcode::ChangeConfig.code() {
-        change(state, table).map(|settings| {
-            frames.answer(&mut out, opcode, correlation, 0, |fbb| {
-                let settings = Some(write(fbb, &settings));
-                ChangeConfigAnswer::create(fbb, &ChangeConfigAnswerArgs { settings })
-            });
-        })
-    } else {
-        read::<QueryBroker<'_>>(table).and_then(|request| {
-            let figures = request.metrics().then(|| metrics(state, runtime)).transpose()?;
-            frames.answer(&mut out, opcode, correlation, 0, |fbb| {
-                let settings = request.settings().then(|| write(fbb, &state.live.show()));
-                let args = QueryBrokerAnswerArgs {
-                    version: Some(fbb.create_string(env!("CARGO_PKG_VERSION"))),
-                    runtime: Some(fbb.create_string(runtime)),
-                    server_ms: wall_ms(),
-                    settings,
-                    metrics: figures.map(|figures| fbb.create_string(&figures)),
-                };
-                QueryBrokerAnswer::create(fbb, &args)
-            });
-            Ok(())
-        })
-    };
-    if let Err(reason) = refused {
-        out.clear();
-        frames.refuse(&mut out, opcode, correlation, Status::BadRequest, &reason);
-    }
-    out
+) -> Result<Vec<u8>, String> {
+    let request = read::<QueryBroker<'_>>(table)?;
+    let figures = request.metrics().then(|| metrics(state, runtime)).transpose()?;
+    let mut out = Vec::new();
+    FrameBuilder::new().answer(&mut out, Opcode::QueryBroker.code(), correlation, 0, |fbb| {
+        let settings = request.settings().then(|| write(fbb, &state.live.show()));
+        let args = QueryBrokerAnswerArgs {
+            version: Some(fbb.create_string(env!("CARGO_PKG_VERSION"))),
+            runtime: Some(fbb.create_string(runtime)),
+            server_ms: wall_ms(),
+            settings,
+            metrics: figures.map(|figures| fbb.create_string(&figures)),
+        };
+        QueryBrokerAnswer::create(fbb, &args)
+    });
+    Ok(out)
 }
 
 fn read<
@@ -103,19 +130,60 @@ fn metrics(state: &BrokerState, runtime: &'static str) -> Result<String, String>
     Ok(ringmq_service::plain(&text))
 }
 
-fn change(state: &BrokerState, table: &[u8]) -> Result<Vec<Shown>, String> {
+fn change(
+    state: &BrokerState,
+    (connection, correlation): (ConnectionId, u64),
+    table: &[u8],
+) -> Result<Outcome, String> {
     let request = read::<ChangeConfig<'_>>(table)?;
     let wanted = request.settings().into_iter().flatten();
     let wanted: Vec<_> = wanted.map(|setting| (setting.key(), setting.value())).collect();
-    let changed = state.live.change(&wanted, request.dry_run())?;
-    if !request.dry_run() {
-        for Shown { key, value, before, .. } in &changed {
-            tracing::info!(key, value, before, "a setting was changed");
-        }
-        state.room.set(&state.live.config());
-        (0..state.executors).for_each(|executor| state.mesh.ring(executor));
+    let (live, dry_run) = (&state.live, request.dry_run());
+    let respond = |settings: &[Shown]| {
+        let mut out = Vec::new();
+        FrameBuilder::new().answer(&mut out, Opcode::ChangeConfig.code(), correlation, 0, |fbb| {
+            let settings = Some(write(fbb, settings));
+            ChangeConfigAnswer::create(fbb, &ChangeConfigAnswerArgs { settings })
+        });
+        out
+    };
+    // A broker that never had a slave leaves its log readable for older releases.
+    let is_in_set = live.is_shared() || last_page(&state.data.shard_path(HOME_SHARD)).is_some();
+    if is_in_set && !state.follows() {
+        let Plan { shown, overrides, .. } = live.plan(&wanted, true)?;
+        let response = respond(&shown);
+        let change = SettingsChange { connection, correlation, overrides, dry_run, response };
+        return Ok(Outcome::Replicate(Box::new(change)));
     }
-    Ok(changed)
+    if live.is_shared() {
+        let plan = live.plan(&wanted, true)?;
+        if !dry_run {
+            await_master(state, &plan)?;
+        }
+        return Ok(Outcome::Answer(respond(&plan.shown)));
+    }
+    // Also on a slave whose master has told it no settings: that master may run 0.2.0.
+    let shown = live.change(&wanted, dry_run)?;
+    if !dry_run {
+        state.settings_changed();
+    }
+    Ok(Outcome::Answer(respond(&shown)))
+}
+
+/// Tools ask every replica for a change, the master first. A slave only confirms it.
+fn await_master(state: &BrokerState, plan: &Plan) -> Result<(), String> {
+    let begun = Instant::now();
+    while !state.live.has(plan) {
+        if begun.elapsed() > CHANGE_PATIENCE {
+            return Err(format!(
+                "this slave takes its settings from the master of {}, and has not got this change \
+                 from it",
+                state.config.broker
+            ));
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
 }
 
 type Settings = Vector<'static, ForwardsUOffset<Setting<'static>>>;

@@ -6,6 +6,7 @@ use super::serve;
 use crate::sys::runtime::file::Socket;
 use ringmq_core::Input;
 use ringmq_schema::frame;
+use ringmq_schema::placement::HOME_SHARD;
 use rustix::event::PollFlags;
 use rustix::net::RecvFlags;
 use std::io::ErrorKind;
@@ -62,6 +63,11 @@ impl Executor {
                 connection.answered(&frame);
                 connection.push(&frame, &[]);
                 self.to_flush(connection);
+            }
+            Parcel::Settings(change) => {
+                if let Some(at) = self.slot_of(HOME_SHARD) {
+                    self.complete(at, Input::ChangeSettings(change));
+                }
             }
             Parcel::Closed { connection } => self.closed(now, connection),
             Parcel::Cut { connection } => {

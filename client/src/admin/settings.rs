@@ -71,7 +71,8 @@ impl Admin {
 
     /// Changes settings of a running broker: all of them, or none if one is refused. The broker
     /// keeps them over restarts, and the value `default` takes a change back. With `dry_run`, only
-    /// says what would change. Each broker of a replica set has its own settings.
+    /// says what would change. In a replica set, ask the master: its slaves take the change from it.
+    /// Brokers of 0.2.0 each have their own settings.
     pub async fn change_settings(
         &self,
         broker: &BrokerStatus,

@@ -22,8 +22,14 @@ fn serve_as_0_1_0(mut stream: TcpStream) -> std::io::Result<()> {
             if opcode == Opcode::Hello.code() {
                 FrameBuilder::new().answer(&mut out, opcode, correlation, 0, |fbb| {
                     let broker = Some(fbb.create_string("old"));
-                    let args =
-                        HelloAnswerArgs { version: 1, shards: 2, broker, ..Default::default() };
+                    let cluster = Some(fbb.create_string("default"));
+                    let args = HelloAnswerArgs {
+                        version: 1,
+                        shards: 2,
+                        cluster,
+                        broker,
+                        ..Default::default()
+                    };
                     HelloAnswer::create(fbb, &args)
                 });
             } else {

@@ -4,4 +4,5 @@ mod candidates;
 mod chaos;
 mod promoted;
 mod replicas;
+mod settings;
 mod slave_readers;

@@ -311,8 +311,8 @@ fn a_directory_of_a_newer_version_is_refused_untouched() {
     let left = Left::new();
     let identity = left.options.data_dir.join("ringmq.toml");
     let text = fs::read_to_string(&identity).unwrap();
-    fs::write(&identity, text.replace("format = 1", "format = 2")).unwrap();
-    is_refused(&left.options, &["format 2", "newer version"]);
+    fs::write(&identity, text.replace("format = 1", "format = 99")).unwrap();
+    is_refused(&left.options, &["format 99", "newer version"]);
     fs::write(&identity, &text).unwrap();
     let broker = restart(&left.options);
     left.load.verify_all(broker.address());

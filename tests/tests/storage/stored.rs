@@ -13,6 +13,9 @@
 //! replica pages, all killed at once. It holds the users `ann` (an administrator) and `shop` (who may publish to `orders`), the
 //! compacted topic `prices`, a retained MQTT message, and 20 messages in `orders`, with a clock jump of -120 s after the tenth.
 //!
+//! `log-format-2-settings` is of 0.3.0: a slave without its `config-set.toml`. Its log has 3 messages in `orders`, the
+//! overrides `retention=36500d` and `max_topics=77`, and that its master retains tombstones for 7 days.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -168,6 +171,25 @@ fn a_replica_set_with_users_a_compacted_topic_and_a_clock_jump_opens_whole() {
     assert_eq!(device.subscribe("hall/lamp", 1), 1);
     let retained = device.arrived().unwrap();
     assert_eq!((retained.body.as_slice(), retained.retain), (&b"on"[..], true));
+}
+
+#[test]
+fn a_directory_with_the_settings_of_its_replica_set_opens_whole() {
+    let folder = unpacked("log-format-2-settings");
+    let mut site = Site::empty(folder.path(), &["names"]);
+    let options = site.broker_options("sample", &["--role=slave", "--broker-id=1"]);
+    site.add_broker(BrokerOptions { data_dir: folder.path().join("data"), shards: 1, ..options });
+    site.run(async |client| {
+        client.admin().promote("sample", Some(1), true).await.unwrap();
+        wait_for_topic(&client, "orders").await;
+        assert_eq!(read_topic(&client, "orders").await.values().flatten().count(), 3);
+        let brokers = client.admin().brokers().await.unwrap();
+        let settings = client.admin().broker_report(&brokers[0]).await.unwrap().settings;
+        let value = |key| &*settings.iter().find(|setting| setting.key == key).unwrap().value;
+        let values = ["retention", "max_topics", "keep_deleted_keys"].map(value);
+        assert_eq!(values, ["36500d", "77", "7d"]);
+    });
+    site.end();
 }
 
 fn unpacked(sample: &str) -> tempfile::TempDir {

@@ -210,6 +210,7 @@ impl LoneShard {
                     | Action::Topic(_)
                     | Action::User(_)
                     | Action::RaiseFormat(_)
+                    | Action::Settings(_)
                     | Action::WatchRoute { .. }
                     | Action::MemberLeft { .. }
                     | Action::WritePage { .. }

@@ -204,6 +204,7 @@ impl<M: Memory> Follower<M> {
             | Input::Synced { .. }
             | Input::Peer { .. }
             | Input::Routes(_)
+            | Input::ChangeSettings(_)
             | Input::InSync(_)
             | Input::TurnEnd
             | Input::Tick => {}

@@ -3,7 +3,9 @@
 use crate::follow::Follower;
 use crate::format::{Format, NEWER};
 use crate::seam::{Action, Memory, Outbox};
+use crate::settings::SharedSettings;
 use ringmq_schema::replicate::ReplicateFetchAnswer;
+use std::sync::Arc;
 
 impl<M: Memory> Follower<M> {
     /// Takes what an answer says besides its run. It comes before the run is written.
@@ -19,6 +21,11 @@ impl<M: Memory> Follower<M> {
             }
             self.config.format = format;
             out.actions.push(Action::RaiseFormat(format));
+        }
+        if let Some(bytes) = answer.settings() {
+            let settings = SharedSettings::from_bytes(bytes.bytes());
+            let settings = settings.ok_or("the settings in its response are malformed")?;
+            out.actions.push(Action::Settings(Arc::new(settings)));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{
     ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs, ReplicateFetch,
-    ReplicateFetchAnswer, ReplicateFetchArgs,
+    ReplicateFetchAnswer, ReplicateFetchArgs, Retention,
 };
 
 /// Answers that the master may send ahead of their acknowledgement. Each has up to 1 MiB, and
@@ -46,6 +46,8 @@ impl<M: Memory> Follower<M> {
         let (log_id, replica_id) = (self.config.log_id, self.page.page.replica_id);
         let (replica, end) = (self.config.replication.replica, self.next);
         let address = self.config.replication.address.clone();
+        let [time_ms, bytes, tombstones_ms] = self.config.replication.retention.0;
+        let overrides = self.config.replication.settings.checksum();
         self.request(Opcode::ReplicateEpochs, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let address = Some(fbb.create_string(&address));
@@ -57,7 +59,8 @@ impl<M: Memory> Follower<M> {
                 end,
                 address,
                 format: Format::NEWEST.0,
-                ..Default::default()
+                retention: Some(&Retention::new(time_ms, bytes, tombstones_ms)),
+                overrides,
             };
             ReplicateEpochs::create(fbb, &args)
         });

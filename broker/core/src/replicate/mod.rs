@@ -372,6 +372,7 @@ impl Replicas {
         let mut slave = Slave::new(from, cx.now);
         slave.connection = asker.connection;
         (slave.id, slave.reads) = (request.replica_id(), reads);
+        slave.settings = news::settings_of(&request);
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
         let (epochs, waits) = (self.epochs.sent().collect::<Vec<_>>(), cx.config.replication.waits);

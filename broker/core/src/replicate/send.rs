@@ -79,10 +79,12 @@ impl Slave {
             format: self.format_to_tell(cx),
             settings: None,
         };
+        let settings = self.settings_to_tell(cx);
         let run = part.slices.iter().map(|slice| slice.range.len()).sum();
         let (head, slices) = (out.heads.len(), out.slices.len());
         cx.frames.answer(&mut out.heads, opcode, correlation, run, |fbb| {
-            ReplicateFetchAnswer::create(fbb, &args)
+            let settings = settings.map(|bytes| fbb.create_vector(&bytes));
+            ReplicateFetchAnswer::create(fbb, &ReplicateFetchAnswerArgs { settings, ..args })
         });
         out.slices.extend(part.slices);
         let (head, slices) = (head..out.heads.len(), slices..out.slices.len());

@@ -4,6 +4,7 @@ use crate::config::Replication;
 use crate::format::Format;
 use crate::request::Asker;
 use crate::seam::{ConnectionId, Now};
+use crate::settings::Retention;
 use std::collections::VecDeque;
 
 /// Whether a master waits for a slave.
@@ -28,6 +29,10 @@ pub(super) struct Slave {
     pub(super) reads: Format,
     /// The format that it was told.
     pub(super) told_format: Format,
+    /// What its own configuration retains, and the checksum of its overrides. Unknown before 0.3.0.
+    pub(super) settings: Option<(Retention, u32)>,
+    /// Number of the settings that it was told.
+    pub(super) told_settings: u64,
     pub(super) standing: Standing,
     /// Requests that wait for something to copy.
     pub(super) credits: VecDeque<Asker>,
@@ -60,6 +65,8 @@ impl Slave {
             address: String::new(),
             reads: Format::FIRST,
             told_format: Format::FIRST,
+            settings: None,
+            told_settings: 0,
             standing: Standing::Behind,
             credits: VecDeque::new(),
             cursor,

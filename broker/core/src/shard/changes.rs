@@ -4,9 +4,10 @@ use crate::context::waiting::Then;
 use crate::groups::commit::log_owner;
 use crate::peer::{Change, Ownership, PeerMessage, RegistryChange, WholeRegistry};
 use crate::route::TopicRoutes;
-use crate::seam::{Memory, Outbox};
+use crate::seam::{Action, Memory, Outbox};
 use crate::shard::Shard;
 use ringmq_schema::placement::HOME_SHARD;
+use std::sync::Arc;
 
 impl<M: Memory> Shard<M> {
     /// A change of a topic or group is durable here: it takes effect, and the home shard is
@@ -34,7 +35,10 @@ impl<M: Memory> Shard<M> {
                 self.groups.group_deleted(&mut self.cx, *id, out);
             }
             Change::Drained(_) => self.changes.announce_topics(&self.cx, out),
-            Change::DeletedElsewhere { .. } | Change::User { .. } => {}
+            Change::Settings(settings) if self.changes.home.is_some() => {
+                out.actions.push(Action::Settings(Arc::clone(settings)));
+            }
+            Change::Settings(_) | Change::DeletedElsewhere { .. } | Change::User { .. } => {}
         }
         self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
@@ -54,6 +58,7 @@ impl<M: Memory> Shard<M> {
                 | Change::GroupDeleted { .. }
                 | Change::DeletedElsewhere { .. }
                 | Change::Drained(_)
+                | Change::Settings(_)
                 | Change::User { .. } => {}
             }
         }

@@ -11,6 +11,7 @@ mod late;
 pub(crate) mod open;
 pub(crate) mod readers;
 mod reading;
+mod settings;
 mod stalled;
 
 pub use crate::groups::lag::GroupLag;
@@ -67,6 +68,8 @@ pub struct Shard<M: Memory> {
     upkeep: Upkeep,
     scrubber: Scrubber,
     damage: Vec<Fenced>,
+    /// The settings of the replica set are yet to be compared with those of the replicas.
+    settings_are_due: bool,
     stopped: bool,
 }
 
@@ -141,7 +144,9 @@ impl<M: Memory> Shard<M> {
             Input::Settings(new) => {
                 self.cx.config.take_over(&new);
                 self.scrubber.rate_changed(now.mono_us);
+                self.settings_are_due = self.changes.home.is_some();
             }
+            Input::ChangeSettings(change) => self.change_settings(*change, out),
             Input::Connected { connection, greeting } => {
                 self.clients.connected(connection, &greeting, now.mono_us);
             }
@@ -166,7 +171,7 @@ impl<M: Memory> Shard<M> {
             Input::Roster(roster) => self.replicas.note_roster(&self.cx, roster, out),
             Input::PageWritten { result } => {
                 self.replicas.page_written(&mut self.cx, result, out);
-                self.cx.oldest_slave = self.replicas.oldest_slave();
+                self.slaves_changed(out);
                 if self.cx.stopping {
                     self.settle(out);
                 }
@@ -295,7 +300,7 @@ impl<M: Memory> Shard<M> {
         match opcode {
             Opcode::ReplicateEpochs => {
                 self.replicas.greet(&mut self.cx, asker, frame.table, out)?;
-                self.cx.oldest_slave = self.replicas.oldest_slave();
+                self.slaves_changed(out);
                 return Ok(());
             }
             Opcode::ReplicateFetch => return self.replicas.fetch(&self.cx, asker, frame.table),
@@ -499,6 +504,7 @@ impl<M: Memory> Shard<M> {
         self.replies.tick(&mut self.cx, out);
         self.groups.tick(&mut self.cx, out);
         self.changes.expire_changes(&mut self.cx, out);
+        self.compare_settings(out);
         // Without a lease another master may have been elected, which will cut these messages off. Their
         // producers hear nothing, or that this broker leads no more, and send them again.
         if self.replicas.has_lease(&self.cx.config.replication, self.cx.now) {

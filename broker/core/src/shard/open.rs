@@ -213,6 +213,7 @@ impl<M: Memory> Shard<M> {
             replies: Replies::default(),
             clients: Clients::default(),
             groups: Groups::new(now),
+            settings_are_due: home.is_some(),
             changes: Changes { home },
             lags: Lags::default(),
             replicas,

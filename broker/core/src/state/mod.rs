@@ -9,6 +9,7 @@
 mod lacking;
 pub(crate) mod records;
 pub(crate) mod replay;
+mod settings;
 
 use crate::format::NEWER;
 use crate::groups::beginnings::Beginnings;
@@ -220,6 +221,7 @@ impl State {
             | Change::Group { .. }
             | Change::DeletedElsewhere { .. }
             | Change::Drained(_)
+            | Change::Settings(_)
             | Change::User { .. } => {}
         }
         Ok(())

@@ -8,6 +8,7 @@ use crate::peer::{
     Change, GroupSettings, Origin, Ownership, QueueId, RegistryChange, RetryPauses, TopicSettings,
 };
 use crate::produce::sequences::{Batch, Sent};
+use crate::settings::SharedSettings;
 use crate::timers::key::Key;
 use crate::transactions::table::{End, Half, Outcome};
 use ringmq_access::User;
@@ -80,6 +81,9 @@ const GROUP_WITH_NOTE: u8 = 11;
 /// after the id. Releases that do not know it refuse the log.
 const GROUP_WITH_TIME: u8 = 13;
 
+/// Tag of the settings of the replica set: `u32 0`, then what `state/settings.rs` writes.
+const SETTINGS: u8 = 20;
+
 /// Payload of a `Topic` or `Group` record.
 pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     let mut out = vec![VERSION];
@@ -141,6 +145,10 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         Change::Drained(is_drained) => {
             out.push(8);
             out.extend_from_slice(&u32::from(*is_drained).to_le_bytes());
+        }
+        Change::Settings(settings) => {
+            out.extend_from_slice(&[SETTINGS, 0, 0, 0, 0]);
+            out.extend_from_slice(&settings.to_bytes());
         }
         Change::DeletedElsewhere { is_group, name } => {
             out.push(7);
@@ -209,6 +217,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         }
         7 => Change::DeletedElsewhere { is_group: id != 0, name: reader.name()? },
         8 => Change::Drained(id != 0),
+        SETTINGS => Change::Settings(Arc::new(SharedSettings::from_bytes(reader.0)?)),
         // The table of a user, or the name of one that was deleted.
         10 if id != 0 => {
             let user = User::from_bytes(reader.0).ok()?;
@@ -559,6 +568,11 @@ mod tests {
             Change::GroupDeleted { id: 1 },
             Change::DeletedElsewhere { is_group: true, name: "g".to_owned() },
             Change::Drained(true),
+            Change::Settings(Arc::new(SharedSettings {
+                number: 2,
+                overrides: [("retention".to_owned(), "30d".to_owned())].into(),
+                masters: [(1, crate::settings::Retention([3, 4, 5]))].into(),
+            })),
             Change::User { name: "ann".to_owned(), user: None },
             Change::User { name: "ann".to_owned(), user: Some(Arc::new(ann())) },
         ];
@@ -567,6 +581,9 @@ mod tests {
         for (origin, change) in changes.into_iter().flat_map(of_each) {
             let change = RegistryChange { version: 3, origin, change };
             let bytes = write_change(&change);
+            // 0.2.0 knows the tags up to 13.
+            let tag = bytes[if origin == known { 27 } else { 9 }];
+            assert!(tag <= 13 || change.change.format() > crate::Format::FIRST, "{change:?}");
             assert_eq!(read_change(&bytes), Some(change));
             for end in 0..13 {
                 assert_eq!(read_change(&bytes[..end]), None);

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::context::checks::WRITE;
 use crate::context::waiting::Then;
 use crate::peer::{Change, Origin, PeerMessage, RegistryChange, TopicSettings, WholeRegistry};
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Asker, Handled, Refuse, push_frame, refuse};
 use crate::route::{TopicChange, UserChange};
 use crate::seam::{Action, Memory, Outbox};
 use crate::snapshot::Slice;
@@ -57,6 +57,8 @@ struct Pending {
     topic: Option<TopicChange>,
     group: Option<String>,
     user: Option<UserChange>,
+    /// The frame for `asker`, if the runtime made it.
+    response: Option<Vec<u8>>,
     since_us: u64,
 }
 
@@ -172,11 +174,18 @@ impl Changes {
             }
             _ => None,
         };
-        let pending = Pending { asker, topic, group, user, since_us: now.mono_us };
+        let pending = Pending { asker, topic, group, user, response: None, since_us: now.mono_us };
         if let Some(home) = &mut self.home {
             home.pending.insert(change.version, pending);
         }
         take_change(cx, change, out);
+    }
+
+    /// The asker of the change that was just made gets this frame.
+    pub(crate) fn respond_with(&mut self, frame: Vec<u8>) {
+        if let Some(mut last) = self.home.as_mut().and_then(|home| home.pending.last_entry()) {
+            last.get_mut().response = Some(frame);
+        }
     }
 
     /// A shard reports at start what it has.
@@ -316,6 +325,10 @@ impl Changes {
         }
         for pending in answers {
             let Some(asker) = pending.asker else { continue };
+            if let Some(frame) = pending.response {
+                push_frame(asker.connection, &frame, out);
+                continue;
+            }
             match pending.topic {
                 Some(topic) if !topic.deleted => {
                     cx.answer_topic(asker, topic.id, topic.version, &topic.settings, out);
@@ -396,6 +409,7 @@ fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut
         | Change::GroupDeleted { .. }
         | Change::DeletedElsewhere { .. }
         | Change::Drained(_)
+        | Change::Settings(_)
         | Change::User { .. } => Kind::Group,
     };
     if change.change.format() > cx.format {

@@ -376,9 +376,12 @@ fn write(
         Change::User { user: Some(user), .. } => {
             args.user = Some(fbb.create_vector(&user.to_bytes()));
         }
-        // The registry returns deletions as `DeletedElsewhere`, and draining concerns this broker
+        // The registry returns deletions as `DeletedElsewhere`, and the rest concerns this broker
         // only.
-        Change::TopicDeleted { .. } | Change::GroupDeleted { .. } | Change::Drained(_) => {}
+        Change::TopicDeleted { .. }
+        | Change::GroupDeleted { .. }
+        | Change::Drained(_)
+        | Change::Settings(_) => {}
     }
     Definition::create(fbb, &args)
 }

@@ -9,11 +9,13 @@
 //!   `run`). So everything under an id belongs to that one topic or group.
 
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings, WholeRegistry};
+use crate::settings::SharedSettings;
 use crate::state::records as state;
 use crate::topics::accounts::Accounts;
 use crate::topics::deleted::Marks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 /// An existing topic.
 #[derive(Debug, Clone)]
@@ -64,6 +66,8 @@ pub(crate) struct Registry {
     /// Version of the last change that drained the broker or ended that, and whether it is drained;
     /// 0: there was none.
     drained: (u64, bool),
+    /// The settings of the replica set, and the version of their last change.
+    settings: Option<(u64, Arc<SharedSettings>)>,
     accounts: Accounts,
     /// Deletions of topics and groups. Only on the home shard.
     marks: Marks,
@@ -153,6 +157,8 @@ impl Registry {
             Change::Drained(is_drained) if self.drained.0 < version => {
                 self.drained = (version, *is_drained);
             }
+            Change::Settings(new) if self.settings().is_some_and(|s| s.number > new.number) => {}
+            Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
             Change::DeletedElsewhere { is_group, name } => self.mark(change, *is_group, name),
             Change::User { name, user } => self.accounts.put(change, name, user),
             Change::TopicDeleted { .. } | Change::GroupDeleted { .. } | Change::Drained(_) => {}
@@ -174,11 +180,28 @@ impl Registry {
         self.drained.1
     }
 
-    /// The last change that drained the broker or ended that.
-    pub(crate) fn drained(&self) -> Option<RegistryChange> {
+    /// The settings of the replica set, if the log has any.
+    pub(crate) fn settings(&self) -> Option<&Arc<SharedSettings>> {
+        self.settings.as_ref().map(|(_, settings)| settings)
+    }
+
+    /// The same with changes that are on their way to the disk.
+    pub(crate) fn staged_settings(&self) -> Option<&Arc<SharedSettings>> {
+        let staged = self.staged.iter().rev().find_map(|staged| match &staged.change {
+            Change::Settings(settings) => Some(settings),
+            _ => None,
+        });
+        staged.or(self.settings())
+    }
+
+    /// The last changes of the broker as a whole: whether it is drained, and its settings.
+    pub(crate) fn of_broker(&self) -> impl Iterator<Item = RegistryChange> {
         let (version, is_drained) = self.drained;
-        let change = Change::Drained(is_drained);
-        (version > 0).then_some(RegistryChange { version, origin: Origin::default(), change })
+        let drained = (version > 0).then_some((version, Change::Drained(is_drained)));
+        let settings = self.settings.clone().map(|(at, settings)| (at, Change::Settings(settings)));
+        let origin = Origin::default();
+        let all = drained.into_iter().chain(settings);
+        all.map(move |(version, change)| RegistryChange { version, origin, change })
     }
 
     fn put_topic(&mut self, topic: Topic) {
@@ -324,6 +347,7 @@ impl Registry {
             | Change::GroupDeleted { .. }
             | Change::DeletedElsewhere { .. }
             | Change::Drained(_)
+            | Change::Settings(_)
             | Change::User { .. } => {}
         }
         self.staged.push_back(change);
@@ -346,7 +370,7 @@ impl Registry {
                 self.groups.get(id).is_some_and(|group| group.name == name)
             }
             Change::DeletedElsewhere { name: deleted, .. } => deleted == name,
-            Change::Drained(_) | Change::User { .. } => false,
+            Change::Drained(_) | Change::Settings(_) | Change::User { .. } => false,
         })
     }
 
@@ -394,7 +418,7 @@ impl Registry {
     /// What every shard has, in an order that is the same on all.
     fn all(&self) -> impl Iterator<Item = RegistryChange> {
         let topics_and_groups = self.topics_after(0).chain(self.groups_after(0));
-        topics_and_groups.chain(self.drained()).chain(self.accounts.after(""))
+        topics_and_groups.chain(self.of_broker()).chain(self.accounts.after(""))
     }
 
     /// Returns what a whole registry has that is missing or older here.
@@ -407,6 +431,7 @@ impl Registry {
                 Change::Topic { id, .. } => self.topics.get(id).map(|topic| topic.version),
                 Change::Group { id, .. } => self.groups.get(id).map(|group| group.version),
                 Change::Drained(_) => Some(self.drained.0),
+                Change::Settings(_) => self.settings.as_ref().map(|(version, _)| *version),
                 Change::User { name, .. } => self.accounts.get(name).map(|account| account.version),
                 Change::TopicDeleted { .. }
                 | Change::GroupDeleted { .. }
@@ -463,6 +488,7 @@ impl Registry {
             }
             Change::DeletedElsewhere { is_group, name } => self.mark(change, *is_group, name),
             Change::Drained(is_drained) => self.drained = (version, *is_drained),
+            Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
             Change::User { name, user } => self.accounts.put(change, name, user),
         }
         if let Some(history) = &mut self.history {

@@ -194,9 +194,12 @@ impl Snapshots {
                 (slice, last.map_or(Next::Deletions(0), |last| Next::Groups(id_of(&last.change))))
             }
             Next::Deletions(after) => {
-                let drained = cx.state.registry.drained().filter(|_| after == 0);
-                let all = drained.into_iter().chain(cx.state.registry.marks().after(after));
-                let (slice, last) = fill(Slice::changes(), all, Slice::add_change);
+                let mut slice = Slice::changes();
+                if after == 0 {
+                    cx.state.registry.of_broker().for_each(|change| slice.add_change(&change));
+                }
+                let all = cx.state.registry.marks().after(after);
+                let (slice, last) = fill(slice, all, Slice::add_change);
                 (slice, last.map_or(Next::Users(0), |last| Next::Deletions(last.version)))
             }
             Next::Users(after) => {

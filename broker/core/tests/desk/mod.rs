@@ -447,7 +447,10 @@ impl Desk {
                     }
                     Action::Report(finding) => self.findings.push(finding),
                     Action::RaiseFormat(format) => self.formats.push(format),
-                    Action::Topic(_) | Action::User(_) | Action::WatchRoute { .. } => {}
+                    Action::Topic(_)
+                    | Action::User(_)
+                    | Action::Settings(_)
+                    | Action::WatchRoute { .. } => {}
                     other @ (Action::ToMaster { .. }
                     | Action::Unlink { .. }
                     | Action::Reopen { .. }) => {

@@ -152,6 +152,7 @@ impl World {
             Action::Topic(_)
             | Action::User(_)
             | Action::RaiseFormat(_)
+            | Action::Settings(_)
             | Action::WatchRoute { .. }
             | Action::MemberLeft { .. } => Ok(()),
             Action::Stopped | Action::Reopen { .. } => Ok(()),

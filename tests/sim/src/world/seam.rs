@@ -129,7 +129,7 @@ impl World {
                 Ok(())
             }
             Action::MemberLeft { .. } | Action::Report(_) | Action::User(_) => Ok(()),
-            Action::RaiseFormat(_) => Ok(()),
+            Action::RaiseFormat(_) | Action::Settings(_) => Ok(()),
             // This broker has no slaves, and is none.
             Action::WritePage { .. }
             | Action::ToMaster { .. }

@@ -8,10 +8,10 @@ use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use serde::Serialize;
 
 use super::cluster::BROKERS_ADVICE;
-use super::{reach, servers_of};
+use super::{reach, release_of, servers_of};
 use crate::args::{ConfigVerb, Global};
 use crate::confirm;
-use crate::failure::Failure;
+use crate::failure::{Failure, chain};
 use crate::output::{self, Column};
 
 #[derive(Serialize)]
@@ -137,16 +137,36 @@ async fn change(
     global: &Global,
 ) -> Result<(), Failure> {
     let brokers = named(admin, name).await?;
+    if brokers[0].broker_id != 0 {
+        let text = format!("{name} has no master that is online, so nothing was changed");
+        return Err(Failure::new(
+            text,
+            "repeat the command when `ringmq cluster status` shows one",
+        ));
+    }
     let refused = |error: ringmq::Error| {
         // The error itself says what is allowed.
         let advice = format!("`ringmq config show {name} -o wide` lists the settings");
         Failure { advice, ..Failure::from(error) }
     };
+    let has_slaves =
+        brokers.len() > 1 || admin.brokers_away().await?.iter().any(|away| away.broker == name);
+    let is_replicated =
+        has_slaves && release_of(&admin.broker_report(&brokers[0]).await?) != WITHOUT_REPLICATION;
     // All of a set, or none: a broker that refuses does so here.
     let asked = join_all(brokers.iter().map(|b| admin.change_settings(b, settings, true))).await;
-    let asked = asked.into_iter().collect::<Result<Vec<_>, _>>().map_err(refused)?;
-    if !dry_run && let Some(much) = asked.iter().flatten().find(|setting| keeps_much_less(setting))
-    {
+    let mut planned = Vec::new();
+    for (broker, asked) in brokers.iter().zip(asked) {
+        match asked {
+            Ok(changed) => planned.push((broker, changed)),
+            Err(error) if is_replicated && broker.broker_id != 0 && error.is_retryable() => {
+                say_unconfirmed(broker, &error);
+            }
+            Err(error) => return Err(refused(error)),
+        }
+    }
+    let mut all = planned.iter().flat_map(|(_, changed)| changed);
+    if !dry_run && let Some(much) = all.find(|setting| keeps_much_less(setting)) {
         let before = much.before.as_deref().unwrap_or_default();
         let effect = format!(
             "deletes messages of {name}: {} falls from {before} to {}",
@@ -155,16 +175,39 @@ async fn change(
         confirm::destructive(&effect, global.yes)?;
     }
     let mut rows = Vec::new();
-    for (broker, mut changed) in brokers.iter().zip(asked) {
+    for (broker, mut changed) in planned {
         if !dry_run {
-            changed = admin.change_settings(broker, settings, false).await.map_err(refused)?;
+            match admin.change_settings(broker, settings, false).await {
+                // A slave may have had the master's change before it was asked.
+                Ok(_) if is_replicated && broker.broker_id != 0 => {}
+                Ok(done) => changed = done,
+                Err(error) if is_replicated && broker.broker_id != 0 => {
+                    say_unconfirmed(broker, &error);
+                    continue;
+                }
+                Err(error) => return Err(refused(error)),
+            }
         }
         rows.extend(changed.into_iter().map(|setting| Row::new(broker, setting)));
     }
     output::list(global.output, "settings", &rows, SET)?;
-    let away = admin.brokers_away().await?;
-    if !dry_run && away.iter().any(|broker| broker.broker == name) {
-        eprintln!("a broker of {name} is offline: repeat the command when it is back");
+    if !dry_run && has_slaves && !is_replicated {
+        eprintln!(
+            "warning: the master of {name} runs {WITHOUT_REPLICATION}, so only the brokers that are \
+             listed have the change. Repeat the command for a replica that is offline or gets a new \
+             disk, or after the upgrade"
+        );
     }
     Ok(())
+}
+
+/// The release whose replicas each have their own settings.
+const WITHOUT_REPLICATION: &str = "0.2.0";
+
+fn say_unconfirmed(slave: &BrokerStatus, error: &ringmq::Error) {
+    eprintln!(
+        "warning: slave {} gets the change when it replicates from its master again: {}",
+        slave.broker_id - 1,
+        chain(error)
+    );
 }

@@ -1,0 +1,46 @@
+//! The settings of a replica set as bytes: in their record, and on their way to slaves.
+//!
+//! ```text
+//! u64 number, u32 masters, (u32 replica, u64 time, u64 bytes, u64 tombstones)*,
+//! (u32 length, name, u32 length, value)*
+//! ```
+
+use crate::settings::{Retention, SharedSettings};
+use crate::state::records::Reader;
+
+impl SharedSettings {
+    /// See the module.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = self.number.to_le_bytes().to_vec();
+        out.extend_from_slice(&(self.masters.len() as u32).to_le_bytes());
+        for (replica, retention) in &self.masters {
+            out.extend_from_slice(&replica.to_le_bytes());
+            out.extend(retention.0.iter().flat_map(|limit| limit.to_le_bytes()));
+        }
+        for text in self.overrides.iter().flat_map(|(name, value)| [name, value]) {
+            out.extend_from_slice(&(text.len() as u32).to_le_bytes());
+            out.extend_from_slice(text.as_bytes());
+        }
+        out
+    }
+
+    /// Reads what [`SharedSettings::to_bytes`] wrote.
+    pub fn from_bytes(bytes: &[u8]) -> Option<SharedSettings> {
+        let mut reader = Reader(bytes);
+        let mut settings = SharedSettings { number: reader.u64()?, ..SharedSettings::default() };
+        for _ in 0..reader.u32()? {
+            let replica = reader.u32()?;
+            let retention = Retention([reader.u64()?, reader.u64()?, reader.u64()?]);
+            settings.masters.insert(replica, retention);
+        }
+        while !reader.0.is_empty() {
+            settings.overrides.insert(read_text(&mut reader)?, read_text(&mut reader)?);
+        }
+        Some(settings)
+    }
+}
+
+fn read_text(reader: &mut Reader<'_>) -> Option<String> {
+    let bytes = reader.u32()?;
+    String::from_utf8(reader.take(bytes as usize)?.to_vec()).ok()
+}
