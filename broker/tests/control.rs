@@ -60,6 +60,7 @@ fn change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange {
         flush: 0,
         closes_from: 0,
         latest_per_key: false,
+        layout: None,
     };
     TopicChange { id, version, settings, deleted }
 }

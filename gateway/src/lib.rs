@@ -17,6 +17,7 @@
 //! | `amqp/` | AMQP 1.0, for JMS |
 //! | `sockets.rs` | how connections of both are read and written |
 //! | `clients.rs`, `locks.rs` | who is connected, and who has locked which queue |
+//! | `layout.rs` | the brokers that routes of both RocketMQ protocols list |
 //! | `listing.rs` | what operators see of clients with MQTT and JMS |
 //! | `sharing.rs` | groups that have members, too: who gets which queue |
 //! | `senders.rs`, `agents.rs` | who signed a request, and how it gets to brokers with the rights of that user |
@@ -39,6 +40,7 @@ mod expressions;
 pub mod fuzzing;
 mod gateway;
 mod grpc;
+mod layout;
 mod listing;
 mod locks;
 mod metrics;

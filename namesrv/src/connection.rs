@@ -84,7 +84,7 @@ impl Connection {
         shared: Arc<Shared>,
     ) -> Connection {
         let due = Instant::now() + shared.config.handshake_timeout;
-        let peer = Peer { session, greeted: false, visitor: Visitor::new(from.ip()) };
+        let peer = Peer { session, greeted: false, features: 0, visitor: Visitor::new(from.ip()) };
         let (input, out) = (BytesMut::new(), Vec::new());
         let (gateway, asked) = (None, JoinSet::new());
         Connection { stream, from, peer, waker, shared, input, out, due, gateway, asked }

@@ -12,6 +12,7 @@
 //! - the snapshot of a topic never changes. A change makes a new one with a higher version. A topic
 //!   that no broker has, connected or away, is not kept.
 
+use ringmq_schema::layout::Layout;
 use ringmq_schema::{names, placement};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -36,10 +37,12 @@ pub struct Broker {
     pub shards: u16,
     /// Identity of its data directory; 0: unknown.
     pub data: u64,
+    /// Features of its `Hello`.
+    pub features: u64,
 }
 
 /// A topic as one broker has it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Topic {
     /// Its id there.
     pub id: u32,
@@ -55,6 +58,8 @@ pub struct Topic {
     pub message_type: u8,
     /// The key of a message chooses its queue.
     pub latest_per_key: bool,
+    /// The queues of a fixed topic, on all brokers. `version` covers it in the hash.
+    pub layout: Option<Layout>,
 }
 
 impl Topic {
@@ -80,6 +85,18 @@ pub struct TopicSnapshot {
     pub brokers: Vec<Place>,
     /// Brokers that are away, sorted likewise. If both lists are empty, there is no such topic.
     pub away: Vec<Place>,
+}
+
+impl TopicSnapshot {
+    /// The layout, if the topic is fixed. One broker is enough to tell, because the others may not
+    /// have heard of it yet. An offline broker counts only if no connected one has a layout: the
+    /// topic may have been created anew without it.
+    pub fn layout(&self) -> Option<&Layout> {
+        fn greatest(places: &[Place]) -> Option<&Layout> {
+            places.iter().filter_map(|(_, topic)| topic.layout.as_ref()).max()
+        }
+        greatest(&self.brokers).or_else(|| greatest(&self.away))
+    }
 }
 
 /// A broker, and the topic as that broker has it.
@@ -540,7 +557,7 @@ fn place(places: &mut Vec<Place>, identity: &Identity, table: Option<&Table>, to
     places.retain(|(broker, _)| order(broker).is_ne());
     if let Some((table, topic)) = table.and_then(|table| Some((table, table.topics.get(topic)?))) {
         let at = places.partition_point(|(broker, _)| order(broker).is_lt());
-        places.insert(at, (table.broker.clone(), *topic));
+        places.insert(at, (table.broker.clone(), topic.clone()));
     }
 }
 

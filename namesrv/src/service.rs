@@ -26,7 +26,9 @@ use ringmq_schema::connection::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
-use ringmq_schema::frame::{self, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, Frame};
+use ringmq_schema::frame::{
+    self, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_FIXED_TOPICS, Frame,
+};
 use ringmq_schema::opcode::{Opcode, Place};
 use ringmq_schema::route::{
     BrokerAnswer, BrokerAnswerArgs, BrokerChanges, BrokerHeartbeat, ForgetBroker,
@@ -116,6 +118,8 @@ pub struct Peer {
     pub session: Session,
     /// Whether `Hello` was answered.
     pub greeted: bool,
+    /// Features of its `Hello`.
+    pub features: u64,
     /// Who is on the other side.
     pub visitor: Visitor,
 }
@@ -323,7 +327,7 @@ impl Service {
             Opcode::RegisterBroker | Opcode::BrokerChanges | Opcode::BrokerHeartbeat => {
                 self.liveness.heard(peer.session, now.mono_ms);
                 let outcome = match opcode {
-                    Opcode::RegisterBroker => self.register(peer.session, frame, now),
+                    Opcode::RegisterBroker => self.register(peer, frame, now),
                     Opcode::BrokerChanges => self.changes(peer.session, frame),
                     _ => self.heartbeat(peer.session, frame),
                 }?;
@@ -401,7 +405,7 @@ impl Service {
             );
             return refused(Status::VersionMismatch, message);
         }
-        peer.greeted = true;
+        (peer.greeted, peer.features) = (true, hello.features());
         let (code, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
         let (name, instance) = (&self.config.name, self.instance);
         let max_frame_bytes = self.config.frame_bytes_max;
@@ -410,7 +414,7 @@ impl Service {
             let broker = Some(fbb.create_string(name));
             let args = HelloAnswerArgs {
                 version: ours,
-                features: FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | checks,
+                features: FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_FIXED_TOPICS | checks,
                 broker,
                 instance,
                 max_frame_bytes,
@@ -425,14 +429,11 @@ impl Service {
         Ok(())
     }
 
-    fn register(
-        &mut self,
-        session: Session,
-        frame: &Frame<'_>,
-        now: Now,
-    ) -> Result<Outcome, Refused> {
+    fn register(&mut self, peer: &Peer, frame: &Frame<'_>, now: Now) -> Result<Outcome, Refused> {
+        let Peer { session, features, .. } = *peer;
         let table = large_table::<RegisterBroker>(frame, Opcode::RegisterBroker)?;
-        let broker = wire::broker(&table).or_else(|fault| refused(Status::BadRequest, fault))?;
+        let broker =
+            wire::broker(&table, features).or_else(|fault| refused(Status::BadRequest, fault))?;
         let topics =
             wire::topics(table.topics()).or_else(|fault| refused(Status::BadRequest, fault))?;
         self.check_cluster(&broker)?;

@@ -2,6 +2,7 @@
 
 use crate::route::{Broker, Place, Registered, Topic, TopicEntry, TopicSnapshot};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
+use ringmq_schema::layout::Layout;
 use ringmq_schema::route::{
     BrokerEntry, BrokerEntryArgs, BrokerRoute, BrokerRouteArgs, RegisterBroker, RouteAnswer,
     RouteAnswerArgs, TopicRegistration, TopicRoute, TopicRouteArgs,
@@ -13,8 +14,8 @@ use std::sync::Arc;
 /// Longest broker name, cluster name and address (a DNS name has at most 253 characters).
 pub const LABEL_BYTES_MAX: usize = 260;
 
-/// Reads the broker of a registration.
-pub fn broker(table: &RegisterBroker<'_>) -> Result<Broker, String> {
+/// Reads the broker of a registration. `features` are those of its `Hello`.
+pub fn broker(table: &RegisterBroker<'_>, features: u64) -> Result<Broker, String> {
     for (what, text) in [("cluster", table.cluster()), ("broker name", table.broker())] {
         check_label(what, text)?;
     }
@@ -30,6 +31,7 @@ pub fn broker(table: &RegisterBroker<'_>) -> Result<Broker, String> {
         instance: table.instance(),
         shards: table.shards(),
         data: table.data(),
+        features,
     })
 }
 
@@ -75,6 +77,7 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
         let max = limits::QUEUES_PER_TOPIC_MAX;
         return Err(format!("topic {name} has {queues} queues, at most {max} are allowed"));
     }
+    let layout = entry.layout().map(|bytes| Layout::from_bytes(bytes.bytes())).transpose();
     let topic = Topic {
         id: entry.id(),
         version: entry.version(),
@@ -83,6 +86,7 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
         permission: entry.permission(),
         message_type: entry.message_type(),
         latest_per_key: entry.latest_per_key(),
+        layout: layout.map_err(|error| format!("topic {name}: {error}"))?,
     };
     Ok((name, Some(topic)))
 }
@@ -91,7 +95,8 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
 pub fn route_bytes(snapshot: &TopicSnapshot) -> usize {
     // Measured on the tables: 36 for a topic, and 96 for a broker without its strings, which are
     // shared.
-    64 + snapshot.topic.len() + (snapshot.brokers.len() + snapshot.away.len()) * 112
+    let layout = snapshot.layout().map_or(0, |layout| 16 + layout.encoded_bytes());
+    64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.away.len()) * 112
 }
 
 /// Builds the answer with these routes. Strings of brokers are written once.
@@ -109,7 +114,8 @@ pub fn routes<'a>(
         // restarting.
         let away = Some(places(fbb, &snapshot.away, &mut shared));
         let topic = Some(fbb.create_string(&snapshot.topic));
-        let args = TopicRouteArgs { topic, version: snapshot.version, brokers, away };
+        let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
+        let args = TopicRouteArgs { topic, version: snapshot.version, brokers, away, layout };
         topics.push(TopicRoute::create(fbb, &args));
     }
     let topics = Some(fbb.create_vector(&topics));
@@ -170,6 +176,7 @@ pub fn entries<'a, 'b>(
                 version,
                 idle_ms,
                 lost_topics: lost,
+                features: broker.features,
             };
             BrokerEntry::create(fbb, &args)
         })

@@ -41,6 +41,9 @@ pub const FEATURE_ACT_FOR: u64 = 8;
 pub const FEATURE_KEEP_UNWANTED: u64 = 16;
 /// Feature in `HelloAnswer`: the broker knows `end_waiting` of a `Pop`.
 pub const FEATURE_END_POPS: u64 = 32;
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server supports fixed
+/// topics.
+pub const FEATURE_FIXED_TOPICS: u64 = 1 << 8;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

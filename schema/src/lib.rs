@@ -12,6 +12,7 @@
 //! - [`limits`]: every number a peer must respect;
 //! - [`placement`]: the shard of each queue and group;
 //! - [`latest`]: how topics that keep the newest message of each key look to old releases;
+//! - [`layout`]: the queues of a fixed topic;
 //! - [`names`]: rules for the names of topics and groups;
 //! - [`stored_id`]: ids of messages by their place in the log;
 //! - [`build`]: reusable builders of frames and records;
@@ -22,6 +23,7 @@ pub mod checksum;
 pub mod error;
 pub mod frame;
 pub mod latest;
+pub mod layout;
 pub mod limits;
 pub mod names;
 pub mod opcode;

@@ -157,6 +157,7 @@ fn limits_stand_in_the_page() {
         ("INVISIBLE_MS_MAX", limits::INVISIBLE_MS_MAX as usize),
         ("LONG_POLL_MS_MAX", limits::LONG_POLL_MS_MAX as usize),
         ("QUEUES_PER_TOPIC_MAX", limits::QUEUES_PER_TOPIC_MAX as usize),
+        ("LAYOUT_BYTES_MAX", limits::LAYOUT_BYTES_MAX),
         ("VERIFIER_DEPTH_MAX", limits::VERIFIER_DEPTH_MAX),
         ("VERIFIER_TABLES_MAX", limits::VERIFIER_TABLES_MAX),
         ("VERIFIER_TABLES_MAX_ANSWER", limits::VERIFIER_TABLES_MAX_ANSWER),

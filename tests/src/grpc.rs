@@ -82,6 +82,11 @@ impl Fields {
         String::from_utf8_lossy(text).into_owned()
     }
 
+    /// The messages of a repeated field.
+    pub fn get_parts(&self, field: u8) -> Vec<Fields> {
+        self.values(field).into_iter().map(|(_, bytes)| Fields(bytes.to_vec())).collect()
+    }
+
     /// A message.
     pub fn get_part(&self, field: u8) -> Fields {
         Fields(self.values(field).first().map_or(&[][..], |(_, bytes)| bytes).to_vec())

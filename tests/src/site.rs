@@ -5,7 +5,7 @@
 use crate::durability::restart;
 use crate::remoting::gateway;
 use crate::runtime::{Boxed, Runtime};
-use crate::server::{BrokerOptions, PATIENCE, Process, namesrv};
+use crate::server::{BrokerOptions, PATIENCE, Process, namesrv, namesrv_at};
 use crate::wait::Deadline;
 use ringmq::{Client, ConsumeFrom, Filter, Message, Producer, Queue, Record, SendReceipt};
 use std::collections::BTreeMap;
@@ -208,6 +208,12 @@ impl Site {
     /// Starts a broker that has ended, as soon as its data directory is no longer locked.
     pub fn restart(&mut self, number: usize) {
         self.brokers[number] = Some(restart(&self.options[number]));
+    }
+
+    /// kill -9 of all name servers, and starts them again. They no longer know offline brokers.
+    pub fn restart_name_servers(&mut self) {
+        self.name_servers.drain(..).for_each(Process::kill);
+        self.name_servers.extend(self.addresses.iter().map(|at| namesrv_at("names", *at)));
     }
 
     /// kill -9 of the first broker, and starts it again.

@@ -4,6 +4,7 @@ use crate::format::Format;
 use crate::settings::SharedSettings;
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
+use ringmq_schema::layout::Layout;
 use std::sync::Arc;
 
 /// A member of a group, 128 random bits chosen by the client.
@@ -64,6 +65,16 @@ pub struct TopicSettings {
     pub closes_from: u32,
     /// The newest message of each key is kept for ever.
     pub latest_per_key: bool,
+    /// The queues of a fixed topic on all brokers. `write_queues` is this broker's number there.
+    pub layout: Option<Layout>,
+}
+
+impl TopicSettings {
+    /// Whether a drained broker still accepts its messages, because message groups or keys must
+    /// stay in their queues.
+    pub(crate) fn ignores_drain(&self) -> bool {
+        self.latest_per_key || self.layout.is_some()
+    }
 }
 
 /// A group as the registry keeps it.

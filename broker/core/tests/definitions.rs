@@ -92,7 +92,7 @@ fn queues_that_a_topic_no_longer_has_are_read_until_they_are_empty() {
 }
 
 /// `to` asks `from` for all definitions and takes over what it needs, until nothing changes.
-fn tell(from: &mut Desk, to: &mut Desk) {
+pub(crate) fn tell(from: &mut Desk, to: &mut Desk) {
     let mut after = 0;
     loop {
         let page = from.call(Opcode::QueryDefinitions, &[], |fbb| {

@@ -12,6 +12,7 @@ mod crash_points;
 mod definitions;
 mod desk;
 mod filters;
+mod fixed;
 mod full_disk;
 mod isolation;
 mod lag;

@@ -172,13 +172,15 @@ impl Links {
         view.holders.retain(|_, holder| *holder != server);
     }
 
+    /// Whether name servers may forget this broker when it leaves. Nobody waits for a slave.
+    /// Producers wait for the queues of a fixed topic even if they are drained and empty.
+    fn is_dispensable(&self, topics: &Topics) -> bool {
+        self.config.broker_id > 0 || self.shared.is_done() && !topics.has_fixed_queues()
+    }
+
     fn update(&self, session: &mut Session, is_listed: bool, out: &mut Vec<u8>) {
         let view = self.view();
-        let ready = (
-            is_listed && self.shared.is_to_be_found(),
-            // Nobody waits for a slave.
-            self.shared.is_done() || self.config.broker_id > 0,
-        );
+        let ready = (is_listed && self.shared.is_to_be_found(), self.is_dispensable(&view.topics));
         session.update(&self.config, ready, (&view.topics, &view.routes), out);
         // A user may have been deleted while this broker was away.
         if self.shared.is_settled() {
@@ -374,8 +376,7 @@ impl Link<'_> {
             let candidate = self.links.candidate();
             asks.leave(&self.links.config, (&candidate, &views), session, &mut out);
         }
-        // Nobody waits for a slave.
-        let for_good = self.links.shared.is_done() || self.links.config.broker_id > 0;
+        let for_good = self.links.is_dispensable(&self.links.view().topics);
         if !session.leave(for_good, &mut out) || send(stream, &mut out, LEAVE).await.is_err() {
             return Ok(());
         }

@@ -94,7 +94,8 @@ impl Session {
         session.request(out, Opcode::Hello, |fbb| {
             let client = Some(fbb.create_string(&client));
             let version = u16::from(frame::VERSION);
-            Hello::create(fbb, &HelloArgs { version, client, ..HelloArgs::default() })
+            let features = frame::FEATURE_FIXED_TOPICS;
+            Hello::create(fbb, &HelloArgs { version, features, client, ..HelloArgs::default() })
         });
         session
     }
@@ -342,8 +343,9 @@ fn split<'a>(topics: &'a [&'a TopicChange], bytes: usize) -> Vec<&'a [&'a TopicC
     let mut frames = Vec::new();
     let (mut start, mut taken) = (0, 0);
     for (at, topic) in topics.iter().enumerate() {
-        // Vector slot, table, shared layout, string with its length and padding: 64 is the most.
-        let needs = 64 + topic.settings.name.len();
+        // Vector slot, table, vtable, string with its length and padding: 64 is the most.
+        let layout = topic.settings.layout.as_ref().map_or(0, |layout| 16 + layout.encoded_bytes());
+        let needs = 64 + topic.settings.name.len() + layout;
         if taken + needs > bytes && at > start {
             frames.push(&topics[start..at]);
             (start, taken) = (at, 0);
@@ -373,6 +375,7 @@ fn registrations(
             message_type: settings.message_type,
             deleted: change.deleted,
             latest_per_key: settings.latest_per_key,
+            layout: settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes())),
         };
         list.push(TopicRegistration::create(fbb, &args));
     }

@@ -62,6 +62,11 @@ impl Topics {
         self.live.values()
     }
 
+    /// Whether a fixed topic has queues on this broker.
+    pub(crate) fn has_fixed_queues(&self) -> bool {
+        self.all().any(|topic| topic.settings.layout.is_some() && topic.settings.write_queues > 0)
+    }
+
     /// Returns the changes from number `from` on, or `None` if they are no longer kept.
     pub(crate) fn since(&self, from: u64) -> Option<impl Iterator<Item = &TopicChange>> {
         let missing = usize::try_from(self.end.checked_sub(from)?).ok()?;
@@ -94,6 +99,7 @@ pub(crate) mod tests {
             flush: 0,
             closes_from: 0,
             latest_per_key: false,
+            layout: None,
         };
         TopicChange { id, version, settings, deleted }
     }

@@ -21,7 +21,7 @@ use ringmq_schema::connection::{
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{
     self, ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_CREATE_TOPICS,
-    FEATURE_END_POPS, FEATURE_KEEP_UNWANTED, Frame, FrameError, FrameHeader,
+    FEATURE_END_POPS, FEATURE_FIXED_TOPICS, FEATURE_KEEP_UNWANTED, Frame, FrameError, FrameHeader,
 };
 use ringmq_schema::limits;
 use ringmq_schema::opcode::{Opcode, Permission, Place};
@@ -328,7 +328,7 @@ fn features(state: &BrokerState) -> u64 {
     let creates = if state.config.auto_create_topics { FEATURE_CREATE_TOPICS } else { 0 };
     let checks = if state.checks_access() { FEATURE_ACCESS } else { 0 };
     let pops = FEATURE_KEEP_UNWANTED | FEATURE_END_POPS;
-    FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | pops | creates | checks
+    FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_FIXED_TOPICS | pops | creates | checks
 }
 
 fn answer_hello(

@@ -4,6 +4,7 @@ mod clients;
 mod cluster;
 mod controller;
 mod count;
+mod fixed;
 mod group_spec;
 mod groups;
 mod lag;

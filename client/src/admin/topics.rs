@@ -1,5 +1,6 @@
 //! Topics.
 
+use super::fixed::keep_to_layout;
 use super::together::{Change, new_change};
 use super::types::{MessageType, Permission, QueueStats, TopicDescription, TopicSpec};
 use super::{Admin, BrokerStatus};
@@ -28,6 +29,9 @@ impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name
     /// servers show it. Succeeds if the topic already exists with the same settings. A topic for
     /// all brokers also comes to brokers that are offline, when they return, and to new ones.
+    ///
+    /// A new FIFO or compacted topic is [fixed](Admin::fix_topic) if all servers support that. It
+    /// has queues only on the brokers that are online and not drained.
     pub async fn create_topic(&self, spec: TopicSpec) -> Result<()> {
         self.create_everywhere(spec).await
     }
@@ -40,7 +44,18 @@ impl Admin {
                 .map_err(|error| Error::invalid(operation, error).on(name))?;
             check_queues(operation, &spec)?;
             let brokers = self.brokers_of(operation, &spec).await?;
-            let places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
+            let mut places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
+            let before = self.routes().ask_route_once(self.acts_for().as_ref(), name).await;
+            // Creating needs no permission to see the route.
+            let is_new = match before {
+                Ok(None) => true,
+                Ok(Some(route)) => {
+                    keep_to_layout(&route, &spec, &mut places)?;
+                    false
+                }
+                Err(error) if error.kind() == ErrorKind::Denied => false,
+                Err(error) => return Err(error.during(operation)),
+            };
             if spec.latest_per_key {
                 self.check_compaction(operation, name, &places).await?;
             }
@@ -52,8 +67,10 @@ impl Admin {
                 wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
             });
             let made = made.await?;
+            let is_fixed = is_new && self.fix_new(&spec, &made).await?;
             self.wait_visible(operation, &spec.name, |route| {
                 made.iter().all(|broker| route.master(broker).is_some())
+                    && (route.layout.is_some() || !is_fixed)
             })
             .await
         })
@@ -109,7 +126,7 @@ impl Admin {
     }
 
     /// Creates a topic to which a message is sent, unless a broker is away: it may have the topic.
-    pub(crate) async fn create_by_sending(&self, topic: &str) -> Result<()> {
+    pub(crate) async fn create_by_sending(&self, topic: &str, queues: u32) -> Result<()> {
         let mut away = self.brokers_away().await?;
         away.retain(|broker| broker.broker_id == 0);
         if !away.is_empty() {
@@ -122,7 +139,7 @@ impl Admin {
             );
             return Err(Error::new(ErrorKind::Unreachable, "send", text).on(topic));
         }
-        let spec = TopicSpec::new(topic).message_type(MessageType::Unspecified);
+        let spec = TopicSpec::new(topic).queues(queues).message_type(MessageType::Unspecified);
         match self.create_topic(spec).await {
             // Another client created it at the same moment, with its own settings.
             Err(error) if error.kind() == ErrorKind::Exists => Ok(()),
@@ -132,7 +149,8 @@ impl Admin {
 
     /// Changes a topic on every broker that has it, or only on the brokers that the settings name.
     /// All settings are replaced. For a group's retry topic (`%RETRY%group`) and dead-letter topic
-    /// (`%DLQ%group`), only the retention can change.
+    /// (`%DLQ%group`), only the retention can change. The number of queues of a
+    /// [fixed](Admin::fix_topic) topic cannot change.
     pub async fn alter_topic(&self, mut spec: TopicSpec) -> Result<()> {
         let operation = "alter topic";
         names::check_altered_topic(&spec.name)
@@ -141,6 +159,10 @@ impl Admin {
         if spec.closes_from > 0 {
             let present = route.masters().map(|master| master.read_queues).max();
             spec.read_queues = present.unwrap_or(0).max(spec.write_queues);
+        }
+        // The settings were read from a broker outside the layout. Brokers keep their own numbers.
+        if let (0, Some([(_, queues), ..])) = (spec.write_queues, route.layout()) {
+            spec = spec.queues(*queues);
         }
         let (spec, name) = (&spec, spec.name.as_str());
         check_queues(operation, spec)?;
@@ -160,8 +182,9 @@ impl Admin {
                 // A drained broker has no write permission.
                 let permission = spec.permission.code();
                 let closed = if spec.closes_from > 0 { spec.closes_from } else { spec.read_queues };
-                [spec.read_queues, closed].contains(&master.read_queues)
-                    && master.write_queues == spec.write_queues
+                let has_queues = [spec.read_queues, closed].contains(&master.read_queues)
+                    && master.write_queues == spec.write_queues;
+                (has_queues || route.layout.is_some())
                     && [permission, permission & !2].contains(&master.permission)
             })
         })
@@ -307,7 +330,7 @@ impl Admin {
     }
 
     /// Waits until the name servers show the change.
-    async fn wait_visible(
+    pub(super) async fn wait_visible(
         &self,
         operation: &'static str,
         topic: &str,
@@ -385,5 +408,6 @@ fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
         retention_bytes: topic.retention_bytes(),
         flush: Flush::from_code(topic.flush()),
         latest_per_key: topic.latest_per_key(),
+        fixed: topic.layout().is_some(),
     }
 }

@@ -250,6 +250,8 @@ pub struct TopicDescription {
     /// The newest message of each key is kept for ever. See
     /// [`TopicSpec::latest_per_key`].
     pub latest_per_key: bool,
+    /// Message groups and keys keep their queues. See [`Admin::fix_topic`](super::Admin::fix_topic).
+    pub fixed: bool,
 }
 
 /// Statistics of a queue.

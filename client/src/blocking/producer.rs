@@ -83,6 +83,7 @@ waiting! { Producer {
     fn request(self: &Self, message: Message, limit: Duration) -> Result<Reply>;
     fn recall(self: &Self, handle: &RecallHandle) -> Result<()>;
     fn queues(self: &Self, topic: &str) -> Result<Vec<Queue>>;
+    fn prepare_topic(self: &Self, topic: &str, queues: u32) -> Result<()>;
     fn close(self: &Self, limit: Duration) -> Result<()>;
 } }
 

@@ -9,7 +9,7 @@ use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::Patience;
-use ringmq_schema::names;
+use ringmq_schema::{limits, names};
 use std::time::Instant;
 
 /// Waits until it is known which brokers have a topic; they need not be there. Creates a topic that
@@ -17,6 +17,16 @@ use std::time::Instant;
 pub(super) fn find<'a>(
     client: &'a Client,
     topic: &'a str,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<()>> {
+    find_with(client, topic, limits::QUEUES_DEFAULT, deadline)
+}
+
+/// As [`find`]. A new topic gets this many queues on each broker.
+pub(super) fn find_with<'a>(
+    client: &'a Client,
+    topic: &'a str,
+    queues: u32,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
@@ -35,7 +45,7 @@ pub(super) fn find<'a>(
         let mut patience = Patience::new(deadline.saturating_duration_since(Instant::now()));
         let mut last = None;
         loop {
-            let creating = create(client, topic, deadline, &unknown);
+            let creating = create(client, topic, queues, deadline, &unknown);
             let error = match tokio::time::timeout_at(deadline.into(), creating).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
@@ -58,7 +68,13 @@ async fn known(client: &Client, topic: &str, deadline: Instant) -> Result<()> {
 }
 
 /// Creates the topic. Returns `unknown` if a broker does not want that.
-async fn create(client: &Client, topic: &str, deadline: Instant, unknown: &Error) -> Result<()> {
+async fn create(
+    client: &Client,
+    topic: &str,
+    queues: u32,
+    deadline: Instant,
+    unknown: &Error,
+) -> Result<()> {
     let admin = client.admin();
     if !admin.brokers_want_topics().await? {
         return Err(unknown.clone());
@@ -69,6 +85,6 @@ async fn create(client: &Client, topic: &str, deadline: Instant, unknown: &Error
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         found => return found,
     }
-    admin.create_by_sending(topic).await?;
+    admin.create_by_sending(topic, queues).await?;
     known(client, topic, deadline).await
 }

@@ -284,11 +284,25 @@ impl Producer {
         create::find(&self.inner.client, topic, deadline).await
     }
 
+    /// Waits until a topic is known, as the first send to it does. If that creates the topic
+    /// (`auto_create_topics`), it gets this many queues on each broker instead of 8.
+    pub async fn prepare_topic(&self, topic: &str, queues: u32) -> Result<()> {
+        let engine = &self.inner.engine;
+        if engine.routes.known_or_empty(topic).is_some_and(|route| !route.is_unknown()) {
+            return Ok(());
+        }
+        ringmq_schema::names::check_topic(topic)
+            .map_err(|error| Error::invalid("send", error).on(topic))?;
+        let deadline = Instant::now() + engine.settings.timeout;
+        create::find_with(&self.inner.client, topic, queues, deadline).await
+    }
+
     pub(crate) fn client(&self) -> &Client {
         &self.inner.client
     }
 
-    /// The queues of a topic that take messages at the moment, for [`Message::queue`].
+    /// The queues of a topic that take messages at the moment, for [`Message::queue`]. The list
+    /// changes during an outage: for order, use [`Message::group`] instead of hashing over it.
     pub async fn queues(&self, topic: &str) -> Result<Vec<Queue>> {
         let route = self.inner.engine.routes.get(topic).await?;
         let here = select::targets(&route).into_iter().filter(|target| target.is_here);

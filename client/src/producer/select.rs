@@ -1,6 +1,6 @@
 //! Choosing the queue of a message, and avoiding brokers that fail.
 
-use crate::route::{BrokerRoute, Queue, TopicRoute};
+use crate::route::{Queue, TopicRoute};
 use ringmq_schema::placement::{fnv1a, mix};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) struct Target {
     pub(super) queue: Arc<Queue>,
     pub(super) shard: u16,
     pub(super) topic_id: u32,
-    /// Its broker is connected to a name server.
+    /// Its broker is connected to a name server, and accepts messages for it.
     pub(super) is_here: bool,
 }
 
@@ -27,23 +27,30 @@ pub(super) struct Target {
 /// of every broker, ...
 ///
 /// This includes brokers that are away, so that a message group keeps its queue while a broker
-/// restarts.
+/// restarts. A fixed topic has the queues of its layout, whatever is known of their brokers.
 pub(super) fn targets(route: &TopicRoute) -> Vec<Target> {
-    let here = route.brokers.iter().map(|broker| (broker, true));
-    let away = route.away.iter().map(|broker| (broker, false));
-    let is_writable = |broker: &BrokerRoute| broker.broker_id == 0 && broker.is_writable();
-    let mut brokers: Vec<_> = here.chain(away).filter(|(broker, _)| is_writable(broker)).collect();
-    brokers.sort_by(|(a, _), (b, _)| a.broker.cmp(&b.broker));
-    let most = brokers.iter().map(|(broker, _)| broker.write_queues).max().unwrap_or(0);
+    let writable = route.writable();
+    let counts = match route.layout() {
+        Some(layout) if !route.is_read_only() => layout,
+        _ => &writable,
+    };
+    let mut brokers = Vec::with_capacity(counts.len());
+    for (name, queues) in counts {
+        let here = route.master(name);
+        let away = || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *name);
+        let open = here.filter(|on| on.is_writable()).map_or(0, |on| on.write_queues);
+        brokers.push((name, *queues, open, here.or_else(away)));
+    }
+    let most = counts.iter().map(|(_, queues)| *queues).max().unwrap_or(0);
     let mut targets = Vec::new();
     for id in 0..most {
-        for (broker, is_here) in brokers.iter().filter(|(broker, _)| id < broker.write_queues) {
-            let queue = Queue::new(Arc::clone(&route.topic), Arc::clone(&broker.broker), id);
+        for (name, _, open, known) in brokers.iter().filter(|(_, queues, ..)| id < *queues) {
             targets.push(Target {
-                queue: Arc::new(queue),
-                shard: broker.shard_of(id),
-                topic_id: broker.topic_id,
-                is_here: *is_here,
+                queue: Arc::new(Queue::new(Arc::clone(&route.topic), Arc::clone(name), id)),
+                shard: known.map_or(0, |on| on.shard_of(id)),
+                // No topic has the id 0: a broker that returns before its route refuses the batch.
+                topic_id: known.map_or(0, |on| on.topic_id),
+                is_here: id < *open,
             });
         }
     }
@@ -182,15 +189,11 @@ impl Ids {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::route::BrokerRoute;
+    use ringmq_schema::layout::Layout;
 
-    fn target(broker: &str, id: u32) -> Target {
-        let queue = Arc::new(Queue::new("t", broker, id));
-        Target { queue, shard: 0, topic_id: 1, is_here: true }
-    }
-
-    #[test]
-    fn a_message_group_keeps_its_queue_while_a_broker_is_away() {
-        let broker = |name: &str| BrokerRoute {
+    fn broker(name: &str) -> BrokerRoute {
+        BrokerRoute {
             cluster: "c".to_owned(),
             broker: name.into(),
             broker_id: 0,
@@ -203,7 +206,16 @@ mod tests {
             permission: 6,
             message_type: 0,
             latest_per_key: false,
-        };
+        }
+    }
+
+    fn target(broker: &str, id: u32) -> Target {
+        let queue = Arc::new(Queue::new("t", broker, id));
+        Target { queue, shard: 0, topic_id: 1, is_here: true }
+    }
+
+    #[test]
+    fn a_message_group_keeps_its_queue_while_a_broker_is_away() {
         let mut route = TopicRoute::unknown("t".into());
         route.brokers = ["a", "b", "c"].map(broker).to_vec();
         let all = targets(&route);
@@ -214,6 +226,52 @@ mod tests {
         for _ in 0..9 {
             let next = Faults::new(false).next(&left, &mut cursor, None, now).unwrap();
             assert_ne!(&*left[next].queue.broker, "b", "other messages do not wait for it");
+        }
+    }
+
+    /// Whether a message group changes its queue during random changes of a cluster, in which broker
+    /// `a` stays as it is.
+    fn moves_a_group(seed: u64, is_fixed: bool) -> bool {
+        let mut draws = (0..).map(|step| mix(seed << 32 | step));
+        let mut draw = |below: usize| (draws.next().unwrap() % below as u64) as usize;
+        let names = ["a", "b", "c", "d", "e", "f"];
+        let counts: Vec<u32> = names.iter().map(|_| 1 + draw(8) as u32).collect();
+        let on = |at: usize| BrokerRoute { write_queues: counts[at], ..broker(names[at]) };
+        let placement = |route: &TopicRoute| -> Vec<Arc<Queue>> {
+            let targets = targets(route);
+            let of = |group: u32| of_group(&format!("group-{group}"), targets.len());
+            (0..24).map(|group| Arc::clone(&targets[of(group)].queue)).collect()
+        };
+        let mut route = TopicRoute::unknown("t".into());
+        route.brokers = (0..2 + draw(3)).map(on).collect();
+        let before = placement(&route);
+        route.layout = Layout::new(route.writable()).ok().filter(|_| is_fixed);
+        (0..40).any(|_| {
+            let has_moved = placement(&route) != before;
+            let at = 1 + draw(names.len() - 1);
+            route.brokers.retain(|broker| *broker.broker != *names[at]);
+            route.away.retain(|broker| *broker.broker != *names[at]);
+            match draw(4) {
+                // It is new, or it returns.
+                0 => route.brokers.push(on(at)),
+                // It is drained.
+                1 => route.brokers.push(BrokerRoute { permission: 4, ..on(at) }),
+                2 => route.away.push(on(at)),
+                // It is forgotten, or the name servers restart without it.
+                _ => {}
+            }
+            for target in targets(&route).iter().filter(|target| target.is_here) {
+                assert!(route.master(&target.queue.broker).unwrap().is_writable(), "seed {seed}");
+            }
+            has_moved
+        })
+    }
+
+    #[test]
+    fn no_change_of_brokers_moves_a_message_group_of_a_fixed_topic() {
+        for seed in 0..100 {
+            assert!(!moves_a_group(seed, true), "seed {seed}");
+            assert!(moves_a_group(seed, false), "seed {seed} shows nothing");
         }
     }
 

@@ -193,11 +193,7 @@ impl Routes {
     ) -> BoxFuture<'a, Result<Option<TopicRoute>>> {
         Box::pin(async move {
             let request = Request::new(Opcode::QueryRoute, "query route");
-            let build = |fbb: &mut Tables| {
-                let name = fbb.create_string(topic);
-                let topics = Some(fbb.create_vector(&[name]));
-                QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: false })
-            };
+            let build = |fbb: &mut Tables| query_of(fbb, topic);
             let deadline = Instant::now() + self.limit;
             loop {
                 let (mut table, mut knows) = (Table::default(), Knows::Little);
@@ -205,7 +201,7 @@ impl Routes {
                     let routes = answer.read::<RouteAnswer<'_>>("query route")?;
                     knows = knows.or(&routes);
                     for route in routes.topics().into_iter().flatten() {
-                        let route = &TopicRoute::read(&route, &by.address);
+                        let route = &TopicRoute::read(&route, &by.address)?;
                         table.hear(Said { by: by.number, route, is_news: false }, Instant::now());
                     }
                     Ok(table.get(topic).is_some_and(|route| !route.is_unknown()))
@@ -234,6 +230,25 @@ impl Routes {
                 tokio::time::sleep(STARTING_PAUSE).await;
             }
         })
+    }
+
+    /// Like [`Routes::ask_route`], but does not wait for name servers that have just started.
+    pub(crate) async fn ask_route_once(
+        &self,
+        acts_for: Sender<'_>,
+        topic: &str,
+    ) -> Result<Option<Arc<TopicRoute>>> {
+        let request = Request::new(Opcode::QueryRoute, "query route");
+        let (deadline, mut table) = (Instant::now() + self.limit, Table::default());
+        let build = |fbb: &mut Tables| query_of(fbb, topic);
+        for (by, answer) in self.ask_all(acts_for, request, deadline, &untyped(build)).await? {
+            let routes = answer.read::<RouteAnswer<'_>>("query route")?;
+            for route in routes.topics().into_iter().flatten() {
+                let route = &TopicRoute::read(&route, &by.address)?;
+                table.hear(Said { by: by.number, route, is_news: false }, Instant::now());
+            }
+        }
+        Ok(table.get(topic).filter(|route| !route.is_unknown()).cloned())
     }
 
     /// Like [`Routes::ask_route`], and waits for a connected broker within the limit of a request.
@@ -628,7 +643,13 @@ impl Routes {
         let mut has_changed = false;
         let mut known = self.table();
         for table in routes.topics().into_iter().flatten() {
-            let route = TopicRoute::read(&table, &server.address);
+            let route = match TopicRoute::read(&table, &server.address) {
+                Ok(route) => route,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read a route");
+                    continue;
+                }
+            };
             // Older name servers do not list brokers that are away. They push the same for a
             // deleted topic and for a broker that restarts.
             let is_news = is_pushed && table.away().is_some();
@@ -654,6 +675,13 @@ impl Routes {
     pub(super) fn table(&self) -> MutexGuard<'_, Table> {
         self.known.lock().expect("nothing panics with it locked")
     }
+}
+
+/// A query for one route.
+fn query_of(fbb: &mut Tables, topic: &str) -> WIPOffset<QueryRoute<'static>> {
+    let name = fbb.create_string(topic);
+    let topics = Some(fbb.create_vector(&[name]));
+    QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: false })
 }
 
 /// A query for routes that also subscribes to their changes.

@@ -7,7 +7,8 @@ mod table;
 
 pub(crate) use cache::{Routes, unknown_topic};
 
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Result};
+use ringmq_schema::layout::Layout;
 use ringmq_schema::placement;
 use ringmq_schema::route as wire;
 use std::borrow::Cow;
@@ -53,6 +54,7 @@ pub struct TopicRoute {
     /// Brokers that had the topic and are offline, sorted by name. Messages for their queues wait
     /// until they return.
     pub away: Vec<BrokerRoute>,
+    pub(crate) layout: Option<Layout>,
 }
 
 /// A topic on one broker.
@@ -87,23 +89,34 @@ pub struct BrokerRoute {
 
 impl TopicRoute {
     /// Reads a route from the name server at this address.
-    pub(crate) fn read(route: &wire::TopicRoute<'_>, namesrv: &str) -> TopicRoute {
+    pub(crate) fn read(route: &wire::TopicRoute<'_>, namesrv: &str) -> Result<TopicRoute> {
+        let layout = route.layout().map(|bytes| Layout::from_bytes(bytes.bytes())).transpose();
+        let malformed =
+            |error| Error::protocol("query route", format!("{error}")).on(route.topic());
         let read = |broker| BrokerRoute::read(&broker, namesrv);
         let brokers = route.brokers().into_iter().flatten().map(read);
         let away = route.away().into_iter().flatten().map(read);
         // A broker without shards would have no place for a queue.
         let has_shards = |broker: &BrokerRoute| broker.shards > 0;
-        TopicRoute {
+        Ok(TopicRoute {
             topic: route.topic().into(),
             version: route.version(),
             brokers: brokers.filter(has_shards).collect(),
             away: away.filter(has_shards).collect(),
-        }
+            layout: layout.map_err(malformed)?,
+        })
+    }
+
+    /// The layout of a [fixed](crate::Admin::fix_topic) topic: its brokers, sorted by name, each with
+    /// its number of queues. It includes offline brokers that the name servers do not know. `None`
+    /// if the topic is not fixed.
+    pub fn layout(&self) -> Option<&[(Arc<str>, u32)]> {
+        self.layout.as_ref().map(Layout::brokers)
     }
 
     /// The route of a topic that no broker has.
     pub(crate) fn unknown(topic: Arc<str>) -> TopicRoute {
-        TopicRoute { topic, version: 0, brokers: Vec::new(), away: Vec::new() }
+        TopicRoute { topic, version: 0, brokers: Vec::new(), away: Vec::new(), layout: None }
     }
 
     /// Whether no broker has the topic, connected or away.
@@ -116,6 +129,25 @@ impl TopicRoute {
         let names: Vec<&str> = self.away.iter().map(|broker| &*broker.broker).collect();
         let text = format!("all brokers that have the topic are offline: {}", names.join(", "));
         Error::new(ErrorKind::Unreachable, "query route", text).on(&*self.topic)
+    }
+
+    /// The masters on which the topic accepts messages, also offline ones, sorted by name. Each has
+    /// its number of write queues.
+    pub(crate) fn writable(&self) -> Vec<(Arc<str>, u32)> {
+        let all = self.brokers.iter().chain(&self.away);
+        let writable = all.filter(|on| on.broker_id == 0 && on.is_writable());
+        let mut counts: Vec<_> =
+            writable.map(|on| (Arc::clone(&on.broker), on.write_queues)).collect();
+        counts.sort();
+        counts
+    }
+
+    /// Whether no master that the name servers know, online or offline, has the permission to
+    /// write. It is false if they know no master.
+    pub fn is_read_only(&self) -> bool {
+        let all = self.brokers.iter().chain(&self.away);
+        let permissions = all.filter(|on| on.broker_id == 0).map(|on| on.permission & 2);
+        permissions.max() == Some(0)
     }
 
     /// The connected masters, which take messages and manage groups.

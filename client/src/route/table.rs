@@ -6,9 +6,12 @@
 //! - if two name servers differ, the newer start of the broker counts;
 //! - a broker leaves a route at once only if a name server pushes this as a change, and also lists
 //!   the brokers that are away. A name server that has just started, or an older one, also omits a
-//!   broker that only restarts. Then the broker stays in the route for [`KEPT`].
+//!   broker that only restarts. Then the broker stays in the route for [`KEPT`];
+//! - a topic stays fixed until it is created anew. A name server that omits the layout is an older
+//!   one, or has only brokers that do not know it yet.
 
 use super::{BrokerRoute, TopicRoute};
+use ringmq_schema::layout::Layout;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,6 +38,8 @@ struct Place {
     /// Name servers that are connected to it, one bit each.
     known_by: u64,
     state: State,
+    /// The layout that came with this id of the topic.
+    layout: Option<Layout>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +101,9 @@ impl Topic {
                 Some(place) => {
                     let is_contradicted = place.known_by & !bit != 0;
                     if !is_contradicted || broker.instance >= place.broker.instance {
+                        if place.broker.topic_id != broker.topic_id {
+                            place.layout = None;
+                        }
                         place.broker = broker.clone();
                     }
                     place.known_by |= bit;
@@ -103,7 +111,7 @@ impl Topic {
                 }
                 None => {
                     let (broker, state) = (broker.clone(), State::Connected);
-                    self.places.push(Place { broker, known_by: bit, state });
+                    self.places.push(Place { broker, known_by: bit, state, layout: None });
                 }
             }
         }
@@ -117,7 +125,7 @@ impl Topic {
                 }
                 None => {
                     let (broker, state) = (broker.clone(), State::Away);
-                    self.places.push(Place { broker, known_by: 0, state });
+                    self.places.push(Place { broker, known_by: 0, state, layout: None });
                 }
             }
         }
@@ -125,8 +133,12 @@ impl Topic {
             let mut all = said.route.brokers.iter().chain(&said.route.away);
             all.any(|broker| place.is_of(broker))
         };
-        for place in self.places.iter_mut().filter(|place| !said_of(place)) {
-            place.leave(said.by, now);
+        for place in &mut self.places {
+            if !said_of(place) {
+                place.leave(said.by, now);
+            } else if said.route.layout.is_some() {
+                place.layout.clone_from(&said.route.layout);
+            }
         }
         self.places.retain(|place| match place.state {
             State::Lost(since) => !said.is_news && now.duration_since(since) < KEPT,
@@ -143,12 +155,15 @@ impl Topic {
             places.map(|place| place.broker.clone()).collect::<Vec<_>>()
         };
         let (brokers, away) = (of(false), of(true));
-        if brokers == self.route.brokers && away == self.route.away {
+        // An offline broker may have the layout of a topic that was deleted since.
+        let current = |place: &&Place| brokers.is_empty() || place.state != State::Away;
+        let layout = self.places.iter().filter(current).filter_map(|p| p.layout.clone()).max();
+        if brokers == self.route.brokers && away == self.route.away && layout == self.route.layout {
             return false;
         }
         let version = self.route.version.max(version);
         let topic = Arc::clone(&self.route.topic);
-        self.route = Arc::new(TopicRoute { topic, version, brokers, away });
+        self.route = Arc::new(TopicRoute { topic, version, brokers, away, layout });
         true
     }
 }
@@ -206,7 +221,7 @@ mod tests {
         ) -> (Vec<String>, Vec<String>) {
             let of = |list: &[(&str, u64)]| list.iter().map(|(n, i)| broker(n, *i)).collect();
             let (brokers, away) = (of(brokers), of(away));
-            let route = TopicRoute { topic: "t".into(), version: 1, brokers, away };
+            let route = TopicRoute { topic: "t".into(), version: 1, brokers, away, layout: None };
             self.0.hear(Said { by, route: &route, is_news }, self.1);
             let route = self.0.get("t").unwrap();
             let of = |list: &[BrokerRoute]| list.iter().map(|b| b.address.to_string()).collect();
@@ -245,6 +260,23 @@ mod tests {
         heard.hear(1, &[("a", 1)], &[], false);
         assert_eq!(heard.hear(0, &[], &[], true).0, list(&["a:1"]), "the other has not heard yet");
         assert_eq!(heard.hear(1, &[], &[], true), (vec![], vec![]));
+    }
+
+    #[test]
+    fn a_topic_stays_fixed_until_it_is_created_anew() {
+        let layout = Layout::new(vec![("a".into(), 1), ("b".into(), 1)]).ok();
+        let mut table = Table::default();
+        let mut hear = |by, topic_id, layout: &Option<Layout>| {
+            let brokers = vec![BrokerRoute { topic_id, ..broker("a", 1) }];
+            let (layout, unknown) = (layout.clone(), TopicRoute::unknown("t".into()));
+            let route = &TopicRoute { brokers, layout, ..unknown };
+            let is_changed = table.hear(Said { by, route, is_news: true }, Instant::now());
+            (is_changed, table.get("t").unwrap().layout.clone())
+        };
+        assert_eq!(hear(0, 1, &None), (true, None));
+        assert_eq!(hear(0, 1, &layout), (true, layout.clone()));
+        assert_eq!(hear(1, 1, &None), (false, layout.clone()), "an older name server");
+        assert_eq!(hear(0, 2, &None), (true, None));
     }
 
     #[test]

@@ -606,7 +606,10 @@ fn route_table(fbb: &mut Fbb, routes: &Routes) -> WIPOffset<RouteAnswer<'static>
         let topic = Some(fbb.create_string(topic));
         let away = Some(fbb.create_vector(&away));
         let brokers = Some(fbb.create_vector(&entries));
-        tables.push(TopicRoute::create(fbb, &TopicRouteArgs { topic, version: 1, brokers, away }));
+        tables.push(TopicRoute::create(
+            fbb,
+            &TopicRouteArgs { topic, version: 1, brokers, away, layout: None },
+        ));
     }
     let topics = Some(fbb.create_vector(&tables));
     RouteAnswer::create(fbb, &RouteAnswerArgs { topics, starting: false })

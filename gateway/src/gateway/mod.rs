@@ -10,6 +10,7 @@ use crate::amqp;
 use crate::clients::Clients;
 use crate::config::Config;
 use crate::grpc::Held;
+use crate::layout::SHARDS_UNKNOWN;
 use crate::listing::Listing;
 use crate::locks::Locks;
 use crate::metrics::Figures;
@@ -180,7 +181,9 @@ impl Gateway {
         let mut brokers = self.brokers.lock().await;
         if let Some(known) = brokers.get_mut(broker) {
             // It may have started anew, with other data.
-            known.shards = shards;
+            if shards != SHARDS_UNKNOWN {
+                known.shards = shards;
+            }
             return Some(known.clone());
         }
         let count = brokers.len() as u16;
@@ -224,13 +227,15 @@ impl Gateway {
         Ok(port)
     }
 
-    /// Returns a known broker, or looks for it.
+    /// Returns a known broker, or looks for it. A broker that only the layout of a fixed topic names
+    /// has a port, but is not known.
     pub(crate) async fn broker(&self, name: &str) -> Result<Option<Reached>> {
-        if let Some(known) = self.brokers.lock().await.get(name) {
+        let is_known = |reached: &&Reached| reached.shards != SHARDS_UNKNOWN;
+        if let Some(known) = self.brokers.lock().await.get(name).filter(is_known) {
             return Ok(Some(known.clone()));
         }
         self.find_brokers().await?;
-        Ok(self.brokers.lock().await.get(name).cloned())
+        Ok(self.brokers.lock().await.get(name).filter(is_known).cloned())
     }
 
     /// Whether a name server may have this address.

@@ -8,6 +8,7 @@ use super::wire::{
     Permission, QueryAssignmentRequest, QueryAssignmentResponse, QueryRouteRequest,
     QueryRouteResponse, Resource,
 };
+use crate::layout::listed;
 use ringmq::BrokerRoute;
 use ringmq_schema::admin::MessageType as Taken;
 use std::net::IpAddr;
@@ -61,11 +62,10 @@ pub(super) async fn for_consumer(
     Ok(QueryAssignmentResponse { status: Some(ok()), assignments: assigned.collect() })
 }
 
-/// The brokers that take messages of a topic at the moment.
+/// The brokers of a topic's route.
 async fn masters(call: &Call, topic: &Resource) -> Result<Vec<BrokerRoute>, Refusal> {
     let name = name(Some(topic), Code::IllegalTopic)?;
-    let mut brokers = call.gateway.admin.route(&name).await?.brokers;
-    brokers.retain(|broker| broker.broker_id == 0);
+    let brokers = listed(&call.gateway.admin.route(&name).await?);
     if brokers.is_empty() {
         let text = format!("all brokers that have the topic {name} are offline");
         return Err(Refusal::new(Code::InternalServerError, text));

@@ -46,7 +46,8 @@ pub(super) async fn assignment(call: &Call) -> Answered {
         return Err(Refusal::new(answer::REQUEST_CODE_NOT_SUPPORTED, text));
     }
     let route = call.gateway.admin.route(&topic).await?;
-    let masters = || route.brokers.iter().filter(|broker| broker.broker_id == 0);
+    // A broker outside the layout of a fixed topic has no queues.
+    let masters = || route.brokers.iter().filter(|on| on.broker_id == 0 && on.read_queues > 0);
     let mode = Mode::of(call, &topic, &consumer_group);
     let members = call.gateway.clients.consumers(&consumer_group);
     let member = members.iter().position(|id| *id == client_id);

@@ -1,6 +1,7 @@
 //! What clients ask name servers: where queues are.
 
 use super::{Answer, Answered, Call, Refusal};
+use crate::layout::listed;
 use crate::remoting::codes::answer;
 use ringmq::{BrokerRoute, ErrorKind};
 use ringmq_schema::names::RETRY_PREFIX;
@@ -10,8 +11,8 @@ use std::collections::BTreeMap;
 /// The topic after whose settings others are created: clients that send to an unknown topic ask for
 /// its route.
 const TEMPLATE: &str = "TBW102";
-/// Queues of a topic that is created by sending to it.
-const TEMPLATE_QUEUES: u32 = 8;
+/// Most queues on each broker of a topic that is created by sending to it.
+pub(super) const TEMPLATE_QUEUES: u32 = 8;
 /// Ends the name of the topic to which consumers send replies. It exists only in routes.
 const REPLY_SUFFIX: &str = "_REPLY_TOPIC";
 /// Where order settings of topics are among the pairs that tools set.
@@ -58,8 +59,11 @@ pub(super) async fn of_topic(call: &Call) -> Answered {
     } else {
         match admin.route(topic).await {
             Ok(route) => {
-                let masters = route.brokers.iter().filter(|broker| broker.broker_id == 0);
-                masters.map(Place::from).collect()
+                let places: Vec<Place> = listed(&route).iter().map(Place::from).collect();
+                if route.layout().is_some() {
+                    check_ports(call, &places).await?;
+                }
+                places
             }
             // Brokers create this topic with the first message that is consumed again, and with as
             // many queues. New consumers ask for it before they say that their group exists, and
@@ -80,6 +84,17 @@ pub(super) async fn of_topic(call: &Call) -> Answered {
     };
     let order = call.gateway.pairs.get(ORDER_SETTINGS, topic);
     written(call, &places, order).await.ok_or_else(unknown)
+}
+
+/// Checks that no broker will be left out of a route. Clients keep their route after an error.
+async fn check_ports(call: &Call, places: &[Place]) -> Result<(), Refusal> {
+    for place in places {
+        if address(call, place).await.is_none() {
+            let text = format!("the gateway has no port for broker {}: see its log", place.broker);
+            return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+        }
+    }
+    Ok(())
 }
 
 /// One queue on each broker: says nothing of the topic.

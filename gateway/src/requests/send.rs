@@ -1,6 +1,7 @@
 //! Messages from producers.
 
 use super::offsets::may_be_absent;
+use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, recall, retry};
 use crate::gateway::queue;
 use crate::remoting::codes::{answer, request};
@@ -68,6 +69,13 @@ impl<'a> Header<'a> {
     /// broker.
     async fn queue(&self, call: &Call) -> Result<Queue, Refusal> {
         let (topic, broker) = (self.topic()?, call.broker().await?);
+        if let Some(named) = self.fields.get(self.name("n", "bname"))
+            && !named.is_empty()
+            && *named != *broker
+        {
+            Box::pin(check_stand_in(call, topic, named)).await?;
+        }
+        self.prepare_topic(call, topic).await?;
         let id: i32 = self.number("e", "queueId")?;
         if let Ok(id) = u32::try_from(id) {
             return Ok(queue(topic, &broker, id));
@@ -78,6 +86,19 @@ impl<'a> Header<'a> {
         queues.into_iter().nth(at).ok_or_else(|| {
             Refusal::new(answer::TOPIC_NOT_EXIST, format!("topic {topic} has no queue on {broker}"))
         })
+    }
+
+    /// Creates a missing topic with the queues that its producer already hashes over: as many as it
+    /// asks for, and at most those of the template's route.
+    async fn prepare_topic(&self, call: &Call, topic: &str) -> Result<(), Refusal> {
+        let asked = self.fields.get(self.name("d", "defaultTopicQueueNums"));
+        let asked = asked.and_then(|asked| asked.parse::<u32>().ok()).filter(|asked| *asked > 0);
+        let queues = asked.map_or(TEMPLATE_QUEUES, |asked| asked.min(TEMPLATE_QUEUES));
+        let prepare = || call.agent().producer.prepare_topic(topic, queues);
+        if call.header.is_one_way() {
+            return Ok(Box::pin(patiently(prepare)).await?);
+        }
+        Ok(prepare().await?)
     }
 
     /// The message without what the properties say.
@@ -135,7 +156,7 @@ pub(super) async fn message(call: &Call) -> Answered {
         return Box::pin(half(call, &header, message)).await;
     }
     let receipt = if call.header.is_one_way() {
-        Box::pin(send_patiently(call, message)).await?
+        Box::pin(patiently(|| call.agent().producer.send(message.clone()))).await?
     } else {
         call.agent().producer.send(message).await?
     };
@@ -157,13 +178,30 @@ async fn check_broker(call: &Call, queue: &Queue) -> Result<(), Refusal> {
     Err(Refusal::new(answer::SERVICE_NOT_AVAILABLE, text))
 }
 
-/// Sends a message for which nobody waits. Its client does not repeat it, so it gets more time: the
-/// first message to a topic may have to wait until the topic is created.
-async fn send_patiently(call: &Call, message: Message) -> ringmq::Result<SendReceipt> {
+/// A message for a broker that no name server knows goes to the broker whose port it came to.
+/// Refuses that if a fixed topic has queues on the unknown one: it is offline.
+async fn check_stand_in(call: &Call, topic: &str, named: &str) -> Result<(), Refusal> {
+    let route = match call.gateway.admin.route(topic).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        route => route?,
+    };
+    if !route.layout().is_some_and(|layout| layout.iter().any(|(name, _)| **name == *named)) {
+        return Ok(());
+    }
+    let text = format!("broker {named} is offline, and the queues of topic {topic} are fixed");
+    Err(Refusal::new(answer::SERVICE_NOT_AVAILABLE, text))
+}
+
+/// Repeats a step of a send for which nobody waits. Its client does not repeat it, so it gets more
+/// time: the first message to a topic may have to wait until the topic is created.
+async fn patiently<T, F>(attempt: impl Fn() -> F) -> ringmq::Result<T>
+where
+    F: Future<Output = ringmq::Result<T>>,
+{
     let begun = Instant::now();
     loop {
-        let error = match call.agent().producer.send(message.clone()).await {
-            Ok(receipt) => return Ok(receipt),
+        let error = match attempt().await {
+            Ok(done) => return Ok(done),
             Err(error) => error,
         };
         // None of these stored it.

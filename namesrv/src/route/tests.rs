@@ -6,7 +6,16 @@ const LIMITS: TableLimits = TableLimits { brokers: 3, topics_per_broker: 4 };
 
 fn broker(name: &str, instance: u64) -> Broker {
     let address = format!("{name}:10911");
-    Broker { cluster: "c".into(), name: name.into(), id: 0, address, instance, shards: 2, data: 7 }
+    Broker {
+        cluster: "c".into(),
+        name: name.into(),
+        id: 0,
+        address,
+        instance,
+        shards: 2,
+        data: 7,
+        features: 0,
+    }
 }
 
 fn topic(id: u32, version: u64) -> Topic {
@@ -18,6 +27,7 @@ fn topic(id: u32, version: u64) -> Topic {
         permission: 6,
         message_type: 0,
         latest_per_key: false,
+        layout: None,
     }
 }
 
@@ -26,7 +36,7 @@ fn hash(topics: &[(&str, Topic)]) -> u64 {
 }
 
 fn entries(topics: &[(&str, Topic)]) -> Vec<TopicEntry> {
-    topics.iter().map(|(name, topic)| ((*name).into(), Some(*topic))).collect()
+    topics.iter().map(|(name, topic)| ((*name).into(), Some(topic.clone()))).collect()
 }
 
 fn register(
@@ -109,17 +119,17 @@ fn a_registration_of_many_frames_shows_when_it_is_complete() {
 #[test]
 fn changes_apply_only_to_the_version_they_are_for() {
     let mut table = RouteTable::new(0, LIMITS);
-    let (x, y) = (("x", topic(1, 1)), ("y", topic(2, 2)));
-    register(&mut table, 1, broker("a", 1), &[x]);
-    let outcome = table.change(1, 1, (2, hash(&[x, y])), entries(&[y])).unwrap();
+    let (x, y) = (|| ("x", topic(1, 1)), || ("y", topic(2, 2)));
+    register(&mut table, 1, broker("a", 1), &[x()]);
+    let outcome = table.change(1, 1, (2, hash(&[x(), y()])), entries(&[y()])).unwrap();
     assert_eq!((sorted(&outcome.changed), outcome.need_full), (vec!["y".to_owned()], false));
-    assert!(!table.heartbeat(1, 2, hash(&[x, y])).unwrap());
-    assert!(table.heartbeat(1, 3, hash(&[x, y])).unwrap());
-    assert!(table.heartbeat(1, 2, hash(&[x])).unwrap());
+    assert!(!table.heartbeat(1, 2, hash(&[x(), y()])).unwrap());
+    assert!(table.heartbeat(1, 3, hash(&[x(), y()])).unwrap());
+    assert!(table.heartbeat(1, 2, hash(&[x()])).unwrap());
     let gone = vec![("x".into(), None)];
-    assert!(table.change(1, 1, (3, hash(&[y])), gone.clone()).unwrap().need_full);
+    assert!(table.change(1, 1, (3, hash(&[y()])), gone.clone()).unwrap().need_full);
     assert_eq!(brokers_of(&table, "x"), [at("a", 1)]);
-    let outcome = table.change(1, 2, (3, hash(&[y])), gone).unwrap();
+    let outcome = table.change(1, 2, (3, hash(&[y()])), gone).unwrap();
     assert_eq!((sorted(&outcome.changed), outcome.need_full), (vec!["x".to_owned()], false));
     assert!(table.change(1, 3, (4, 12345), vec![]).unwrap().need_full, "the hash differs");
     assert!(table.change(9, 0, (1, 0), vec![]).unwrap().need_full, "never registered");
@@ -144,9 +154,9 @@ fn an_older_connections_end_does_not_undo_a_newer_one() {
 #[test]
 fn a_broker_that_left_is_remembered_until_it_returns_or_its_time_is_over() {
     let mut table = RouteTable::new(0, LIMITS);
-    let (x, y) = (("x", topic(1, 1)), ("y", topic(2, 1)));
-    register(&mut table, 1, broker("a", 1), &[x, y]);
-    register(&mut table, 2, broker("b", 1), &[x]);
+    let (x, y) = (|| ("x", topic(1, 1)), || ("y", topic(2, 1)));
+    register(&mut table, 1, broker("a", 1), &[x(), y()]);
+    register(&mut table, 2, broker("b", 1), &[x()]);
     table.remove(1, 50);
     let route = table.route("x");
     assert_eq!(brokers_of(&table, "x"), [at("b", 1)]);
@@ -155,7 +165,7 @@ fn a_broker_that_left_is_remembered_until_it_returns_or_its_time_is_over() {
     assert!(table.topics("").map(|name| &**name).eq(["x", "y"]));
     assert!(table.away().map(|(a, since)| (&*a.broker.name, since, a.topics)).eq([("a", 50, 2)]));
     // It returns without one of its topics, and nothing of it is away any more.
-    assert_eq!(register(&mut table, 3, broker("a", 2), &[x]), ["x", "y"]);
+    assert_eq!(register(&mut table, 3, broker("a", 2), &[x()]), ["x", "y"]);
     assert_eq!(table.away().count(), 0);
     assert_eq!(brokers_of(&table, "x"), [at("a", 1), at("b", 1)]);
     assert!(table.route("x").away.is_empty() && table.route("y").away.is_empty());
@@ -188,9 +198,9 @@ fn a_broker_with_another_data_directory_has_lost_its_topics() {
 #[test]
 fn a_topic_that_was_deleted_is_not_said_to_be_away() {
     let mut table = RouteTable::new(0, LIMITS);
-    let x = ("x", topic(1, 1));
+    let x = || ("x", topic(1, 1));
     for (session, name) in [(1, "a"), (2, "b"), (3, "c")] {
-        register(&mut table, session, broker(name, 1), &[x]);
+        register(&mut table, session, broker(name, 1), &[x()]);
     }
     table.remove(3, 0);
     let gone = || vec![("x".into(), None)];
@@ -250,4 +260,26 @@ fn topics_by_prefix_are_sorted() {
     assert!(names("").eq(["a", "ab", "b", "c"]));
     assert!(names("a").eq(["a", "ab"]));
     assert_eq!(names("d").count(), 0);
+}
+
+#[test]
+fn the_layout_of_a_route_is_the_greatest_that_a_connected_broker_has() {
+    let layout = |names: &[&str]| Layout::new(names.iter().map(|&n| (n.into(), 8)).collect()).ok();
+    let with = |layout| [("x", Topic { layout, ..topic(1, 1) })];
+    let of = |table: &RouteTable| table.route("x").layout().cloned();
+    let (small, large) = (layout(&["c"]), layout(&["a", "b", "unknown"]));
+    let mut table = RouteTable::new(0, LIMITS);
+    register(&mut table, 1, broker("a", 1), &with(None));
+    assert_eq!(of(&table), None);
+    register(&mut table, 2, broker("b", 1), &with(large.clone()));
+    assert_eq!(of(&table), large, "a has not heard of it yet");
+    register(&mut table, 3, broker("c", 1), &with(small.clone()));
+    assert_eq!(of(&table), large);
+    table.remove(2, 0);
+    assert_eq!(of(&table), small, "b may have a topic that was deleted since");
+    table.remove(3, 0);
+    assert_eq!(of(&table), large, "only offline brokers have one");
+    register(&mut table, 1, broker("a", 1), &with(large.clone()));
+    table.forget_away(0);
+    assert_eq!(of(&table), large, "it outlives the brokers that it names");
 }

@@ -253,6 +253,7 @@ fn registrations(fbb: &mut Fbb, topics: &[Topic]) -> WIPOffset<Registrations<'st
                 message_type: 0,
                 deleted: topic.deleted,
                 latest_per_key: false,
+                layout: None,
             };
             TopicRegistration::create(fbb, &args)
         })

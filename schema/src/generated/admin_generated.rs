@@ -1190,6 +1190,7 @@ impl<'a> Topic<'a> {
   pub const VT_CHANGE: ::flatbuffers::VOffsetT = 26;
   pub const VT_CLOSES_FROM: ::flatbuffers::VOffsetT = 28;
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 30;
+  pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 32;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1205,6 +1206,7 @@ impl<'a> Topic<'a> {
     builder.add_retention_bytes(args.retention_bytes);
     builder.add_retention_ms(args.retention_ms);
     builder.add_version(args.version);
+    if let Some(x) = args.layout { builder.add_layout(x); }
     builder.add_closes_from(args.closes_from);
     builder.add_write_queues(args.write_queues);
     builder.add_read_queues(args.read_queues);
@@ -1256,7 +1258,7 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Topic::VT_WRITE_QUEUES, Some(0)).unwrap()}
   }
-  /// 4: read, 2: write, 6: both. And 1 with `latest_per_key`: brokers that do not know it refuse the topic.
+  /// 4: read, 2: write, 6: both. And 1 with `latest_per_key`, 8 with `layout`: brokers that do not know them refuse the topic.
   #[inline]
   pub fn permission(&self) -> u8 {
     // Safety:
@@ -1327,6 +1329,15 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Topic::VT_LATEST_PER_KEY, Some(false)).unwrap()}
   }
+  /// The queues of a fixed topic (see PROTOCOL.md). A request with a layout makes an existing topic fixed, and
+  /// changes nothing else. A request without one leaves the layout as it is.
+  #[inline]
+  pub fn layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_LAYOUT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1349,6 +1360,7 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<u64>("change", Self::VT_CHANGE, false)?
      .visit_field::<u32>("closes_from", Self::VT_CLOSES_FROM, false)?
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .finish();
     Ok(())
   }
@@ -1368,6 +1380,7 @@ pub struct TopicArgs<'a> {
     pub change: u64,
     pub closes_from: u32,
     pub latest_per_key: bool,
+    pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1387,6 +1400,7 @@ impl<'a> Default for TopicArgs<'a> {
       change: 0,
       closes_from: 0,
       latest_per_key: false,
+      layout: None,
     }
   }
 }
@@ -1453,6 +1467,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Topic::VT_LATEST_PER_KEY, latest_per_key, false);
   }
   #[inline]
+  pub fn add_layout(&mut self, layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_LAYOUT, layout);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1485,6 +1503,7 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("change", &self.change());
       ds.field("closes_from", &self.closes_from());
       ds.field("latest_per_key", &self.latest_per_key());
+      ds.field("layout", &self.layout());
       ds.finish()
   }
 }

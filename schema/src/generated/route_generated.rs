@@ -32,6 +32,7 @@ impl<'a> TopicRegistration<'a> {
   pub const VT_MESSAGE_TYPE: ::flatbuffers::VOffsetT = 16;
   pub const VT_DELETED: ::flatbuffers::VOffsetT = 18;
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 20;
+  pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -44,6 +45,7 @@ impl<'a> TopicRegistration<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRegistration<'bldr>> {
     let mut builder = TopicRegistrationBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.layout { builder.add_layout(x); }
     builder.add_write_queues(args.write_queues);
     builder.add_read_queues(args.read_queues);
     builder.add_id(args.id);
@@ -120,6 +122,14 @@ impl<'a> TopicRegistration<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(TopicRegistration::VT_LATEST_PER_KEY, Some(false)).unwrap()}
   }
+  /// The queues of a fixed topic, on all brokers.
+  #[inline]
+  pub fn layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_LAYOUT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
@@ -137,6 +147,7 @@ impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
      .visit_field::<u8>("message_type", Self::VT_MESSAGE_TYPE, false)?
      .visit_field::<bool>("deleted", Self::VT_DELETED, false)?
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .finish();
     Ok(())
   }
@@ -151,6 +162,7 @@ pub struct TopicRegistrationArgs<'a> {
     pub message_type: u8,
     pub deleted: bool,
     pub latest_per_key: bool,
+    pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRegistrationArgs<'a> {
   #[inline]
@@ -165,6 +177,7 @@ impl<'a> Default for TopicRegistrationArgs<'a> {
       message_type: 0,
       deleted: false,
       latest_per_key: false,
+      layout: None,
     }
   }
 }
@@ -211,6 +224,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRegistrationBuilder<'a, 
     self.fbb_.push_slot::<bool>(TopicRegistration::VT_LATEST_PER_KEY, latest_per_key, false);
   }
   #[inline]
+  pub fn add_layout(&mut self, layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_LAYOUT, layout);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRegistrationBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRegistrationBuilder {
@@ -238,6 +255,7 @@ impl ::core::fmt::Debug for TopicRegistration<'_> {
       ds.field("message_type", &self.message_type());
       ds.field("deleted", &self.deleted());
       ds.field("latest_per_key", &self.latest_per_key());
+      ds.field("layout", &self.layout());
       ds.finish()
   }
 }
@@ -1376,6 +1394,7 @@ impl<'a> TopicRoute<'a> {
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 6;
   pub const VT_BROKERS: ::flatbuffers::VOffsetT = 8;
   pub const VT_AWAY: ::flatbuffers::VOffsetT = 10;
+  pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1388,6 +1407,7 @@ impl<'a> TopicRoute<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRoute<'bldr>> {
     let mut builder = TopicRouteBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.layout { builder.add_layout(x); }
     if let Some(x) = args.away { builder.add_away(x); }
     if let Some(x) = args.brokers { builder.add_brokers(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
@@ -1428,6 +1448,14 @@ impl<'a> TopicRoute<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerRoute>>>>(TopicRoute::VT_AWAY, None)}
   }
+  /// The queues of a fixed topic, also on brokers that neither list has.
+  #[inline]
+  pub fn layout(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_LAYOUT, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRoute<'_> {
@@ -1440,6 +1468,7 @@ impl ::flatbuffers::Verifiable for TopicRoute<'_> {
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerRoute>>>>("brokers", Self::VT_BROKERS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerRoute>>>>("away", Self::VT_AWAY, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .finish();
     Ok(())
   }
@@ -1449,6 +1478,7 @@ pub struct TopicRouteArgs<'a> {
     pub version: u64,
     pub brokers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>>>>,
     pub away: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>>>>,
+    pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRouteArgs<'a> {
   #[inline]
@@ -1458,6 +1488,7 @@ impl<'a> Default for TopicRouteArgs<'a> {
       version: 0,
       brokers: None,
       away: None,
+      layout: None,
     }
   }
 }
@@ -1484,6 +1515,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRouteBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_AWAY, away);
   }
   #[inline]
+  pub fn add_layout(&mut self, layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_LAYOUT, layout);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRouteBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRouteBuilder {
@@ -1506,6 +1541,7 @@ impl ::core::fmt::Debug for TopicRoute<'_> {
       ds.field("version", &self.version());
       ds.field("brokers", &self.brokers());
       ds.field("away", &self.away());
+      ds.field("layout", &self.layout());
       ds.finish()
   }
 }
@@ -1728,6 +1764,7 @@ impl<'a> BrokerEntry<'a> {
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 18;
   pub const VT_IDLE_MS: ::flatbuffers::VOffsetT = 20;
   pub const VT_LOST_TOPICS: ::flatbuffers::VOffsetT = 22;
+  pub const VT_FEATURES: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1739,6 +1776,7 @@ impl<'a> BrokerEntry<'a> {
     args: &'args BrokerEntryArgs<'args>
   ) -> ::flatbuffers::WIPOffset<BrokerEntry<'bldr>> {
     let mut builder = BrokerEntryBuilder::new(_fbb);
+    builder.add_features(args.features);
     builder.add_idle_ms(args.idle_ms);
     builder.add_version(args.version);
     builder.add_instance(args.instance);
@@ -1825,6 +1863,14 @@ impl<'a> BrokerEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(BrokerEntry::VT_LOST_TOPICS, Some(0)).unwrap()}
   }
+  /// Features of its `Hello`.
+  #[inline]
+  pub fn features(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(BrokerEntry::VT_FEATURES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BrokerEntry<'_> {
@@ -1843,6 +1889,7 @@ impl ::flatbuffers::Verifiable for BrokerEntry<'_> {
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<u64>("idle_ms", Self::VT_IDLE_MS, false)?
      .visit_field::<u32>("lost_topics", Self::VT_LOST_TOPICS, false)?
+     .visit_field::<u64>("features", Self::VT_FEATURES, false)?
      .finish();
     Ok(())
   }
@@ -1858,6 +1905,7 @@ pub struct BrokerEntryArgs<'a> {
     pub version: u64,
     pub idle_ms: u64,
     pub lost_topics: u32,
+    pub features: u64,
 }
 impl<'a> Default for BrokerEntryArgs<'a> {
   #[inline]
@@ -1873,6 +1921,7 @@ impl<'a> Default for BrokerEntryArgs<'a> {
       version: 0,
       idle_ms: 0,
       lost_topics: 0,
+      features: 0,
     }
   }
 }
@@ -1923,6 +1972,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BrokerEntryBuilder<'a, 'b, A>
     self.fbb_.push_slot::<u32>(BrokerEntry::VT_LOST_TOPICS, lost_topics, 0);
   }
   #[inline]
+  pub fn add_features(&mut self, features: u64) {
+    self.fbb_.push_slot::<u64>(BrokerEntry::VT_FEATURES, features, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BrokerEntryBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     BrokerEntryBuilder {
@@ -1952,6 +2005,7 @@ impl ::core::fmt::Debug for BrokerEntry<'_> {
       ds.field("version", &self.version());
       ds.field("idle_ms", &self.idle_ms());
       ds.field("lost_topics", &self.lost_topics());
+      ds.field("features", &self.features());
       ds.finish()
   }
 }

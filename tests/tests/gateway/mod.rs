@@ -2,6 +2,7 @@
 
 mod amqp;
 mod compacted_topics;
+mod fixed_topics;
 mod grpc;
 mod mixed_groups;
 mod monitors;

@@ -199,6 +199,7 @@ fn registrations(
                 message_type: 0,
                 deleted: false,
                 latest_per_key: false,
+                layout: None,
             };
             TopicRegistration::create(fbb, &args)
         })

@@ -224,6 +224,7 @@ impl<M: Memory> Context<M> {
             flush: Flush::Sync.0,
             closes_from: 0,
             latest_per_key: false,
+            layout: None,
         }
     }
 

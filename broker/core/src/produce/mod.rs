@@ -242,8 +242,7 @@ fn produced<M: Memory>(
 fn check_target<M: Memory>(cx: &Context<M>, id: QueueId) -> Result<&TopicSettings, Refuse> {
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
     let settings = &topic.settings;
-    // The keys of a table must stay in their queues.
-    if cx.state.registry.is_drained() && !settings.latest_per_key {
+    if cx.state.registry.is_drained() && !settings.ignores_drain() {
         let text = format!(
             "broker {} is being drained and accepts no messages; run `ringmq cluster undrain` to \
              resume",

@@ -12,6 +12,7 @@ use crate::settings::SharedSettings;
 use crate::timers::key::Key;
 use crate::transactions::table::{End, Half, Outcome};
 use ringmq_access::User;
+use ringmq_schema::layout::Layout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -74,6 +75,14 @@ const TOPIC_THAT_CLOSES: u8 = 9;
 /// refuse the log, because they would delete such messages.
 const TOPIC_OF_LATEST: u8 = 12;
 
+/// Tag of a topic with further settings: as tag 9, with `u8 count, (u8 key, u32 bytes, value)*`
+/// before the name. Releases that do not know the tag, or one of the keys, refuse the log.
+const TOPIC_WITH_SETTINGS: u8 = 14;
+/// Key of compaction; it has no value.
+const KEY_LATEST_PER_KEY: u8 = 1;
+/// Key of the layout of a fixed topic.
+const KEY_LAYOUT: u8 = 2;
+
 /// Tag of a group with a note: as tag 5, with `u32 bytes` and the note before the name.
 const GROUP_WITH_NOTE: u8 = 11;
 
@@ -98,6 +107,7 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     match &change.change {
         Change::Topic { id, settings } => {
             let tag = match settings {
+                TopicSettings { layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
                 TopicSettings { latest_per_key: true, .. } => TOPIC_OF_LATEST,
                 TopicSettings { closes_from: 0, .. } => TOPIC,
                 _ => TOPIC_THAT_CLOSES,
@@ -112,6 +122,9 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             out.extend_from_slice(&[settings.permission, settings.message_type, settings.flush]);
             out.extend_from_slice(&settings.retention_ms.to_le_bytes());
             out.extend_from_slice(&settings.retention_bytes.to_le_bytes());
+            if tag == TOPIC_WITH_SETTINGS {
+                write_further_settings(settings, &mut out);
+            }
             out.extend_from_slice(settings.name.as_bytes());
         }
         Change::TopicDeleted { id } => {
@@ -181,11 +194,15 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
     }
     let id = reader.u32()?;
     let change = match tag {
-        TOPIC | TOPIC_THAT_CLOSES | TOPIC_OF_LATEST => {
+        TOPIC | TOPIC_THAT_CLOSES | TOPIC_OF_LATEST | TOPIC_WITH_SETTINGS => {
             let closes_from = if tag == TOPIC { 0 } else { reader.u32()? };
             let (read_queues, write_queues) = (reader.u32()?, reader.u32()?);
             let (permission, message_type, flush) = (reader.u8()?, reader.u8()?, reader.u8()?);
             let (retention_ms, retention_bytes) = (reader.u64()?, reader.u64()?);
+            let (latest_per_key, layout) = match tag {
+                TOPIC_WITH_SETTINGS => read_further_settings(&mut reader)?,
+                _ => (tag == TOPIC_OF_LATEST, None),
+            };
             let settings = TopicSettings {
                 name: reader.name()?,
                 read_queues,
@@ -196,7 +213,8 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 retention_bytes,
                 flush,
                 closes_from,
-                latest_per_key: tag == TOPIC_OF_LATEST,
+                latest_per_key,
+                layout,
             };
             Change::Topic { id, settings }
         }
@@ -227,6 +245,32 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         _ => return None,
     };
     Some(RegistryChange { version, origin, change })
+}
+
+fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
+    let latest = settings.latest_per_key.then(|| (KEY_LATEST_PER_KEY, Vec::new()));
+    let layout = settings.layout.as_ref().map(|layout| (KEY_LAYOUT, layout.to_bytes()));
+    let all: Vec<(u8, Vec<u8>)> = latest.into_iter().chain(layout).collect();
+    out.push(all.len() as u8);
+    for (key, value) in all {
+        out.push(key);
+        out.extend_from_slice(&(value.len() as u32).to_le_bytes());
+        out.extend_from_slice(&value);
+    }
+}
+
+/// Returns whether the topic is compacted, and its layout.
+fn read_further_settings(reader: &mut Reader<'_>) -> Option<(bool, Option<Layout>)> {
+    let (mut latest_per_key, mut layout) = (false, None);
+    for _ in 0..reader.u8()? {
+        let (key, bytes) = (reader.u8()?, reader.u32()?);
+        match (key, reader.take(bytes as usize)?) {
+            (KEY_LATEST_PER_KEY, []) => latest_per_key = true,
+            (KEY_LAYOUT, value) => layout = Some(Layout::from_bytes(value).ok()?),
+            _ => return None,
+        }
+    }
+    Some((latest_per_key, layout))
 }
 
 /// `u8 consume_enabled, u16 max_attempts, u8 kind of pauses`, then for kind 0 nothing, for kind 1
@@ -538,6 +582,7 @@ mod tests {
             flush: 1,
             closes_from: 0,
             latest_per_key: false,
+            layout: None,
         };
         let noted = |retry, note: &str| Change::Group {
             id: 1,
@@ -552,7 +597,14 @@ mod tests {
         };
         let group = |retry| noted(retry, "");
         let growing = RetryPauses::Growing { first_ms: 10, factor_percent: 150, longest_ms: 1000 };
+        let layout = Some(Layout::new(vec![("a".into(), 4), ("b".into(), 2)]).unwrap());
+        let fixed = TopicSettings { layout, closes_from: 5, ..settings.clone() };
         let changes = [
+            Change::Topic {
+                id: 7,
+                settings: TopicSettings { latest_per_key: true, ..fixed.clone() },
+            },
+            Change::Topic { id: 7, settings: fixed },
             Change::Topic { id: 7, settings: TopicSettings { closes_from: 3, ..settings.clone() } },
             Change::Topic {
                 id: 7,
@@ -589,6 +641,13 @@ mod tests {
                 assert_eq!(read_change(&bytes[..end]), None);
             }
         }
+    }
+
+    #[test]
+    fn an_unknown_setting_of_a_topic_is_refused() {
+        let read = |key| read_further_settings(&mut Reader(&[1, key, 0, 0, 0, 0]));
+        assert_eq!(read(KEY_LATEST_PER_KEY), Some((true, None)));
+        assert_eq!((read(KEY_LAYOUT), read(3)), (None, None));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use crate::peer::{Change, Origin, TopicSettings};
 use crate::request::{Asker, Handled, Refuse, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::topics::changes::Changes;
+use crate::topics::fixed::keep_queues;
 use crate::topics::registry::Topic;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
@@ -16,6 +17,7 @@ use ringmq_schema::admin::{
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::latest::{read_permission, write_permission};
+use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::{limits, names};
 
@@ -28,13 +30,16 @@ pub(super) fn write_topic(
     settings: &TopicSettings,
 ) -> WIPOffset<admin::Topic<'static>> {
     let name = Some(fbb.create_string(&settings.name));
+    let layout = settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes()));
+    let fixed = if layout.is_some() { PERMISSION_FIXED } else { 0 };
     let args = TopicArgs {
         name,
+        layout,
         id,
         version,
         read_queues: settings.read_queues,
         write_queues: settings.write_queues,
-        permission: write_permission(settings.permission, settings.latest_per_key),
+        permission: write_permission(settings.permission, settings.latest_per_key) | fixed,
         message_type: admin::MessageType(settings.message_type),
         retention_ms: settings.retention_ms,
         retention_bytes: settings.retention_bytes,
@@ -51,7 +56,12 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refu
     let name = topic.name();
     let most = limits::QUEUES_PER_TOPIC_MAX;
     let (read_queues, write_queues) = (topic.read_queues(), topic.write_queues());
-    if read_queues == 0 || read_queues > most || write_queues == 0 || write_queues > most {
+    let layout = topic.layout().map(|bytes| Layout::from_bytes(bytes.bytes())).transpose();
+    let layout =
+        layout.map_err(|error| refuse(Status::BadRequest, format!("topic {name}: {error}")))?;
+    // A broker outside the layout has no queues.
+    let allowed = u32::from(layout.is_none())..=most;
+    if !allowed.contains(&read_queues) || !allowed.contains(&write_queues) {
         let text = format!(
             "topic {name}: {read_queues} read and {write_queues} write queues; 1 to {most} are allowed"
         );
@@ -81,6 +91,7 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refu
         flush,
         closes_from,
         latest_per_key: topic.latest_per_key(),
+        layout,
     })
 }
 
@@ -144,7 +155,11 @@ impl Changes {
         let (stamp, shared) = (topic.change(), topic.shared());
         self.check_home(cx)?;
         cx.check_unstaged(&settings.name)?;
+        if let Some(layout) = settings.layout {
+            return self.fix_topic(cx, asker, &settings.name, layout, out);
+        }
         if let Some(topic) = cx.state.registry.topic_named(&settings.name) {
+            let settings = keep_queues(&topic.settings, settings, Status::TopicExists)?;
             if topic.settings != settings {
                 let text = differences(&topic.settings, &settings);
                 let text = format!("topic {} exists with {text}: alter it instead", settings.name);
@@ -184,11 +199,15 @@ impl Changes {
     ) -> Handled {
         let topic = read::<AlterTopic<'_>>(table)?.topic();
         names::check_altered_topic(topic.name()).map_err(bad_name)?;
-        let mut settings = read_topic(&topic)?;
+        let settings = read_topic(&topic)?;
         let (stamp, shared) = (topic.change(), topic.shared());
         self.check_home_for_relief(cx)?;
         cx.check_unstaged(&settings.name)?;
+        if let Some(layout) = settings.layout {
+            return self.fix_topic(cx, asker, &settings.name, layout, out);
+        }
         let topic = find_topic(cx, &settings.name)?;
+        let mut settings = keep_queues(&topic.settings, settings, Status::BadRequest)?;
         check_own_topic(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {
             let text = format!(
@@ -230,6 +249,36 @@ impl Changes {
         }
         origin.own = !shared;
         self.change(cx, origin, Change::Topic { id, settings }, Some(asker), out);
+        Ok(())
+    }
+
+    /// Gives a topic its layout. The origin stays: other brokers adopt a layout whatever the stamps
+    /// of their settings are.
+    fn fix_topic<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: Asker,
+        name: &str,
+        layout: Layout,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let Topic { id, version, origin, settings: present } = find_topic(cx, name)?.clone();
+        match &present.layout {
+            Some(known) if *known == layout => {
+                self.check_confirmed(name)?;
+                cx.answer_topic(asker, id, version, &present, out);
+            }
+            Some(known) => {
+                let text = format!("topic {name} is already fixed, with other queues: {known}");
+                return Err(refuse(Status::TopicExists, text));
+            }
+            None => {
+                let settings = present.clone().fixed(layout, &cx.config.broker);
+                check_own_topic(&present, &settings)?;
+                check_queues(cx, &settings)?;
+                self.change(cx, origin, Change::Topic { id, settings }, Some(asker), out);
+            }
+        }
         Ok(())
     }
 

@@ -472,9 +472,10 @@ pub(crate) fn registry_whole<M: Memory>(
     cx.waiting.push(end, true, Then::WholeRegistry(whole));
 }
 
-/// Settings as clients see them: a drained broker takes only messages for tables.
+/// Settings as clients see them: a drained broker accepts only messages of fixed and compacted
+/// topics.
 fn shown<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> TopicSettings {
-    let is_drained = cx.state.registry.is_drained() && !settings.latest_per_key;
+    let is_drained = cx.state.registry.is_drained() && !settings.ignores_drain();
     let permission = if is_drained { settings.permission & !WRITE } else { settings.permission };
     TopicSettings { permission, ..settings.clone() }
 }

@@ -7,7 +7,8 @@
 //! - only a deletion deletes. That another broker lacks something means nothing;
 //! - settings are compared by the stamp of the change that set them. Settings meant for one broker
 //!   are not taken over by others, and a later change for all brokers replaces them;
-//! - a topic is created here only if it belongs on every broker;
+//! - a topic is created here only if it belongs on every broker, or its layout names this one;
+//! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
 //! - of a user, the newest change counts, and a deletion is one.
 
 use crate::context::Context;
@@ -233,9 +234,15 @@ impl Changes {
         let Some(Topic { id, origin, settings: present, .. }) =
             cx.state.registry.topic_named(&settings.name)
         else {
-            let is_own = theirs.own || names::check_new_topic(&settings.name).is_err();
-            if !theirs.everywhere || is_own {
+            let is_in_layout =
+                settings.layout.as_ref().is_some_and(|l| l.queues_of(&cx.config.broker) > 0);
+            let belongs_here = is_in_layout || theirs.everywhere && !theirs.own;
+            if !belongs_here || names::check_new_topic(&settings.name).is_err() {
                 return Taken::Nothing;
+            }
+            if let Some(layout) = settings.layout.take() {
+                let empty = TopicSettings { read_queues: 0, closes_from: 0, ..settings };
+                settings = empty.fixed(layout, &cx.config.broker);
             }
             if cx.state.registry.is_drained()
                 || self.check_home(cx).is_err()
@@ -249,6 +256,8 @@ impl Changes {
         };
         let (id, ours) = (*id, *origin);
         let origin = agree(ours, theirs);
+        let layout = settings.layout.take().max(present.layout.clone());
+        let layout = layout.filter(|_| names::group_of(&settings.name).is_none());
         if origin.changed == ours.changed {
             settings = present.clone();
         } else if names::group_of(&settings.name).is_some() {
@@ -258,8 +267,10 @@ impl Changes {
         } else {
             // It cannot change, and older brokers do not know it.
             settings.latest_per_key = present.latest_per_key;
-            // Stored messages must stay readable, so queues are closed only when they are empty.
-            if settings.read_queues < present.read_queues {
+            if layout.is_some() {
+                settings = settings.with_queues_of(present);
+            } else if settings.read_queues < present.read_queues {
+                // Stored messages must stay readable, so queues are closed only when they are empty.
                 settings.closes_from = match settings.closes_from {
                     0 => settings.read_queues,
                     closes_from => closes_from,
@@ -267,8 +278,11 @@ impl Changes {
                 settings.read_queues = present.read_queues;
             }
         }
-        if origin == ours {
+        if origin == ours && layout == present.layout {
             return Taken::Nothing;
+        }
+        if let Some(layout) = layout {
+            settings = settings.fixed(layout, &cx.config.broker);
         }
         self.change(cx, origin, Change::Topic { id, settings }, None, out);
         Taken::Changed

@@ -10,5 +10,6 @@ pub(crate) mod changes;
 mod closing;
 pub(crate) mod definitions;
 mod deleted;
+mod fixed;
 pub(crate) mod registry;
 pub(crate) mod stored;

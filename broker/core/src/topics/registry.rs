@@ -514,6 +514,7 @@ mod tests {
             flush: 0,
             closes_from: 0,
             latest_per_key: false,
+            layout: None,
         };
         let origin = Origin::default();
         RegistryChange { version, origin, change: Change::Topic { id, settings } }

@@ -34,7 +34,8 @@ pub enum TopicVerb {
     /// For a group's dead-letter topic (%DLQ%GROUP), only the retention can change.
     ///
     /// When the number of queues changes, the next messages of a message group may go to another
-    /// queue and be consumed before earlier ones.
+    /// queue and be consumed before earlier ones. The number of queues of a fixed topic cannot
+    /// change.
     #[command(
         mut_args(super::without_default),
         // An existing topic cannot get it.
@@ -93,7 +94,7 @@ pub struct Create {
 
 /// Settings of a topic. Without an option, a new topic gets the default and an existing one keeps
 /// its value.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct Settings {
     /// Number of queues on each broker [default: 8]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -120,6 +121,10 @@ pub struct Settings {
     /// Make it a compacted topic: keep the latest message of each key forever
     #[arg(long)]
     pub latest_per_key: bool,
+    /// Keep each message group and key in its queue when brokers are added, drained or offline;
+    /// cannot be undone. New FIFO and compacted topics are fixed without it
+    #[arg(long)]
+    pub fixed: bool,
     /// Only on this broker; may be repeated [default: all brokers]
     #[arg(long = "broker", value_name = "BROKER")]
     pub brokers: Vec<String>,

@@ -35,9 +35,11 @@ impl Away {
 
     /// Brokers that have the topic and are away.
     pub(super) async fn with(topic: &str, admin: &Admin) -> Result<Away, Failure> {
-        let away = admin.route(topic).await?.away.into_iter();
-        let masters = away.filter(|broker| broker.broker_id == 0);
-        Ok(Away(masters.map(|broker| broker.broker.to_string()).collect()))
+        let route = admin.route(topic).await?;
+        let masters = route.away.iter().filter(|broker| broker.broker_id == 0);
+        let mut names: Vec<String> = masters.map(|broker| broker.broker.to_string()).collect();
+        names.extend(super::fixed::missing_brokers(&route));
+        Ok(Away(names))
     }
 
     /// Those that have a topic, and those among them that are connected and silent.

@@ -4,6 +4,7 @@ use ringmq::{Admin, BrokerStatus, ErrorKind, ReplicaStatus, ShardStatus, SlaveSt
 use serde::Serialize;
 
 use super::doctor::Known;
+use super::fixed;
 use super::{admin, left, reach, servers_of};
 use crate::args::{ClusterVerb, Global};
 use crate::failure::{Exit, Failure, chain};
@@ -78,6 +79,12 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             forgotten.map_err(no_broker)?;
             if !global.quiet {
                 eprintln!("{name} is forgotten until it connects again");
+                if let Some(topics) = fixed::Survey::of(&admin).await.missing.get(broker) {
+                    let (topics, advice) = (fixed::named(topics), fixed::advice(broker));
+                    eprintln!(
+                        "sends to its queues of fixed topics still fail ({topics}): {advice}"
+                    );
+                }
             }
             Ok(())
         }
@@ -103,6 +110,13 @@ async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failu
             "{broker} accepts no new messages or topics; `ringmq cluster status` shows how much \
              is left to consume"
         );
+        let topics = fixed::topics_on(admin, broker).await;
+        if !topics.is_empty() {
+            let topics = fixed::named(&topics);
+            eprintln!(
+                "it still accepts messages of fixed topics, which need this broker: {topics}"
+            );
+        }
     }
     Ok(())
 }

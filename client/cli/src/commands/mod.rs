@@ -18,6 +18,7 @@ mod dev;
 mod dev_set;
 mod dlq;
 mod doctor;
+mod fixed;
 mod generate;
 mod group;
 mod interrupt;

@@ -43,7 +43,16 @@ async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fai
         spec = spec.on_broker(broker.as_str());
     }
     let was_there = admin.topics(&args.topic).await?.contains(&args.topic);
+    if was_there && args.settings.fixed && args.settings.brokers.is_empty() {
+        // Bringing the topic to further brokers first would move its message groups.
+        let present = admin.describe_topic(&args.topic).await?.into_iter();
+        let brokers = present.filter(|on| on.write_queues > 0).map(|on| on.broker);
+        spec = brokers.fold(spec, TopicSpec::on_broker);
+    }
     admin.create_topic(spec).await?;
+    if args.settings.fixed {
+        admin.fix_topic(&args.topic).await?;
+    }
     if !global.quiet {
         if was_there {
             eprintln!("{} exists already, with these settings", args.topic);
@@ -54,10 +63,30 @@ async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fai
     describe(&args.topic, admin, global).await
 }
 
-/// Brokers replace all settings at once, so those that were not named are read first.
 async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
+    // Even a change of nothing would give an offline broker the others' number of queues.
+    if args.settings != (Settings { fixed: true, ..Settings::default() }) {
+        change_settings(args, admin, global).await?;
+    }
+    if args.settings.fixed {
+        admin.fix_topic(&args.topic).await?;
+    }
+    if !global.quiet {
+        eprintln!("changed {}", args.topic);
+    }
+    describe(&args.topic, admin, global).await
+}
+
+/// Brokers replace all settings at once, so those that were not named are read first.
+async fn change_settings(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
     let wanted = &args.settings.brokers;
-    let present = admin.describe_topic(&args.topic).await?;
+    let mut present = admin.describe_topic(&args.topic).await?;
+    // Brokers keep their queues of a fixed topic, so one request serves all, whatever each has.
+    if let Some(most) = present.iter().filter(|d| d.fixed).map(|d| d.write_queues).max() {
+        for description in present.iter_mut().filter(|d| d.fixed) {
+            (description.read_queues, description.write_queues) = (most, most);
+        }
+    }
     if let Some(missing) = wanted.iter().find(|name| !present.iter().any(|d| d.broker == **name)) {
         return Err(Failure::not_found(
             format!("{} is not on the broker {missing}", args.topic),
@@ -86,10 +115,7 @@ async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fail
     let first = specs.next().filter(|first| wanted.is_empty() && specs.all(|spec| spec == *first));
     if let Some(spec) = first {
         admin.alter_topic(with_settings(spec, &args.settings, present[0].read_queues)).await?;
-        if !global.quiet {
-            eprintln!("changed {}", args.topic);
-        }
-        return describe(&args.topic, admin, global).await;
+        return Ok(());
     }
     for description in present {
         if wanted.is_empty() || wanted.contains(&description.broker) {
@@ -98,10 +124,7 @@ async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fail
             admin.alter_topic(spec.on_broker(description.broker.as_str())).await?;
         }
     }
-    if !global.quiet {
-        eprintln!("changed {}", args.topic);
-    }
-    describe(&args.topic, admin, global).await
+    Ok(())
 }
 
 fn spec_of(description: &TopicDescription) -> TopicSpec {
@@ -236,6 +259,7 @@ struct DescriptionRow {
     retention_bytes: Option<u64>,
     flush: &'static str,
     latest_per_key: bool,
+    fixed: bool,
 }
 
 const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
@@ -243,7 +267,7 @@ const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
     Column::text("BROKER", |row: &DescriptionRow| row.broker.clone()),
     Column::text("TYPE", |row: &DescriptionRow| row.message_type.clone()),
     Column::text("PERMISSION", |row: &DescriptionRow| row.permission.clone()),
-    Column::number("QUEUES", |row: &DescriptionRow| row.write_queues.to_string()),
+    Column::number("QUEUES", |row: &DescriptionRow| queues(row.write_queues, row.fixed)),
     Column::text("RETENTION", |row: &DescriptionRow| {
         let time = row.retention_ms.map(std::time::Duration::from_millis).map(output::age);
         let size = row.retention_bytes.map(bytes);
@@ -258,6 +282,10 @@ const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
     Column::number("ID", |row: &DescriptionRow| row.topic_id.to_string()).wide(),
     Column::number("VERSION", |row: &DescriptionRow| row.version.to_string()).wide(),
 ];
+
+fn queues(count: u32, is_fixed: bool) -> String {
+    format!("{count}{}", if is_fixed { " fixed" } else { "" })
+}
 
 async fn describe(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
     let rows: Vec<DescriptionRow> =
@@ -283,6 +311,7 @@ fn description_row(description: TopicDescription) -> DescriptionRow {
             Flush::Async => "async",
         },
         latest_per_key: description.latest_per_key,
+        fixed: description.fixed,
     }
 }
 
@@ -298,6 +327,7 @@ struct RouteRow {
     read_queues: u32,
     permission: u8,
     instance: u64,
+    fixed: bool,
 }
 
 const ROUTE_COLUMNS: &[Column<RouteRow>] = &[
@@ -306,7 +336,7 @@ const ROUTE_COLUMNS: &[Column<RouteRow>] = &[
         (if row.broker_id == 0 { "master" } else { "slave" }).to_owned()
     }),
     Column::text("ADDRESS", |row: &RouteRow| row.address.clone()),
-    Column::number("QUEUES", |row: &RouteRow| row.write_queues.to_string()),
+    Column::number("QUEUES", |row: &RouteRow| queues(row.write_queues, row.fixed)),
     Column::number("SHARDS", |row: &RouteRow| row.shards.to_string()),
     Column::text("PERMISSION", |row: &RouteRow| {
         let right = |bit, name| if row.permission & bit != 0 { name } else { "" };
@@ -337,6 +367,7 @@ async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
         read_queues: broker.read_queues,
         permission: broker.permission,
         instance: broker.instance,
+        fixed: route.layout().is_some(),
     };
     let rows: Vec<RouteRow> = route.brokers.iter().map(row).collect();
     output::list(global.output, "brokers", &rows, ROUTE_COLUMNS)?;

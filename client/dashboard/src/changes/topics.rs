@@ -91,7 +91,11 @@ pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result
 
 /// The settings of a topic that has the same ones on all brokers.
 async fn described(admin: &Admin, name: &str) -> Result<TopicDescription> {
-    let found = admin.describe_topic(name).await?;
+    let mut found = admin.describe_topic(name).await?;
+    // Brokers outside the layout of a fixed topic.
+    if found.iter().any(|on| on.write_queues > 0) {
+        found.retain(|on| on.write_queues > 0);
+    }
     let of = |on: &TopicDescription| {
         let queues = (on.read_queues, on.write_queues);
         (queues, on.permission, on.message_type, on.retention, on.retention_bytes, on.flush)

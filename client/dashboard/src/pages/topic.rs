@@ -55,7 +55,9 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
     let mut facts = Vec::new();
     if let Some(first) = described.first() {
         let queues: u32 = described.iter().map(|on| on.read_queues).sum();
-        let brokers = text::counted(described.len() as u64, "broker");
+        let brokers = described.iter().filter(|on| on.read_queues > 0).count();
+        let brokers = text::counted(brokers as u64, "broker");
+        let fixed = if first.fixed { ", fixed" } else { "" };
         let usual = context.cluster.usual_retention();
         let retention = first.retention.or(usual);
         let retention = match retention {
@@ -64,7 +66,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
             None => "the broker's setting".to_owned(),
         };
         facts.push(("Type", first.message_type.to_string()));
-        facts.push(("Queues", format!("{queues} on {brokers}")));
+        facts.push(("Queues", format!("{queues} on {brokers}{fixed}")));
         facts.push(("Retention", retention));
         facts.push(("Flush", format!("{:?}", first.flush).to_lowercase()));
         facts.push(("Permission", first.permission.to_string()));

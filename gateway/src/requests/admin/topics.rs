@@ -73,8 +73,10 @@ impl Wanted {
             }
         }
         let is_done = |topic: &TopicDescription| {
-            topic.read_queues == self.read_queue_nums
-                && topic.write_queues == self.write_queue_nums
+            // A broker outside the layout of a fixed topic has no write queues.
+            (topic.write_queues == 0
+                || topic.read_queues == self.read_queue_nums
+                    && topic.write_queues == self.write_queue_nums)
                 && topic.permission == permission
                 && named.is_none_or(|kind| kind == topic.message_type)
         };

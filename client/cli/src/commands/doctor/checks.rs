@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
+use super::super::fixed;
 use super::facts::{Facts, Known};
 use crate::output::{age, bytes, count};
 use crate::thresholds::{
@@ -89,6 +90,7 @@ pub(crate) fn check(facts: &Facts) -> Vec<Finding> {
         }
     }
     versions(facts, &mut found);
+    ordered_topics(facts, &mut found);
     groups(facts, &mut found);
     let mut found = found.0;
     found.sort_by_key(|finding| finding.urgency);
@@ -303,6 +305,27 @@ fn versions(facts: &Facts, found: &mut Findings) {
         let text =
             format!("brokers have different versions: {}", each.collect::<Vec<_>>().join("; "));
         found.add(Note, "cluster", text, "finish the upgrade", None);
+    }
+}
+
+fn ordered_topics(facts: &Facts, found: &mut Findings) {
+    for (broker, topics) in &facts.ordered.missing {
+        let text = format!(
+            "no name server knows this broker, and sends to its queues of fixed topics fail: {}",
+            fixed::named(topics)
+        );
+        found.add(Critical, broker, text, fixed::advice(broker), "RingmqBrokerAway");
+    }
+    // No topic can be fixed before an upgrade is finished.
+    let mut versions = facts.brokers.iter().flat_map(|broker| &broker.report).map(|r| &r.version);
+    let first = versions.next();
+    let is_upgrading = versions.any(|version| Some(version) != first);
+    for (topic, brokers) in &facts.ordered.unfixed {
+        let urgency = if *brokers > 1 && !is_upgrading { Warning } else { Note };
+        let text = "this topic is not fixed: adding, draining or losing a broker can move its \
+                    message groups and keys to other queues, and break their order";
+        let advice = format!("`ringmq topic alter {topic} --fixed`; this cannot be undone");
+        found.add(urgency, topic, text, advice, None);
     }
 }
 

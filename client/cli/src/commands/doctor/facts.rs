@@ -6,6 +6,7 @@ use ringmq::{Admin, BrokerReport, BrokerStatus, Client, ControllerStatus, ErrorK
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::super::fixed::Survey;
 use super::super::{Cluster, tls_of};
 use super::access::Unready;
 use super::{access, checks};
@@ -34,6 +35,7 @@ pub(crate) struct Facts {
     /// Why groups are late.
     pub(crate) causes: BTreeMap<String, String>,
     pub(crate) unready: Unready,
+    pub(crate) ordered: Survey,
 }
 
 /// A connected broker.
@@ -91,7 +93,8 @@ pub(crate) async fn gather(
     global: &Global,
 ) -> Result<Facts, Failure> {
     let reports = reports(admin);
-    let (silent, reports, letters) = tokio::join!(silent(servers, global), reports, letters(admin));
+    let (silent, reports, letters, ordered) =
+        tokio::join!(silent(servers, global), reports, letters(admin), Survey::of(admin));
     let controller = match admin.controller().await {
         Ok(status) => Some(status),
         Err(error) if error.kind() == ErrorKind::Unsupported => None,
@@ -106,6 +109,7 @@ pub(crate) async fn gather(
         letters: letters?,
         causes: BTreeMap::new(),
         unready: access::unready(admin).await,
+        ordered,
     };
     facts.causes = causes(admin, &facts).await;
     Ok(facts)

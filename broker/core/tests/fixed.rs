@@ -1,0 +1,177 @@
+//! Fixed topics: the layout is kept, reaches all brokers, and alone sets the number of queues.
+
+use crate::definitions::tell;
+use crate::desk::{Desk, Files, config, run};
+use ringmq_core::{Input, ShardConfig};
+use ringmq_schema::admin::*;
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::latest::write_permission;
+use ringmq_schema::layout::{Layout, LayoutError, PERMISSION_FIXED};
+use ringmq_schema::limits::{LAYOUT_BYTES_MAX, QUEUES_PER_TOPIC_MAX};
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::Flush;
+
+const CREATE: Opcode = Opcode::CreateTopic;
+const ALTER: Opcode = Opcode::AlterTopic;
+
+fn broker(name: &str) -> Desk {
+    let (broker, log_id) = (name.to_owned(), name.bytes().map(u64::from).sum());
+    Desk::open(ShardConfig { broker, log_id, ..config() }, Files::default())
+}
+
+fn layout(brokers: &[(&str, u32)]) -> Result<Layout, LayoutError> {
+    Layout::new(brokers.iter().map(|&(name, queues)| (name.into(), queues)).collect())
+}
+
+fn queues(count: u32) -> TopicArgs<'static> {
+    TopicArgs { read_queues: count, write_queues: count, shared: true, ..TopicArgs::default() }
+}
+
+/// Creates or alters topic `t`.
+fn ask(desk: &mut Desk, opcode: Opcode, args: &TopicArgs<'_>, layout: Option<&[u8]>) -> Status {
+    let answer = desk.call(opcode, &[], |fbb| {
+        let (name, layout) = (Some(fbb.create_string("t")), layout.map(|l| fbb.create_vector(l)));
+        let topic = Some(Topic::create(fbb, &TopicArgs { name, layout, ..*args }));
+        CreateTopic::create(fbb, &CreateTopicArgs { topic })
+    });
+    answer.status
+}
+
+fn fix(desk: &mut Desk, layout: &Layout) -> Status {
+    let args = TopicArgs { permission: PERMISSION_FIXED, ..TopicArgs::default() };
+    ask(desk, ALTER, &args, Some(&layout.to_bytes()))
+}
+
+fn describe<T>(desk: &mut Desk, read: impl Fn(Topic<'_>) -> T) -> T {
+    let answer = desk.call(Opcode::DescribeTopic, &[], |fbb| {
+        let name = Some(fbb.create_string("t"));
+        DescribeTopic::create(fbb, &DescribeTopicArgs { name })
+    });
+    assert_eq!(answer.status, Status::Ok);
+    read(read_table::<TopicAnswer<'_>>(&answer.table).unwrap().topic().unwrap())
+}
+
+/// Read queues, write queues and layout of topic `t`.
+fn shape(desk: &mut Desk) -> (u32, u32, Option<Layout>) {
+    describe(desk, |topic| {
+        let layout = topic.layout().map(|bytes| Layout::from_bytes(bytes.bytes()).unwrap());
+        (topic.read_queues(), topic.write_queues(), layout)
+    })
+}
+
+fn send(desk: &mut Desk, topic: u32, count: u32) -> Status {
+    let sent = desk.produce(topic, 0, &run(topic, 0, 0, count.into(), 1000), count, Flush::Sync);
+    desk.handle(Input::TurnEnd);
+    desk.take(sent).unwrap().status
+}
+
+#[test]
+fn a_layout_is_read_from_its_record_and_from_a_snapshot() {
+    let layout = layout(&[("broker-a", 2), ("broker-b", 3)]).unwrap();
+    let (snapshot_bytes, retention_ms) = (64 << 10, 1_000);
+    let config = ShardConfig { snapshot_bytes, retention_ms, snapshot_pause_ms: 0, ..config() };
+    for latest_per_key in [false, true] {
+        let mut desk = Desk::open(config.clone(), Files::default());
+        let permission = write_permission(6, latest_per_key);
+        let args = TopicArgs { latest_per_key, permission, ..queues(2) };
+        assert_eq!(ask(&mut desk, CREATE, &args, None), Status::Ok);
+        assert_eq!(fix(&mut desk, &layout), Status::Ok);
+        let mut desk = desk.reopened();
+        assert_eq!(shape(&mut desk), (2, 2, Some(layout.clone())));
+        let filler = desk.create_topic("filler", 1);
+        let first = *desk.files.0.borrow().keys().next().unwrap();
+        let is_record_gone = (0..300).any(|_| {
+            assert_eq!(send(&mut desk, filler, 50), Status::Ok);
+            desk.advance(10_000);
+            !desk.files.0.borrow().contains_key(&first)
+        });
+        assert!(is_record_gone);
+        let mut desk = desk.reopened();
+        assert_eq!(shape(&mut desk), (2, 2, Some(layout.clone())));
+        assert_eq!(describe(&mut desk, |topic| topic.latest_per_key()), latest_per_key);
+    }
+}
+
+#[test]
+fn the_layout_reaches_all_brokers_and_only_those_in_it_have_write_queues() {
+    let layout = layout(&[("a", 2), ("b", 4)]).unwrap();
+    let [mut a, mut b, mut outside, mut new] = ["a", "b", "outside", "new"].map(broker);
+    assert_eq!(ask(&mut a, CREATE, &queues(2), None), Status::Ok);
+    tell(&mut a, &mut b);
+    tell(&mut a, &mut outside);
+    let own = TopicArgs { shared: false, ..queues(4) };
+    assert_eq!(ask(&mut b, ALTER, &own, None), Status::Ok);
+    assert_eq!(fix(&mut a, &layout), Status::Ok);
+    // A later change of a broker that has not heard of the layout.
+    let later = TopicArgs { retention_ms: 5, ..queues(9) };
+    assert_eq!(ask(&mut outside, ALTER, &later, None), Status::Ok);
+    tell(&mut outside, &mut a);
+    assert_eq!(describe(&mut a, |topic| topic.retention_ms()), 5);
+    for other in [&mut b, &mut outside, &mut new] {
+        tell(&mut a, other);
+    }
+    tell(&mut new, &mut a);
+    let mut replaced = broker("b");
+    tell(&mut new, &mut replaced);
+    let shapes = [a, b, outside, new, replaced].map(|mut desk| shape(&mut desk));
+    let expected = [(2, 2), (4, 4), (9, 0), (0, 0), (4, 4)];
+    assert_eq!(shapes, expected.map(|(read, write)| (read, write, Some(layout.clone()))));
+}
+
+#[test]
+fn brokers_that_fixed_a_topic_differently_agree_on_the_greater_layout() {
+    let (small, large) = (layout(&[("b", 4)]).unwrap(), layout(&[("a", 2), ("b", 2)]).unwrap());
+    let [mut a, mut b] = ["a", "b"].map(broker);
+    for (desk, count, layout) in [(&mut a, 2, &large), (&mut b, 4, &small)] {
+        assert_eq!(ask(desk, CREATE, &queues(count), None), Status::Ok);
+        assert_eq!(fix(desk, layout), Status::Ok);
+    }
+    tell(&mut b, &mut a);
+    tell(&mut a, &mut b);
+    assert_eq!(shape(&mut a), (2, 2, Some(large.clone())));
+    assert_eq!(shape(&mut b), (4, 2, Some(large)));
+}
+
+#[test]
+fn no_request_and_no_drain_changes_the_queues_of_a_fixed_topic() {
+    let (other, layout) = (layout(&[("a", 2)]).unwrap(), layout(&[("a", 2), ("b", 4)]).unwrap());
+    let mut a = broker("a");
+    assert_eq!(fix(&mut a, &layout), Status::UnknownTopic);
+    assert_eq!(ask(&mut a, CREATE, &queues(0), None), Status::BadRequest);
+    assert_eq!(ask(&mut a, CREATE, &queues(2), None), Status::Ok);
+    assert_eq!([fix(&mut a, &layout), fix(&mut a, &layout)], [Status::Ok; 2]);
+    assert_eq!(fix(&mut a, &other), Status::TopicExists);
+    assert_eq!(ask(&mut a, CREATE, &queues(2), None), Status::Ok);
+    assert_eq!(ask(&mut a, CREATE, &queues(3), None), Status::TopicExists);
+    assert_eq!(ask(&mut a, ALTER, &queues(3), None), Status::BadRequest);
+    let more_read = TopicArgs { read_queues: 8, ..queues(2) };
+    assert_eq!(ask(&mut a, ALTER, &more_read, None), Status::BadRequest);
+    // The request that broker b gets, too.
+    assert_eq!(ask(&mut a, ALTER, &queues(4), None), Status::Ok);
+    assert_eq!(shape(&mut a), (2, 2, Some(layout)));
+    let (fixed, plain) = (describe(&mut a, |topic| topic.id()), a.create_topic("plain", 1));
+    a.call(Opcode::DrainBroker, &[], |fbb| {
+        DrainBroker::create(fbb, &DrainBrokerArgs { drained: true })
+    });
+    assert_eq!([send(&mut a, fixed, 1), send(&mut a, plain, 1)], [Status::Ok, Status::NotWritable]);
+}
+
+#[test]
+fn a_malformed_layout_is_refused() {
+    let mut a = broker("a");
+    assert_eq!(ask(&mut a, CREATE, &queues(2), None), Status::Ok);
+    let bytes = layout(&[("a", 2)]).unwrap().to_bytes();
+    for end in 0..bytes.len() {
+        assert_eq!(ask(&mut a, ALTER, &queues(2), Some(&bytes[..end])), Status::BadRequest);
+    }
+    assert_eq!(ask(&mut a, ALTER, &queues(2), Some(&bytes.repeat(2))), Status::BadRequest);
+    assert_eq!(shape(&mut a), (2, 2, None));
+    assert_eq!(layout(&[("b", 1), ("a", 1)]), Err(LayoutError::Names));
+    for count in [0, QUEUES_PER_TOPIC_MAX + 1] {
+        assert_eq!(layout(&[("a", count)]), Err(LayoutError::Queues("a".into(), count)));
+    }
+    let named = |bytes: usize| layout(&[(&"a".repeat(bytes - 6), 1)]).map(drop);
+    assert_eq!(named(LAYOUT_BYTES_MAX), Ok(()));
+    assert_eq!(named(LAYOUT_BYTES_MAX + 1), Err(LayoutError::TooLong(LAYOUT_BYTES_MAX + 1)));
+}

@@ -1,0 +1,85 @@
+//! What `doctor`, `cluster drain` and `cluster forget` report about fixed topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt as _};
+use ringmq::{Admin, MessageType, TopicDescription, TopicRoute};
+
+/// Number of routes that are queried at a time.
+const AT_ONCE: usize = 16;
+/// Most topics that one line names.
+const NAMES_MAX: usize = 10;
+
+/// The topics whose order depends on their queues.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// FIFO and compacted topics that are not fixed, each with its number of brokers.
+    pub(crate) unfixed: BTreeMap<String, usize>,
+    /// Brokers that no name server knows, each with the fixed topics that have queues there.
+    pub(crate) missing: BTreeMap<String, Vec<String>>,
+}
+
+impl Survey {
+    /// Asks all masters. Those that do not respond are left out.
+    pub(super) async fn of(admin: &Admin) -> Survey {
+        let mut masters = admin.brokers().await.unwrap_or_default();
+        masters.retain(|broker| broker.broker_id == 0);
+        let lists = join_all(masters.iter().map(|master| admin.topics_of(&master.broker))).await;
+        let (mut survey, mut fixed) = (Survey::default(), BTreeSet::new());
+        for topic in lists.into_iter().flatten().flatten() {
+            if topic.fixed {
+                fixed.insert(topic.name);
+            } else if is_ordered(&topic) {
+                *survey.unfixed.entry(topic.name).or_default() += 1;
+            }
+        }
+        survey.unfixed.retain(|name, _| !fixed.contains(name));
+        let asking = fixed.iter().map(async |topic| admin.route(topic).await);
+        let routes: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+        for route in routes.into_iter().flatten() {
+            for broker in missing_brokers(&route) {
+                survey.missing.entry(broker).or_default().push(route.topic.to_string());
+            }
+        }
+        survey
+    }
+}
+
+/// Each system topic is on one broker, so its keys never move.
+fn is_ordered(topic: &TopicDescription) -> bool {
+    (topic.message_type == MessageType::Fifo || topic.latest_per_key)
+        && !topic.name.starts_with("RMQ_SYS_")
+}
+
+/// Brokers of a topic's layout that the name servers know neither as online nor as offline.
+pub(super) fn missing_brokers(route: &TopicRoute) -> Vec<String> {
+    let all = || route.brokers.iter().chain(&route.away);
+    let layout = route.layout().into_iter().flatten().map(|(name, _)| name);
+    let missing = layout.filter(|name| !all().any(|on| on.broker_id == 0 && on.broker == **name));
+    missing.map(ToString::to_string).collect()
+}
+
+/// The fixed topics with queues on a broker that is online; none if it does not respond.
+pub(super) async fn topics_on(admin: &Admin, broker: &str) -> Vec<String> {
+    let topics = admin.topics_of(broker).await.unwrap_or_default().into_iter();
+    topics.filter(|topic| topic.fixed && topic.write_queues > 0).map(|topic| topic.name).collect()
+}
+
+/// What to do about a missing broker.
+pub(super) fn advice(broker: &str) -> String {
+    format!(
+        "start a broker named {broker}, with an empty data directory if its own is lost; or delete \
+         these topics and create them again"
+    )
+}
+
+/// The first names, and how many more there are.
+pub(super) fn named(topics: &[String]) -> String {
+    match topics.split_at_checked(NAMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => topics.join(", "),
+    }
+}

@@ -1,0 +1,154 @@
+//! Making topics fixed.
+//!
+//! Invariants:
+//! - a topic gets the layout over which producers hash at that moment, so no message group moves;
+//! - no broker is sent a layout while a server is known that does not support it: an older slave
+//!   could not read its master's log.
+
+use super::Admin;
+use super::together::Change;
+use super::types::{MessageType, TopicSpec};
+use crate::boxed::BoxFuture;
+use crate::error::{Error, ErrorKind, Result};
+use crate::route::TopicRoute;
+use ringmq_schema::admin as wire;
+use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
+use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
+use ringmq_schema::names;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::route::QueryClusterAnswer;
+use std::collections::BTreeSet;
+
+const FIX: &str = "fix topic";
+const CREATE: &str = "create topic";
+
+impl Admin {
+    /// Makes a topic fixed: it keeps the queues that accept messages at this moment, so that each
+    /// message group and key stays in its queue whichever brokers are added, drained or offline. No
+    /// message group changes its queue by this call. Succeeds if the topic is already fixed.
+    ///
+    /// This cannot be undone, and the number of queues can no longer change. A drained broker still
+    /// accepts the topic's messages, and a new broker gets no queues of it. The topic's brokers must
+    /// be online, and all servers must be of 0.3.0 or later.
+    pub async fn fix_topic(&self, topic: &str) -> Result<()> {
+        self.fix_existing(topic).await
+    }
+
+    fn fix_existing<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let route = self.route(topic).await.map_err(|error| error.during(FIX))?;
+            let layout = match route.layout.clone() {
+                Some(layout) => layout,
+                None => present_layout(&route)?,
+            };
+            let older = self.without_fixed_topics().await?;
+            if !older.is_empty() {
+                let text = format!(
+                    "all name servers and brokers must be of 0.3.0 or later; upgrade the name \
+                     servers, then {}",
+                    Vec::from_iter(older).join(", ")
+                );
+                return Err(Error::new(ErrorKind::Unsupported, FIX, text).on(topic));
+            }
+            let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
+            self.send_layout((Opcode::AlterTopic, FIX), topic, &layout, &brokers).await?;
+            self.wait_visible(FIX, topic, |route| route.layout.is_some()).await
+        })
+    }
+
+    /// Fixes a FIFO or compacted topic that was just created on these brokers, if all servers
+    /// support that. Returns whether it is fixed.
+    ///
+    /// System topics stay as they are. Gateways put each on one broker, so its keys never move, and
+    /// starting a gateway must not rule out a downgrade of that broker.
+    pub(super) async fn fix_new(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
+        let (name, queues) = (spec.name.as_str(), spec.write_queues);
+        let is_ordered = spec.message_type == MessageType::Fifo || spec.latest_per_key;
+        if !is_ordered || names::is_reserved(name) || !self.without_fixed_topics().await?.is_empty()
+        {
+            return Ok(false);
+        }
+        let layout = Layout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());
+        let layout = layout.map_err(|error| Error::invalid(CREATE, error).on(name))?;
+        // Whoever may create the topic need not have the permission to alter it.
+        match self.send_layout((Opcode::CreateTopic, CREATE), name, &layout, brokers).await {
+            // Another client created it at the same moment, and saw other brokers.
+            Err(error) if error.kind() == ErrorKind::Exists => Ok(true),
+            sent => sent.map(|()| true),
+        }
+    }
+
+    async fn send_layout(
+        &self,
+        (opcode, operation): (Opcode, &'static str),
+        name: &str,
+        layout: &Layout,
+        brokers: &[&str],
+    ) -> Result<()> {
+        let change = Change { opcode, operation, name, spreads: true };
+        let sent = self.ask_all(change, brokers, |fbb| {
+            let args = wire::TopicArgs {
+                name: Some(fbb.create_string(name)),
+                layout: Some(fbb.create_vector(&layout.to_bytes())),
+                permission: PERMISSION_FIXED,
+                ..wire::TopicArgs::default()
+            };
+            // `CreateTopic` has the same table.
+            let topic = Some(wire::Topic::create(fbb, &args));
+            wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
+        });
+        sent.await.map(drop)
+    }
+
+    /// Brokers without support for fixed topics, slaves and offline ones included. An older name
+    /// server reports no features, so all its brokers count.
+    async fn without_fixed_topics(&self) -> Result<BTreeSet<String>> {
+        let mut older = BTreeSet::new();
+        for answer in self.routes().find_brokers().await? {
+            let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
+            let all = table.brokers().into_iter().chain(table.away()).flatten();
+            let without = all.filter(|broker| broker.features() & FEATURE_FIXED_TOPICS == 0);
+            older.extend(without.map(|broker| broker.broker().to_owned()));
+        }
+        Ok(older)
+    }
+}
+
+/// The layout over which producers hash while the topic is not fixed.
+fn present_layout(route: &TopicRoute) -> Result<Layout> {
+    let topic = &*route.topic;
+    // What it has may have changed since the name servers heard of it.
+    if let Some(offline) = route.away.iter().find(|broker| broker.broker_id == 0) {
+        let text = format!(
+            "broker {} has the topic and is offline: start it, or remove it with `ringmq cluster \
+             forget`",
+            offline.broker
+        );
+        return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
+    }
+    let writable = route.writable();
+    if writable.is_empty() {
+        let text = "no queue accepts messages: the topic is read-only, or its brokers are drained";
+        return Err(Error::invalid(FIX, text).on(topic));
+    }
+    Layout::new(writable).map_err(|error| Error::invalid(FIX, error).on(topic))
+}
+
+/// Removes the brokers on which creating an existing fixed topic would add queues.
+pub(super) fn keep_to_layout(
+    route: &TopicRoute,
+    spec: &TopicSpec,
+    brokers: &mut Vec<&str>,
+) -> Result<()> {
+    let Some(layout) = &route.layout else { return Ok(()) };
+    brokers.retain(|broker| layout.queues_of(broker) > 0);
+    let (kind, text) = match spec.brokers.iter().find(|named| layout.queues_of(named) == 0) {
+        Some(named) => (ErrorKind::Exists, format!("it cannot get queues on {named}")),
+        None if brokers.is_empty() => {
+            (ErrorKind::Unreachable, "its brokers are offline".to_owned())
+        }
+        None => return Ok(()),
+    };
+    let text = format!("the topic exists with fixed queues ({layout}); {text}");
+    Err(Error::new(kind, CREATE, text).on(&*route.topic))
+}

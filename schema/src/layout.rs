@@ -1,0 +1,134 @@
+//! The layout of a fixed topic: its brokers, and the number of queues on each.
+//!
+//! Producers hash message groups and keys over the layout, not over the brokers that they can see.
+//! So a group keeps its queue whichever brokers are drained, offline or new.
+//!
+//! The wire and the log have the same bytes: for each broker `u32 queues, u16 length`, then its
+//! name; little endian, sorted by name.
+
+use crate::limits::{LAYOUT_BYTES_MAX, QUEUES_PER_TOPIC_MAX};
+use std::cmp::Ordering;
+use std::fmt;
+use std::sync::Arc;
+
+/// Bit of the permission in `admin.Topic` that is set together with `layout`. Releases without
+/// fixed topics refuse it; they would give the topic queues outside its layout.
+pub const PERMISSION_FIXED: u8 = 8;
+
+/// Bytes of a broker's entry without its name.
+const ENTRY_BYTES: usize = 6;
+
+/// See the module. It has at least one broker, each once and with at least one queue.
+///
+/// Brokers that could not reach each other may have fixed a topic differently. Then the greater
+/// layout wins everywhere: the one with more brokers, and among those the one that sorts last.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Layout(Arc<[(Arc<str>, u32)]>);
+
+/// Why a layout is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LayoutError {
+    /// It has no broker.
+    #[error("the layout has no broker")]
+    Empty,
+    /// It takes this many bytes.
+    #[error("the layout has {0} bytes, at most {LAYOUT_BYTES_MAX} are allowed")]
+    TooLong(usize),
+    /// A broker has no queues, or too many.
+    #[error("the layout has {1} queues on broker {0}; 1 to {QUEUES_PER_TOPIC_MAX} are allowed")]
+    Queues(Arc<str>, u32),
+    /// A name is empty, repeated or out of order.
+    #[error("the brokers of the layout must have distinct names, in ascending order")]
+    Names,
+    /// The bytes end within an entry, or a name is not UTF-8.
+    #[error("the layout is malformed")]
+    Malformed,
+}
+
+impl Layout {
+    /// A layout of these brokers, which are sorted by name.
+    pub fn new(brokers: Vec<(Arc<str>, u32)>) -> Result<Layout, LayoutError> {
+        let Some((first, _)) = brokers.first() else { return Err(LayoutError::Empty) };
+        if first.is_empty() || !brokers.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err(LayoutError::Names);
+        }
+        let allowed = 1..=QUEUES_PER_TOPIC_MAX;
+        if let Some((name, queues)) = brokers.iter().find(|(_, queues)| !allowed.contains(queues)) {
+            return Err(LayoutError::Queues(Arc::clone(name), *queues));
+        }
+        let layout = Layout(brokers.into());
+        match layout.encoded_bytes() {
+            bytes if bytes > LAYOUT_BYTES_MAX => Err(LayoutError::TooLong(bytes)),
+            _ => Ok(layout),
+        }
+    }
+
+    /// Reads what [`Layout::to_bytes`] wrote.
+    pub fn from_bytes(mut bytes: &[u8]) -> Result<Layout, LayoutError> {
+        if bytes.len() > LAYOUT_BYTES_MAX {
+            return Err(LayoutError::TooLong(bytes.len()));
+        }
+        let mut brokers = Vec::new();
+        while !bytes.is_empty() {
+            brokers.push(read_entry(&mut bytes).ok_or(LayoutError::Malformed)?);
+        }
+        Layout::new(brokers)
+    }
+
+    /// Its bytes on the wire and in the log.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.encoded_bytes());
+        for (name, queues) in self.brokers() {
+            out.extend_from_slice(&queues.to_le_bytes());
+            out.extend_from_slice(&(name.len() as u16).to_le_bytes());
+            out.extend_from_slice(name.as_bytes());
+        }
+        out
+    }
+
+    /// Length of [`Layout::to_bytes`].
+    pub fn encoded_bytes(&self) -> usize {
+        self.0.iter().map(|(name, _)| ENTRY_BYTES + name.len()).sum()
+    }
+
+    /// Its brokers, sorted by name, each with its number of queues.
+    pub fn brokers(&self) -> &[(Arc<str>, u32)] {
+        &self.0
+    }
+
+    /// Number of queues on a broker; 0 outside the layout.
+    pub fn queues_of(&self, broker: &str) -> u32 {
+        self.0.iter().find(|(name, _)| **name == *broker).map_or(0, |(_, queues)| *queues)
+    }
+}
+
+fn read_entry(bytes: &mut &[u8]) -> Option<(Arc<str>, u32)> {
+    let (queues, rest) = bytes.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let (name, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes(*length)))?;
+    *bytes = rest;
+    Some((std::str::from_utf8(name).ok()?.into(), u32::from_le_bytes(*queues)))
+}
+
+impl Ord for Layout {
+    fn cmp(&self, other: &Layout) -> Ordering {
+        (self.0.len(), &self.0).cmp(&(other.0.len(), &other.0))
+    }
+}
+
+impl PartialOrd for Layout {
+    fn partial_cmp(&self, other: &Layout) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// As in `8 on broker-a, 8 on broker-b`.
+impl fmt::Display for Layout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, (name, queues)) in self.0.iter().enumerate() {
+            write!(f, "{}{queues} on {name}", if at == 0 { "" } else { ", " })?;
+        }
+        Ok(())
+    }
+}

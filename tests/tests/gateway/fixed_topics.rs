@@ -1,0 +1,112 @@
+//! `docs/internals/guarantees.md`, "fixed topic": the queues over which RocketMQ's clients hash.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq::{MessageType, TopicSpec};
+use ringmq_tests::grpc::{Fields, Grpc};
+use ringmq_tests::remoting::{Answer, Remoting};
+use ringmq_tests::site::Site;
+use ringmq_tests::wait::{eventually, until};
+use serde_json::Value;
+
+const ROUTE: i64 = 105;
+const SEND_MESSAGE_V2: i64 = 310;
+const SERVICE_NOT_AVAILABLE: i64 = 14;
+const AUTO_CREATE: &str = "--auto-create-topics=true";
+
+fn site() -> Site {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["a", "b"], &[AUTO_CREATE]);
+    site.run(async |_| {});
+    site.owning(folder).with_gateway(&[])
+}
+
+fn route(site: &Site, topic: &str) -> Value {
+    Remoting::connect(site.gateway().address()).call(ROUTE, &[("topic", topic)], b"").json()
+}
+
+/// Broker, write queues and permission of each entry of a route.
+fn queues(route: &Value) -> Vec<String> {
+    let shown = |on: &Value| {
+        format!("{} {} {}", on["brokerName"].as_str().unwrap(), on["writeQueueNums"], on["perm"])
+    };
+    route["queueDatas"].as_array().unwrap().iter().map(shown).collect()
+}
+
+/// The queues of a gRPC route that accept messages.
+fn grpc_queues(site: &Site, topic: &str) -> Vec<(String, u64)> {
+    let mut client = Grpc::connect(site.gateway().value("grpc"), "producer");
+    let mut queues = client.ask("QueryRoute", &Fields::new().name(1, topic)).get_parts(2);
+    queues.retain(|queue| [3, 4].contains(&queue.get_number(3)));
+    queues.iter().map(|queue| (queue.get_part(4).get_text(1), queue.get_number(2))).collect()
+}
+
+/// Sends to queue 0 at the port of this entry of the route. `more` are further fields.
+fn send(route: &Value, entry: usize, topic: &str, more: &[(&str, &str)]) -> Answer {
+    let address = route["brokerDatas"][entry]["brokerAddrs"]["0"].as_str().unwrap();
+    let fields = [("a", "p"), ("b", topic), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
+    let fields = [&fields[..], &[("i", "__SHARDINGKEY\u{1}k\u{2}")], more].concat();
+    Remoting::connect(address.parse().unwrap()).call(SEND_MESSAGE_V2, &fields, b"hello")
+}
+
+#[test]
+fn routes_of_a_fixed_topic_keep_their_write_queues() {
+    let mut site = site();
+    site.run(async |client| {
+        let spec = TopicSpec::new("t").queues(2).message_type(MessageType::Fifo);
+        client.admin().create_topic(spec).await.unwrap();
+    });
+    let before = grpc_queues(&site, "t");
+    assert_eq!(before.len(), 4);
+    site.add_broker(site.broker_options("c", &[AUTO_CREATE]));
+    site.run(async |client| {
+        client.admin().drain("a").await.unwrap();
+        let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
+        until("c has the topic", async || brokers().await == 3).await;
+    });
+    assert_eq!(queues(&route(&site, "t")), ["a 2 6", "b 2 6"]);
+
+    // Neither the name server nor the gateway has ever heard of broker b.
+    site.kill(1);
+    site.gateways.remove(0).kill();
+    site.restart_name_servers();
+    site.run(async |_| {});
+    let mut site = site.with_gateway(&[]);
+    let template = route(&site, "TBW102");
+    let misled = send(&template, 0, "t", &[("n", "b")]);
+    assert_eq!(misled.code, SERVICE_NOT_AVAILABLE, "at the port of another broker: {misled:?}");
+    let offline = route(&site, "t");
+    assert_eq!(queues(&offline), ["a 2 6", "b 2 2"]);
+    assert_eq!(grpc_queues(&site, "t"), before);
+    for named in [&[("n", "b")][..], &[]] {
+        assert_eq!(send(&offline, 1, "t", named).code, SERVICE_NOT_AVAILABLE);
+    }
+    eventually("a accepts messages", || send(&offline, 0, "t", &[("n", "a")]).code == 0);
+    site.restart(1);
+    eventually("b accepts messages", || send(&offline, 1, "t", &[]).code == 0);
+    site.run(async |client| {
+        let stats = client.admin().topic_stats("t").await.unwrap();
+        let used = stats.iter().filter(|of| of.max_offset > 0).map(|of| of.queue.to_string());
+        assert_eq!(used.collect::<Vec<_>>(), ["t/a/0", "t/b/0"]);
+    });
+    site.end();
+}
+
+#[test]
+fn a_topic_that_a_send_creates_has_the_queues_that_its_producer_uses() {
+    let mut site = site();
+    let template = route(&site, "TBW102");
+    // The client uses as many as it asks for, and at most those of the template.
+    for (topic, asked, used) in [("usual", "4", 4), ("many", "16", 8)] {
+        eventually("it is stored", || send(&template, 0, topic, &[("d", asked)]).code == 0);
+        assert_eq!(queues(&route(&site, topic)), [format!("a {used} 6"), format!("b {used} 6")]);
+    }
+    // With fewer brokers than in the producer's route, its keys would move as well.
+    site.kill(1);
+    site.run(async |client| {
+        let away = async || client.admin().brokers_away().await.unwrap().len();
+        until("b is offline", async || away().await == 1).await;
+        assert_ne!(send(&template, 0, "late", &[("d", "4")]).code, 0);
+        assert_eq!(client.admin().topics("late").await.unwrap(), [""; 0]);
+    });
+    site.end();
+}
