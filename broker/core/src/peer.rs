@@ -179,6 +179,7 @@ impl Change {
     pub fn format(&self) -> Format {
         match self {
             Change::Settings(_) => Format::OF_0_3,
+            Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,
             _ => Format::FIRST,
         }
     }

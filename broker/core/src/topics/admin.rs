@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
+use crate::format::Format;
 use crate::peer::{Change, Origin, TopicSettings};
 use crate::request::{Asker, Handled, Refuse, read, refuse};
 use crate::seam::{Memory, Outbox};
@@ -273,6 +274,7 @@ impl Changes {
                 return Err(refuse(Status::TopicExists, text));
             }
             None => {
+                cx.check_format(Format::OF_0_3)?;
                 let settings = present.clone().fixed(layout, &cx.config.broker);
                 check_own_topic(&present, &settings)?;
                 check_queues(cx, &settings)?;
