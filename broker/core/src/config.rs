@@ -40,6 +40,8 @@ pub struct Replication {
     /// A message that the slaves do not have after this time is acknowledged with
     /// `FlushSlaveTimeout`, ms.
     pub timeout_ms: u64,
+    /// Consumers and delayed messages wait this long for the repair of a corrupt range, ms.
+    pub repair_wait_ms: u64,
     /// With a controller, a master answers until no slave has acknowledged anything for this long, ms.
     pub lease_ms: u64,
     /// What the controller decided, if there is one and it elected this broker.
@@ -95,6 +97,7 @@ impl Default for Replication {
             silence_ms: 600,
             lag_ms: 2_000,
             timeout_ms: 2_500,
+            repair_wait_ms: 60_000,
             lease_ms: 1_000,
             elected: None,
             read_from_slaves: false,

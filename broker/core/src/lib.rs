@@ -71,6 +71,6 @@ pub use log::error::OpenError;
 pub use replica::Replica;
 pub use seam::{
     Action, BLOCK_BYTES, Block, ConnectionId, DiskError, Fenced, Finding, Greeting, Input,
-    LogFiles, Memory, Now, Outbox, SegmentFile, Slice, Stamp,
+    LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, Stamp,
 };
 pub use shard::{GroupLag, Shard, check_segment};

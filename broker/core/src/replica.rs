@@ -8,7 +8,7 @@ use crate::config::{Figures, Host, ShardConfig};
 use crate::follow::Follower;
 use crate::log::error::OpenError;
 use crate::replicate::view::View;
-use crate::seam::{Fenced, Input, LogFiles, Memory, Now, Outbox};
+use crate::seam::{Fenced, Input, LogFiles, Memory, Now, OtherReplicas, Outbox};
 use crate::settings::SharedSettings;
 use crate::shard::{GroupLag, Shard};
 use ringmq_access::{Caller, User};
@@ -26,18 +26,24 @@ pub enum Replica<M: Memory> {
 }
 
 impl<M: Memory> Replica<M> {
-    /// Opens a shard; see [`Shard::open`] and [`Follower::open`].
+    /// Opens a shard; see [`Shard::open_in_set`] and [`Follower::open`].
     pub fn open(
         config: ShardConfig,
         follows: bool,
         memory: M,
-        files: &mut dyn LogFiles,
+        (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Replica<M>, OpenError> {
         Ok(match follows {
             true => Replica::Follows(Box::new(Follower::open(config, memory, files, now)?)),
-            false => Replica::Leads(Box::new(Shard::open(config, memory, files, now, out)?)),
+            false => Replica::Leads(Box::new(Shard::open_in_set(
+                config,
+                memory,
+                (files, others),
+                now,
+                out,
+            )?)),
         })
     }
 

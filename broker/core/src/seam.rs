@@ -489,7 +489,8 @@ pub enum Action<B> {
     },
     /// Log what was found out about damage.
     Report(Finding),
-    /// Open the shard again: it has to cut its log first, or to begin a new one.
+    /// Open the shard again: it has to cut its log first, to begin a new one, or to replay a range that
+    /// was repaired.
     Reopen {
         /// The reason, for people.
         why: String,
@@ -522,8 +523,7 @@ pub enum Finding {
         to: u64,
         /// Address of the replica that had it; empty: the master.
         replica: String,
-        /// The tables were made without it when the shard was opened. Its messages are back, and what it
-        /// says of topics and groups counts from the next start on.
+        /// The tables were made without it when the shard was opened. So the shard is opened again.
         was_replayed: bool,
     },
     /// No replica can help at present. This is reported once for each range.
@@ -581,6 +581,8 @@ pub trait LogFiles {
     fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError>;
     /// Writes zeros, durably; the range lies in one segment.
     fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError>;
+    /// Writes whole units over a corrupt range, durably; the range lies in one segment.
+    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError>;
     /// Length of a segment's index in bytes; `None` when there is none.
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError>;
     /// Fills `out` from the byte `at` of a segment's index on.
@@ -598,4 +600,34 @@ pub trait LogFiles {
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError>;
     /// Makes everything in the files durable.
     fn sync(&mut self) -> Result<(), DiskError>;
+}
+
+/// The other replicas of a shard, for a master that finds corruption at its start. The calls block.
+pub trait OtherReplicas {
+    /// Their addresses, including those that are offline. A round of requests begins with this.
+    fn addresses(&mut self) -> Vec<String>;
+    /// Asks one for a range of its log, as [`Action::AskReplica`] does. The error is for people.
+    fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String>;
+    /// A round has left a range corrupt. Returns whether another round may help, after a pause: a
+    /// replica was offline, and the time to wait for it is not over. An error ends the start.
+    fn wait(&mut self) -> Result<bool, DiskError>;
+    /// See [`Action::Report`].
+    fn report(&mut self, finding: Finding);
+}
+
+/// There are no others.
+#[derive(Debug)]
+pub struct NoReplicas;
+
+impl OtherReplicas for NoReplicas {
+    fn addresses(&mut self) -> Vec<String> {
+        Vec::new()
+    }
+    fn read(&mut self, _: &str, _: u64, _: u32) -> Result<Vec<u8>, String> {
+        Err("there is no other replica".to_owned())
+    }
+    fn wait(&mut self) -> Result<bool, DiskError> {
+        Ok(false)
+    }
+    fn report(&mut self, _: Finding) {}
 }

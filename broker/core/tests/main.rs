@@ -24,6 +24,7 @@ mod lookups;
 mod offline;
 mod pop;
 mod readers;
+mod repairs;
 mod repeats;
 mod replicas;
 mod replies;

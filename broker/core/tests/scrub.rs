@@ -13,10 +13,10 @@ const RATE: u64 = 1 << 30;
 const MESSAGES: u64 = 8000;
 
 /// A master, a slave that has everything, and the topic that fills several segments.
-struct Pair {
-    master: Desk,
-    slave: Slave,
-    topic: u32,
+pub(crate) struct Pair {
+    pub(crate) master: Desk,
+    pub(crate) slave: Slave,
+    pub(crate) topic: u32,
 }
 
 fn master_of(epoch_id: u64, files: Files, now: ringmq_core::Now) -> Desk {
@@ -49,7 +49,7 @@ impl Pair {
     }
 
     /// Time passes, and each replica gets what it asks the other for.
-    fn pass(&mut self, ms: u64) {
+    pub(crate) fn pass(&mut self, ms: u64) {
         let Pair { master, slave, .. } = self;
         for _ in 0..ms.div_ceil(50) {
             slave.pass(master, 50);
@@ -67,13 +67,13 @@ impl Pair {
         }
     }
 
-    fn restart_slave(&mut self, scrub_rate: u64) {
+    pub(crate) fn restart_slave(&mut self, scrub_rate: u64) {
         self.master.handle(Input::ConnectionClosed { connection: LINK });
         self.slave = slave_of(scrub_rate, self.slave.files.clone(), self.master.now);
         self.slave.link(&mut self.master);
     }
 
-    fn findings(&mut self) -> Vec<Finding> {
+    pub(crate) fn findings(&mut self) -> Vec<Finding> {
         let slave = std::mem::take(&mut self.slave.findings);
         std::mem::take(&mut self.master.findings).into_iter().chain(slave).collect()
     }
@@ -88,7 +88,7 @@ fn damage(files: &Files, segment: usize, bytes: std::ops::Range<usize>) -> u64 {
 }
 
 /// Reads the whole queue as a consumer does. Returns the numbers of its messages.
-fn read_all(desk: &mut Desk, topic: u32) -> Vec<u64> {
+pub(crate) fn read_all(desk: &mut Desk, topic: u32) -> Vec<u64> {
     read_with(|offset, checked| {
         let sent = desk.fetch_with(&[FetchQueue::new(topic, 0, offset, 0, 0, 0)], 0, checked);
         loop {
@@ -207,7 +207,7 @@ fn damage_that_a_consumer_meets_is_repaired_without_the_scrubber() {
     pair.pass(30_000);
     assert_eq!(pair.findings(), []);
     assert!((read_all(&mut pair.master, topic).len() as u64) < MESSAGES);
-    assert!(pair.master.shard.figures().corrupt_reads > 0);
+    assert_eq!(pair.master.shard.figures().corrupt_reads, 0, "the consumer waits");
     pair.pass(5_000);
     assert_eq!(pair.findings().len(), 2);
     assert!(read_all(&mut pair.master, topic).into_iter().eq(0..MESSAGES));
@@ -264,7 +264,7 @@ fn messages_that_were_damaged_at_the_start_come_back_without_another() {
     pair.pass(5_000);
     let findings = pair.findings();
     let is_it = matches!(findings[..], [Finding::Repaired { was_replayed: true, .. }]);
-    assert!(is_it, "{findings:?}");
+    assert!(is_it && pair.master.wants_reopening, "{findings:?}");
     assert!(read_all(&mut pair.master, topic).into_iter().eq(0..MESSAGES));
     // Offsets were skipped, because it was not known how many messages were lost. So both logs have a
     // gap that nothing explains any more.

@@ -85,6 +85,10 @@ settings! {
     replica_lag: Duration = Duration::from_secs(2);
     /// Maximum time that a sync_master waits for its slaves to acknowledge a message.
     replica_timeout: Duration = Duration::from_millis(2500);
+    /// Maximum time to wait for the repair of a corrupt range from another replica. A master waits
+    /// before it starts to serve, consumers and delayed messages when they reach the range. After
+    /// this time the range is skipped.
+    repair_wait: Duration = Duration::from_secs(60);
     /// Whether a master redirects consumers of old messages to a slave, to keep its own disk free
     /// for producers. While the master is unreachable, consumers read from slaves regardless of
     /// this setting.
@@ -686,6 +690,7 @@ impl BrokerConfig {
                 silence_ms: ms(self.replica_silence),
                 lag_ms: ms(self.replica_lag),
                 timeout_ms: ms(self.replica_timeout),
+                repair_wait_ms: ms(self.repair_wait),
                 read_from_slaves: self.read_from_slaves,
                 ..Replication::default()
             },

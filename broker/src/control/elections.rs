@@ -170,7 +170,7 @@ impl Asks {
                     replica: me.replica,
                     id,
                     shards: Some(fbb.create_vector(&shards)),
-                    damaged: false,
+                    damaged: views.iter().any(|view| view.is_damaged),
                     crashed,
                     restarted: !me.is_confirmed,
                     watermarks: Some(fbb.create_vector(&watermarks)),

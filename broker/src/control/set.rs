@@ -16,6 +16,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{ReplicateEpochs, ReplicateEpochsAnswer, ReplicateEpochsArgs};
 use ringmq_schema::route::{QueryCluster, QueryClusterAnswer, QueryClusterArgs};
 use ringmq_service::tls::Dial;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -202,6 +203,17 @@ async fn report_empty_disk(config: &BrokerConfig, dial: &Dial, disk: u64) {
     }
 }
 
+/// Returns the addresses of the other replicas that name servers know, including offline ones.
+pub(crate) fn other_replicas(
+    config: &BrokerConfig,
+    dial: &Dial,
+) -> anyhow::Result<BTreeSet<String>> {
+    let mut replicas = run(find(config, dial))?.replicas;
+    replicas.extend(config.master.clone());
+    replicas.retain(|address| Some(address) != config.advertise.as_ref());
+    Ok(replicas)
+}
+
 /// Brokers with the name of this one.
 #[derive(Debug, Default)]
 struct Set {
@@ -213,6 +225,8 @@ struct Set {
     is_electing: bool,
     /// A name server responded, and its controller, if it has one, has a leader.
     is_sure: bool,
+    /// Addresses of all of them.
+    replicas: BTreeSet<String>,
 }
 
 /// Returns the address of the broker that leads the set, if one is set or a name server knows one.
@@ -241,6 +255,7 @@ async fn find(config: &BrokerConfig, dial: &Dial) -> Set {
                 all.has_slaves |= known.has_slaves;
                 all.is_governed |= known.is_governed;
                 all.is_sure |= known.is_sure;
+                all.replicas.extend(known.replicas);
             }
             Err(error) => tracing::debug!("name server {server}: {error:#}"),
         }
@@ -265,6 +280,9 @@ async fn known_at(config: &BrokerConfig, dial: &Dial, server: &str) -> anyhow::R
             _ => set.has_slaves = true,
         }
     }
+    let all = table.brokers().into_iter().chain(table.away()).flatten();
+    let replicas = all.filter(|broker| broker.broker() == config.broker);
+    set.replicas.extend(replicas.map(|broker| broker.address().to_owned()));
     // A name server without a controller refuses this.
     let answer = peer
         .ask(Opcode::QueryController, |fbb| QueryController::create(fbb, &QueryControllerArgs {}));
@@ -273,6 +291,8 @@ async fn known_at(config: &BrokerConfig, dial: &Dial, server: &str) -> anyhow::R
         let entry = table.sets().into_iter().flatten().find(|entry| entry.set() == config.broker);
         (set.is_governed, set.is_sure) = (entry.is_some(), table.leader() != 0);
         set.is_electing = entry.is_some_and(|entry| entry.electing() > 0);
+        let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
+        set.replicas.extend(replicas.map(|replica| replica.address().to_owned()));
     }
     Ok(set)
 }

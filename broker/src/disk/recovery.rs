@@ -282,6 +282,13 @@ impl LogFiles for RecoveryFiles {
         write().map_err(|e| failed(format!("wipe {bytes} bytes at position {position}"), e))
     }
 
+    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
+        let bytes = units.len() as u64;
+        let (file, at) = self.file(position, bytes)?;
+        let written = file.write_all_at(units, at).and_then(|()| file.sync_data());
+        written.map_err(|e| failed(format!("repair {bytes} bytes at position {position}"), e))
+    }
+
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
         let path = self.folder.join(index_name(base));
         match fs::metadata(&path) {

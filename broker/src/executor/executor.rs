@@ -12,7 +12,7 @@ use super::loans::Loans;
 use super::mesh::Parcel;
 use super::repair;
 use super::state::BrokerState;
-use crate::config::{BrokerConfig, Role};
+use crate::config::BrokerConfig;
 use crate::control::{Latency, Orders};
 use crate::disk::Disk;
 use crate::disk::memory::{BlockMemory, LogBlock, bytes_of};
@@ -332,10 +332,7 @@ impl Executor {
                 }
                 Action::Mend { position, block } => self.mend(at, position, block),
                 Action::Report(finding) => repair::report(slot.number, finding),
-                Action::Reopen { why } => {
-                    tracing::info!(shard = slot.number, "the broker starts again: {why}");
-                    self.state.change_role(Role::Slave);
-                }
+                Action::Reopen { why } => self.reopen(slot.number, &why),
                 Action::Stopped => {
                     slot.link.close();
                     if !slot.has_stopped.replace(true) {

@@ -44,7 +44,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use self::executor::{Executor, Slot};
 
@@ -136,7 +136,7 @@ fn open_shards(
     state: &Arc<BrokerState>,
     runtime: &Runtime,
 ) -> anyhow::Result<Vec<Slot>> {
-    let mut slots = Vec::new();
+    let (mut slots, begun) = (Vec::new(), Instant::now());
     for number in (0..state.shards()).filter(|shard| state.executor_of(*shard) == id) {
         let folder = state.data.shard_path(number);
         let mut config = state.config.shard(number, state.shards(), state.data.log_id(number));
@@ -156,7 +156,15 @@ fn open_shards(
         let spares = files.take_spares(limits.segment_bytes);
         state.threads.removals.remove(files.take_leaving());
         let (mut out, now) = (Outbox::default(), state.now());
-        let opened = Replica::open(config, state.follows(), BlockMemory, &mut files, now, &mut out);
+        let others = &mut repair::ReplicaSet::new(state, number, begun);
+        let opened = Replica::open(
+            config,
+            state.follows(),
+            BlockMemory,
+            (&mut files, others),
+            now,
+            &mut out,
+        );
         let shard = opened
             .with_context(|| format!("shard {number} in {} does not open", folder.display()))?;
         if let Some(settings) = shard.shared_settings()
@@ -223,7 +231,7 @@ async fn end(executor: Rc<Executor>) {
 
 /// Waits for a condition, at most for this time.
 async fn within(executor: &Executor, limit: Duration, is_done: impl Fn() -> bool) {
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     while !is_done() && begun.elapsed() < limit {
         executor.runtime.sleep(Duration::from_millis(1)).await;
     }

@@ -5,10 +5,12 @@ use super::deadline::Operation;
 use super::executor::Executor;
 use super::link::{FRAME_BYTES_MAX, check_member, features_of, greeting};
 use super::state::BrokerState;
+use crate::config::Role;
+use crate::control::set::other_replicas;
 use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::exchange::Handshake;
-use ringmq_core::{Fenced, Finding, Input};
+use ringmq_core::{DiskError, Fenced, Finding, Input, OtherReplicas};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
@@ -25,8 +27,82 @@ use std::time::{Duration, Instant};
 
 /// A replica that does not connect, or sends nothing for this long, cannot help at present.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// Pause before a master that starts asks offline replicas again.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A replica does not have a range, or cannot read it. Waiting does not change that.
+#[derive(Debug, thiserror::Error)]
+#[error("it rejected the request: {0}")]
+struct Unavailable(String);
+
+/// The other replicas, for a shard that is being opened.
+pub(super) struct ReplicaSet<'a> {
+    state: &'a BrokerState,
+    shard: u16,
+    /// When the broker began to open its shards.
+    begun: Instant,
+    /// In this round, a replica was offline or none was known.
+    lacks_response: bool,
+    has_waited: bool,
+}
+
+impl ReplicaSet<'_> {
+    pub(super) fn new(state: &BrokerState, shard: u16, begun: Instant) -> ReplicaSet<'_> {
+        ReplicaSet { state, shard, begun, lacks_response: false, has_waited: false }
+    }
+}
+
+impl OtherReplicas for ReplicaSet<'_> {
+    fn addresses(&mut self) -> Vec<String> {
+        let (config, dial) = (&self.state.config, &self.state.dial);
+        // It needs a runtime of its own, and this thread has one.
+        let found = std::thread::scope(|scope| scope.spawn(|| other_replicas(config, dial)).join());
+        let found = found.ok().and_then(Result::ok).unwrap_or_default();
+        // Name servers that have just started do not know the replicas yet.
+        let has_name_servers = !config.namesrv.is_empty() || config.namesrv_url.is_some();
+        self.lacks_response = found.is_empty() && has_name_servers;
+        found.into_iter().collect()
+    }
+
+    fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {
+        ask(self.state, self.shard, address, (position, bytes)).map_err(|error| {
+            self.lacks_response |= !error.is::<Unavailable>();
+            format!("{error:#}")
+        })
+    }
+
+    fn wait(&mut self) -> Result<bool, DiskError> {
+        let limit = self.state.config.repair_wait;
+        if !self.lacks_response || self.begun.elapsed() >= limit {
+            return Ok(false);
+        }
+        if !std::mem::replace(&mut self.has_waited, true) {
+            tracing::warn!(
+                shard = self.shard,
+                "the log has a corrupt range, and a replica that may have it is offline. Start the \
+                 other replicas: this master waits up to {} s for them (repair_wait), and then \
+                 serves without the range",
+                limit.as_secs()
+            );
+        }
+        std::thread::sleep(PAUSE);
+        Ok(true)
+    }
+
+    fn report(&mut self, finding: Finding) {
+        report(self.shard, finding);
+    }
+}
 
 impl Executor {
+    /// Has the broker start again, so that its shards are opened again.
+    pub(super) fn reopen(&self, shard: u16, why: &str) {
+        tracing::info!(shard, "the broker starts again: {why}");
+        // With a controller, only an election makes a master.
+        let is_governed = self.state.control.is_governed() || self.state.term.elected.is_some();
+        self.state.change_role(if is_governed { Role::Slave } else { self.state.config.role });
+    }
+
     /// Asks another replica for a range of its log, on a connection of its own. Damage is rare.
     pub(super) fn ask_replica(
         self: &Rc<Self>,
@@ -69,9 +145,9 @@ pub(super) fn report(shard: u16, finding: Finding) {
             from,
             to,
             what,
-            "corrupt range in the log. Until it is repaired, reads of these messages fail with \
-             Corrupt; all others are served. The range is requested from another replica, if there \
-             is one"
+            "corrupt range in the log. It is requested from another replica, if there is one, and \
+             its consumers wait for that (repair_wait). Otherwise reads of these messages fail \
+             with Corrupt; all others are served"
         ),
         Finding::Repaired { from, to, replica, was_replayed } => {
             let replica = if replica.is_empty() { "the master" } else { &replica };
@@ -81,8 +157,9 @@ pub(super) fn report(shard: u16, finding: Finding) {
                     shard,
                     from,
                     to,
-                    "the broker started without this range. Its messages are served again; its \
-                     changes to topics, groups and delayed messages take effect at the next start"
+                    "the broker started without this range. Its messages are served again, but its \
+                     changes to topics, groups and offsets, and delayed messages that were due \
+                     meanwhile, may be lost"
                 );
             }
         }
@@ -138,6 +215,9 @@ fn ask(
     if answer.header.status() != Status::Ok {
         let refusal = frame::read_table::<Refusal<'_>>(answer.table).ok();
         let message = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
+        if matches!(answer.header.status(), Status::OffsetOutOfRange | Status::ReadFailed) {
+            return Err(Unavailable(message.to_owned()).into());
+        }
         bail!("it rejected the request: {message}");
     }
     if answer.run.len() != bytes as usize {

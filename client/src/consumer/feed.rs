@@ -17,7 +17,7 @@
 //! - a queue that the user paused stays paused until the user resumes it, even if another member
 //!   has it in between.
 
-use super::held::{Held, Next, Position, Taken, Ticket, Waiting};
+use super::held::{Held, Next, Position, Taken, Ticket, Waiting, is_intact};
 use super::lanes::{Lane, Lanes};
 use super::missed::{Missed, MissedCause, OnMissed};
 use super::runs::ReadTo;
@@ -543,14 +543,13 @@ impl Feed {
         // The records of a queue lie together, so it is looked up once for all of them.
         let mut last: Option<((u32, u32), Option<&mut Held>)> = None;
         let State { held, ready, .. } = &mut *state;
+        let payloads = table.verify_payloads();
         while at < run.len() {
             let read = wire::read_one(&run, at).ok();
-            let sound = |found: &Option<wire::RecordRef<'_>>| {
-                found.as_ref().is_none_or(|found| found.check_header().is_ok())
-            };
             // The broker may have sent this from its file without a check, so damage on its disk
             // shows here first.
-            let Some((end, found)) = read.filter(|(_, found)| sound(found)) else {
+            let Some((end, found)) = read.filter(|(_, found)| is_intact(found.as_ref(), payloads))
+            else {
                 is_sound = false;
                 break;
             };

@@ -240,15 +240,28 @@ impl Held {
                 }
             }
             Some(Status::Fenced | Status::UnknownMember) => return true,
+            Some(Status::ReadFailed) => {
+                let (queue, offset) = (&self.holding.queue, from);
+                tracing::warn!(%queue, offset, "waiting: the broker cannot read or is repairing this message");
+                self.is_unreadable = true;
+                self.blocked_until = Some(Instant::now() + REFUSED_PAUSE);
+            }
             Some(status) => {
                 let queue = &self.holding.queue;
                 tracing::warn!(%queue, %status, "the broker refuses to read a queue");
-                self.is_unreadable = status == Status::ReadFailed;
                 self.blocked_until = Some(Instant::now() + REFUSED_PAUSE);
             }
         }
         false
     }
+}
+
+/// Whether a record that arrives can be accepted. Its payload is normally verified when it is taken,
+/// which is too late to fetch it again.
+pub(super) fn is_intact(found: Option<&wire::RecordRef<'_>>, payload: bool) -> bool {
+    found.is_none_or(|found| {
+        found.check_header().is_ok() && (!payload || found.check_payload().is_ok())
+    })
 }
 
 /// A record that left its queue and is not verified yet. That needs no lock.

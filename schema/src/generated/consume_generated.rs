@@ -3772,6 +3772,7 @@ impl<'a> FetchAnswer<'a> {
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 4;
   pub const VT_SLAVE: ::flatbuffers::VOffsetT = 6;
   pub const VT_EPOCH: ::flatbuffers::VOffsetT = 8;
+  pub const VT_VERIFY_PAYLOADS: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3786,6 +3787,7 @@ impl<'a> FetchAnswer<'a> {
     builder.add_epoch(args.epoch);
     builder.add_slave(args.slave);
     if let Some(x) = args.queues { builder.add_queues(x); }
+    builder.add_verify_payloads(args.verify_payloads);
     builder.finish()
   }
 
@@ -3815,6 +3817,15 @@ impl<'a> FetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(FetchAnswer::VT_EPOCH, Some(0)).unwrap()}
   }
+  /// The run comes straight from the file of a broker that can repair it. A consumer verifies the payloads before it
+  /// accepts the records, and fetches again with `checked` if one is corrupt.
+  #[inline]
+  pub fn verify_payloads(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(FetchAnswer::VT_VERIFY_PAYLOADS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for FetchAnswer<'_> {
@@ -3826,6 +3837,7 @@ impl ::flatbuffers::Verifiable for FetchAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, FetchedQueue>>>("queues", Self::VT_QUEUES, false)?
      .visit_field::<u32>("slave", Self::VT_SLAVE, false)?
      .visit_field::<u32>("epoch", Self::VT_EPOCH, false)?
+     .visit_field::<bool>("verify_payloads", Self::VT_VERIFY_PAYLOADS, false)?
      .finish();
     Ok(())
   }
@@ -3834,6 +3846,7 @@ pub struct FetchAnswerArgs<'a> {
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, FetchedQueue>>>,
     pub slave: u32,
     pub epoch: u32,
+    pub verify_payloads: bool,
 }
 impl<'a> Default for FetchAnswerArgs<'a> {
   #[inline]
@@ -3842,6 +3855,7 @@ impl<'a> Default for FetchAnswerArgs<'a> {
       queues: None,
       slave: 0,
       epoch: 0,
+      verify_payloads: false,
     }
   }
 }
@@ -3864,6 +3878,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FetchAnswerBuilder<'a, 'b, A>
     self.fbb_.push_slot::<u32>(FetchAnswer::VT_EPOCH, epoch, 0);
   }
   #[inline]
+  pub fn add_verify_payloads(&mut self, verify_payloads: bool) {
+    self.fbb_.push_slot::<bool>(FetchAnswer::VT_VERIFY_PAYLOADS, verify_payloads, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     FetchAnswerBuilder {
@@ -3884,6 +3902,7 @@ impl ::core::fmt::Debug for FetchAnswer<'_> {
       ds.field("queues", &self.queues());
       ds.field("slave", &self.slave());
       ds.field("epoch", &self.epoch());
+      ds.field("verify_payloads", &self.verify_payloads());
       ds.finish()
   }
 }

@@ -307,10 +307,7 @@ impl Disk {
                     out
                 }));
             }
-            Op::Mend { position, block } => {
-                self.replace(*position, block.bytes());
-                self.is_mended(*position..*position + block.bytes().len() as u64);
-            }
+            Op::Mend { position, block } => self.mend(*position, block.bytes()),
             beside => read = self.finish_beside(beside),
         }
         (op, read)

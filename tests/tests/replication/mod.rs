@@ -2,6 +2,7 @@
 
 mod candidates;
 mod chaos;
+mod corruption;
 mod promoted;
 mod replicas;
 mod settings;

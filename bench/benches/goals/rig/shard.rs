@@ -72,6 +72,9 @@ impl LogFiles for EmptyDisk {
     fn wipe(&mut self, _: u64, _: u64) -> Result<(), DiskError> {
         missing()
     }
+    fn mend(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
+        missing()
+    }
     fn index_bytes(&mut self, _: u64) -> Result<Option<u64>, DiskError> {
         Ok(None)
     }

@@ -17,6 +17,8 @@ pub(crate) struct Indexes {
     damaged: BTreeSet<u64>,
     /// Bases of segments that were repaired, whose rows may lack records.
     lacking: BTreeSet<u64>,
+    /// A slave got its log with gaps up to here. They are holes, or corrupt at its master.
+    pub(crate) gaps_until: u64,
     /// Bases of segments with holes, whose index may still have rows for what is gone.
     shrinkable: BTreeSet<u64>,
     /// Base of the segment whose index is being replaced: a read could return pages of either one.

@@ -11,11 +11,13 @@ mod answers;
 pub(crate) mod append;
 pub(crate) mod checks;
 pub(crate) mod indexes;
+pub(crate) mod repairs;
 pub(crate) mod waiting;
 
 use crate::clock::Clock;
 use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
+use crate::context::repairs::Repairs;
 use crate::context::waiting::Waiting;
 use crate::filter::Programs;
 use crate::format::Format;
@@ -46,6 +48,7 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) scratch: Vec<Entry>,
     pub(crate) sealing: Sealing,
     pub(crate) reads: Reads<M::Block>,
+    pub(crate) repairs: Repairs,
     /// Recently used filters.
     pub(crate) programs: Programs,
     pub(crate) delays: DelayClock,
@@ -100,6 +103,13 @@ impl<M: Memory> Context<M> {
     /// unit of its epoch: its own log may be longer than theirs.
     pub(crate) fn common_end(&self) -> u64 {
         if self.epoch_is_durable { self.log.watermark() } else { 0 }
+    }
+
+    /// The record at this position is corrupt, and the scrubber looks at it at once. Returns whether its
+    /// reader is to wait for the repair.
+    pub(crate) fn awaits_repair(&mut self, position: u64) -> bool {
+        self.reads.is_damaged(position);
+        self.repairs.awaits(position, self.now)
     }
 
     pub(crate) fn take_woken(&mut self) -> Vec<Waiter> {

@@ -7,7 +7,7 @@ use crate::filter::Filter;
 use crate::index::Entry;
 use crate::peer::QueueId;
 use crate::queue::locate::{Located, locate, position};
-use crate::reads::cut::{cut, is_record};
+use crate::reads::cut::{cut, is_intact};
 use crate::seam::{Action, Block, Memory, Outbox, Slice};
 use crate::state::State;
 use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue};
@@ -45,7 +45,7 @@ pub(crate) struct Gathered {
     pub(crate) cut_short: bool,
     /// The filters have spent the work that one fetch may cost.
     pub(super) exhausted: bool,
-    /// The answer reports that records of a queue are lost to damage.
+    /// The answer reports that records of a queue are lost to damage, or wait for their repair.
     pub(crate) has_loss: bool,
     /// Records that SQL filters left out of queues that are in the answer. They count when it is
     /// sent: until then they may be examined again.
@@ -73,6 +73,7 @@ pub(crate) fn gather<M: Memory>(
     parked.passed.clear();
     let here = source.range(cx.log.tail.start());
     let changes = cx.indexes.changes() as u32;
+    let payloads = cx.repairs.has_replicas;
     for index in (rotation..parked.queues.len()).chain(0..rotation) {
         let Parked { queues: all, filters, work, passed, .. } = &mut *parked;
         let wanted = &mut all[index];
@@ -95,7 +96,7 @@ pub(crate) fn gather<M: Memory>(
             continue;
         }
         let (mut offset, mut count, mut lost) = (wanted.offset, 0u32, 0);
-        let mut damaged_at = None;
+        let (mut damaged_at, mut awaits_repair) = (None, false);
         let mut passed_over = 0;
         'queue: while offset < queue.visible {
             let known;
@@ -106,7 +107,8 @@ pub(crate) fn gather<M: Memory>(
                 // Records before the loss are sent first; the next answer reports the loss and the
                 // offset after it.
                 (Located::Lost(next), _) => {
-                    if count == 0 {
+                    awaits_repair = count == 0 && cx.repairs.awaits_rows(cx.now);
+                    if count == 0 && !awaits_repair {
                         (lost, offset) = (next - offset, next);
                     }
                     break;
@@ -152,10 +154,14 @@ pub(crate) fn gather<M: Memory>(
                     is_partial = true;
                     break 'queue;
                 };
-                if matches!(source, Source::Disk(..)) && !is_record(&slice, wanted.id, offset) {
-                    if count == 0 {
-                        lost = damaged(source, wanted.id, offset, (base, entry, entries));
-                        damaged_at = Some(at);
+                if matches!(source, Source::Disk(..))
+                    && !is_intact(&slice, wanted.id, offset, payloads)
+                {
+                    damaged_at = Some(at);
+                    awaits_repair = count == 0 && cx.repairs.awaits(at, cx.now);
+                    if count == 0 && !awaits_repair {
+                        lost =
+                            damaged(source, (wanted.id, offset), (base, entry, entries), payloads);
                         offset += lost;
                     }
                     break 'queue;
@@ -187,7 +193,7 @@ pub(crate) fn gather<M: Memory>(
                 }
             }
         }
-        let is_lost = lost > 0;
+        let is_lost = lost > 0 || awaits_repair;
         cx.figures.corrupt_reads += lost;
         if let Some(at) = damaged_at {
             cx.reads.is_damaged(at);
@@ -200,9 +206,14 @@ pub(crate) fn gather<M: Memory>(
         } else {
             left_out += passed_over;
         }
-        if offset > wanted.asked {
+        if offset > wanted.asked || awaits_repair {
             passed.push((index, offset));
-            let status = if is_lost { Status::Corrupt } else { Status::Ok };
+            // Consumers of all versions retry after `ReadFailed`, and skip after `Corrupt`.
+            let status = match is_lost {
+                true if awaits_repair => Status::ReadFailed,
+                true => Status::Corrupt,
+                false => Status::Ok,
+            };
             fetched.push(FetchedQueue::new(
                 wanted.id.topic,
                 wanted.id.queue,
@@ -228,14 +239,14 @@ pub(crate) fn gather<M: Memory>(
 /// reports all of them together.
 fn damaged<B: Block>(
     source: &Source<'_, B>,
-    id: QueueId,
-    offset: u64,
+    (id, offset): (QueueId, u64),
     (base, first, rest): (u64, &Entry, &[Entry]),
+    payloads: bool,
 ) -> u64 {
     let Source::Disk(reading, block) = source else { return 1 };
     let is_damaged = |(offset, entry): &(u64, &Entry)| {
         let slice = cut(reading.start, block, position(base, entry), entry.bytes);
-        slice.is_some_and(|slice| !is_record(&slice, id, *offset))
+        slice.is_some_and(|slice| !is_intact(&slice, id, *offset, payloads))
     };
     let all = std::iter::once(first).chain(rest);
     (offset..).zip(all).take_while(is_damaged).count().max(1) as u64
@@ -329,7 +340,7 @@ pub(super) fn answer_fetch<M: Memory>(
     fetched: &[FetchedQueue],
     out: &mut Outbox<M::Block>,
 ) {
-    let head = write_answer(cx, parked, run_bytes, fetched, out);
+    let head = write_answer(cx, parked, (run_bytes, false), fetched, out);
     out.actions.push(Action::Answer {
         connection: parked.connection,
         head,
@@ -337,11 +348,12 @@ pub(super) fn answer_fetch<M: Memory>(
     });
 }
 
-/// Writes the header and the table of an answer to `out.heads`.
+/// Writes the header and the table of an answer to `out.heads`. `is_unread`: the run goes from the
+/// file to the socket.
 pub(super) fn write_answer<M: Memory>(
     cx: &mut Context<M>,
     parked: &Parked,
-    run_bytes: u64,
+    (run_bytes, is_unread): (u64, bool),
     fetched: &[FetchedQueue],
     out: &mut Outbox<M::Block>,
 ) -> Range<usize> {
@@ -356,12 +368,13 @@ pub(super) fn write_answer<M: Memory>(
     }
     cx.figures.bytes_out += run_bytes;
     let slave = if parked.was_on_disk { cx.reads_at } else { 0 };
+    let verify_payloads = is_unread && cx.repairs.has_replicas;
     let start = out.heads.len();
     let opcode = Opcode::Fetch.code();
     let (correlation, epoch) = (parked.correlation, cx.log.epoch());
     cx.frames.answer(&mut out.heads, opcode, correlation, run_bytes as usize, |fbb| {
         let queues = Some(fbb.create_vector(fetched));
-        FetchAnswer::create(fbb, &FetchAnswerArgs { queues, slave, epoch })
+        FetchAnswer::create(fbb, &FetchAnswerArgs { queues, slave, epoch, verify_payloads })
     });
     start..out.heads.len()
 }

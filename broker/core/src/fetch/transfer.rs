@@ -71,7 +71,7 @@ impl Fetches {
         }
         cx.figures.transfers += 1;
         cx.figures.transfer_bytes += u64::from(run.bytes);
-        let head = write_answer(cx, &parked, u64::from(run.bytes), &self.faults, out);
+        let head = write_answer(cx, &parked, (u64::from(run.bytes), true), &self.faults, out);
         out.actions.push(Action::Transfer {
             connection: parked.connection,
             head,

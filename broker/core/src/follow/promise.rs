@@ -72,6 +72,7 @@ impl<M: Memory> Follower<M> {
             promised: page.promised,
             is_quiet: self.promises.durable == page.promised && self.writes.is_empty(),
             has_crashed: self.has_crashed,
+            is_damaged: self.readers.is_damaged(),
             replica_id: page.replica_id,
             acknowledged_us: self.acknowledged_us,
             ..View::default()

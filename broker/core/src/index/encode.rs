@@ -119,6 +119,7 @@ impl SegmentRows {
             messages: sections[Section::Entries as usize].rows,
             pages,
             sections,
+            coverage: self.coverage,
             newest_due_ms: self.newest_due_ms(),
             timers_ms: self.timers_ms,
         }

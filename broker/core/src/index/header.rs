@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0 | "RMQI", format version u32, log id u64, base u64 |
 //! | 24 | segment's bytes u64, end u64, snapshot u64, epoch u32, shard u16, 0 u16 |
-//! | 56 | oldest and newest store time i64, i64; records, messages, pages u32 each, 0 u32 |
+//! | 56 | oldest and newest store time i64, i64; records, messages, pages, coverage u32 each |
 //! | 88 | for each of eleven sections: first page u32, rows u32 |
 //! | 176 | latest due time and newest store time of a delayed message i64, i64 |
 //!
@@ -40,6 +40,18 @@ pub struct Spot {
     pub row: usize,
 }
 
+/// Whether an index has all records of its segment. Versions before 0.3.0 write 0 and ignore it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Coverage {
+    /// An earlier version made it, or a slave that got the segment with gaps.
+    Unknown = 0,
+    /// It has all of them: a gap in its offsets is a gap in the log.
+    #[default]
+    Complete = 1,
+    /// The segment had a corrupt range, which may be repaired since. A start reads the segment.
+    Partial = 2,
+}
+
 /// The header of an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
@@ -72,6 +84,8 @@ pub struct Header {
     pub newest_due_ms: i64,
     /// Newest store time of a delayed message; 0: there are none.
     pub timers_ms: i64,
+    /// See [`Coverage`].
+    pub coverage: Coverage,
 }
 
 impl Header {
@@ -247,7 +261,7 @@ impl Header {
         out.extend_from_slice(&u32::from(self.shard).to_le_bytes());
         out.extend_from_slice(&self.oldest_ms.to_le_bytes());
         out.extend_from_slice(&self.newest_ms.to_le_bytes());
-        for field in [self.records, self.messages, self.pages, 0] {
+        for field in [self.records, self.messages, self.pages, self.coverage as u32] {
             out.extend_from_slice(&field.to_le_bytes());
         }
         for extent in self.sections {
@@ -265,7 +279,7 @@ impl Header {
         let (epoch, shard) = (fields.u32()?, fields.u16()?);
         fields.u16()?;
         let (oldest_ms, newest_ms) = (fields.i64()?, fields.i64()?);
-        let [records, messages, pages, _] =
+        let [records, messages, pages, coverage] =
             [fields.u32()?, fields.u32()?, fields.u32()?, fields.u32()?];
         let mut sections = [Extent::default(); Section::ALL.len()];
         for extent in &mut sections {
@@ -287,6 +301,11 @@ impl Header {
             sections,
             newest_due_ms: fields.i64()?,
             timers_ms: fields.i64()?,
+            coverage: match coverage {
+                1 => Coverage::Complete,
+                2 => Coverage::Partial,
+                _ => Coverage::Unknown,
+            },
         })
     }
 

@@ -43,7 +43,7 @@ mod search;
 
 pub use cache::{PageCache, Room};
 pub use error::IndexError;
-pub use header::{Extent, Header, MAGIC, Spot, VERSION};
+pub use header::{Coverage, Extent, Header, MAGIC, Spot, VERSION};
 pub use list::List;
 pub use page::check_page;
 pub use read::{DirectoryReader, read_rows, read_topics, verify};
@@ -205,6 +205,8 @@ pub struct SegmentRows {
     pub timers: Vec<TimerRow>,
     /// Newest store time of a delayed message; 0: there are none.
     pub timers_ms: i64,
+    /// Whether these are all records.
+    pub coverage: Coverage,
 }
 
 /// How many rows there are of each kind that is noted record by record.

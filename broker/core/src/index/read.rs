@@ -155,6 +155,7 @@ pub fn read_rows(file: &[u8]) -> Result<SegmentRows, IndexError> {
         keys: hashes(&header, Section::Keys, file)?,
         timers: timers(&header, file, &order)?,
         timers_ms: header.timers_ms,
+        coverage: header.coverage,
         order: order.into_iter().collect(),
     })
 }

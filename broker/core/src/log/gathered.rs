@@ -1,7 +1,7 @@
 //! The rows of a segment's index, made from its records alone.
 
 use crate::config::ShardConfig;
-use crate::index::{Entry, NO_QUEUE, QueueRows, SegmentRows};
+use crate::index::{Coverage, Entry, NO_QUEUE, QueueRows, SegmentRows};
 use crate::log::{Segment, note};
 use crate::peer::QueueId;
 use ringmq_schema::record::RecordHeader;
@@ -54,6 +54,11 @@ impl Gathered {
             }
             _ => parts.push((id, offset, vec![entry])),
         }
+    }
+
+    /// Records may be missing.
+    pub(crate) fn set_coverage(&mut self, coverage: Coverage) {
+        self.rows.coverage = coverage;
     }
 
     /// The entries of each queue.

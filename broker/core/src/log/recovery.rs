@@ -5,7 +5,8 @@
 //! messages. After a clean stop, the last segment has an index that covers a part of it. It names
 //! the last snapshot and the end of the log, and is removed before anything is written again.
 //!
-//! Let W be the highest `flushed` in any valid unit. The first damage at or above W is a torn tail,
+//! Let W be the highest `flushed` in any valid unit, or the end of the last index if that is higher:
+//! an index is written only of what is durable, and must never outlive its records. The first damage at or above W is a torn tail,
 //! and the log is cut there. Damage below W lies inside the log: nothing is cut, the log continues
 //! at the next valid unit, and the range between is fenced. After a cut, units that survive in the
 //! torn tail are wiped. Then everything is synced, and the log continues in an epoch above every
@@ -100,7 +101,9 @@ pub(crate) fn recover(
     let segments = list(files)?;
     let start = segments.front().map_or(0, |s| s.base);
     let mut scan = Scan::new(config, page.durable, page.leads);
-    let clean = clean_stop(config, files, &segments);
+    let last_index = last_index(config, files, &segments);
+    let indexed_end = last_index.as_ref().map_or(0, |header| header.end);
+    let clean = last_index.filter(is_of_clean_stop);
     let stopped_with = find_clean(&mut scan, files, &segments, clean.as_ref())?;
     let named = find_named(config, &mut scan, files, &segments, stopped_with.is_some())?;
     let snapshot = match stopped_with.or(named) {
@@ -127,14 +130,16 @@ pub(crate) fn recover(
                 }
                 Found::Nothing(what) => {
                     // Everything below the snapshot was durable, so a gap there is damage.
-                    if end >= from
-                        && clean.as_ref().is_none_or(|clean| clean.end < end)
+                    if end >= from.max(indexed_end)
                         && scan.durable_end(files, &segments, end)? <= end
                     {
                         torn = true;
                         break 'segments;
                     }
                     let to = scan.next_unit(files, *segment, end)?;
+                    // After a clean stop it is known where the log ends.
+                    let to =
+                        if clean.is_some() && end < indexed_end { to.min(indexed_end) } else { to };
                     let range = Fenced { from: end, to, what };
                     replay.fenced(&range);
                     fenced.push(range);
@@ -147,22 +152,32 @@ pub(crate) fn recover(
         }
     }
     let torn_bytes = if torn { scan.cut(files, &segments, end)? } else { 0 };
-    // If the records after the clean end were lost, the segment is sealed by now and has a new
-    // index of all of it. That one is kept.
-    if let Some(clean) = clean
-        && clean_stop(config, files, &segments).is_some_and(|left| left.base == clean.base)
-    {
-        files.remove_index(clean.base)?;
-    }
     files.sync()?;
     let Scan { epoch, records, .. } = scan;
     let named = named.unwrap_or(0);
     Ok(Recovered { segments, end, epoch: epoch + 1, snapshot, named, records, torn_bytes, fenced })
 }
 
-/// The header of the last index, if it covers only a part of its segment: the shard stopped
-/// cleanly, and nothing was written since.
-fn clean_stop(
+/// Removes the index of a clean stop. This comes after the last [`recover`], and before the log is written.
+pub(crate) fn end_clean_stop(
+    config: &ShardConfig,
+    files: &mut dyn LogFiles,
+    segments: &VecDeque<Segment>,
+) -> Result<(), OpenError> {
+    if let Some(clean) = last_index(config, files, segments).filter(is_of_clean_stop) {
+        files.remove_index(clean.base)?;
+    }
+    Ok(())
+}
+
+/// Whether an index covers only a part of its segment: the shard stopped cleanly, and nothing was
+/// written since.
+fn is_of_clean_stop(header: &Header) -> bool {
+    header.end < header.base + header.bytes
+}
+
+/// The header of the last index, if it is valid.
+fn last_index(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
@@ -175,7 +190,7 @@ fn clean_stop(
         }
         let header = Header::read(&page, segment.base).ok()?;
         header.check_owner(config.log_id, config.shard).ok()?;
-        return (header.bytes == segment.bytes && header.end < segment.end()).then_some(header);
+        return (header.bytes == segment.bytes).then_some(header);
     }
     None
 }

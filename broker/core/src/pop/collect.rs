@@ -15,7 +15,7 @@ use crate::pop::ops::{Op, OpWriter};
 use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::pop::receipts::wake_if_held_back;
 use crate::queue::locate::{Located, PageName, locate, position};
-use crate::reads::cut::{cut_from, is_record};
+use crate::reads::cut::{cut_from, is_intact};
 use crate::reads::pages::prepare_pages;
 use crate::reads::records::{came_to, kept_record, prepare_record};
 use crate::seam::{Block, Memory, Outbox, Slice};
@@ -77,7 +77,7 @@ pub(crate) enum Record<B> {
     There(Slice<B>),
     /// It expired, or is lost to damage.
     Gone,
-    /// It must be read first, or cannot be read.
+    /// It must be read or repaired first, or cannot be read.
     Wait,
     /// The filter leaves it out.
     Unwanted,
@@ -385,6 +385,7 @@ fn find_wanted<M: Memory>(
             taking.needs(at, Need::Page(page));
             return Record::Wait;
         }
+        Located::Lost(_) if cx.repairs.awaits_rows(cx.now) => return Record::Wait,
         Located::Lost(_) => {
             figures.corrupt_reads += 1;
             return Record::Gone;
@@ -440,10 +441,12 @@ pub(super) fn record_of<M: Memory>(
         taking.needs(at, Need::Record(position, bytes));
         return Record::Wait;
     };
-    if is_record(&slice, taking.wanted(at).id, offset) {
+    if is_intact(&slice, taking.wanted(at).id, offset, cx.repairs.has_replicas) {
         return Record::There(slice);
     }
+    if cx.awaits_repair(position) {
+        return Record::Wait;
+    }
     cx.figures.corrupt_reads += 1;
-    cx.reads.is_damaged(position);
     Record::Gone
 }

@@ -218,6 +218,7 @@ fn look_ahead<M: Memory>(
                 ahead.why = Stop::Need(Need::Page(page));
                 break;
             }
+            Located::Lost(_) if cx.repairs.awaits_rows(cx.now) => break,
             Located::Lost(next) => {
                 let end = next.min(limit);
                 figures.corrupt_reads += end - ahead.end;

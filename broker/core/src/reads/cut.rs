@@ -38,3 +38,18 @@ pub(crate) fn is_record<B: Block>(slice: &Slice<B>, id: QueueId, offset: u64) ->
         && found.header.queue.get() == id.queue
         && found.header.offset.get() == offset
 }
+
+/// The same, and with `payload` its checksum too: a broker that can repair a record must find out that
+/// it is corrupt before a consumer skips it.
+pub(crate) fn is_intact<B: Block>(
+    slice: &Slice<B>,
+    id: QueueId,
+    offset: u64,
+    payload: bool,
+) -> bool {
+    let has_payload = || {
+        let found = record::read_one(slice.bytes(), 0).ok().and_then(|(_, found)| found);
+        found.is_some_and(|found| found.check_payload().is_ok())
+    };
+    is_record(slice, id, offset) && (!payload || has_payload())
+}

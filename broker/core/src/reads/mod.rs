@@ -104,6 +104,10 @@ impl<B: Block> Reads<B> {
         }
     }
 
+    pub(crate) fn has_damaged(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
     pub(crate) fn take_damaged(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.damaged)
     }

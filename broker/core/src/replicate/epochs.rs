@@ -50,6 +50,11 @@ impl Epochs {
         self.0.last().copied()
     }
 
+    /// The one that wrote this position, if it is remembered and has an id.
+    pub(crate) fn at(&self, position: u64) -> Option<Epoch> {
+        self.0.iter().rfind(|epoch| epoch.start <= position).copied().filter(|epoch| epoch.id != 0)
+    }
+
     /// Notes that an epoch begins. What was known of later ones is void.
     pub fn begin(&mut self, epoch: Epoch) {
         self.0.retain(|known| known.number < epoch.number && known.start <= epoch.start);

@@ -164,10 +164,17 @@ impl Damages {
         is_whole
     }
 
-    /// The range that begins at `from` cannot be repaired now.
-    pub(super) fn put_off(&mut self, from: u64, why: String, now: Now) -> Option<Finding> {
+    /// The range that begins at `from` cannot be repaired now. While it `is_awaited`, the pause stays short.
+    pub(super) fn put_off(
+        &mut self,
+        from: u64,
+        why: String,
+        now: Now,
+        is_awaited: bool,
+    ) -> Option<Finding> {
         let damage = self.at(from)?;
-        damage.pause_us = (2 * damage.pause_us).clamp(RETRY_US, RETRY_US_MAX);
+        let longest_us = if is_awaited { RETRY_US } else { RETRY_US_MAX };
+        damage.pause_us = (2 * damage.pause_us).clamp(RETRY_US, longest_us);
         damage.due_us = now.mono_us + damage.pause_us;
         let is_news = damage.is_certain && !std::mem::replace(&mut damage.is_given_up, true);
         let Fenced { from, to, .. } = damage.range;

@@ -5,6 +5,7 @@
 //! | `scan` | reads one segment, and finds the ranges without whole units |
 //! | `damage` | the ranges that are damaged, until they are repaired |
 //! | `repair` | takes the units of a range from another replica |
+//! | `at_start` | does that before a master builds its tables |
 //! | `regain` | tells the tables what is whole again |
 //!
 //! Sealed segments are read one after the other at a low speed, round and round. A segment in which
@@ -19,6 +20,7 @@
 //! - damage stays known until it is repaired, or its segment is deleted;
 //! - nothing is written over that is whole.
 
+pub(crate) mod at_start;
 mod damage;
 mod regain;
 mod repair;
@@ -48,6 +50,8 @@ const BUSY_US: u64 = 20_000;
 const BUSY_MAX: u32 = 50;
 /// A segment in which consumers meet damage is read again after this time at the earliest.
 const MET_US: u64 = 60_000_000;
+/// The same in a replica set, where they wait for it.
+const MET_IN_SET_US: u64 = 2_000_000;
 
 /// What is done.
 #[derive(Debug, Default)]
@@ -99,10 +103,13 @@ impl Scrubber {
     /// Takes over where readers met damage.
     fn meet<M: Memory>(&mut self, cx: &mut Context<M>) {
         let now_us = cx.now.mono_us;
+        let pause_us = if cx.repairs.has_replicas { MET_IN_SET_US } else { MET_US };
         for position in cx.reads.take_damaged() {
             let Some(Segment { base, .. }) = cx.log.segment_of(position) else { continue };
             let is_known = self.damages.has(position)
-                || self.met.is_some_and(|(met, at_us)| met == base && now_us < at_us + MET_US);
+                || self.is_urgent
+                    && matches!(&self.step, Step::Scan(scan, _) if scan.segment.base == base)
+                || self.met.is_some_and(|(met, at_us)| met == base && now_us < at_us + pause_us);
             if !is_known {
                 self.met = Some((base, now_us));
                 self.urgent.insert(base);
@@ -115,6 +122,9 @@ impl Scrubber {
     pub(crate) fn next_wake<M: Memory>(&self, cx: &Context<M>) -> Option<u64> {
         if has_ended(cx) || cx.is_copy && !cx.has_master {
             return None;
+        }
+        if cx.reads.has_damaged() {
+            return Some(0);
         }
         let repair = self.damages.next_due();
         match &self.step {
@@ -136,10 +146,15 @@ impl Scrubber {
         self.damages.overlap(range)
     }
 
+    /// Whether any damage is certain.
+    pub(crate) fn knows_damage(&self) -> bool {
+        self.damages.bytes() > 0
+    }
+
     /// Adds what was found and repaired.
     pub(crate) fn add_to(&self, figures: &mut Figures) {
         figures.scrubbed_bytes = self.scrubbed_bytes;
-        figures.repaired_bytes = self.repaired_bytes;
+        figures.repaired_bytes += self.repaired_bytes;
         figures.unrepaired_bytes = self.damages.bytes();
     }
 
@@ -157,6 +172,7 @@ impl Scrubber {
         }
         let first = cx.log.first();
         self.damages.forget_before(first);
+        cx.repairs.forget(0..first);
         self.holes.retain(|_, end| *end > first);
         self.make_way(cx, replicas);
         if let Step::Idle = self.step
@@ -265,6 +281,11 @@ impl Scrubber {
         // A master knows all holes.
         scan.found.iter_mut().for_each(|damage| damage.is_certain |= !cx.is_copy);
         cx.fill_up_index(segment.base);
+        scan.found.iter().for_each(|damage| cx.repairs.found(&damage.range, cx.now));
+        if self.is_urgent && cx.repairs.has_replicas {
+            // Readers may have met bytes that were read before a repair, or were read wrongly once.
+            cx.reads.windows.forget(segment.base, end);
+        }
         let news = self.damages.replace(segment.base, end, scan.found);
         out.actions.extend(news.into_iter().map(Action::Report));
     }
@@ -327,6 +348,7 @@ impl Scrubber {
             Err(why) => (Next::End(Err(why)), None),
             Ok((units, to, epoch)) => {
                 let from = repair.damage.range.from;
+                cx.repairs.forget(from..to);
                 regain::regain(cx, from, units);
                 self.repaired_bytes += units.len() as u64;
                 self.damages.shorten(from, to, epoch);
@@ -379,7 +401,7 @@ impl Scrubber {
         let Step::Repair(repair) = std::mem::take(&mut self.step) else { return };
         let (from, left, now) = (repair.from, repair.damage.range.from, cx.now);
         let finding = match result {
-            Err(why) => self.damages.put_off(left, why, now),
+            Err(why) => self.damages.put_off(left, why, now, cx.repairs.is_awaited(left, now)),
             // What was a hole is no news.
             Ok(()) if !repair.damage.is_certain => None,
             Ok(()) => {
@@ -393,6 +415,11 @@ impl Scrubber {
             self.urgent.insert(from);
         }
         out.actions.extend(finding.map(Action::Report));
+        // A slave knows by itself when its tables are outdated.
+        if repair.damage.was_replayed && left > from && !cx.is_copy {
+            let why = "a corrupt range was repaired and must be replayed".to_owned();
+            out.actions.push(Action::Reopen { why });
+        }
         self.due_us = self.due_us.min(now.mono_us);
     }
 }

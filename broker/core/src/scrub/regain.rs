@@ -13,6 +13,7 @@ pub(super) fn regain<M: Memory>(cx: &mut Context<M>, position: u64, units: &[u8]
     let is_lacking = headers(units).any(|header| is_lacking(cx, header));
     if is_lacking && let Some(segment) = cx.log.segment_of(position) {
         cx.indexes.note_lack(segment.base);
+        cx.repairs.note_missing_rows(position, cx.now);
     }
 }
 

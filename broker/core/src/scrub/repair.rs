@@ -87,7 +87,7 @@ impl Repair {
     }
 
     /// The replica that was asked cannot help.
-    fn give_up(&mut self, why: &str) -> Next {
+    pub(super) fn give_up(&mut self, why: &str) -> Next {
         let replica = self.replicas.pop().unwrap_or_default();
         match self.replicas.is_empty() {
             true => Next::End(Err(format!("{replica} {why}"))),

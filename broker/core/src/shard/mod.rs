@@ -162,7 +162,13 @@ impl<M: Memory> Shard<M> {
             Input::ReplicaAnswered { result } => {
                 self.scrubber.answered(&mut self.cx, result, out);
             }
-            Input::Mended { result } => _ = self.scrubber.mended(&mut self.cx, result, out),
+            Input::Mended { result } => {
+                if self.scrubber.mended(&mut self.cx, result, out).is_some() {
+                    // Pops may wait for the range.
+                    self.poppers.end_all(&mut self.cx, None, out);
+                    self.cx.log.pump(now, out);
+                }
+            }
             Input::Stop => self.stop(out),
             Input::InSync(told) => {
                 self.replicas.told(&self.cx, &told, out);
@@ -513,6 +519,7 @@ impl<M: Memory> Shard<M> {
         self.cx.log.retry_segment(now, out);
         self.cx.log.mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers);
+        self.cx.repairs.has_replicas = self.replicas.is_in_set();
         self.scrubber.step(&mut self.cx, &self.replicas, out);
     }
 

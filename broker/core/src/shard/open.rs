@@ -3,6 +3,7 @@
 use crate::clients::Clients;
 use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
+use crate::context::repairs::Repairs;
 use crate::context::waiting::{Then, Waiting};
 use crate::context::{Context, DelayClock};
 use crate::fetch::waiting::Fetches;
@@ -24,7 +25,8 @@ use crate::replicate::epochs::Epoch;
 use crate::replicate::page::{PageFile, Task};
 use crate::replies::Replies;
 use crate::scrub::Scrubber;
-use crate::seam::{BLOCK_BYTES, Fenced, LogFiles, Memory, Now, Outbox};
+use crate::scrub::at_start::repair_log;
+use crate::seam::{BLOCK_BYTES, Fenced, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox};
 use crate::shard::Shard;
 use crate::state::records::Committed;
 use crate::state::replay::Tables;
@@ -78,8 +80,37 @@ fn read_log(
 ) -> Result<(Tables, Recovered), OpenError> {
     let mut tables = Tables::new(config, config.shard == HOME_SHARD, now);
     let mut recovered = recovery::recover(config, files, &page.page, &mut tables)?;
-    recovered.fenced = tables.finish(std::mem::take(&mut recovered.fenced), &recovered.segments);
+    let fenced = std::mem::take(&mut recovered.fenced);
+    recovered.fenced = tables.finish(fenced, &recovered.segments, recovered.snapshot);
     Ok((tables, recovered))
+}
+
+/// Reads the log until the tables have everything that any replica has. A master derives state from
+/// its tables and writes it down, so what they lack at this point stays lost. Also returns the bytes
+/// that were repaired.
+fn read_whole_log(
+    config: &ShardConfig,
+    (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+    page: &PageFile,
+    now: Now,
+) -> Result<(Tables, Recovered, u64), OpenError> {
+    let (mut tables, mut recovered) = read_log(config, files, page, now)?;
+    // Only the first reading sees the torn tail, and its epochs.
+    let (torn_bytes, epoch) = (recovered.torn_bytes, recovered.epoch);
+    if tables.remove_lacking_indexes((&recovered.segments, &recovered.fenced), files)? {
+        (tables, recovered) = read_log(config, files, page, now)?;
+    }
+    let mut repaired_bytes = 0;
+    if page.exists && !recovered.fenced.is_empty() {
+        let log = (&recovered, &tables.state.holes, &page.page.epochs);
+        repaired_bytes = repair_log(config, log, files, others)?;
+    }
+    if repaired_bytes > 0 {
+        (tables, recovered) = read_log(config, files, page, now)?;
+    }
+    recovery::end_clean_stop(config, files, &recovered.segments)?;
+    (recovered.torn_bytes, recovered.epoch) = (torn_bytes, epoch.max(recovered.epoch));
+    Ok((tables, recovered, repaired_bytes))
 }
 
 impl<M: Memory> Shard<M> {
@@ -90,6 +121,18 @@ impl<M: Memory> Shard<M> {
         config: ShardConfig,
         memory: M,
         files: &mut dyn LogFiles,
+        now: Now,
+        out: &mut Outbox<M::Block>,
+    ) -> Result<Shard<M>, OpenError> {
+        Shard::open_in_set(config, memory, (files, &mut NoReplicas), now, out)
+    }
+
+    /// The same for a master that has other replicas. Corruption that recovery finds is repaired from
+    /// them first. That may take long, and `now` is the time before it.
+    pub fn open_in_set(
+        config: ShardConfig,
+        memory: M,
+        (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Shard<M>, OpenError> {
@@ -105,13 +148,8 @@ impl<M: Memory> Shard<M> {
             }
         }
         let is_home = config.shard == HOME_SHARD;
-        let (mut tables, mut recovered) = read_log(&config, files, &page, now)?;
-        let log = (&recovered.segments, &recovered.fenced[..]);
-        if tables.remove_lacking_indexes(log, files)? {
-            let torn_bytes = recovered.torn_bytes;
-            (tables, recovered) = read_log(&config, files, &page, now)?;
-            recovered.torn_bytes += torn_bytes;
-        }
+        let (tables, recovered, repaired_bytes) =
+            read_whole_log(&config, (files, others), &page, now)?;
         let Recovered { mut segments, end, epoch, snapshot, records, torn_bytes, fenced, named } =
             recovered;
         let elected = config.replication.elected.as_ref();
@@ -137,13 +175,14 @@ impl<M: Memory> Shard<M> {
         state.queues.show_all();
         let State { queues, offsets, .. } = &mut state;
         let set_back = offsets.set_back(|id| queues.get(id).map_or(0, |queue| queue.next));
-        let fenced_bytes = fenced.iter().map(|range| range.to - range.from).sum();
+        let fenced_bytes: u64 = fenced.iter().map(|range| range.to - range.from).sum();
         let is_first = |moved: &&Committed| queues.note_set_back(moved.queue);
         let queues_set_back = set_back.iter().filter(is_first).count() as u64;
         let figures = Figures {
             replayed: records,
             torn_bytes,
-            fenced_bytes,
+            fenced_bytes: fenced_bytes + repaired_bytes,
+            repaired_bytes,
             queues_set_back,
             ..Figures::default()
         };
@@ -203,6 +242,7 @@ impl<M: Memory> Shard<M> {
         log.reserve(relief_bytes(&snapshots));
         log.go_by(retention.clock());
         let upkeep = Upkeep::new(retention, unsure, snapshots);
+        let repairs = Repairs::new(&config.replication, replicas.is_in_set(), &damage);
         let mut shard = Shard {
             upkeep,
             fetches: Fetches::default(),
@@ -229,6 +269,7 @@ impl<M: Memory> Shard<M> {
                 scratch: Vec::new(),
                 sealing: touched,
                 reads: Reads::new(config.read_cache_bytes),
+                repairs,
                 programs: Programs::default(),
                 delays: DelayClock::default(),
                 waiting: Waiting::default(),

@@ -124,7 +124,7 @@ impl<M: Memory> Readers<M> {
             tables.state.forget_all_but_queues();
         }
         // No offset is given out here, so none is skipped because of damage.
-        tables.finish(Vec::new(), &segments);
+        tables.finish(Vec::new(), &segments, 0);
         let Tables { mut state, rows, touched, indexes, last_ms, .. } = tables;
         state.pops.open(epoch, now);
         for (number, pages) in indexes {
@@ -151,6 +151,7 @@ impl<M: Memory> Readers<M> {
         let home = (config.shard == HOME_SHARD).then(|| HomeState::of_copy(config.shards));
         let mut shard = Shard::assemble(config, memory, (epoch, resume), parts, home, now);
         (shard.cx.is_copy, shard.cx.epoch_is_durable) = (true, true);
+        shard.cx.repairs.has_replicas = true;
         let (serves_from, fault, fetched_us) = (content_end, None, None);
         shard.scrubber.look_at(&fenced);
         Ok(Readers {
@@ -196,6 +197,7 @@ impl<M: Memory> Readers<M> {
     pub(crate) fn lacks(&mut self, from: u64, to: u64) {
         (self.has_state, self.is_whole) = (false, false);
         let cx = &mut self.shard.cx;
+        cx.indexes.gaps_until = to;
         cx.state.forget_all_but_queues();
         cx.state.pops.open(cx.log.epoch(), cx.now);
         match self.fenced.last_mut() {
@@ -573,6 +575,11 @@ impl<M: Memory> Readers<M> {
             self.regained = Regained::All;
         }
         is_outdated
+    }
+
+    /// Whether the log is known to be corrupt, or has ranges without units that no hole explains.
+    pub(crate) fn is_damaged(&self) -> bool {
+        !self.fenced.is_empty() || self.shard.scrubber.knows_damage()
     }
 
     /// The disk failed: nothing more is written.

@@ -2,6 +2,7 @@
 //!
 //! Slaves of earlier versions could leave out what was written while they read. Consumers would skip
 //! those messages, so such an index is removed before anything is served, and the segment is read.
+//! The new index says that it is complete, so this happens once.
 
 use crate::log::Segment;
 use crate::queue::Queue;
@@ -35,7 +36,8 @@ impl Tables {
         for (from, to) in gaps {
             let between = || segments.iter().filter(|s| (from..=to).contains(&s.number));
             if !between().any(|segment| is_explained(&segment)) {
-                lacking.extend(between().map(|segment| segment.base));
+                let bases = between().map(|segment| segment.base);
+                lacking.extend(bases.filter(|base| self.unverified.contains(base)));
             }
         }
         lacking

@@ -7,8 +7,8 @@ use crate::config::ShardConfig;
 use crate::format::NEWER;
 use crate::hole::Hole;
 use crate::index::{
-    DirectoryReader, Entry, Header, IndexError, PAGE_BYTES, Pages, QueueRows, Section, SegmentRows,
-    TimerRow,
+    Coverage, DirectoryReader, Entry, Header, IndexError, PAGE_BYTES, Pages, QueueRows, Section,
+    SegmentRows, TimerRow,
 };
 use crate::log::error::OpenError;
 use crate::log::recovery::Replay;
@@ -55,6 +55,8 @@ pub(crate) struct Tables {
     first_known: BTreeMap<u32, u64>,
     /// Some segments were taken from their indexes, which have no rows of deleted topics.
     has_index: bool,
+    /// Bases of the segments whose index does not say whether it has all records.
+    pub(super) unverified: BTreeSet<u64>,
     /// The files were synced.
     is_synced: bool,
     /// Bases of segments whose hole was recorded after the snapshot: it may not have been punched
@@ -90,6 +92,7 @@ impl Tables {
             is_damaged: false,
             first_known: BTreeMap::new(),
             has_index: false,
+            unverified: BTreeSet::new(),
             is_synced: false,
             unsure: BTreeSet::new(),
             timer_rows: Vec::new(),
@@ -114,11 +117,13 @@ impl Tables {
 
     /// Completes the tables when the whole log was read. Drops what indexes have of deleted topics.
     /// A queue without a record after the last damage may have lost records there, so it skips as
-    /// many offsets as could be lost. Returns the damaged ranges that are not holes.
+    /// many offsets as could be lost; for damage before the `snapshot`, that has the ends of the queues.
+    /// Returns the damaged ranges that are not holes.
     pub(crate) fn finish(
         &mut self,
         mut fenced: Vec<Fenced>,
         segments: &VecDeque<Segment>,
+        snapshot: u64,
     ) -> Vec<Fenced> {
         self.keep_expired(segments);
         fenced.retain(|range| !self.state.holes.cover(range.from, range.to));
@@ -138,9 +143,7 @@ impl Tables {
             self.timer_rows.retain(|(base, _)| *base != self.rows.base);
             self.rows = SegmentRows { base: end, ..SegmentRows::default() };
         }
-        let bytes: u64 = fenced.iter().map(|range| range.to - range.from).sum();
-        let most = bytes / HEADER_BYTES as u64;
-        if most == 0 {
+        if fenced.is_empty() {
             // No record is lost. Segments may have been retired since the snapshot was written:
             // their records have expired.
             if segments.front().is_some_and(|first| first.base > 0) {
@@ -154,6 +157,8 @@ impl Tables {
             let queue = self.state.queues.at_mut(*slot);
             queue.min = queue.min.min(*first);
         }
+        let replayed = fenced.iter().filter(|range| range.to > snapshot);
+        let most = replayed.map(|range| range.to - range.from).sum::<u64>() / HEADER_BYTES as u64;
         // Queues without any known record count too: all of their records may have been in a
         // damaged range.
         for topic in self.state.registry.topics() {
@@ -368,7 +373,10 @@ impl Replay for Tables {
         Ok(())
     }
 
-    fn fenced(&mut self, _fenced: &Fenced) {
+    fn fenced(&mut self, fenced: &Fenced) {
+        if fenced.to > self.known {
+            self.rows.coverage = Coverage::Partial;
+        }
         self.is_damaged = true;
         self.seen.clear();
     }
@@ -401,6 +409,11 @@ impl Tables {
         header.check_length(bytes)?;
         if header.bytes != segment.bytes || header.end > segment.end() {
             return Err(missing);
+        }
+        match header.coverage {
+            Coverage::Partial => return Err(missing),
+            Coverage::Unknown => _ = self.unverified.insert(segment.base),
+            Coverage::Complete => {}
         }
         if header.end < segment.end() {
             let mut file = vec![0; bytes as usize];

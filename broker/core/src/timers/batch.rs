@@ -63,7 +63,23 @@ pub(crate) struct Range {
     pub(crate) keys: Vec<Key>,
 }
 
+impl Staged {
+    /// Whether the disk has no intact record.
+    pub(super) fn is_corrupt(&self) -> bool {
+        matches!(self.state, State::Damaged | State::Failed)
+    }
+}
+
 impl Batch {
+    /// Has corrupt records read again: they may be repaired by now.
+    pub(super) fn reread_corrupt(&mut self) {
+        for staged in self.records.values_mut().filter(|staged| staged.is_corrupt()) {
+            staged.state = State::Unread;
+            self.is_fresh = true;
+            staged.tries = staged.tries.min(TRIES - 1);
+        }
+    }
+
     pub(crate) fn add(&mut self, timer: Pulled) {
         let Pulled { key, bytes, base } = timer;
         self.bytes += bytes as usize;

@@ -69,8 +69,12 @@ impl Timers {
             if count >= STEP_MAX || bytes >= STEP_BYTES {
                 return true;
             }
-            let base = staged.base;
-            let record = match take_bytes(cx, key, staged) {
+            let (base, length, is_corrupt) = (staged.base, staged.bytes, staged.is_corrupt());
+            let taken = take_bytes(cx, key, staged);
+            if is_corrupt && self.awaits_repair(cx, key) {
+                return false;
+            }
+            let record = match taken {
                 _ if cx.state.marks.is_recalled(key) => None,
                 Taken::NotYet => return false,
                 Taken::There(record) => Some(record),
@@ -79,7 +83,7 @@ impl Timers {
                     None
                 }
             };
-            (count, bytes) = (count + 1, bytes + staged.bytes as usize);
+            (count, bytes) = (count + 1, bytes + length as usize);
             self.staged.take_first();
             match record.and_then(|record| append_due(cx, key, record.get(), out)) {
                 Some(end) => {

@@ -62,6 +62,8 @@ pub(crate) struct Timers {
     next: u64,
     /// When records that could not be read are tried again.
     retry_us: Option<u64>,
+    /// When records that wait for their repair are read again.
+    reread_us: Option<u64>,
     wake_us: Option<u64>,
 }
 
@@ -149,6 +151,7 @@ impl Timers {
         }
         cx.delays_go_by();
         self.sources.drop_stale();
+        self.reread_if_due(now);
         let before = cx.log.appended();
         self.stage(cx, out);
         let is_cut_short = self.deliver(cx, out);
@@ -167,7 +170,7 @@ impl Timers {
         } else {
             self.next_due(cx)
         };
-        self.wake_us = wake.into_iter().chain(self.retry_us).min();
+        self.wake_us = wake.into_iter().chain(self.retry_us).chain(self.reread_us).min();
         has_emptied
     }
 

@@ -196,7 +196,11 @@ impl Timers {
             && let Some((key, staged)) =
                 self.moving.as_ref().and_then(|moving| moving.batch.first())
         {
-            let record = match take_bytes(cx, key, staged) {
+            let taken = take_bytes(cx, key, staged);
+            if staged.is_corrupt() && self.awaits_repair(cx, key) {
+                return false;
+            }
+            let record = match taken {
                 Taken::NotYet => return false,
                 Taken::There(record) => Some(record),
                 Taken::Lost => None,

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::index::PAGE_BYTES;
 use crate::reads::{Owner, ReadId};
-use crate::seam::{Action, Block, DiskError, Memory, Outbox, Slice};
+use crate::seam::{Action, Block, DiskError, Memory, Now, Outbox, Slice};
 use crate::timers::Timers;
 use crate::timers::batch::{Batch, State, is_timer};
 use crate::timers::key::Key;
@@ -70,6 +70,25 @@ impl Timers {
         let read = ReadId { owner: Owner::Timers, number: self.number() };
         self.reads.insert(read.number, reading);
         read
+    }
+
+    /// The next timer is corrupt. Returns whether it waits for its repair, and all later ones with it:
+    /// once the mark has passed a timer, it is over.
+    pub(super) fn awaits_repair<M: Memory>(&mut self, cx: &mut Context<M>, key: Key) -> bool {
+        let waits = !cx.state.marks.is_recalled(key) && cx.awaits_repair(key.position);
+        if waits {
+            self.reread_us.get_or_insert(cx.now.mono_us + RETRY_US);
+        }
+        waits
+    }
+
+    /// Has the timers read again that wait for their repair.
+    pub(super) fn reread_if_due(&mut self, now: Now) {
+        if self.reread_us.take_if(|due| *due <= now.mono_us).is_some() {
+            self.retry_us = Some(now.mono_us);
+            self.staged.reread_corrupt();
+            self.moving.iter_mut().for_each(|moving| moving.batch.reread_corrupt());
+        }
     }
 
     fn batch(&mut self, whose: Whose) -> Option<&mut Batch> {

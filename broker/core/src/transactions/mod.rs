@@ -156,7 +156,10 @@ impl Transacting {
         });
         match record {
             Some(record) => self.taken(cx, first, why, record, out),
-            None => self.not_read(cx, first, why, out),
+            None => {
+                cx.reads.is_damaged(position);
+                self.not_read(cx, first, why, out);
+            }
         }
         cx.log.pump(cx.now, out);
     }

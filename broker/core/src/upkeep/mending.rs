@@ -16,7 +16,7 @@
 use crate::context::Context;
 use crate::context::indexes::Indexes;
 use crate::hole::Hole;
-use crate::index::{Indexed, StretchRow};
+use crate::index::{Coverage, Indexed, StretchRow};
 use crate::log::gathered::Gathered;
 use crate::log::{Segment, check_unit, is_of};
 use crate::peer::QueueId;
@@ -82,6 +82,8 @@ struct Work {
     position: u64,
     epoch: u32,
     gathered: Gathered,
+    /// The last unit of the segment was read.
+    is_sealed: bool,
 }
 
 impl Mending {
@@ -174,7 +176,8 @@ impl Mending {
     ) {
         let (position, gathered) = (segment.base, Gathered::new(segment, &cx.config));
         let punched = punched_bytes(cx, segment.base);
-        let work = Work { segment, is_shrinking, punched, position, epoch: 0, gathered };
+        let work =
+            Work { segment, is_shrinking, punched, position, epoch: 0, gathered, is_sealed: false };
         self.read_segment(cx, Box::new(work), READ_BYTES, out);
     }
 
@@ -233,7 +236,10 @@ impl Mending {
             match unit_at(cx, work.position, work.segment, &bytes[at..]) {
                 // No valid unit begins here: this is damage, a hole, or space that a seal left
                 // unused.
-                None => at += BLOCK_BYTES,
+                None => {
+                    leave_out(cx, &mut work);
+                    at += BLOCK_BYTES;
+                }
                 Some(unit_bytes) => {
                     let Some(unit) = bytes.get(at..at + unit_bytes) else {
                         let more = READ_BYTES.max(unit_bytes as u64);
@@ -359,12 +365,25 @@ fn unit_at<M: Memory>(
     (is_ours && fits).then_some(length as usize)
 }
 
-fn take_unit<M: Memory>(cx: &Context<M>, work: &mut Work, unit: &[u8]) {
-    let Some(header) = UnitHeader::read(unit) else { return };
-    let epoch = header.epoch.get();
-    if check_unit(unit, true).is_err() {
+/// No intact unit begins at the current position, so the new index may lack records.
+fn leave_out<M: Memory>(cx: &mut Context<M>, work: &mut Work) {
+    if work.is_sealed || work.is_shrinking {
         return;
     }
+    // A hole may have taken the last unit, and then unused space looks the same.
+    let has_hole = work.punched > 0;
+    work.gathered.set_coverage(if has_hole { Coverage::Unknown } else { Coverage::Partial });
+    if !has_hole && cx.repairs.has_replicas {
+        cx.reads.is_damaged(work.position);
+        cx.repairs.note_missing_rows(work.position, cx.now);
+    }
+}
+
+fn take_unit<M: Memory>(cx: &mut Context<M>, work: &mut Work, unit: &[u8]) {
+    let Some(header) = UnitHeader::read(unit) else { return };
+    let epoch = header.epoch.get();
+    let Ok(is_last) = check_unit(unit, true) else { return leave_out(cx, work) };
+    work.is_sealed |= is_last;
     work.epoch = epoch;
     let mut at = UNIT_HEADER_BYTES;
     while at < unit.len() {

@@ -176,8 +176,7 @@ impl Renewal {
         self.due_us = cx.now.mono_us + RETRY_US;
         cx.figures.corrupt_reads += damaged.len() as u64;
         for position in damaged {
-            cx.reads.is_damaged(*position);
-            if self.damaged.1 >= TRIES {
+            if !cx.awaits_repair(*position) && self.damaged.1 >= TRIES {
                 cx.state.latest.forget(topic, *position);
                 cx.figures.latest_lost += 1;
             }

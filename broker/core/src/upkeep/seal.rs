@@ -1,7 +1,7 @@
 //! The steps of [sealing](crate::upkeep::sealing).
 
 use crate::context::Context;
-use crate::index::{Indexed, TopicRows};
+use crate::index::{Coverage, Indexed, TopicRows};
 use crate::log::{SealedRows, Segment};
 use crate::seam::{Action, DiskError, Memory, Outbox};
 use crate::timers::Timers;
@@ -27,7 +27,11 @@ fn step_sealing<M: Memory>(
     cx.sealing.step = match step {
         Step::Idle => match cx.log.take_sealed() {
             None => Step::Idle,
-            Some(sealed) => {
+            Some(mut sealed) => {
+                let rows = &mut sealed.rows;
+                if rows.base < cx.indexes.gaps_until && rows.coverage == Coverage::Complete {
+                    rows.coverage = Coverage::Unknown;
+                }
                 let segment = sealed.segment.number;
                 let touched = cx.sealing.take(segment);
                 Step::Gather { segment, rows: sealed.rows, touched, at: 0 }

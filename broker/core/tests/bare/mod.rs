@@ -69,6 +69,9 @@ impl LogFiles for NoFiles {
     fn wipe(&mut self, _: u64, _: u64) -> Result<(), ringmq_core::DiskError> {
         Ok(())
     }
+    fn mend(&mut self, _: u64, _: &[u8]) -> Result<(), ringmq_core::DiskError> {
+        Ok(())
+    }
     fn index_bytes(&mut self, _base: u64) -> Result<Option<u64>, ringmq_core::DiskError> {
         Ok(None)
     }

@@ -45,6 +45,10 @@ impl LogFiles for Files {
         self.write(position, &vec![0; bytes as usize]);
         Ok(())
     }
+    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
+        self.write(position, units);
+        Ok(())
+    }
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
         Ok(self.1.borrow().get(&base).map(|index| index.len() as u64))
     }
@@ -112,6 +116,9 @@ impl LogFiles for Limited {
     }
     fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
         self.call()?.wipe(position, bytes)
+    }
+    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
+        self.call()?.mend(position, units)
     }
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
         self.files.index_bytes(base)

@@ -10,8 +10,8 @@ use ringmq_core::index::SegmentRows;
 use ringmq_core::offline::{self, Report};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, Block, DiskError, Finding, Input, Left, LogFiles, Memory, Now, Outbox, SegmentFile,
-    Shard, ShardConfig,
+    Action, Block, DiskError, Finding, Input, Left, LogFiles, Memory, NoReplicas, Now,
+    OtherReplicas, Outbox, SegmentFile, Shard, ShardConfig,
 };
 use ringmq_schema::admin::{
     CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
@@ -109,6 +109,7 @@ pub struct Desk {
     pub index_bytes: u64,
     pub transfers: usize,
     pub stopped: bool,
+    pub wants_reopening: bool,
     /// Messages for other shards.
     pub peers: Vec<(u16, PeerMessage)>,
     /// Addresses and ranges that the shard asks replicas for.
@@ -204,7 +205,7 @@ impl Desk {
         capacity: u64,
         punched: BTreeSet<u64>,
     ) -> Desk {
-        let mut desk = Desk::begin(config, files, now, None);
+        let mut desk = Desk::begin(config, (files, &mut NoReplicas), now, None);
         (desk.capacity, desk.punched) = (capacity, punched);
         desk.carry_out();
         assert!(desk.shard.is_ready());
@@ -213,22 +214,35 @@ impl Desk {
 
     /// One of several shards. It is ready when it has heard from the others.
     pub fn one_of_several(config: ShardConfig, files: Files, now: Now) -> Desk {
-        let mut desk = Desk::begin(config, files, now, None);
+        let mut desk = Desk::begin(config, (files, &mut NoReplicas), now, None);
         desk.carry_out();
         desk
     }
 
     /// A shard that stops at some step, perhaps before it is ready.
     pub fn watched(config: ShardConfig, files: Files, watch: Watch) -> Desk {
-        let mut desk = Desk::begin(config, files, START, Some(watch));
+        let mut desk = Desk::begin(config, (files, &mut NoReplicas), START, Some(watch));
         desk.carry_out();
         desk
     }
 
-    fn begin(config: ShardConfig, files: Files, now: Now, watch: Option<Watch>) -> Desk {
+    /// A master that can ask other replicas while it starts.
+    pub fn in_set(config: ShardConfig, set: (Files, &mut dyn OtherReplicas), now: Now) -> Desk {
+        let mut desk = Desk::begin(config, set, now, None);
+        desk.carry_out();
+        desk
+    }
+
+    fn begin(
+        config: ShardConfig,
+        (files, others): (Files, &mut dyn OtherReplicas),
+        now: Now,
+        watch: Option<Watch>,
+    ) -> Desk {
         let mut out = Outbox::default();
         let mut log_files = files.clone();
-        let shard = Shard::open(config, Pool, &mut log_files, now, &mut out).expect("opens");
+        let shard = Shard::open_in_set(config, Pool, (&mut log_files, others), now, &mut out)
+            .expect("opens");
         Desk {
             shard,
             out,
@@ -246,6 +260,7 @@ impl Desk {
             index_bytes: 0,
             transfers: 0,
             stopped: false,
+            wants_reopening: false,
             peers: Vec::new(),
             asks: Vec::new(),
             findings: Vec::new(),
@@ -451,9 +466,8 @@ impl Desk {
                     | Action::User(_)
                     | Action::Settings(_)
                     | Action::WatchRoute { .. } => {}
-                    other @ (Action::ToMaster { .. }
-                    | Action::Unlink { .. }
-                    | Action::Reopen { .. }) => {
+                    Action::Reopen { .. } => self.wants_reopening = true,
+                    other @ (Action::ToMaster { .. } | Action::Unlink { .. }) => {
                         unreachable!("a shard that leads does not ask for {other:?}")
                     }
                 }

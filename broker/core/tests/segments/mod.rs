@@ -6,6 +6,7 @@ mod corruption;
 mod holes;
 mod retention;
 mod sealing;
+mod stale_indexes;
 
 use crate::desk::{Desk, Files, run};
 use ringmq_core::{Input, ShardConfig};

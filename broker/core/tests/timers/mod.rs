@@ -52,7 +52,7 @@ fn delayed(topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u8> {
 }
 
 /// Sends these messages. Returns their positions.
-fn send(desk: &mut Desk, topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u64> {
+pub(crate) fn send(desk: &mut Desk, topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u64> {
     let run = delayed(topic, messages, bytes);
     let sent = desk.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
     desk.handle(ringmq_core::Input::TurnEnd);

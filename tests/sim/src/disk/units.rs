@@ -101,8 +101,10 @@ impl Disk {
         self.beside.rotten.push(unit);
     }
 
-    /// A range was repaired.
-    pub(super) fn is_mended(&mut self, range: Range<u64>) {
+    /// A range is repaired.
+    pub fn mend(&mut self, position: u64, units: &[u8]) {
+        self.replace(position, units);
+        let range = position..position + units.len() as u64;
         let is_left = |unit: &Range<u64>| unit.start >= range.end || range.start >= unit.end;
         self.beside.rotten.retain(is_left);
     }

@@ -2,6 +2,7 @@
 
 use super::World;
 use super::events::{Event, Happens};
+use super::planted::Bug;
 use crate::clock::Clock;
 use crate::disk::{CrashKind, Disk};
 use crate::memory::{SimBlock, SimMemory};
@@ -107,6 +108,7 @@ impl World {
         let epoch_id = self.random.number() | 1;
         self.lives += 1;
         let (life, now_us) = (self.lives, self.now_us);
+        let mut others = self.other_replicas(broker, follows);
         let one = &mut self.brokers[broker];
         one.life = life;
         one.config.replication.epoch_id = epoch_id;
@@ -114,9 +116,16 @@ impl World {
         let now = one.now(now_us);
         let before = follows.then(|| one.disk.clone());
         let mut files = Files::new(&mut one.disk, calls);
-        let opened =
-            Replica::open(one.config.clone(), follows, SimMemory, &mut files, now, &mut one.out);
-        let (failed, wrong) = (files.failed, files.wrong.take());
+        let opened = Replica::open(
+            one.config.clone(),
+            follows,
+            SimMemory,
+            (&mut files, &mut others),
+            now,
+            &mut one.out,
+        );
+        let (failed, wrong) = (files.failed || others.is_waiting, files.wrong.take());
+        self.rot.repaired_at_start += others.repaired;
         if let Some(wrong) = wrong {
             return violation(format!("broker {broker} writes while it starts: {wrong}"));
         }
@@ -137,9 +146,12 @@ impl World {
             Ok(core) => core,
             Err(error) => return violation(format!("broker {broker} does not start: {error}")),
         };
-        if let Some(range) = core.damage().first() {
+        // The planted bug is to be found by what follows from it.
+        if let Some(range) =
+            core.damage().first().filter(|_| !self.planted.is(Bug::LeadsUnrepaired))
+        {
             return violation(format!(
-                "broker {broker} finds damage where there is none: {range:?}"
+                "broker {broker} starts with damage that no other disk has: {range:?}"
             ));
         }
         let figures = core.figures();

@@ -106,13 +106,15 @@ impl World {
             return None;
         }
         let queue = *self.random.pick(&queues);
-        let count = self.random.skewed(1, 40) as u32;
+        let deliver_ms = self.delays(queue);
+        let count = if deliver_ms > 0 { 1 } else { self.random.skewed(1, 40) as u32 };
         let (mut run, mut builder) = (Vec::new(), RecordBuilder::new());
         for run_count in 0..count {
             let mut body = vec![0; self.random.skewed(1, 6_000) as usize];
             self.random.fill(&mut body);
             let message_id = self.judge.next_id(run_count);
-            let spec = MessageSpec { body: &body, message_id, ..MessageSpec::default() };
+            let spec =
+                MessageSpec { body: &body, message_id, deliver_ms, ..MessageSpec::default() };
             builder.append(&mut run, queue.0, queue.1, &spec).expect("within the limits");
             if run.len() > 12 << 10 {
                 break;

@@ -3,6 +3,7 @@
 //! - What a consumer saw is durable on every member, and never changes or goes;
 //! - what a `sync_master` acknowledged with `SendOk` is in the log of every member;
 //! - everything below the watermark survives when a member is promoted;
+//! - bit rot on one disk makes no consumer skip an offset;
 //! - a master that starts again still has what it acknowledged. Only a power failure takes ASYNC messages.
 
 use super::World;
@@ -50,13 +51,12 @@ pub(super) struct Judge {
     /// Number and position of each message that a consumer got.
     seen: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
     /// Everything below was on all members when the last master ended.
-    watermark: u64,
+    pub(super) watermark: u64,
     /// Everything before this position may be gone, and these blocks.
     retired_to: u64,
     punched: BTreeSet<u64>,
-    /// Blocks that rotted on one disk and are not repaired, and all that ever did.
+    /// Blocks that rotted on one disk and are not repaired.
     rotten: BTreeSet<u64>,
-    ever_rotten: BTreeSet<u64>,
     /// Topics that others were told of.
     pub(super) announced: BTreeSet<String>,
 }
@@ -110,8 +110,7 @@ impl Judge {
 
     /// Blocks rot on one disk.
     pub(super) fn rots(&mut self, range: Range<u64>) {
-        self.rotten.extend(range.clone().step_by(BLOCK_BYTES));
-        self.ever_rotten.extend(range.step_by(BLOCK_BYTES));
+        self.rotten.extend(range.step_by(BLOCK_BYTES));
     }
 
     /// What rotted is everywhere again.
@@ -130,11 +129,6 @@ impl Judge {
         position < self.retired_to || self.punched.contains(&block)
     }
 
-    /// Whether a position rotted once. Answers about it may be under way.
-    fn has_rotted(&self, position: u64) -> bool {
-        self.ever_rotten.contains(&(position - position % BLOCK_BYTES as u64))
-    }
-
     fn is_gone(&self, position: u64) -> bool {
         position < self.retired_to || self.is_punched(position - position % BLOCK_BYTES as u64)
     }
@@ -150,20 +144,20 @@ impl Judge {
     }
 }
 
-fn id_of(number: u32) -> [u8; 16] {
+pub(super) fn id_of(number: u32) -> [u8; 16] {
     (u128::from(number) + 1).to_be_bytes()
 }
 
 impl World {
     /// Whether messages of a queue expire.
-    fn expires(&self, queue: QueueKey) -> bool {
+    pub(super) fn expires(&self, queue: QueueKey) -> bool {
         self.plan.retention_ms > 0 && self.topics.get("t1") == Some(&queue.0)
     }
 
     /// A message that was acknowledged, and that the consumer has not seen.
     pub(super) fn left_to_see(&self) -> Option<String> {
         let unseen = |(position, stored): &(&u64, &Stored)| {
-            !self.judge.is_gone(**position)
+            !self.judge.is_gone_for_good(**position)
                 && !self.expires(stored.queue)
                 && self.judge.has_seen(stored.queue, stored.offset).is_none()
         };
@@ -208,7 +202,7 @@ impl World {
         let is_everywhere = waits && status == SendStatus::SendOk;
         let members = if is_everywhere { self.members(master) } else { Vec::new() };
         let mut at = position;
-        for (number, offset) in (first..first + count).zip(base..) {
+        for (number, offset) in (first..first + count).zip(base..=u64::MAX) {
             let sent = self.judge.sent[number as usize];
             if is_late {
                 // Another one leads by now. It must have what this one acknowledges.
@@ -247,7 +241,11 @@ impl World {
                     "offset {offset} of {queue:?} is given to message {number}, and a consumer saw {seen} there"
                 ));
             }
-            self.judge.stored.insert(at, Stored { number, queue, offset, is_everywhere });
+            if self.delayed.has(number) {
+                self.delayed.acknowledged(number, at);
+            } else {
+                self.judge.stored.insert(at, Stored { number, queue, offset, is_everywhere });
+            }
             at += sent.bytes;
         }
         Ok(())
@@ -288,6 +286,7 @@ impl World {
                     ));
                 }
             }
+            self.delayed.sees(number, (queue, offset, at))?;
             self.judge.seen.entry(queue).or_default().insert(offset, (number, at));
         }
         Ok(())
@@ -298,10 +297,11 @@ impl World {
         let queue = got.queue;
         let end = match got.status {
             Status::Ok => got.next_offset,
-            Status::Corrupt if !self.judge.ever_rotten.is_empty() => got.next_offset,
+            // The consumer waits for a repair.
+            Status::ReadFailed if self.rot.count() > 0 => wanted.offset,
             Status::Corrupt => {
                 return violation(format!(
-                    "broker {broker} reports damage where there is none: {got:?}"
+                    "broker {broker} makes a consumer skip what is not lost: {got:?}"
                 ));
             }
             _ if wanted.offset < got.min_offset => got.min_offset,
@@ -312,7 +312,7 @@ impl World {
         for (offset, (number, at)) in seen.take_while(|(offset, _)| **offset < end) {
             let is_there = got.records.iter().any(|record| record.offset == *offset);
             let has_expired = *offset < got.min_offset && self.expires(queue);
-            if !is_there && !judge.is_gone(*at) && !judge.has_rotted(*at) && !has_expired {
+            if !is_there && !judge.is_gone_for_good(*at) && !has_expired {
                 return violation(format!(
                     "a consumer saw message {number} at offset {offset} of {queue:?}, and it is gone: {got:?}"
                 ));
@@ -342,6 +342,7 @@ impl World {
         let is_another = master != self.served_by;
         self.served_by = master;
         self.once_members.clear();
+        self.forgets_delayed(master);
         let (disk, lost_power) = (&self.brokers[master].disk, self.brokers[master].lost_power);
         let mut lost = Vec::new();
         for (at, stored) in &self.judge.stored {

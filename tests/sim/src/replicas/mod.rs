@@ -11,6 +11,7 @@
 //! | `trouble` | faults, and operators who promote |
 //! | `rot` | damage on one disk, which another replica repairs |
 //! | `controller` | name servers that elect the master instead, in every other seed |
+//! | `delayed` | delayed messages, in runs with such damage |
 //! | `judge`, `compare` | what must hold |
 //! | `planted` | faults that the judge must find |
 //!
@@ -21,6 +22,7 @@ mod broker;
 mod clients;
 mod compare;
 mod controller;
+mod delayed;
 mod events;
 mod judge;
 mod link;
@@ -39,6 +41,7 @@ use crate::{Verdict, panic_text, violation};
 use broker::Broker;
 use clients::Client;
 use controller::Elections;
+use delayed::Delayed;
 use events::{Event, Events, Happens};
 use judge::Judge;
 use link::Link;
@@ -72,6 +75,10 @@ pub struct Summary {
     pub lost: u64,
     /// Units that rotted on one disk, and came back.
     pub rotten: u64,
+    /// Those of them that a master repaired while it started.
+    pub repaired_at_start: u64,
+    /// Delayed messages that a consumer got.
+    pub delayed: u64,
     /// Sets with a controller, and masters that it elected.
     pub governed: u64,
     /// See `governed`.
@@ -87,6 +94,8 @@ impl std::ops::AddAssign for Summary {
         self.seen += other.seen;
         self.lost += other.lost;
         self.rotten += other.rotten;
+        self.repaired_at_start += other.repaired_at_start;
+        self.delayed += other.delayed;
         self.governed += other.governed;
         self.elected += other.elected;
     }
@@ -125,6 +134,7 @@ pub struct World {
     lost: u64,
     planted: Planted,
     rot: Rot,
+    delayed: Delayed,
     /// Of name servers, if they elect the master.
     elections: Option<Elections>,
     is_traced: bool,
@@ -149,10 +159,11 @@ impl World {
         let silence_ms = plan.config.replication.silence_ms;
         // Follows from another: one more draw would change every seed.
         let log_id = plan.config.log_id;
-        let rots = bug == Some(Bug::RepairsFromAnotherEpoch)
-            || !is_governed && (log_id / 2).is_multiple_of(4);
+        let rots = bug.map_or((log_id / 2).is_multiple_of(4), Bug::is_of_repairs);
         if rots {
             plan.config.scrub_rate = 64 << 20;
+            // The other replicas always return.
+            plan.config.replication.repair_wait_ms = 3_600_000;
             // Readers must not get what was not looked at.
             plan.config.transfer_bytes_min = 0;
         }
@@ -199,6 +210,7 @@ impl World {
             lost: 0,
             planted: Planted::new(bug, random.fork()),
             rot: Rot::new(rots, log_id),
+            delayed: Delayed::default(),
             elections: is_governed.then(|| Elections::new(plan.brokers, silence_ms)),
             is_traced,
             random,
@@ -241,7 +253,9 @@ impl World {
         self.check_logs()?;
         self.reads_all_again();
         let end_us = self.now_us + SETTLE_US;
-        self.until(end_us, &mut count, |world| Some(world.left_to_see()))?;
+        self.until(end_us, &mut count, |world| {
+            Some(world.left_to_see().or_else(|| world.left_to_deliver()))
+        })?;
         let (acknowledged, seen) = self.judge.counts();
         let (lives, links, lost) = (self.lives, self.next_link, self.lost);
         let rotten = self.rot.count();
@@ -255,6 +269,8 @@ impl World {
             seen,
             lost,
             rotten,
+            repaired_at_start: self.rot.repaired_at_start,
+            delayed: self.delayed.delivered(),
             governed,
             elected,
         })
@@ -297,7 +313,7 @@ impl World {
         let end = |broker: &Broker| broker.core.as_ref().map_or(0, |core| core.figures().flushed);
         let ends: Vec<u64> = self.brokers.iter().map(end).collect();
         let waiting = self.producers().map(|client| client.waiting.len()).sum::<usize>();
-        if self.is_rotten() {
+        if self.awaits_scrubber() {
             return Some("what rotted on one disk is not repaired".to_owned());
         }
         (waiting > 0).then(|| format!("{waiting} requests of producers wait, logs end at {ends:?}"))

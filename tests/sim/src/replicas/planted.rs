@@ -61,6 +61,10 @@ pub enum Bug {
     SlaveShowsAll,
     /// A damaged range is repaired with units of another epoch.
     RepairsFromAnotherEpoch,
+    /// A master starts without what is corrupt on its disk, although another replica has it.
+    LeadsUnrepaired,
+    /// Readers skip what is corrupt, although it is about to be repaired.
+    SkipsRepairable,
     /// A slave fires timers: it delivers messages by itself, which its master does not know.
     SlaveFiresTimers,
     /// A slave answers that an offset is out of range which only its master has so far.
@@ -112,6 +116,8 @@ impl Bug {
         Bug::JoinsTooEarly,
         Bug::SlaveShowsAll,
         Bug::RepairsFromAnotherEpoch,
+        Bug::LeadsUnrepaired,
+        Bug::SkipsRepairable,
         Bug::SlaveFiresTimers,
         Bug::SlaveDeniesOffsets,
         Bug::NoncesRepeat,
@@ -131,6 +137,11 @@ impl Bug {
     /// Whether it concerns sets with a controller.
     pub(super) fn is_of_elections(self) -> bool {
         self as u8 >= Bug::PromiseIsIgnored as u8
+    }
+
+    /// Whether it takes bit rot.
+    pub(super) fn is_of_repairs(self) -> bool {
+        matches!(self, Bug::RepairsFromAnotherEpoch | Bug::LeadsUnrepaired | Bug::SkipsRepairable)
     }
 
     /// Whether it takes a consumer that pops, or topics that are made all the time.
@@ -167,6 +178,9 @@ impl Planted {
         }
         if self.is(Bug::LeaseTooLong) {
             replication.lease_ms = LONG_LEASE_MS;
+        }
+        if self.is(Bug::SkipsRepairable) {
+            replication.repair_wait_ms = 0;
         }
         if self.is(Bug::EpochIdsIgnored) {
             replication.epoch_id = 1;

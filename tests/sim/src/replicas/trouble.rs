@@ -15,7 +15,7 @@ impl World {
         }
         let at_us = self.now_us + self.random.between(1, 2 * self.plan.trouble_every_us);
         self.events.at(at_us, Event::Trouble);
-        self.rots();
+        self.rots()?;
         if self.troubles_elections()? {
             return Ok(());
         }
@@ -59,6 +59,8 @@ impl World {
                 let actions = self.random.below(400);
                 self.brokers[self.master].dies_in = Some(actions);
             }
+            // Delayed messages would come after the end of the run.
+            5 if self.rot.is_on() => {}
             5 => self.brokers[broker].jump(self.random.between(0, 20_000) as i64 - 10_000),
             6 => {
                 let links: Vec<u64> = self.links.keys().copied().collect();
@@ -87,8 +89,12 @@ impl World {
         if self.elections.is_some() {
             return self.returns_to_set(broker);
         }
-        if broker == self.master && !self.fit.is_empty() && self.random.percent(50) {
-            let next = *self.random.pick(&self.fit);
+        let heir = self.rot.heir.take_if(|heir| broker == self.master && self.fit.contains(heir));
+        if broker == self.master
+            && !self.fit.is_empty()
+            && (heir.is_some() || self.random.percent(50))
+        {
+            let next = heir.unwrap_or_else(|| *self.random.pick(&self.fit));
             self.trace(|| format!("broker {next} is promoted instead of {broker}"));
             self.master = next;
             self.fit.clear();

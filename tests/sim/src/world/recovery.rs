@@ -72,6 +72,13 @@ impl LogFiles for Files<'_> {
         Ok(())
     }
 
+    fn mend(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
+        self.check("repair", position, units.len() as u64);
+        self.call("repair")?;
+        self.disk.mend(position, units);
+        Ok(())
+    }
+
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
         self.call("look at an index")?;
         Ok(self.disk.index(base).map(|index| index.len() as u64))

@@ -165,7 +165,7 @@ impl Agent {
                 id,
                 log_epoch: view.epoch,
                 length: view.end,
-                damaged: false,
+                damaged: view.is_damaged,
                 crashed: view.has_crashed,
                 outdated: false,
                 restarted: !me.is_confirmed,

@@ -71,6 +71,16 @@ impl World {
         Ok(true)
     }
 
+    /// An operator names the next master. Returns false if there is no controller.
+    pub(in super::super) fn fails_over_to(&mut self, broker: usize) -> Verdict<bool> {
+        let Some(elections) = &self.elections else { return Ok(false) };
+        if let Some(set) = elections.register.set() {
+            let (epoch, version, to) = (set.epoch, set.version, Some(broker as u32));
+            self.gives(self.master, Command::FailOver { epoch, version, to, accept_loss: false })?;
+        }
+        Ok(true)
+    }
+
     /// The in-sync set has changed. The master may not hear of it, nor of its slaves.
     pub(super) fn hides_change(&mut self, master: usize) {
         if self.troubles() && self.random.once_in(8) {

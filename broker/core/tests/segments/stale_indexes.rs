@@ -1,0 +1,78 @@
+//! An index says what its segment has, also after the segment lost a part.
+
+use super::{QUEUES, config, copy, fill, read_all};
+use crate::desk::{Desk, Files, Limited, Pool, START};
+use ringmq_core::index::{Coverage, read_rows};
+use ringmq_core::{Input, Outbox, Shard};
+
+/// promise: prefix. The next segment is empty, so no later unit says that the lost part was durable.
+#[test]
+fn positions_that_an_index_names_are_never_written_again() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", QUEUES);
+    fill(&mut desk, topic, 0..100, 700);
+    let files = desk.files;
+    let last = *files.1.borrow().keys().next_back().unwrap();
+    for (base, file) in files.0.borrow_mut().range_mut(last..) {
+        let kept = if *base == last { file.len() / 2 } else { 0 };
+        file[kept..].fill(0);
+    }
+    let mut desk = Desk::open(config(), files);
+    assert_eq!(desk.shard.figures().torn_bytes, 0);
+    assert!(desk.shard.figures().flushed > last + config().segment_bytes);
+    // Each position gets a message of another queue than it had.
+    fill(&mut desk, topic, 1001..1100, 700);
+    let (seen, lost) = read_all(&mut desk, topic, 0);
+    assert_eq!(seen.values().filter(|number| **number > 1000).count(), 99);
+    assert!(seen.iter().all(|((queue, _), number)| number % 3 == u64::from(*queue)));
+    assert_eq!(lost.len(), QUEUES as usize);
+}
+
+/// The start of a shard may read its log twice, or end at any point.
+#[test]
+fn a_segment_cut_after_a_clean_stop_is_corrupt_at_each_attempt_to_start() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", QUEUES);
+    fill(&mut desk, topic, 0..80, 700);
+    desk.handle(Input::Stop);
+    let end = desk.shard.figures().flushed;
+    desk.files.write(end - 5 * 4096, &[0; 5 * 4096]);
+    for calls in 0..2 {
+        let files = copy(&desk.files);
+        let limited = &mut Limited { files: files.clone(), calls };
+        assert!(Shard::open(config(), Pool, limited, START, &mut Outbox::default()).is_err());
+        let opened = Desk::open(config(), files);
+        let ranges: Vec<_> = opened.shard.damage().iter().map(|r| (r.from, r.to)).collect();
+        assert_eq!(ranges, [(end - 5 * 4096, end)], "after {calls} calls");
+    }
+}
+
+#[test]
+fn segments_around_a_gap_of_offsets_are_read_once() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", QUEUES);
+    fill(&mut desk, topic, 0..100, 700);
+    desk.advance(1_000);
+    // A start without the last message skips offsets. Then the message is restored.
+    let (at, mut unit) = (desk.shard.figures().flushed - 2 * 4096, [0; 4096]);
+    desk.files.read_at(at, &mut unit);
+    desk.files.write(at, &[0; 4096]);
+    let mut desk = desk.reopened();
+    assert_eq!(desk.shard.damage().len(), 1);
+    desk.files.write(at, &unit);
+    fill(&mut desk, topic, 100..400, 700);
+    desk.handle(Input::Stop);
+    // An earlier version wrote the indexes.
+    for index in desk.files.1.borrow_mut().values_mut() {
+        let mut rows = read_rows(index).unwrap();
+        rows.coverage = Coverage::Unknown;
+        *index = rows.encode();
+    }
+    let mut replayed = Vec::new();
+    for _ in 0..2 {
+        desk = desk.reopened();
+        replayed.push(desk.shard.figures().replayed);
+        desk.handle(Input::Stop);
+    }
+    assert!(replayed[0] > 20 && replayed[1] < 10, "{replayed:?}");
+}

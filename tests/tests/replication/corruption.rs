@@ -1,0 +1,125 @@
+//! promise: repair. One flipped bit on one replica costs no message.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use crate::replication::replicas::{SET, TOPIC, end_with_equal_logs, in_sync, number, replica_set};
+use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq_tests::consume::consume;
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::site::{read_topic, send_all};
+use ringmq_tests::wait::until_ok;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+/// The body of a message: its number, with zeros before it.
+fn body(number: u64, bytes: usize) -> String {
+    format!("{number:0>bytes$}")
+}
+
+/// Flips a bit in the first place of each shard's log that has this text.
+fn flip(data_dir: &Path, text: &str) {
+    let mut flipped = 0;
+    for shard in ["shard-0000", "shard-0001"] {
+        let entries = std::fs::read_dir(data_dir.join(shard)).unwrap();
+        let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
+        paths.sort();
+        let found = paths.iter().find_map(|path| {
+            let log = String::from_utf8(
+                std::fs::read(path).unwrap().iter().map(|byte| byte & 0x7f).collect(),
+            );
+            Some((path, log.unwrap().find(text)?))
+        });
+        let Some((path, at)) = found else { continue };
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        file.write_all_at(&[text.as_bytes()[0] ^ 1], at as u64).unwrap();
+        file.sync_all().unwrap();
+        flipped += 1;
+    }
+    assert!(flipped > 0, "no log has {text}");
+}
+
+async fn create_topic(client: &Client) {
+    let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
+    client.admin().create_topic(topic).await.unwrap();
+    in_sync(client).await;
+}
+
+async fn send(client: &Client, messages: impl Iterator<Item = Message>) {
+    let producer = client.producer("p").compression(Compression::None).build().await.unwrap();
+    send_all(&producer, messages).await;
+    producer.close(PATIENCE).await.unwrap();
+    in_sync(client).await;
+}
+
+#[test]
+fn a_failover_to_a_corrupt_replica_loses_no_delayed_message_and_no_topic() {
+    let folder = tempfile::tempdir().unwrap();
+    let set = replica_set(folder.path(), "sync_master");
+    set.runtime().block_on(async {
+        let client = set.connect().await;
+        create_topic(&client).await;
+        let delayed = |n| Message::new(TOPIC, body(n, 40)).deliver_after(Duration::from_secs(3));
+        send(&client, (0..100).map(delayed)).await;
+        send(&client, (100..200).map(delayed)).await;
+        flip(&set.options[1].data_dir, &body(7, 40));
+        flip(&set.options[1].data_dir, TOPIC);
+        client.admin().demote(SET).await.unwrap();
+        client.admin().promote(SET, Some(1), false).await.unwrap();
+        in_sync(&client).await;
+        until_ok("all messages are delivered", async || {
+            let found = read_topic(&client, TOPIC).await.into_values().flatten();
+            let mut found: Vec<u64> = found.map(|record| number(&record)).collect();
+            found.sort_unstable();
+            if found.iter().copied().eq(0..200) { Ok(()) } else { Err(format!("{found:?}")) }
+        })
+        .await;
+        let shards = client.admin().shards(SET).await.unwrap();
+        assert!(shards.iter().all(|s| (s.damaged_bytes, s.damaged_messages) == (0, 0)));
+        client.shutdown(PATIENCE).await.unwrap();
+    });
+    end_with_equal_logs(set);
+}
+
+#[test]
+fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
+    const MESSAGES: u64 = 1000;
+    const BYTES: usize = 1500;
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "sync_master");
+    // Only a read finds the corruption.
+    let rate = set.options[0].more.iter().position(|flag| flag == "--scrub-rate").unwrap();
+    set.options[0].more[rate + 1] = "0".to_owned();
+    let client = set.runtime().block_on(set.connect());
+    set.runtime().block_on(async {
+        create_topic(&client).await;
+        send(&client, (0..MESSAGES).map(|n| Message::new(TOPIC, body(n, BYTES)))).await;
+    });
+    // After this, nothing is in memory.
+    set.stop(0);
+    set.start(0);
+    set.runtime().block_on(in_sync(&client));
+    // A full segment is sent from its file, and the active one is read by the broker.
+    for number in [101, MESSAGES - 3] {
+        flip(&set.options[0].data_dir, &body(number, BYTES));
+    }
+    consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() as u64 == MESSAGES);
+
+    set.stop(0);
+    set.start(0);
+    flip(&set.options[0].data_dir, &body(303, BYTES));
+    set.runtime().block_on(async {
+        let popping = client.simple_consumer("pops").subscribe(TOPIC, Filter::all());
+        let popping = popping.from(ConsumeFrom::First).build().await.unwrap();
+        let mut popped = Vec::new();
+        while popped.last().is_none_or(|last| *last < 400) {
+            let received = popping.receive(32, PATIENCE).await.unwrap();
+            assert!(!received.is_empty(), "nothing comes after {:?}", popped.last());
+            popped.extend(received.iter().map(|message| number(message)));
+        }
+        assert!(popped.iter().copied().eq(0..popped.len() as u64), "{popped:?}");
+        popping.close(PATIENCE).await.unwrap();
+        client.shutdown(PATIENCE).await.unwrap();
+    });
+    end_with_equal_logs(set);
+}
