@@ -12,12 +12,14 @@ pub(crate) mod append;
 pub(crate) mod checks;
 pub(crate) mod indexes;
 pub(crate) mod repairs;
+pub(crate) mod role;
 pub(crate) mod waiting;
 
 use crate::clock::Clock;
 use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
 use crate::context::repairs::Repairs;
+use crate::context::role::Role;
 use crate::context::waiting::Waiting;
 use crate::filter::Programs;
 use crate::format::Format;
@@ -73,24 +75,13 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) format: Format,
     /// The connected slave that reads the fewest formats: the newest of them, and its number.
     pub(crate) oldest_slave: Option<(Format, u32)>,
-    /// Slaves have yet to copy the log from here on.
-    pub(crate) slaves_from: u64,
     /// Base of the segment that gets a hole as soon as all members have the hole's record.
     pub(crate) next_hole: Option<u64>,
-    /// The shard belongs to a slave. What is not here yet may be at the master.
-    pub(crate) is_copy: bool,
-    /// Another master may lead by now, and have what this one lacks.
-    pub(crate) lacks_lease: bool,
-    /// The tables of that slave lack topics, groups or owners. A snapshot will have them.
-    pub(crate) is_partial: bool,
-    /// That slave copies from its master at present, and can ask it for what is damaged here.
-    pub(crate) has_master: bool,
+    pub(crate) role: Role,
     /// The user who asked for a list, which shows only what this user may see. `None`: it shows all.
     pub(crate) reader: Option<Caller>,
     /// Who left groups last.
     pub(crate) departures: Departures,
-    /// The slave that readers of old messages are sent to, as name servers number it; 0: none.
-    pub(crate) reads_at: u32,
 }
 
 impl<M: Memory> Context<M> {

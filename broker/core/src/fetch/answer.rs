@@ -367,7 +367,7 @@ pub(super) fn write_answer<M: Memory>(
         }
     }
     cx.figures.bytes_out += run_bytes;
-    let slave = if parked.was_on_disk { cx.reads_at } else { 0 };
+    let slave = if parked.was_on_disk { cx.role.reads_at() } else { 0 };
     let verify_payloads = is_unread && cx.repairs.has_replicas;
     let start = out.heads.len();
     let opcode = Opcode::Fetch.code();

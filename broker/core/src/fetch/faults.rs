@@ -16,7 +16,7 @@ pub(super) fn find_faults<M: Memory>(
 ) {
     let Parked { queues, group, member, unowned, .. } = parked;
     // What it lacks may be at the master.
-    let may_lack = cx.is_copy || cx.lacks_lease;
+    let may_lack = cx.role.may_be_behind();
     let is_disabled =
         cx.state.registry.group(*group).is_some_and(|group| !group.settings.consume_enabled);
     // The last topic and its number of readable queues: most queues follow one of the same topic.
@@ -89,5 +89,7 @@ pub(super) fn find_faults<M: Memory>(
 fn is_to_come<M: Memory>(cx: &Context<M>, group: u32, wanted: &Wanted) -> bool {
     let (topic, registry) = (wanted.id.topic, &cx.state.registry);
     let is_new = registry.topic(topic).is_none() && !registry.is_deleted(topic);
-    cx.is_partial || is_new || wanted.generation > cx.state.offsets.get(group, wanted.id).generation
+    cx.role.is_partial()
+        || is_new
+        || wanted.generation > cx.state.offsets.get(group, wanted.id).generation
 }

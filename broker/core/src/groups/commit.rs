@@ -237,7 +237,7 @@ pub(crate) fn query_offsets<M: Memory>(
     let opened = queues.iter().map(|queue| {
         let id = QueueId { topic: queue.topic(), queue: queue.queue() };
         // A slave opened its log long ago, and gets whatever consumers have seen at its master.
-        if cx.is_copy { u64::MAX } else { cx.state.queues.end_at_open(id) }
+        if cx.role.is_slave() { u64::MAX } else { cx.state.queues.end_at_open(id) }
     });
     let opened: Vec<u64> = opened.collect();
     // A consumer had messages that the log does not have: the log is an older copy.

@@ -27,6 +27,7 @@ pub mod view;
 use crate::config::{InSync, Replication, ShardConfig};
 use crate::context::Context;
 use crate::context::checks::lacks_disk;
+use crate::context::role::Role;
 use crate::format::Format;
 use crate::replicate::epochs::{Epoch, Epochs};
 use crate::replicate::members::Members;
@@ -523,7 +524,10 @@ impl Replicas {
         }
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
         cx.figures.leases_lost += u64::from(self.has_had_lease && !has_lease);
-        (self.has_had_lease, cx.lacks_lease) = (has_lease, !has_lease);
+        self.has_had_lease = has_lease;
+        if let Role::Master { lacks_lease, .. } = &mut cx.role {
+            *lacks_lease = !has_lease;
+        }
         for slave in self.slaves.values_mut() {
             slave.send(cx, &mut self.next_read, out);
         }

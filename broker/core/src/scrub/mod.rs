@@ -120,7 +120,7 @@ impl Scrubber {
 
     /// When the next step is due, in `Now::mono_us`.
     pub(crate) fn next_wake<M: Memory>(&self, cx: &Context<M>) -> Option<u64> {
-        if has_ended(cx) || cx.is_copy && !cx.has_master {
+        if has_ended(cx) || cx.role.is_slave() && !cx.role.has_master() {
             return None;
         }
         if cx.reads.has_damaged() {
@@ -279,7 +279,7 @@ impl Scrubber {
         let Step::Scan(mut scan, _) = std::mem::take(&mut self.step) else { return };
         let (segment, end) = (scan.segment, scan.end);
         // A master knows all holes.
-        scan.found.iter_mut().for_each(|damage| damage.is_certain |= !cx.is_copy);
+        scan.found.iter_mut().for_each(|damage| damage.is_certain |= !cx.role.is_slave());
         cx.fill_up_index(segment.base);
         scan.found.iter().for_each(|damage| cx.repairs.found(&damage.range, cx.now));
         if self.is_urgent && cx.repairs.has_replicas {
@@ -416,7 +416,7 @@ impl Scrubber {
         }
         out.actions.extend(finding.map(Action::Report));
         // A slave knows by itself when its tables are outdated.
-        if repair.damage.was_replayed && left > from && !cx.is_copy {
+        if repair.damage.was_replayed && left > from && !cx.role.is_slave() {
             let why = "a corrupt range was repaired and must be replayed".to_owned();
             out.actions.push(Action::Reopen { why });
         }
@@ -439,7 +439,7 @@ fn is_sealed<M: Memory>(cx: &Context<M>, segment: &Segment) -> bool {
 
 /// Addresses of the replicas that can be asked, the best one last. An empty one is the master's.
 fn others<M: Memory>(cx: &Context<M>, replicas: &Replicas) -> Vec<String> {
-    if cx.is_copy {
+    if cx.role.is_slave() {
         return vec![String::new()];
     }
     let mut slaves = replicas.states(cx);

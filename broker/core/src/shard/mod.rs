@@ -20,6 +20,7 @@ pub use open::check_segment;
 use crate::clients::Clients;
 use crate::config::ShardConfig;
 use crate::context::Context;
+use crate::context::role::Role;
 use crate::fetch::waiting::Fetches;
 use crate::groups::admin::{describe_group, list_groups};
 use crate::groups::begin::{begin_here, queues_ended};
@@ -529,8 +530,10 @@ impl<M: Memory> Shard<M> {
         let now = self.cx.now;
         let mut woken = self.cx.take_woken();
         let limit = self.replicas.limit(&self.cx);
-        self.cx.slaves_from = self.replicas.needed_from();
-        self.cx.reads_at = self.replicas.reader(&self.cx.config.replication, now);
+        if let Role::Master { slaves_from, reads_at, .. } = &mut self.cx.role {
+            *slaves_from = self.replicas.needed_from();
+            *reads_at = self.replicas.reader(&self.cx.config.replication, now);
+        }
         let queues = &mut self.cx.state.queues;
         self.cx.log.advance(limit, |slot, offset| {
             let queue = queues.at_mut(slot);

@@ -4,6 +4,7 @@ use crate::clients::Clients;
 use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
 use crate::context::repairs::Repairs;
+use crate::context::role::Role;
 use crate::context::waiting::{Then, Waiting};
 use crate::context::{Context, DelayClock};
 use crate::fetch::waiting::Fetches;
@@ -286,15 +287,10 @@ impl<M: Memory> Shard<M> {
                 stopping: false,
                 format: config.format,
                 oldest_slave: None,
-                slaves_from: u64::MAX,
                 next_hole: None,
-                is_copy: false,
-                lacks_lease: false,
-                is_partial: false,
-                has_master: false,
+                role: Role::ALONE,
                 reader: None,
                 departures: Departures::default(),
-                reads_at: 0,
                 config,
             },
         };

@@ -17,6 +17,7 @@
 //! - what the slave does not have yet is waited for, and never reported as missing.
 
 use crate::config::{Figures, ShardConfig};
+use crate::context::role::Role;
 use crate::format::NEWER;
 use crate::hole::Hole;
 use crate::index::Entry;
@@ -150,7 +151,8 @@ impl<M: Memory> Readers<M> {
         };
         let home = (config.shard == HOME_SHARD).then(|| HomeState::of_copy(config.shards));
         let mut shard = Shard::assemble(config, memory, (epoch, resume), parts, home, now);
-        (shard.cx.is_copy, shard.cx.epoch_is_durable) = (true, true);
+        shard.cx.role = Role::Slave { is_partial: false, has_master: false };
+        shard.cx.epoch_is_durable = true;
         shard.cx.repairs.has_replicas = true;
         let (serves_from, fault, fetched_us) = (content_end, None, None);
         shard.scrubber.look_at(&fenced);
@@ -566,7 +568,7 @@ impl<M: Memory> Readers<M> {
             let segment = cx.log.segment_of(range.from);
             !scrubber.has_damage(range) && segment.is_none_or(|segment| cx.has_all_rows(&segment))
         };
-        let can_open = cx.has_master && !cx.stopping && cx.log.failed().is_none();
+        let can_open = cx.role.has_master() && !cx.stopping && cx.log.failed().is_none();
         let is_outdated = self.regained == Regained::Something
             && can_open
             && !scrubber.is_urgent()
@@ -609,10 +611,12 @@ impl<M: Memory> Readers<M> {
     /// slave copies at present.
     pub(crate) fn step(&mut self, now: Now, has_master: bool, out: &mut Outbox<M::Block>) {
         let shard = &mut self.shard;
-        (shard.cx.now, shard.cx.has_master) = (now, has_master);
+        shard.cx.now = now;
+        shard.cx.role = Role::Slave { is_partial: shard.cx.role.is_partial(), has_master };
         // What waits since before a hole is not judged by a part of the tables. A snapshot may come before
         // the record that says what expired with the hole.
-        shard.cx.is_partial = !self.is_whole || !self.fenced.is_empty();
+        let is_partial = !self.is_whole || !self.fenced.is_empty();
+        shard.cx.role = Role::Slave { is_partial, has_master };
         if shard.fetches.next_due().is_some_and(|due| due <= now.mono_us) {
             shard.fetches.expire(&mut shard.cx, out);
         }

@@ -334,7 +334,7 @@ impl Upkeep {
                 break;
             }
             // On a full disk a slave that is behind copies the rest anew.
-            if first.end() > cx.slaves_from && cx.disk_has_room {
+            if cx.role.is_needed_before(first.end()) && cx.disk_has_room {
                 break;
             }
             if !is_free(cx, timers, &first) {
