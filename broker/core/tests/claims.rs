@@ -4,7 +4,7 @@ use ringmq_core::elect::{Candidate, Entry, Me};
 
 #[test]
 fn a_former_master_claims_its_replica_set_only_until_it_has_a_successor() {
-    let me = Me { replica: 1, run: 5, claims: true, leads: false };
+    let me = Me { replica: 1, run: 5, claims: true, leads: false, is_confirmed: false };
     let mut former = Candidate::new(me, 1_000, None);
     let entry = |group, change, master, master_run| Entry {
         group,

@@ -99,7 +99,7 @@ impl ControlConfig {
             cluster: "c".to_owned(),
             broker: "b".to_owned(),
             broker_id: 0,
-            me: Me { replica: 0, run: 1, claims: true, leads: true },
+            me: Me { replica: 0, run: 1, claims: true, leads: true, is_confirmed: true },
             elected: None,
             lease_ms: 1_000,
             advertise: "127.0.0.1:1".to_owned(),
