@@ -20,7 +20,7 @@ use crate::executor::accept::surplus_max;
 use crate::executor::audit::Audit;
 use crate::executor::loans::loans_max;
 use crate::executor::mesh::{Mesh, Parcel};
-use crate::executor::state::{BrokerState, Checks, Term, Threads};
+use crate::executor::state::{BrokerState, Checks, RoleState, Threads};
 use crate::executor::{self, Start};
 use crate::machine::Machine;
 use crate::net::listen;
@@ -86,14 +86,14 @@ impl Broker {
         let set_role = config.role;
         let dial = Dial::new(Tls::load(config.tls_files())?).with(config.credentials()?);
         config.role = set::role((&config, &dial), page.as_ref(), &own)?;
-        let term = Term::new(set_role, config.role, page.as_ref());
+        let term = RoleState::new(set_role, config.role, page.as_ref());
         Broker::start_term(config, &live, term, dial)
     }
 
     fn start_term(
         mut config: BrokerConfig,
         live: &Live,
-        term: Term,
+        term: RoleState,
         dial: Dial,
     ) -> anyhow::Result<BrokerHandle> {
         sys::keep_freed_blocks();

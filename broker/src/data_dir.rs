@@ -14,7 +14,7 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`Format`]).
 
-use crate::disk::presence::{is_gone, leads_to};
+use crate::disk::file_check::{is_gone, leads_to};
 use anyhow::{Context, bail};
 use ringmq_core::{DiskError, Format};
 use serde::{Deserialize, Serialize};

@@ -70,7 +70,7 @@ pub use left::Left;
 pub use log::error::OpenError;
 pub use replica::Replica;
 pub use seam::{
-    Action, BLOCK_BYTES, Block, ConnectionId, DiskError, Fenced, Finding, Greeting, Input,
+    Action, BLOCK_BYTES, Block, ConnectionId, DamagedRange, DiskError, Finding, Greeting, Input,
     LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, Stamp,
 };
 pub use shard::{GroupLag, Shard, check_segment};

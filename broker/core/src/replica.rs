@@ -8,7 +8,7 @@ use crate::config::{Figures, Host, ShardConfig};
 use crate::follow::Follower;
 use crate::log::error::OpenError;
 use crate::replicate::view::View;
-use crate::seam::{Fenced, Input, LogFiles, Memory, Now, OtherReplicas, Outbox};
+use crate::seam::{DamagedRange, Input, LogFiles, Memory, Now, OtherReplicas, Outbox};
 use crate::settings::SharedSettings;
 use crate::shard::{GroupLag, Shard};
 use ringmq_access::{Caller, User};
@@ -114,7 +114,7 @@ impl<M: Memory> Replica<M> {
     }
 
     /// Damaged ranges of the log, as found when the shard was opened.
-    pub fn damage(&self) -> &[Fenced] {
+    pub fn damage(&self) -> &[DamagedRange] {
         match self {
             Replica::Leads(shard) => shard.damage(),
             Replica::Follows(_) => &[],

@@ -501,7 +501,7 @@ pub enum Action<B> {
 
 /// A damaged range of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fenced {
+pub struct DamagedRange {
     /// First position.
     pub from: u64,
     /// End.
@@ -514,7 +514,7 @@ pub struct Fenced {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
     /// This range is damaged.
-    Damaged(Fenced),
+    Damaged(DamagedRange),
     /// A damaged range is whole again.
     Repaired {
         /// First position.

@@ -7,8 +7,8 @@
 //!   needed;
 //! - a job that fails is answered as failed, whatever the reason.
 
+use super::file_check::are_there;
 use super::names::{failed, file_name, index_name, spare_indexes, spare_name};
-use super::presence::are_there;
 use super::recovery::NewIndex;
 use super::removal::{GIVEN_BACK_AT_ONCE, Removals, give_back, remove, take_name, unless_missing};
 use ringmq_core::index::{Indexed, SegmentRows};

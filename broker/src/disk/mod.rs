@@ -9,12 +9,12 @@
 
 pub(crate) mod ahead;
 pub(crate) mod beside;
+pub(crate) mod file_check;
 mod index;
 mod lengths;
 pub(crate) mod memory;
 pub(crate) mod names;
 pub(crate) mod precedence;
-pub(crate) mod presence;
 pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod room;
@@ -22,10 +22,10 @@ pub(crate) mod segment;
 
 use ahead::Ahead;
 use beside::Job;
+use file_check::Folder;
 use index::Indexes;
 use memory::{LogBlock, new_buffer};
 use names::{SPARES_MAX, failed};
-use presence::Folder;
 use ringmq_core::{Block, DiskError, SegmentFile};
 use segment::{InUse, Segments};
 use std::cell::{Cell, RefCell};
@@ -411,7 +411,7 @@ mod tests {
             let block = filled(4096, 1);
             let write = async |position| {
                 // Longer than the result of a check is valid.
-                runtime.sleep(2 * presence::LOOK_EVERY).await;
+                runtime.sleep(2 * file_check::LOOK_EVERY).await;
                 disk.write(position, &block, position == 0).await
             };
             write(0).await.unwrap();

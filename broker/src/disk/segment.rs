@@ -12,8 +12,8 @@
 //!   has ended, even if the process was killed. Recovery waits for it, so that no write of a dead
 //!   broker can overwrite its successor's.
 
+use super::file_check::{LOOK_EVERY, leads_to};
 use super::names::{failed, file_name, spare_indexes, spare_name};
-use super::presence::{LOOK_EVERY, leads_to};
 use crate::signal::Waiters;
 use crate::sys::runtime::Runtime;
 use crate::sys::runtime::file::{Access, File};

@@ -5,7 +5,7 @@
 
 use super::executor::Executor;
 use super::mesh::{Mesh, Parcel};
-use super::state::{BrokerState, Checks, Term, Threads};
+use super::state::{BrokerState, Checks, RoleState, Threads};
 use super::{end, open_shards, parcels, tick};
 use crate::config::live::Live;
 use crate::config::{BrokerConfig, Layers};
@@ -96,7 +96,7 @@ pub fn run<T>(mut config: BrokerConfig, work: impl AsyncFnOnce(&Alone) -> T) -> 
     let (beside, jobs) = Beside::new(1);
     let (removals, remover) = Removals::new();
     let (shared, threads) = (Arc::new(Shared::new(1)), Threads { beside, removals, transfers });
-    let term = Term::new(config.role, config.role, None);
+    let term = RoleState::new(config.role, config.role, None);
     let live = Live::open(&mut config, Layers::default())?;
     let state = Arc::new(BrokerState::new(
         (config, live, term, Checks::default()),

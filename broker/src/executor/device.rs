@@ -386,7 +386,7 @@ mod tests {
     use crate::disk::removal::Removals;
     use crate::executor::mesh::Mesh;
     use crate::executor::parcels;
-    use crate::executor::state::{BrokerState, Term, Threads};
+    use crate::executor::state::{BrokerState, RoleState, Threads};
     use crate::net::connection::Connection;
     use crate::net::transfer::Transfers;
     use crate::sys::runtime::Runtime;
@@ -422,7 +422,7 @@ mod tests {
         let (beside, mut jobs) = Beside::new(2);
         let (removals, _) = Removals::new();
         let (shared, threads) = (Arc::new(Shared::new(2)), Threads { beside, removals, transfers });
-        let term = Term::new(config.role, config.role, None);
+        let term = RoleState::new(config.role, config.role, None);
         let live = Live::open(&mut config, Layers::default()).unwrap();
         let state = Arc::new(BrokerState::new(
             (config, live, term, Default::default()),

@@ -37,7 +37,7 @@ use crate::disk::recovery::RecoveryFiles;
 use crate::disk::{Disk, Limits};
 use crate::sys::runtime::{EndsProcessOnPanic, Kind, Runtime};
 use anyhow::{Context, anyhow};
-use ringmq_core::{Fenced, Outbox, Replica};
+use ringmq_core::{DamagedRange, Outbox, Replica};
 use state::BrokerState;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
@@ -183,7 +183,7 @@ fn open_shards(
                 "truncated an incomplete write at the end of the log"
             );
         }
-        for Fenced { from, to, what } in shard.damage() {
+        for DamagedRange { from, to, what } in shard.damage() {
             tracing::error!(
                 shard = number,
                 from,

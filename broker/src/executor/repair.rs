@@ -10,7 +10,7 @@ use crate::control::set::other_replicas;
 use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::exchange::Handshake;
-use ringmq_core::{DiskError, Fenced, Finding, Input, OtherReplicas};
+use ringmq_core::{DamagedRange, DiskError, Finding, Input, OtherReplicas};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
@@ -140,7 +140,7 @@ impl Executor {
 /// Logs what a shard found out about damage.
 pub(super) fn report(shard: u16, finding: Finding) {
     match finding {
-        Finding::Damaged(Fenced { from, to, what }) => tracing::error!(
+        Finding::Damaged(DamagedRange { from, to, what }) => tracing::error!(
             shard,
             from,
             to,

@@ -42,7 +42,7 @@ pub(crate) struct Checks {
 
 /// For how long the broker has its role, and why.
 #[derive(Debug, Clone)]
-pub(crate) struct Term {
+pub(crate) struct RoleState {
     /// The role that is set. A slave that is elected leads in this way, or as its master did.
     pub(crate) set_role: Role,
     /// Identity of the disk among the replicas.
@@ -57,15 +57,22 @@ pub(crate) struct Term {
     pub(crate) is_confirmed: bool,
 }
 
-impl Term {
+impl RoleState {
     /// Of a broker that was just started, and has this role.
-    pub(crate) fn new(set_role: Role, role: Role, page: Option<&Page>) -> Term {
+    pub(crate) fn new(set_role: Role, role: Role, page: Option<&Page>) -> RoleState {
         // A slave follows somebody who leads. Only a controller that has lost its entries may find no
         // master: then the last one has the messages.
         let has_led = || page.is_some_and(|page| page.is_governed && page.leads);
         let claims = role != Role::Slave || has_led();
         let replica_id = page.map_or_else(random_id, |page| page.replica_id);
-        Term { set_role, replica_id, run: random_id(), claims, elected: None, is_confirmed: false }
+        RoleState {
+            set_role,
+            replica_id,
+            run: random_id(),
+            claims,
+            elected: None,
+            is_confirmed: false,
+        }
     }
 }
 
@@ -76,7 +83,7 @@ pub(crate) struct BrokerState {
     pub(crate) config: BrokerConfig,
     /// A broker that starts again in another role takes it over.
     pub(crate) live: Arc<Live>,
-    pub(crate) term: Term,
+    pub(crate) term: RoleState,
     pub(crate) data: DataDir,
     pub(crate) executors: usize,
     /// A different number at every start.
@@ -109,7 +116,7 @@ pub(crate) struct BrokerState {
 
 impl BrokerState {
     pub(crate) fn new(
-        (config, live, term, checks): (BrokerConfig, Live, Term, Checks),
+        (config, live, term, checks): (BrokerConfig, Live, RoleState, Checks),
         data: DataDir,
         executors: usize,
         instance: u64,

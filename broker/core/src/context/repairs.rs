@@ -5,7 +5,7 @@
 //! most: a replica that has the range may be offline, and may never return.
 
 use crate::config::Replication;
-use crate::seam::{Fenced, Now};
+use crate::seam::{DamagedRange, Now};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -30,7 +30,11 @@ pub(crate) struct Repairs {
 
 impl Repairs {
     /// The start has already waited for what recovery found `corrupt`.
-    pub(crate) fn new(settings: &Replication, has_replicas: bool, corrupt: &[Fenced]) -> Repairs {
+    pub(crate) fn new(
+        settings: &Replication,
+        has_replicas: bool,
+        corrupt: &[DamagedRange],
+    ) -> Repairs {
         Repairs {
             has_replicas,
             wait_us: settings.repair_wait_ms.saturating_mul(1000),
@@ -81,7 +85,7 @@ impl Repairs {
     }
 
     /// The scrubber found this range corrupt, perhaps not for the first time.
-    pub(crate) fn found(&mut self, found: &Fenced, now: Now) {
+    pub(crate) fn found(&mut self, found: &DamagedRange, now: Now) {
         let mut until_us = self.deadline(now);
         let overlaps =
             |(range, _): &mut (Range<u64>, u64)| range.start < found.to && found.from < range.end;

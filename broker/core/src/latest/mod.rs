@@ -1,7 +1,7 @@
 //! Topics that keep the newest message of each key for ever.
 //!
 //! The key of a message is its first one. `table` knows the newest message of each, and
-//! `upkeep/renewal.rs` appends it again before its segment goes.
+//! `upkeep/compaction.rs` appends it again before its segment goes.
 
 pub(crate) mod table;
 

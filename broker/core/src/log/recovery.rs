@@ -25,7 +25,7 @@ use crate::log::error::OpenError;
 use crate::log::recovery::scan::{Found, Scan};
 use crate::log::{Segment, is_of};
 use crate::replicate::page::Page;
-use crate::seam::{BLOCK_BYTES, Fenced, LogFiles};
+use crate::seam::{BLOCK_BYTES, DamagedRange, LogFiles};
 use ringmq_schema::record::{RecordRef, UnitHeader};
 use std::collections::VecDeque;
 
@@ -45,7 +45,7 @@ pub(crate) struct Recovered {
     /// Bytes of units that were cut off.
     pub(crate) torn_bytes: u64,
     /// Ranges of the log that are damaged.
-    pub(crate) fenced: Vec<Fenced>,
+    pub(crate) fenced: Vec<DamagedRange>,
 }
 
 /// Takes what recovery reads.
@@ -69,7 +69,7 @@ pub(crate) trait Replay {
         files: &mut dyn LogFiles,
     ) -> Result<(), OpenError>;
     /// A range is damaged. The next records lie after it.
-    fn fenced(&mut self, fenced: &Fenced);
+    fn fenced(&mut self, fenced: &DamagedRange);
 }
 
 /// The segments of a log, which must adjoin each other.
@@ -140,7 +140,7 @@ pub(crate) fn recover(
                     // After a clean stop it is known where the log ends.
                     let to =
                         if clean.is_some() && end < indexed_end { to.min(indexed_end) } else { to };
-                    let range = Fenced { from: end, to, what };
+                    let range = DamagedRange { from: end, to, what };
                     replay.fenced(&range);
                     fenced.push(range);
                     end = to;

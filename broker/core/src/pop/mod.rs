@@ -15,9 +15,9 @@
 //! queues.
 
 mod ahead;
-mod burial;
 mod collect;
 mod dead;
+mod expiry;
 pub(crate) mod flights;
 mod fresh;
 mod missed;

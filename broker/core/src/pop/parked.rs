@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::filter::Filter;
 use crate::peer::QueueId;
 use crate::pop::Answer;
-use crate::pop::burial::Burials;
+use crate::pop::expiry::Burials;
 use crate::pop::flights::Flights;
 use crate::pop::missed::Missed;
 use crate::queue::Waiter;

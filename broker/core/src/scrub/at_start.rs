@@ -11,7 +11,7 @@ use crate::replicate::epochs::Epochs;
 use crate::scrub::damage::Damage;
 use crate::scrub::repair::{Next, Repair};
 use crate::scrub::scan::{Log, Scan};
-use crate::seam::{DiskError, Fenced, Finding, LogFiles, OtherReplicas};
+use crate::seam::{DamagedRange, DiskError, Finding, LogFiles, OtherReplicas};
 
 /// Repairs the corrupt ranges that any replica has intact. Returns how many bytes were written.
 pub(crate) fn repair_log(
@@ -39,7 +39,7 @@ pub(crate) fn repair_log(
                 true => Err("no other replica is known".to_owned()),
                 false => run(&mut repair, epochs, (files, others), &mut bytes)?,
             };
-            let Fenced { from, to, .. } = repair.damage.range;
+            let DamagedRange { from, to, .. } = repair.damage.range;
             match result {
                 Ok(()) => {
                     let (from, replica) = (repair.from, repair.replica().to_owned());

@@ -3,7 +3,7 @@
 //! A range that recovery found, or in which a consumer's read met damage, is only a hint: its segment is
 //! read next, and what is found there takes the place of the hint.
 
-use crate::seam::{Fenced, Finding, Now};
+use crate::seam::{DamagedRange, Finding, Now};
 use ringmq_schema::record::UnitHeader;
 
 /// Pause before a range that could not be repaired is tried again. It doubles up to the maximum.
@@ -13,7 +13,7 @@ const RETRY_US_MAX: u64 = 60 * RETRY_US;
 /// One damaged range.
 #[derive(Debug, Clone)]
 pub(super) struct Damage {
-    pub(super) range: Fenced,
+    pub(super) range: DamagedRange,
     /// It is no hole: this is the master, or a part of a unit of this log is there.
     pub(super) is_certain: bool,
     /// Number and id of the epoch of the last whole unit before it.
@@ -33,7 +33,7 @@ pub(super) struct Damage {
 impl Damage {
     /// What a look at the segment found.
     pub(super) fn found(
-        range: Fenced,
+        range: DamagedRange,
         is_certain: bool,
         epoch: (u32, u64),
         after: Option<UnitHeader>,
@@ -63,8 +63,8 @@ pub(super) struct Damages(Vec<Damage>);
 
 impl Damages {
     /// Recovery found these, and they are reported.
-    pub(super) fn begin_with(&mut self, ranges: &[Fenced]) {
-        let of = |range: &Fenced| Damage {
+    pub(super) fn begin_with(&mut self, ranges: &[DamagedRange]) {
+        let of = |range: &DamagedRange| Damage {
             was_replayed: true,
             is_located: false,
             is_reported: true,
@@ -116,7 +116,7 @@ impl Damages {
     }
 
     /// Whether a range has damage.
-    pub(super) fn overlap(&self, range: &Fenced) -> bool {
+    pub(super) fn overlap(&self, range: &DamagedRange) -> bool {
         self.0.iter().any(|damage| damage.range.from < range.to && range.from < damage.range.to)
     }
 
@@ -177,7 +177,7 @@ impl Damages {
         damage.pause_us = (2 * damage.pause_us).clamp(RETRY_US, longest_us);
         damage.due_us = now.mono_us + damage.pause_us;
         let is_news = damage.is_certain && !std::mem::replace(&mut damage.is_given_up, true);
-        let Fenced { from, to, .. } = damage.range;
+        let DamagedRange { from, to, .. } = damage.range;
         is_news.then_some(Finding::NotRepaired { from, to, why })
     }
 

@@ -36,7 +36,7 @@ use crate::replicate::Replicas;
 use crate::scrub::damage::Damages;
 use crate::scrub::repair::{Next, Repair};
 use crate::scrub::scan::{Log, Scan};
-use crate::seam::{Action, Block as _, DiskError, Fenced, Finding, Memory, Outbox};
+use crate::seam::{Action, Block as _, DamagedRange, DiskError, Finding, Memory, Outbox};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -88,7 +88,7 @@ pub(crate) struct Scrubber {
 
 impl Scrubber {
     /// For a log in which recovery found these ranges damaged.
-    pub(crate) fn new(damaged: &[Fenced]) -> Scrubber {
+    pub(crate) fn new(damaged: &[DamagedRange]) -> Scrubber {
         let mut scrubber = Scrubber::default();
         scrubber.damages.begin_with(damaged);
         scrubber.look_at(damaged);
@@ -96,7 +96,7 @@ impl Scrubber {
     }
 
     /// Has the segments with these ranges read at once. They may be whole.
-    pub(crate) fn look_at(&mut self, ranges: &[Fenced]) {
+    pub(crate) fn look_at(&mut self, ranges: &[DamagedRange]) {
         self.urgent.extend(ranges.iter().map(|range| range.from));
     }
 
@@ -142,7 +142,7 @@ impl Scrubber {
     }
 
     /// Whether damage is known in a range.
-    pub(crate) fn has_damage(&self, range: &Fenced) -> bool {
+    pub(crate) fn has_damage(&self, range: &DamagedRange) -> bool {
         self.damages.overlap(range)
     }
 

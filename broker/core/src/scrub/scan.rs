@@ -2,7 +2,7 @@
 
 use crate::log::{Segment, check_unit, is_of};
 use crate::scrub::damage::Damage;
-use crate::seam::{BLOCK_BYTES, Fenced};
+use crate::seam::{BLOCK_BYTES, DamagedRange};
 use ringmq_schema::record::UnitHeader;
 
 /// Bytes of one read, unless a unit is longer. Checking them delays requests by less than 0.1 ms.
@@ -158,7 +158,7 @@ impl Scan {
 
     fn end_bad(&mut self, to: u64, after: Option<UnitHeader>) {
         if let Some(Bad { from, what, is_ours }) = self.bad.take() {
-            let range = Fenced { from, to, what };
+            let range = DamagedRange { from, to, what };
             self.found.push(Damage::found(range, is_ours, self.epoch, after));
         }
     }

@@ -3,7 +3,7 @@
 use super::damage::Damage;
 use super::repair::{Next, Repair};
 use super::scan::Log;
-use crate::seam::{BLOCK_BYTES, Fenced};
+use crate::seam::{BLOCK_BYTES, DamagedRange};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader, write_padding};
 use ringmq_schema::zerocopy::IntoBytes as _;
 
@@ -23,7 +23,7 @@ fn unit(block: u64, blocks: usize, (epoch, id): Epoch, is_last: bool) -> Vec<u8>
 
 /// Blocks 2 to 6 are damaged, between units of epochs 3 and 5.
 fn damage(is_certain: bool) -> Damage {
-    let range = Fenced { from: 2 * BLOCK, to: 6 * BLOCK, what: "a test damaged it" };
+    let range = DamagedRange { from: 2 * BLOCK, to: 6 * BLOCK, what: "a test damaged it" };
     let after = UnitHeader::read(&unit(6, 1, (5, 50), false)).copied();
     Damage::found(range, is_certain, (3, 30), after)
 }

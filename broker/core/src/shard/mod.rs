@@ -39,7 +39,7 @@ use crate::replicate::Replicas;
 use crate::replies::Replies;
 use crate::request::{Asker, Handled, Refuse, refuse};
 use crate::scrub::Scrubber;
-use crate::seam::{Action, ConnectionId, DiskError, Fenced, Input, Memory, Now, Outbox};
+use crate::seam::{Action, ConnectionId, DamagedRange, DiskError, Input, Memory, Now, Outbox};
 use crate::timers::Timers;
 use crate::topics::admin::query_queues;
 use crate::topics::changes::{Changes, HomeState, registry_change, registry_whole};
@@ -68,7 +68,7 @@ pub struct Shard<M: Memory> {
     replicas: Replicas,
     upkeep: Upkeep,
     scrubber: Scrubber,
-    damage: Vec<Fenced>,
+    damage: Vec<DamagedRange>,
     /// The settings of the replica set are yet to be compared with those of the replicas.
     settings_are_due: bool,
     stopped: bool,
@@ -257,7 +257,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Damaged ranges of the log, as found when the shard was opened.
-    pub fn damage(&self) -> &[Fenced] {
+    pub fn damage(&self) -> &[DamagedRange] {
         &self.damage
     }
 

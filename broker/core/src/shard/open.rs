@@ -27,7 +27,9 @@ use crate::replicate::page::{PageFile, Task};
 use crate::replies::Replies;
 use crate::scrub::Scrubber;
 use crate::scrub::at_start::repair_log;
-use crate::seam::{BLOCK_BYTES, Fenced, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox};
+use crate::seam::{
+    BLOCK_BYTES, DamagedRange, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
+};
 use crate::shard::Shard;
 use crate::state::records::Committed;
 use crate::state::replay::Tables;
@@ -36,7 +38,7 @@ use crate::timers::Timers;
 use crate::topics::changes::{Changes, HomeState};
 use crate::transactions::Transacting;
 use crate::upkeep::Upkeep;
-use crate::upkeep::relief::relief_bytes;
+use crate::upkeep::early_roll::relief_bytes;
 use crate::upkeep::retention::Retention;
 use crate::upkeep::sealing::Sealing;
 use crate::upkeep::snapshots::Snapshots;
@@ -68,7 +70,7 @@ pub(super) struct Parts {
     /// Where the last snapshot begins, and its length.
     pub(super) snapshot: (u64, u64),
     pub(super) replicas: Replicas,
-    pub(super) damage: Vec<Fenced>,
+    pub(super) damage: Vec<DamagedRange>,
     pub(super) figures: Figures,
 }
 

@@ -30,7 +30,7 @@ use crate::replicate::Replicas;
 use crate::replicate::epochs::Epoch;
 use crate::replicate::page::{Page, PageFile};
 use crate::request::{Asker, Handled, Refuse, refuse};
-use crate::seam::{ConnectionId, DiskError, Fenced, LogFiles, Memory, Now, Outbox};
+use crate::seam::{ConnectionId, DamagedRange, DiskError, LogFiles, Memory, Now, Outbox};
 use crate::shard::Shard;
 use crate::shard::open::Parts;
 use crate::snapshot::{self, Item};
@@ -67,7 +67,7 @@ pub(crate) struct Readers<M: Memory> {
     /// records that do may be yet to come.
     gaps: Gaps,
     /// Ranges without units that no known hole covers.
-    fenced: Vec<Fenced>,
+    fenced: Vec<DamagedRange>,
     regained: Regained,
     /// A record that cannot be.
     fault: Option<&'static str>,
@@ -204,7 +204,7 @@ impl<M: Memory> Readers<M> {
         cx.state.pops.open(cx.log.epoch(), cx.now);
         match self.fenced.last_mut() {
             Some(last) if last.to == from => last.to = to,
-            _ => self.fenced.push(Fenced { from, to, what: "no write unit begins here" }),
+            _ => self.fenced.push(DamagedRange { from, to, what: "no write unit begins here" }),
         }
     }
 
@@ -501,7 +501,7 @@ impl<M: Memory> Readers<M> {
         let why = match (self.fault, self.fenced.first()) {
             (Some(NEWER), _) => format!("it cannot read a record of its log: {NEWER}"),
             (Some(fault), _) => format!("its log has an invalid record: {fault}"),
-            (None, Some(Fenced { from, to, .. })) => {
+            (None, Some(DamagedRange { from, to, .. })) => {
                 format!("its log is corrupt from {from} to {to}")
             }
             (None, None) if !self.is_whole => "it is still catching up with its master".to_owned(),
@@ -552,7 +552,7 @@ impl<M: Memory> Readers<M> {
     pub(crate) fn mended(&mut self, result: Result<(), DiskError>, out: &mut Outbox<M::Block>) {
         let Shard { cx, scrubber, .. } = &mut self.shard;
         let Some(whole) = scrubber.mended(cx, result, out) else { return };
-        let is_in = |range: &Fenced| range.from < whole.end && whole.start < range.to;
+        let is_in = |range: &DamagedRange| range.from < whole.end && whole.start < range.to;
         if self.fenced.iter().any(is_in) {
             self.regained = Regained::Something;
             cx.log.segment_of(whole.start).into_iter().for_each(|s| cx.indexes.note_lack(s.base));
@@ -563,7 +563,7 @@ impl<M: Memory> Readers<M> {
     /// at most once.
     pub(crate) fn is_outdated(&mut self) -> bool {
         let Shard { cx, scrubber, .. } = &self.shard;
-        let is_whole = |range: &Fenced| {
+        let is_whole = |range: &DamagedRange| {
             // The index of a full segment must have everything, because a new start goes by it.
             let segment = cx.log.segment_of(range.from);
             !scrubber.has_damage(range) && segment.is_none_or(|segment| cx.has_all_rows(&segment))

@@ -6,7 +6,7 @@
 
 use crate::log::Segment;
 use crate::queue::Queue;
-use crate::seam::{DiskError, Fenced, LogFiles};
+use crate::seam::{DamagedRange, DiskError, LogFiles};
 use crate::state::replay::Tables;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,7 +14,7 @@ impl Tables {
     /// Removes indexes that lack messages. Returns whether there were any: then the log is to be read again.
     pub(crate) fn remove_lacking_indexes(
         &self,
-        (segments, fenced): (&VecDeque<Segment>, &[Fenced]),
+        (segments, fenced): (&VecDeque<Segment>, &[DamagedRange]),
         files: &mut dyn LogFiles,
     ) -> Result<bool, DiskError> {
         let lacking = self.lacking_indexes(segments, fenced);
@@ -24,7 +24,11 @@ impl Tables {
 
     /// Bases of the segments whose indexes have a gap that neither a hole nor damage explains. Offsets
     /// that were skipped after a loss look the same: then reading the segments changes nothing.
-    fn lacking_indexes(&self, segments: &VecDeque<Segment>, fenced: &[Fenced]) -> BTreeSet<u64> {
+    fn lacking_indexes(
+        &self,
+        segments: &VecDeque<Segment>,
+        fenced: &[DamagedRange],
+    ) -> BTreeSet<u64> {
         let queues = &self.state.queues;
         let gaps: BTreeSet<(u32, u32)> =
             (0..queues.slots()).flat_map(|slot| gaps(queues.at(slot))).collect();

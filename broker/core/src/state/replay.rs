@@ -16,7 +16,7 @@ use crate::log::{Put, Segment, note};
 use crate::peer::QueueId;
 use crate::queue::Stretch;
 use crate::run;
-use crate::seam::{Fenced, LogFiles, Now};
+use crate::seam::{DamagedRange, LogFiles, Now};
 use crate::snapshot::{self, Item};
 use crate::state::{State, Surroundings};
 use crate::timers::key::Key;
@@ -121,10 +121,10 @@ impl Tables {
     /// Returns the damaged ranges that are not holes.
     pub(crate) fn finish(
         &mut self,
-        mut fenced: Vec<Fenced>,
+        mut fenced: Vec<DamagedRange>,
         segments: &VecDeque<Segment>,
         snapshot: u64,
-    ) -> Vec<Fenced> {
+    ) -> Vec<DamagedRange> {
         self.keep_expired(segments);
         fenced.retain(|range| !self.state.holes.cover(range.from, range.to));
         let gone = |topic: &u32| self.state.registry.is_deleted(*topic);
@@ -373,7 +373,7 @@ impl Replay for Tables {
         Ok(())
     }
 
-    fn fenced(&mut self, fenced: &Fenced) {
+    fn fenced(&mut self, fenced: &DamagedRange) {
         if fenced.to > self.known {
             self.rows.coverage = Coverage::Partial;
         }

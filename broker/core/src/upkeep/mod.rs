@@ -4,10 +4,10 @@
 //! |---|---|
 //! | `sealing`, `seal` | writes the index of a segment that is full |
 //! | `retention` | hides expired messages, and deletes segments that nobody needs |
-//! | `renewal` | appends the newest messages of keys again before they expire |
-//! | `relief` | begins snapshots and segments early, so that expired segments can be deleted |
+//! | `compaction` | appends the newest messages of keys again before they expire |
+//! | `early_roll` | begins snapshots and segments early, so that expired segments can be deleted |
 //! | `punching` | frees the space of expired messages in segments that others still need |
-//! | `mending` | rebuilds damaged indexes, and makes smaller ones for segments with holes |
+//! | `rebuild` | rebuilds damaged indexes, and makes smaller ones for segments with holes |
 //! | `copied` | does what a slave needs of this |
 //! | `snapshots` | writes the tables into the log, so that recovery does not need its beginning |
 
@@ -16,21 +16,21 @@ use crate::index::Indexed;
 use crate::seam::{DiskError, Memory, Outbox};
 use crate::timers::Timers;
 use crate::topics::changes::Changes;
-use crate::upkeep::mending::Mending;
+use crate::upkeep::compaction::Renewal;
 use crate::upkeep::punching::Punching;
-use crate::upkeep::renewal::Renewal;
+use crate::upkeep::rebuild::Mending;
 use crate::upkeep::retention::Retention;
 use crate::upkeep::seal::finish_sealing;
 use crate::upkeep::snapshots::Snapshots;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+pub(crate) mod compaction;
 pub(crate) mod contents;
 mod copied;
-pub(crate) mod mending;
+pub(crate) mod early_roll;
 pub(crate) mod punching;
-pub(crate) mod relief;
-pub(crate) mod renewal;
+pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod seal;
 pub(crate) mod sealing;

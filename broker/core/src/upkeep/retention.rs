@@ -22,9 +22,9 @@ use crate::seam::{Action, Memory, Now, Outbox};
 use crate::state::State;
 use crate::timers::Timers;
 use crate::upkeep::Upkeep;
+use crate::upkeep::compaction::Task;
 use crate::upkeep::contents::{Keep, SegmentTopics, Span};
-use crate::upkeep::relief::relief_bytes;
-use crate::upkeep::renewal::Task;
+use crate::upkeep::early_roll::relief_bytes;
 use ringmq_schema::record::Kind;
 use std::collections::BTreeMap;
 

@@ -15,7 +15,7 @@ use crate::snapshot::{QueueState, Slice};
 use crate::state::records::Began;
 use crate::timers::key::Key;
 use crate::topics::changes::Changes;
-use crate::upkeep::relief::relief_bytes;
+use crate::upkeep::early_roll::relief_bytes;
 use ringmq_schema::record::Kind;
 
 /// Before the next snapshot, the log grows by at least this many times the size of the last one.

@@ -11,7 +11,7 @@ use crate::log::Segment;
 use crate::log::error::OpenError;
 use crate::log::recovery::Replay;
 use crate::replicate::page::Page;
-use crate::seam::{Fenced, LogFiles};
+use crate::seam::{DamagedRange, LogFiles};
 use ringmq_schema::record::RecordRef;
 use std::collections::VecDeque;
 
@@ -39,7 +39,7 @@ impl Replay for Nothing {
     fn sealed(&mut self, _: Segment, _: u32, _: &mut dyn LogFiles) -> Result<(), OpenError> {
         Ok(())
     }
-    fn fenced(&mut self, _: &Fenced) {}
+    fn fenced(&mut self, _: &DamagedRange) {}
 }
 
 /// Reads the last segments, and cuts off a torn tail.
@@ -108,7 +108,7 @@ pub(crate) struct Replayed {
     /// Where the snapshot begins that was used; `None`: there was none.
     pub(crate) snapshot: Option<u64>,
     /// Ranges without units: holes, or damage.
-    pub(crate) fenced: Vec<Fenced>,
+    pub(crate) fenced: Vec<DamagedRange>,
 }
 
 /// Gives a copy's records up to `until` to `replay`, as recovery of a master does with the whole log.
@@ -154,7 +154,7 @@ pub(crate) fn replay_copy(
                 }
                 Found::Nothing(what) => {
                     let to = scan.next_unit(files, *segment, end)?;
-                    let range = Fenced { from: end, to, what };
+                    let range = DamagedRange { from: end, to, what };
                     replay.fenced(&range);
                     fenced.push(range);
                     end = to;
