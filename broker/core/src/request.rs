@@ -7,22 +7,22 @@ use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 
 /// Where an answer goes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asker {
+pub(crate) struct ReplyTo {
     pub(crate) connection: ConnectionId,
     pub(crate) correlation: u64,
     pub(crate) opcode: u16,
     pub(crate) one_way: bool,
 }
 
-impl Asker {
+impl ReplyTo {
     /// For what the shard asks itself.
-    pub(crate) const NOBODY: Asker =
-        Asker { connection: ConnectionId::MAX, correlation: 0, opcode: 0, one_way: true };
+    pub(crate) const NOBODY: ReplyTo =
+        ReplyTo { connection: ConnectionId::MAX, correlation: 0, opcode: 0, one_way: true };
 
     /// The sender of a request.
-    pub(crate) fn of(connection: ConnectionId, frame: &Frame<'_>) -> Asker {
+    pub(crate) fn of(connection: ConnectionId, frame: &Frame<'_>) -> ReplyTo {
         let header = frame.header;
-        Asker {
+        ReplyTo {
             connection,
             correlation: header.correlation.get(),
             opcode: header.opcode.get(),

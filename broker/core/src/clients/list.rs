@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::groups::heartbeat::Groups;
 use crate::groups::members::{MemberState, Subscription};
 use crate::peer::{Member, member_id, member_of};
-use crate::request::{Asker, Handled, push_answer, read};
+use crate::request::{Handled, ReplyTo, push_answer, read};
 use crate::seam::{ConnectionId, Memory, Outbox};
 use crate::topics::registry::Registry;
 use crate::transactions::Transacting;
@@ -75,7 +75,7 @@ impl Clients {
         &self,
         cx: &mut Context<M>,
         (groups, transacting): (&Groups, &Transacting),
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

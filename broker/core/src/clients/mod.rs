@@ -12,7 +12,7 @@
 mod list;
 
 use crate::context::Context;
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, Greeting, Memory, Outbox};
 use ringmq_schema::client::{RegisterClients, Registration};
 use ringmq_schema::error::Status;
@@ -152,7 +152,7 @@ impl Clients {
     pub(crate) fn register<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::context::waiting::Then;
 use crate::peer::PeerMessage;
-use crate::request::{Asker, Refuse, push_answer};
+use crate::request::{Refuse, ReplyTo, push_answer};
 use crate::seam::{Action, Memory, Outbox, Slice};
 use ringmq_schema::connection::RefusalArgs;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
@@ -17,7 +17,7 @@ impl<M: Memory> Context<M> {
     /// Sends an answer without messages.
     pub(crate) fn answer<T>(
         &mut self,
-        asker: Asker,
+        asker: ReplyTo,
         out: &mut Outbox<M::Block>,
         build: impl FnOnce(
             &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>,
@@ -34,7 +34,7 @@ impl<M: Memory> Context<M> {
     /// Answers with a table and records.
     pub(crate) fn answer_with_run<T>(
         &mut self,
-        asker: Asker,
+        asker: ReplyTo,
         run: &[u8],
         out: &mut Outbox<M::Block>,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
@@ -43,7 +43,7 @@ impl<M: Memory> Context<M> {
             return self.answer(asker, out, build);
         }
         let (head, slice) = (out.heads.len(), out.slices.len());
-        let Asker { connection, correlation, opcode, .. } = asker;
+        let ReplyTo { connection, correlation, opcode, .. } = asker;
         self.frames.answer(&mut out.heads, opcode, correlation, run.len(), build);
         let block = self.log.block_of(run);
         out.slices.push(Slice { block, range: 0..run.len() as u32 });
@@ -51,7 +51,7 @@ impl<M: Memory> Context<M> {
         out.actions.push(Action::Answer { connection, head, slices });
     }
 
-    pub(crate) fn done(&mut self, asker: Asker, out: &mut Outbox<M::Block>) {
+    pub(crate) fn done(&mut self, asker: ReplyTo, out: &mut Outbox<M::Block>) {
         if asker.one_way {
             return;
         }
@@ -60,7 +60,7 @@ impl<M: Memory> Context<M> {
         push_answer(asker.connection, start, out);
     }
 
-    pub(crate) fn refuse(&mut self, asker: Asker, refused: &Refuse, out: &mut Outbox<M::Block>) {
+    pub(crate) fn refuse(&mut self, asker: ReplyTo, refused: &Refuse, out: &mut Outbox<M::Block>) {
         self.figures.refused += 1;
         self.figures.produces_refused += u64::from(asker.opcode == Opcode::Produce as u16);
         if asker.one_way {
@@ -73,7 +73,7 @@ impl<M: Memory> Context<M> {
             ..RefusalArgs::default()
         };
         let start = out.heads.len();
-        let Asker { opcode, correlation, .. } = asker;
+        let ReplyTo { opcode, correlation, .. } = asker;
         self.frames.refuse_with(&mut out.heads, opcode, correlation, *status, message, &more);
         push_answer(asker.connection, start, out);
     }
@@ -84,7 +84,7 @@ impl<M: Memory> Context<M> {
         &mut self,
         end: u64,
         durable: bool,
-        asker: Asker,
+        asker: ReplyTo,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         if asker.one_way {

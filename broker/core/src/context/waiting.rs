@@ -1,7 +1,7 @@
 //! Steps that wait for the log: answers and other work due when a position is written or durable.
 
 use crate::peer::{Ownership, WholeRegistry};
-use crate::request::{Asker, push_answer};
+use crate::request::{ReplyTo, push_answer};
 use crate::seam::{ConnectionId, Now, Outbox};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{ProduceAnswerArgs, SendStatus};
@@ -33,7 +33,7 @@ struct Together {
 #[derive(Debug)]
 pub(crate) enum Then {
     /// Send an answer that was built before.
-    Answer(Asker, Vec<u8>),
+    Answer(ReplyTo, Vec<u8>),
     /// Send the popped messages of the pop with this number.
     Popped(u64),
     /// A change of a topic or group is durable here.
@@ -66,7 +66,7 @@ enum Step {
 /// A request that is still waiting when the shard can write no more.
 #[derive(Debug)]
 pub(crate) enum Waits {
-    Request(Asker),
+    Request(ReplyTo),
     /// The pop with this number.
     Popped(u64),
 }
@@ -258,7 +258,7 @@ impl Waiting {
                     Step::Acknowledge(Together { connection, count, .. }) => {
                         let batches = produced.by_ref().take(count);
                         waits.extend(batches.map(|Produced { correlation, .. }| {
-                            let asker = Asker { connection, correlation, opcode, one_way: false };
+                            let asker = ReplyTo { connection, correlation, opcode, one_way: false };
                             Waits::Request(asker)
                         }));
                     }

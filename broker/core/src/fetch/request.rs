@@ -6,7 +6,7 @@ use crate::fetch::serve::Step;
 use crate::fetch::waiting::{Fetches, Parked, Wanted};
 use crate::filter::Filter;
 use crate::peer::{QueueId, member_of};
-use crate::request::{Asker, Handled, Refuse, check_count, nothing, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, check_count, nothing, read, refuse};
 use crate::seam::{Memory, Outbox};
 use ringmq_schema::consume::{Fetch, FetchQueue, TagFilter};
 use ringmq_schema::error::Status;
@@ -17,7 +17,7 @@ impl Fetches {
     pub(crate) fn fetch<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

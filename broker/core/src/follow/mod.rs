@@ -38,7 +38,7 @@ use crate::hole::Hole;
 use crate::log::Segment;
 use crate::replicate::page::{PAGE_US, PageFile, Task};
 use crate::replicate::ranges::Ranges;
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Action, DiskError, Input, Memory, Now, Outbox};
 use crate::shard::readers::Readers;
 use ringmq_schema::build::FrameBuilder;
@@ -156,10 +156,10 @@ impl<M: Memory> Follower<M> {
         (self.now, self.last_step_us) = (now, now.mono_us);
         match input {
             Input::Request { connection, frame } | Input::LateRequest { connection, frame, .. } => {
-                self.serve(Asker::of(connection, &frame), frame, out);
+                self.serve(ReplyTo::of(connection, &frame), frame, out);
             }
             Input::GuardedRequest { connection, frame, caller, .. } => {
-                self.guarded_request(Asker::of(connection, &frame), frame, caller, out);
+                self.guarded_request(ReplyTo::of(connection, &frame), frame, caller, out);
             }
             Input::Linked => self.greet(out),
             Input::Unlinked => self.unlinked(),

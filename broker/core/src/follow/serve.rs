@@ -4,7 +4,7 @@ use crate::config::Figures;
 use crate::follow::{Follower, Link};
 use crate::reads::{Owner, ReadId};
 use crate::report::Report;
-use crate::request::{Asker, Refuse, push_answer};
+use crate::request::{Refuse, ReplyTo, push_answer};
 use crate::seam::{DiskError, Memory, Outbox};
 use ringmq_access::{Caller, User};
 use ringmq_schema::connection::RefusalArgs;
@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 impl<M: Memory> Follower<M> {
     /// Answers a request, or lets it wait for what is not here yet.
-    pub(super) fn serve(&mut self, asker: Asker, frame: Frame<'_>, out: &mut Outbox<M::Block>) {
+    pub(super) fn serve(&mut self, asker: ReplyTo, frame: Frame<'_>, out: &mut Outbox<M::Block>) {
         if asker.one_way {
             return;
         }
@@ -35,7 +35,7 @@ impl<M: Memory> Follower<M> {
     /// Serves a request if its sender may send it.
     pub(super) fn guarded_request(
         &mut self,
-        asker: Asker,
+        asker: ReplyTo,
         frame: Frame<'_>,
         caller: &Caller,
         out: &mut Outbox<M::Block>,
@@ -63,7 +63,7 @@ impl<M: Memory> Follower<M> {
     }
 
     /// Another replica repairs its log.
-    fn read_range(&mut self, asker: Asker, table: &[u8], out: &mut Outbox<M::Block>) {
+    fn read_range(&mut self, asker: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
         self.next_read += 1;
         let segments = &self.segments;
         let segment_at = |position: u64| {
@@ -95,17 +95,17 @@ impl<M: Memory> Follower<M> {
         }
     }
 
-    fn refuse_with(&mut self, asker: Asker, refused: Refuse, out: &mut Outbox<M::Block>) {
+    fn refuse_with(&mut self, asker: ReplyTo, refused: Refuse, out: &mut Outbox<M::Block>) {
         let Refuse { status, message, retry_after_ms, shard } = refused;
         self.figures.refused += 1;
         let start = out.heads.len();
-        let Asker { opcode, correlation, connection, .. } = asker;
+        let ReplyTo { opcode, correlation, connection, .. } = asker;
         let more = RefusalArgs { retry_after_ms, shard, ..RefusalArgs::default() };
         self.frames.refuse_with(&mut out.heads, opcode, correlation, status, &message, &more);
         push_answer(connection, start, out);
     }
 
-    fn answer_figures(&mut self, asker: Asker, out: &mut Outbox<M::Block>) {
+    fn answer_figures(&mut self, asker: ReplyTo, out: &mut Outbox<M::Block>) {
         let report = Report {
             shard: self.config.shard,
             figures: self.figures(),
@@ -115,7 +115,7 @@ impl<M: Memory> Follower<M> {
             ..Report::default()
         };
         let start = out.heads.len();
-        let Asker { opcode, correlation, connection, .. } = asker;
+        let ReplyTo { opcode, correlation, connection, .. } = asker;
         self.frames.answer(&mut out.heads, opcode, correlation, 0, |fbb| report.build(fbb));
         push_answer(connection, start, out);
     }

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::context::checks::READ;
 use crate::groups::heartbeat::Groups;
 use crate::peer::{Change, GroupSettings, Origin, PeerMessage, TopicSettings, member_id};
-use crate::request::{Asker, Handled, Refuse, push_answer, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, push_answer, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::topics::changes::Changes;
 use crate::topics::registry::Group;
@@ -35,7 +35,7 @@ impl Changes {
     pub(crate) fn create_group<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -72,7 +72,7 @@ impl Changes {
     pub(crate) fn alter_group<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -164,7 +164,7 @@ impl Changes {
     pub(crate) fn delete_group<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -185,7 +185,7 @@ impl Changes {
         &mut self,
         cx: &mut Context<M>,
         name: &str,
-        asker: Option<Asker>,
+        asker: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(group) = cx.state.registry.group_named(name) else { return };
@@ -229,7 +229,7 @@ impl<M: Memory> Context<M> {
     }
 
     /// Answers with a group, or without one if it was deleted meanwhile.
-    pub(crate) fn answer_group(&mut self, asker: Asker, name: &str, out: &mut Outbox<M::Block>) {
+    pub(crate) fn answer_group(&mut self, asker: ReplyTo, name: &str, out: &mut Outbox<M::Block>) {
         let Some(group) = self.state.registry.group_named(name).cloned() else {
             self.answer(asker, out, |fbb| GroupAnswer::create(fbb, &GroupAnswerArgs::default()));
             return;
@@ -266,7 +266,7 @@ fn find_group<'a, M: Memory>(cx: &'a Context<M>, name: &str) -> Result<&'a Group
 
 pub(crate) fn list_groups<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -291,7 +291,7 @@ pub(crate) fn list_groups<M: Memory>(
 pub(crate) fn describe_group<M: Memory>(
     cx: &mut Context<M>,
     groups: &mut Groups,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {

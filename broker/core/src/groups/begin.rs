@@ -16,7 +16,7 @@ use crate::groups::beginnings::name_of;
 use crate::groups::heartbeat::{Groups, check_subscriptions};
 use crate::lookup::{Lookups, Time};
 use crate::peer::{PeerMessage, QueueId};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
 use crate::state::records::Began;
@@ -48,7 +48,7 @@ struct Wanted {
 
 #[derive(Debug)]
 struct Request {
-    asker: Asker,
+    asker: ReplyTo,
     group: u32,
     topics: Vec<Wanted>,
     only_ask: bool,
@@ -95,7 +95,7 @@ impl Groups {
     pub(crate) fn begin_group<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -392,7 +392,7 @@ fn answer_beginning<M: Memory>(cx: &mut Context<M>, request: &Request, out: &mut
 
 fn answer_since<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     group: u32,
     since_ms: &[i64],
     out: &mut Outbox<M::Block>,

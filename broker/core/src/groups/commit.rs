@@ -6,7 +6,7 @@ use crate::context::waiting::Then;
 use crate::lookup::{Lookups, Time};
 use crate::peer::{Ownership, QueueId, member_id, member_of};
 use crate::pop::flights::Flights;
-use crate::request::{Asker, Handled, check_count, nothing, read};
+use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
 use crate::state::records::Committed;
@@ -41,7 +41,7 @@ impl<M: Memory> Context<M> {
 
 pub(crate) fn commit_offsets<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -90,7 +90,7 @@ fn commit_status<M: Memory>(
 
 pub(crate) fn reset_offsets<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -172,7 +172,7 @@ fn answer_commit<M: Memory>(
     moved: &[Committed],
     results: &[CommitResult],
     durable: bool,
-    asker: Asker,
+    asker: ReplyTo,
     out: &mut Outbox<M::Block>,
 ) {
     let now = cx.now;
@@ -197,7 +197,7 @@ fn answer_commit<M: Memory>(
 
 pub(crate) fn query_offsets<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -261,7 +261,7 @@ pub(crate) fn query_offsets<M: Memory>(
 pub(crate) fn search_offsets<M: Memory>(
     cx: &mut Context<M>,
     lookups: &mut Lookups<M::Block>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {

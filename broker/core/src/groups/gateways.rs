@@ -6,7 +6,7 @@ use crate::groups::heartbeat::Groups;
 use crate::groups::members::Parked;
 use crate::groups::sharing::{Gateway, Sharing};
 use crate::peer::{QueueId, member_of};
-use crate::request::{Asker, Handled, Refuse, check_count, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, check_count, read, refuse};
 use crate::run;
 use crate::seam::{ConnectionId, Memory, Outbox};
 use ringmq_schema::consume::{ShareGroup, ShareGroupAnswer, ShareGroupAnswerArgs};
@@ -21,7 +21,7 @@ impl Groups {
     pub(crate) fn share<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -200,7 +200,7 @@ fn answer<M: Memory>(
     });
 }
 
-fn asker_of(parked: Parked) -> Asker {
+fn asker_of(parked: Parked) -> ReplyTo {
     let Parked { connection, correlation, .. } = parked;
-    Asker { connection, correlation, opcode: Opcode::ShareGroup.code(), one_way: false }
+    ReplyTo { connection, correlation, opcode: Opcode::ShareGroup.code(), one_way: false }
 }

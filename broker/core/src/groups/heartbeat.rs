@@ -9,7 +9,7 @@ use crate::groups::members::{GroupState, Heartbeat, MemberState, Parked, Refused
 use crate::groups::sharing::Sharing;
 use crate::left::Left;
 use crate::peer::{Member, Ownership, PeerMessage, QueueId, member_of};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::route::TopicRoutes;
 use crate::run;
 use crate::seam::{Action, Memory, Now, Outbox};
@@ -76,7 +76,7 @@ impl Groups {
     pub(crate) fn heartbeat<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -225,7 +225,7 @@ impl Groups {
     pub(crate) fn leave<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -533,7 +533,7 @@ impl Groups {
 fn read_heartbeat<M: Memory>(
     cx: &mut Context<M>,
     request: &GroupHeartbeat<'_>,
-    asker: Asker,
+    asker: ReplyTo,
 ) -> Result<Heartbeat, Refuse> {
     let group = request.group();
     names::check_group(group).map_err(|e| refuse(Status::BadName, e.to_string()))?;
@@ -649,6 +649,6 @@ fn in_subscription(topic: &str, refused: Refuse) -> Refuse {
     Refuse { message: format!("the filter of topic {topic}: {}", refused.message), ..refused }
 }
 
-fn heartbeat_asker(connection: u64, correlation: u64) -> Asker {
-    Asker { connection, correlation, opcode: Opcode::GroupHeartbeat.code(), one_way: false }
+fn heartbeat_asker(connection: u64, correlation: u64) -> ReplyTo {
+    ReplyTo { connection, correlation, opcode: Opcode::GroupHeartbeat.code(), one_way: false }
 }

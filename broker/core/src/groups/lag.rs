@@ -14,7 +14,7 @@ use crate::groups::offsets::Progress;
 use crate::peer::{QueueId, member_id};
 use crate::pop::flights::Flights;
 use crate::queue::Place;
-use crate::request::{Asker, Handled, check_count, nothing, read};
+use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
 use crate::timers::Timers;
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagAnswerArgs, QueueLag};
@@ -209,7 +209,7 @@ impl Lags {
 
 pub(crate) fn query_lag<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {

@@ -6,7 +6,7 @@
 use crate::context::Context;
 use crate::groups::lag::{next_offset, oldest_ms};
 use crate::peer::QueueId;
-use crate::request::{Asker, Handled, read, refuse};
+use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
@@ -29,7 +29,7 @@ struct Part {
 
 pub(crate) fn list_progress<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {

@@ -11,7 +11,7 @@
 use crate::context::Context;
 use crate::peer::{PeerMessage, QueueId};
 use crate::produce::check_payloads;
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::timers::Timers;
 use crate::timers::set::Delays;
@@ -49,7 +49,7 @@ impl<M: Memory> Context<M> {
 pub(crate) fn retry_later<M: Memory>(
     cx: &mut Context<M>,
     timers: &mut Timers,
-    asker: Asker,
+    asker: ReplyTo,
     frame: Frame<'_>,
     out: &mut Outbox<M::Block>,
 ) -> Handled {

@@ -18,7 +18,7 @@ use crate::peer::QueueId;
 use crate::queue::locate::{PageName, position};
 use crate::queue::{Place, Stretch};
 use crate::reads::cut::{cut, is_record};
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{BLOCK_BYTES, Block, Memory, Outbox};
 use crate::state::State;
 use std::ops::Range;
@@ -42,7 +42,7 @@ const GAP_BYTES: u64 = 32 << 10;
 /// One count.
 #[derive(Debug)]
 pub(crate) struct Count<B> {
-    pub(crate) asker: Asker,
+    pub(crate) asker: ReplyTo,
     pub(crate) id: QueueId,
     pub(crate) filter: Option<Filter>,
     /// The next offset, and the one where it ends.
@@ -89,7 +89,7 @@ enum Stop {
 
 impl<B: Block> Count<B> {
     pub(crate) fn new(
-        asker: Asker,
+        asker: ReplyTo,
         id: QueueId,
         filter: Option<Filter>,
         range: Range<u64>,

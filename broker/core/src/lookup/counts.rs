@@ -8,7 +8,7 @@ use crate::lookup::{Job, Lookups, Of, Reading};
 use crate::peer::QueueId;
 use crate::pop::parked::Poppers;
 use crate::queue::locate::PageName;
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Block, DiskError, Memory, Outbox};
 use ringmq_schema::consume::{CountMessages, CountMessagesAnswer, CountMessagesAnswerArgs};
 use ringmq_schema::error::Status;
@@ -19,7 +19,7 @@ impl<B: Block> Lookups<B> {
         &mut self,
         cx: &mut Context<M>,
         poppers: &mut Poppers<M::Block>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

@@ -17,7 +17,7 @@ use crate::lookup::compare::Candidate;
 use crate::lookup::probe::{Places, Probe, Wanted};
 use crate::lookup::request::answer_find;
 use crate::lookup::{Arrived, Lookups};
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Block, Memory, Outbox, Slice};
 
 /// Segments probed at the same time, a page each: 16 GiB of segments of the usual size in one round
@@ -33,7 +33,7 @@ pub(super) const ANSWER_BYTES: usize = 1 << 20;
 /// One look-up of messages.
 #[derive(Debug)]
 pub(crate) struct Find<B> {
-    pub(crate) asker: Asker,
+    pub(crate) asker: ReplyTo,
     pub(crate) wanted: Wanted,
     /// Only messages of this topic; 0: of any.
     pub(crate) topic: u32,
@@ -66,7 +66,7 @@ enum Stage {
 
 impl<B: Block> Find<B> {
     pub(crate) fn new(
-        asker: Asker,
+        asker: ReplyTo,
         wanted: Wanted,
         topic: u32,
         most: usize,

@@ -29,7 +29,7 @@ use crate::lookup::times::Times;
 use crate::peer::QueueId;
 use crate::queue::locate::PageName;
 use crate::reads::{Owner, ReadId};
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{Action, Block, ConnectionId, DiskError, Memory, Outbox};
 use crate::table::Map;
 use ringmq_schema::error::Status;
@@ -67,7 +67,7 @@ pub(crate) enum Job<B> {
 }
 
 impl<B> Job<B> {
-    fn asker(&self) -> Asker {
+    fn asker(&self) -> ReplyTo {
         match self {
             Job::Times(times) => times.asker,
             Job::Find(find) => find.asker,

@@ -5,7 +5,7 @@ use crate::context::checks::{READ, unknown_topic};
 use crate::lookup::find::Find;
 use crate::lookup::probe::Wanted;
 use crate::lookup::{Job, Lookups};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Action, Block, Memory, Outbox};
 use ringmq_schema::consume::{
     FindMessages, FindMessagesAnswer, FindMessagesAnswerArgs, GetMessage, GetMessageAnswer,
@@ -20,7 +20,7 @@ impl<B: Block> Lookups<B> {
     pub(crate) fn get_message<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -45,7 +45,7 @@ impl<B: Block> Lookups<B> {
     pub(crate) fn find_messages<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -141,7 +141,7 @@ fn answer_run<M: Memory, T>(
         &mut ringmq_schema::flatbuffers::FlatBufferBuilder<'static>,
     ) -> ringmq_schema::flatbuffers::WIPOffset<T>,
 ) {
-    let Asker { connection, correlation, opcode, .. } = find.asker;
+    let ReplyTo { connection, correlation, opcode, .. } = find.asker;
     let bytes = find.found.iter().map(|slice| slice.range.len()).sum();
     let (start, slices) = (out.heads.len(), out.slices.len());
     cx.frames.answer(&mut out.heads, opcode, correlation, bytes, build);

@@ -16,7 +16,7 @@ use crate::lookup::{Arrived, Job, Lookups, header_of, one, page};
 use crate::peer::QueueId;
 use crate::queue::locate::PageName;
 use crate::queue::{Queue, Stretch};
-use crate::request::{Asker, Handled};
+use crate::request::{Handled, ReplyTo};
 use crate::seam::{Block, Memory, Outbox};
 use crate::state::State;
 use ringmq_schema::consume::{FoundOffset, SearchOffsetsAnswer, SearchOffsetsAnswerArgs};
@@ -31,7 +31,7 @@ const QUEUES_A_STEP: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Times {
     /// Gets the answer, unless the search is for a group that begins.
-    pub(crate) asker: Asker,
+    pub(crate) asker: ReplyTo,
     debt: Option<Debt>,
     queues: Vec<Time>,
     begun: usize,
@@ -93,7 +93,7 @@ impl<B: Block> Lookups<B> {
     pub(crate) fn search_times<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         mut queues: Vec<Time>,
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -125,7 +125,7 @@ impl<B: Block> Lookups<B> {
         out: &mut Outbox<M::Block>,
     ) {
         let debt = Some(debt);
-        let times = Times { asker: Asker::NOBODY, debt, queues, begun: 0, waiting: 0 };
+        let times = Times { asker: ReplyTo::NOBODY, debt, queues, begun: 0, waiting: 0 };
         self.begin(cx, Job::Times(times), out);
     }
 
@@ -254,7 +254,7 @@ fn step_time<M: Memory>(
 
 fn answer_times<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     queues: &[Time],
     out: &mut Outbox<M::Block>,
 ) {

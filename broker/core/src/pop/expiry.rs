@@ -16,7 +16,7 @@ use crate::pop::ops::{Op, OpWriter};
 use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::pop::receipts::wake_if_held_back;
 use crate::pop::{FIRST, ROUNDS_MAX, check_pop};
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Block, Memory, Outbox};
 use ringmq_schema::record::Kind;
 
@@ -69,7 +69,7 @@ impl<B: Block> Poppers<B> {
             return;
         }
         let slot = cx.state.queues.slot_or_new(id);
-        let asker = Asker::NOBODY;
+        let asker = ReplyTo::NOBODY;
         let parked = Parked {
             asker,
             group,

@@ -40,7 +40,7 @@ use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::queue::Waiter;
 use crate::reads::pages::read_pages;
 use crate::reads::records::{Found, find_record};
-use crate::request::{Asker, Handled, Refuse, check_count, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, check_count, read, refuse};
 use crate::seam::{Action, Block, Memory, Outbox, Slice};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{
@@ -63,7 +63,7 @@ const BEGUN: i64 = -3;
 /// An answer that waits until the device has taken its record.
 #[derive(Debug)]
 pub(crate) struct Answer<B> {
-    asker: Asker,
+    asker: ReplyTo,
     missed: Vec<PopMissed>,
     records: Vec<Popped>,
     pieces: Vec<Piece<B>>,
@@ -96,7 +96,7 @@ impl<B: Block> Poppers<B> {
     pub(crate) fn pop<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -381,7 +381,7 @@ fn send_popped<M: Memory>(
     cx.figures.bytes_out += run_bytes as u64;
     cx.figures.popped += records.len() as u64;
     let start = out.heads.len();
-    let Asker { connection, correlation, opcode, .. } = asker;
+    let ReplyTo { connection, correlation, opcode, .. } = asker;
     cx.frames.answer(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
         let records = Some(fbb.create_vector(&records));
         let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));

@@ -8,7 +8,7 @@ use crate::pop::expiry::Burials;
 use crate::pop::flights::Flights;
 use crate::pop::missed::Missed;
 use crate::queue::Waiter;
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Block, ConnectionId, DiskError, Memory, Now, Outbox};
 use crate::table::Map;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ pub(crate) struct Wanted {
 /// One pop.
 #[derive(Debug)]
 pub(crate) struct Parked<B> {
-    pub(crate) asker: Asker,
+    pub(crate) asker: ReplyTo,
     pub(crate) group: u32,
     pub(crate) topic: u32,
     /// Messages that it skipped, and has not reported yet.

@@ -10,7 +10,7 @@ use crate::peer::QueueId;
 use crate::pop::flights::{Flight, Flights};
 use crate::pop::ops::{Op, OpWriter};
 use crate::pop::parked::Poppers;
-use crate::request::{Asker, Handled, read, refuse};
+use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Block, Memory, Outbox};
 use crate::state::records::Committed;
 use ringmq_schema::error::Status;
@@ -26,7 +26,7 @@ impl<B: Block> Poppers<B> {
     pub(crate) fn change_invisible<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -131,7 +131,7 @@ impl<M: Memory> Context<M> {
 
 pub(crate) fn ack<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -210,7 +210,7 @@ pub(super) fn wake_if_held_back<M: Memory>(cx: &mut Context<M>, group: u32, id: 
 fn answer_receipts<M: Memory, T>(
     cx: &mut Context<M>,
     ops: OpWriter,
-    asker: Asker,
+    asker: ReplyTo,
     out: &mut Outbox<M::Block>,
     build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
 ) {

@@ -12,7 +12,7 @@ use crate::context::waiting::Produced;
 use crate::peer::{QueueId, TopicSettings};
 use crate::produce::repeats::sequence_of;
 use crate::produce::types::check_type;
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::timers::Timers;
 use crate::timers::set::Delays;
@@ -122,7 +122,7 @@ impl<M: Memory> Context<M> {
 pub(crate) fn produce<M: Memory>(
     cx: &mut Context<M>,
     held_back: (&mut Timers, &mut Transacting),
-    asker: Asker,
+    asker: ReplyTo,
     frame: Frame<'_>,
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -222,7 +222,7 @@ fn hold_back<M: Memory>(
 #[inline(always)] // In memory these numbers would wait for all the bytes that were just copied.
 fn produced<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     (base_offset, records, position, end): (u64, u32, u64, u64),
     bytes: usize,
     durable: bool,
@@ -230,7 +230,7 @@ fn produced<M: Memory>(
     let now = cx.now;
     cx.count_messages(records, bytes);
     if !asker.one_way {
-        let Asker { connection, correlation, .. } = asker;
+        let ReplyTo { connection, correlation, .. } = asker;
         let produced = Produced { correlation, base_offset, position, records };
         let ends = (cx.log.open_position(), end);
         // promise: ack-is-durable

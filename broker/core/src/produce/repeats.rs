@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::context::waiting::Produced;
 use crate::peer::QueueId;
 use crate::produce::sequences::{Batch, Known};
-use crate::request::{Asker, Refuse, refuse};
+use crate::request::{Refuse, ReplyTo, refuse};
 use crate::seam::Memory;
 use ringmq_schema::error::Status;
 use ringmq_schema::record::{self, RecordHeader};
@@ -79,7 +79,7 @@ impl<M: Memory> Context<M> {
     #[cold]
     pub(super) fn acknowledge_again(
         &mut self,
-        asker: Asker,
+        asker: ReplyTo,
         batch: Batch,
         records: u32,
         (durable, is_half): (bool, bool),
@@ -96,7 +96,7 @@ impl<M: Memory> Context<M> {
         if is_half {
             return self.acknowledge_half(asker, batch.position, end);
         }
-        let Asker { connection, correlation, .. } = asker;
+        let ReplyTo { connection, correlation, .. } = asker;
         let Batch { offset: base_offset, position, .. } = batch;
         let produced = Produced { correlation, base_offset, position, records };
         let ends = (self.log.open_position(), end);

@@ -37,7 +37,7 @@ use crate::replicate::page::PageFile;
 use crate::replicate::ranges::Ranges;
 use crate::replicate::slave::{Slave, Standing};
 use crate::replicate::view::{SlaveView, View};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, DiskError, Memory, Now, Outbox};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::SendStatus;
@@ -324,7 +324,7 @@ impl Replicas {
     pub(crate) fn greet<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -440,7 +440,7 @@ impl Replicas {
     pub(crate) fn fetch<M: Memory>(
         &mut self,
         cx: &Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
     ) -> Handled {
         let request = read::<ReplicateFetch<'_>>(table)?;
@@ -557,7 +557,7 @@ impl Replicas {
     pub(crate) fn read_range<M: Memory>(
         &mut self,
         cx: &Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

@@ -7,7 +7,7 @@
 //! Nothing waits for that. One write is in flight at a time, so a power failure tears one block at most.
 
 use crate::replicate::page::{PAGE_US, Page, PageFile};
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Action, ConnectionId, Outbox};
 
 /// Most greetings that wait.
@@ -26,7 +26,7 @@ pub(super) struct OwnPage {
     /// The watermark is not written again before this time, in `Now::mono_us`.
     watermark_due_us: u64,
     /// Greetings of slaves, with their tables.
-    held: Vec<(Asker, Vec<u8>)>,
+    held: Vec<(ReplyTo, Vec<u8>)>,
 }
 
 impl OwnPage {
@@ -92,7 +92,7 @@ impl OwnPage {
 
     /// Keeps a greeting until the page is durable. A connection has one greeting at most. Returns false
     /// if too many wait.
-    pub(super) fn hold(&mut self, asker: Asker, table: &[u8]) -> bool {
+    pub(super) fn hold(&mut self, asker: ReplyTo, table: &[u8]) -> bool {
         self.close(asker.connection);
         let has_room = self.held.len() < GREETINGS_MAX;
         if has_room {
@@ -111,7 +111,7 @@ impl OwnPage {
         &mut self,
         has_failed: bool,
         out: &mut Outbox<B>,
-    ) -> Vec<(Asker, Vec<u8>)> {
+    ) -> Vec<(ReplyTo, Vec<u8>)> {
         self.is_writing = false;
         if has_failed {
             self.file.repeat_block();

@@ -2,7 +2,7 @@
 
 use crate::log::Segment;
 use crate::reads::{Owner, ReadId};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Outbox, Slice};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -16,14 +16,14 @@ const RANGES_MAX: usize = 8;
 
 /// Who asked, and the position, by the number of the read.
 #[derive(Debug, Default)]
-pub(crate) struct Ranges(BTreeMap<u64, (Asker, u64)>);
+pub(crate) struct Ranges(BTreeMap<u64, (ReplyTo, u64)>);
 
 impl Ranges {
     /// Has a range read, as the read with this number. `segment_at` finds the segment of a position,
     /// and the log ends at `end`.
     pub(crate) fn ask<B>(
         &mut self,
-        (number, asker): (u64, Asker),
+        (number, asker): (u64, ReplyTo),
         table: &[u8],
         segment_at: impl Fn(u64) -> Option<Segment>,
         end: u64,
@@ -59,7 +59,7 @@ impl Ranges {
         result: &Result<Rc<B>, DiskError>,
         frames: &mut FrameBuilder,
         out: &mut Outbox<B>,
-    ) -> Option<Result<(), (Asker, Refuse)>> {
+    ) -> Option<Result<(), (ReplyTo, Refuse)>> {
         let (asker, position) = self.0.remove(&number)?;
         let block = match result {
             Ok(block) => Rc::clone(block),
@@ -69,7 +69,7 @@ impl Ranges {
         };
         let range = 0..block.bytes().len() as u32;
         let (head, slice) = (out.heads.len(), out.slices.len());
-        let Asker { connection, correlation, opcode, .. } = asker;
+        let ReplyTo { connection, correlation, opcode, .. } = asker;
         frames.answer(&mut out.heads, opcode, correlation, range.len(), |fbb| {
             ReplicateReadAnswer::create(fbb, &ReplicateReadAnswerArgs { position })
         });

@@ -5,7 +5,7 @@ use crate::log::{Segment, check_unit, is_of};
 use crate::reads::{Owner, ReadId};
 use crate::replicate::news::too_old;
 use crate::replicate::slave::Slave;
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox, Slice};
 use ringmq_schema::record::UnitHeader;
 use ringmq_schema::replicate::{ReplicateFetchAnswer, ReplicateFetchAnswerArgs};
@@ -62,7 +62,7 @@ impl Slave {
         if self.reads < cx.format {
             return cx.refuse(asker, &too_old(cx), out);
         }
-        let Asker { connection, correlation, opcode, .. } = asker;
+        let ReplyTo { connection, correlation, opcode, .. } = asker;
         assert!(part.next >= self.cursor, "a slave gets the log in order");
         let is_written = part.slices.is_empty() || self.cursor < cx.log.written();
         assert!(is_written, "only what the device has taken is sent");

@@ -2,7 +2,7 @@
 
 use crate::config::Replication;
 use crate::format::Format;
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{ConnectionId, Now};
 use crate::settings::Retention;
 use std::collections::VecDeque;
@@ -35,7 +35,7 @@ pub(super) struct Slave {
     pub(super) told_settings: u64,
     pub(super) standing: Standing,
     /// Requests that wait for something to copy.
-    pub(super) credits: VecDeque<Asker>,
+    pub(super) credits: VecDeque<ReplyTo>,
     /// What it gets next.
     pub(super) cursor: u64,
     /// Its log is durable up to here.

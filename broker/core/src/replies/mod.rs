@@ -14,7 +14,7 @@ mod inboxes;
 use crate::context::Context;
 use crate::peer::QueueId;
 use crate::produce::check_payloads;
-use crate::request::{Asker, Handled, Refuse, push_answer, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, push_answer, read, refuse};
 use crate::seam::{ConnectionId, Memory, Outbox};
 use inboxes::Inboxes;
 use ringmq_schema::error::Status;
@@ -32,7 +32,7 @@ const STARTING_US: u64 = 3_000_000;
 /// A request that waits for replies.
 #[derive(Debug)]
 struct Await {
-    asker: Asker,
+    asker: ReplyTo,
     inboxes: Vec<Arc<str>>,
     max_bytes: usize,
     due_us: u64,
@@ -69,7 +69,7 @@ impl Replies {
     pub(crate) fn await_replies<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -113,7 +113,7 @@ impl Replies {
     pub(crate) fn reply<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         frame: Frame<'_>,
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -164,7 +164,7 @@ impl Replies {
         let replies = self.inboxes.take(&ended.inboxes, ended.max_bytes);
         let (last, bytes) = (replies.last().map_or(0, |reply| reply.0), replies.iter());
         let run_bytes = bytes.map(|(_, record)| record.len()).sum();
-        let Asker { opcode, correlation, connection, .. } = ended.asker;
+        let ReplyTo { opcode, correlation, connection, .. } = ended.asker;
         cx.frames.answer(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
             AwaitRepliesAnswer::create(fbb, &AwaitRepliesAnswerArgs { last })
         });

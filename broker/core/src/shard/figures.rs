@@ -5,7 +5,7 @@ use crate::context::checks::lacks_disk;
 use crate::groups::lag::GroupLag;
 use crate::replicate::view::View;
 use crate::report::Report;
-use crate::request::{Asker, Handled};
+use crate::request::{Handled, ReplyTo};
 use crate::seam::{Memory, Outbox};
 use crate::shard::Shard;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl<M: Memory> Shard<M> {
         figures
     }
 
-    pub(super) fn query_shard(&mut self, asker: Asker, out: &mut Outbox<M::Block>) -> Handled {
+    pub(super) fn query_shard(&mut self, asker: ReplyTo, out: &mut Outbox<M::Block>) -> Handled {
         let now = self.cx.now;
         let figures = self.figures();
         let report = Report {

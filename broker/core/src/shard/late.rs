@@ -3,7 +3,7 @@
 //! Invariant: a request is taken or refused, and never dropped.
 
 use crate::context::Context;
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{ConnectionId, Memory, Outbox};
 use crate::shard::Shard;
 use ringmq_schema::error::Status;
@@ -25,7 +25,7 @@ impl<M: Memory> Shard<M> {
         out: &mut Outbox<M::Block>,
     ) {
         match self.cx.check_wait(&frame, waited_us) {
-            Err(refused) => self.cx.refuse(Asker::of(connection, &frame), &refused, out),
+            Err(refused) => self.cx.refuse(ReplyTo::of(connection, &frame), &refused, out),
             Ok(()) => self.request(connection, frame, out),
         }
     }

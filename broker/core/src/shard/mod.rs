@@ -37,7 +37,7 @@ use crate::produce::produce;
 use crate::reads::ReadId;
 use crate::replicate::Replicas;
 use crate::replies::Replies;
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::scrub::Scrubber;
 use crate::seam::{Action, ConnectionId, DamagedRange, DiskError, Input, Memory, Now, Outbox};
 use crate::timers::Timers;
@@ -267,7 +267,7 @@ impl<M: Memory> Shard<M> {
     }
 
     fn request(&mut self, connection: ConnectionId, frame: Frame<'_>, out: &mut Outbox<M::Block>) {
-        let asker = Asker::of(connection, &frame);
+        let asker = ReplyTo::of(connection, &frame);
         if let Err(refused) = self.dispatch(asker, frame, out) {
             self.cx.refuse(asker, &refused, out);
         }
@@ -282,7 +282,7 @@ impl<M: Memory> Shard<M> {
         out: &mut Outbox<M::Block>,
     ) {
         if let Err(refused) = self.cx.check_caller(caller, &frame) {
-            return self.cx.refuse(Asker::of(connection, &frame), &refused, out);
+            return self.cx.refuse(ReplyTo::of(connection, &frame), &refused, out);
         }
         let is_list = matches!(
             frame.header.opcode(),
@@ -298,7 +298,12 @@ impl<M: Memory> Shard<M> {
         self.cx.reader = None;
     }
 
-    fn dispatch(&mut self, asker: Asker, frame: Frame<'_>, out: &mut Outbox<M::Block>) -> Handled {
+    fn dispatch(
+        &mut self,
+        asker: ReplyTo,
+        frame: Frame<'_>,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
         let Some(opcode) = frame.header.opcode() else {
             let text = format!("there is no opcode {}", asker.opcode);
             return Err(refuse(Status::UnknownOpcode, text));

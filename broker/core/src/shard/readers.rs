@@ -29,7 +29,7 @@ use crate::reads::ReadId;
 use crate::replicate::Replicas;
 use crate::replicate::epochs::Epoch;
 use crate::replicate::page::{Page, PageFile};
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{ConnectionId, DamagedRange, DiskError, LogFiles, Memory, Now, Outbox};
 use crate::shard::Shard;
 use crate::shard::open::Parts;
@@ -445,7 +445,7 @@ impl<M: Memory> Readers<M> {
         (watermark, now): (u64, Now),
         out: &mut Outbox<M::Block>,
     ) -> Handled {
-        let asker = Asker::of(connection, &frame);
+        let asker = ReplyTo::of(connection, &frame);
         let Some(opcode) = frame.header.opcode().filter(|opcode| is_read(*opcode)) else {
             let text = format!(
                 "this broker is a read-only slave of replica set {}: ask the name server for its \

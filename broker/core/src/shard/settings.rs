@@ -8,7 +8,7 @@
 
 use crate::format::Format;
 use crate::peer::{Change, Origin};
-use crate::request::{Asker, Handled, Refuse, push_frame, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, push_frame, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::settings::{SettingsChange, SharedSettings};
 use crate::shard::Shard;
@@ -26,7 +26,7 @@ impl<M: Memory> Shard<M> {
     pub(super) fn change_settings(&mut self, change: SettingsChange, out: &mut Outbox<M::Block>) {
         let SettingsChange { connection, correlation, .. } = change;
         let (opcode, one_way) = (Opcode::ChangeConfig.code(), change.response.is_empty());
-        let asker = Asker { connection, correlation, opcode, one_way };
+        let asker = ReplyTo { connection, correlation, opcode, one_way };
         if let Err(refused) = self.check_settings_change() {
             return self.cx.refuse(asker, &refused, out);
         }
@@ -97,7 +97,7 @@ impl<M: Memory> Shard<M> {
     fn write_settings(
         &mut self,
         mut next: SharedSettings,
-        asker: Option<Asker>,
+        asker: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         next.number = next.number.saturating_add(1);

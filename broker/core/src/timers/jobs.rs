@@ -6,7 +6,7 @@
 
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, Memory, Outbox};
 use crate::timers::Timers;
 use crate::timers::batch::Batch;
@@ -23,7 +23,7 @@ use ringmq_schema::zerocopy::FromBytes;
 /// A request under way.
 #[derive(Debug)]
 pub(crate) struct Job {
-    pub(crate) asker: Asker,
+    pub(crate) asker: ReplyTo,
     pub(crate) batch: Batch,
     pub(crate) what: What,
 }
@@ -80,7 +80,7 @@ impl Timers {
     pub(crate) fn list_timers<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::context::checks::unknown_topic;
 use crate::context::waiting::Then;
 use crate::peer::QueueId;
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
 use crate::timers::Timers;
@@ -71,7 +71,7 @@ impl Timers {
     pub(crate) fn recall<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

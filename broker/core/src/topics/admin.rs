@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::context::checks::unknown_topic;
 use crate::format::Format;
 use crate::peer::{Change, Origin, TopicSettings};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::topics::changes::Changes;
 use crate::topics::fixed::keep_queues;
@@ -146,7 +146,7 @@ impl Changes {
     pub(crate) fn create_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -194,7 +194,7 @@ impl Changes {
     pub(crate) fn alter_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -258,7 +258,7 @@ impl Changes {
     fn fix_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         name: &str,
         layout: Layout,
         out: &mut Outbox<M::Block>,
@@ -287,7 +287,7 @@ impl Changes {
     pub(crate) fn delete_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -304,7 +304,7 @@ impl Changes {
     pub(crate) fn describe_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -318,7 +318,7 @@ impl Changes {
     pub(crate) fn list_topics<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -340,7 +340,7 @@ impl Changes {
     pub(crate) fn drain_broker<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -368,7 +368,7 @@ impl<M: Memory> Context<M> {
 
     pub(super) fn answer_topic(
         &mut self,
-        asker: Asker,
+        asker: ReplyTo,
         id: u32,
         version: u64,
         settings: &TopicSettings,
@@ -403,7 +403,7 @@ fn find_topic<'a, M: Memory>(cx: &'a Context<M>, name: &str) -> Result<&'a Topic
 
 pub(crate) fn query_queues<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::context::checks::WRITE;
 use crate::context::waiting::Then;
 use crate::peer::{Change, Origin, PeerMessage, RegistryChange, TopicSettings, WholeRegistry};
-use crate::request::{Asker, Handled, Refuse, push_frame, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, push_frame, refuse};
 use crate::route::{TopicChange, UserChange};
 use crate::seam::{Action, Memory, Outbox};
 use crate::snapshot::Slice;
@@ -53,7 +53,7 @@ pub(crate) struct Changes {
 
 #[derive(Debug)]
 struct Pending {
-    asker: Option<Asker>,
+    asker: Option<ReplyTo>,
     topic: Option<TopicChange>,
     group: Option<String>,
     user: Option<UserChange>,
@@ -158,7 +158,7 @@ impl Changes {
         cx: &mut Context<M>,
         origin: Origin,
         change: Change,
-        asker: Option<Asker>,
+        asker: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
@@ -350,7 +350,7 @@ impl Changes {
         let now = cx.now;
         let Some(home) = &mut self.home else { return };
         let late = |pending: &&mut Pending| now.mono_us > pending.since_us + CONFIRM_TIMEOUT_US;
-        let askers: Vec<Asker> =
+        let askers: Vec<ReplyTo> =
             home.pending.values_mut().filter(late).filter_map(|p| p.asker.take()).collect();
         for asker in askers {
             let text = "a shard of this broker has not confirmed the change yet; it is stored and \

@@ -14,7 +14,7 @@
 use crate::context::Context;
 use crate::groups::admin::write_group;
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings};
-use crate::request::{Asker, Handled, read};
+use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
 use crate::topics::admin::{read_topic, write_topic};
@@ -87,7 +87,7 @@ impl Changes {
     pub(crate) fn query_definitions<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -117,7 +117,7 @@ impl Changes {
     pub(crate) fn take_definitions<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {

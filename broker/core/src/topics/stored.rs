@@ -4,7 +4,7 @@
 //! Invariant: an answer examines a bounded number of queues, whatever the number of topics.
 
 use crate::context::Context;
-use crate::request::{Asker, Handled, read};
+use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::topics::registry::Topic;
 use ringmq_access::Resource;
@@ -18,7 +18,7 @@ const QUEUES_MAX: usize = 4000;
 
 pub(crate) fn list_stored<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {

@@ -1,7 +1,7 @@
 //! Half messages come in, and are appended again when their segment goes.
 
 use crate::context::Context;
-use crate::request::{Asker, Handled, Refuse, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::transactions::Transacting;
 use crate::transactions::table::Half;
@@ -47,7 +47,7 @@ impl<M: Memory> Context<M> {
     /// Tells a producer where its half message is, as soon as that is durable. No time limit ends
     /// this wait, as it does for other messages: after a crash, another transaction could have a
     /// number that was told too early.
-    pub(crate) fn acknowledge_half(&mut self, asker: Asker, position: u64, end: u64) {
+    pub(crate) fn acknowledge_half(&mut self, asker: ReplyTo, position: u64, end: u64) {
         let store_ms = self.now.wall_ms;
         self.answer_at(end, true, asker, |fbb| {
             let args = ProduceAnswerArgs {

@@ -7,7 +7,7 @@ use crate::clients::Clients;
 use crate::context::Context;
 use crate::letter::rewritten;
 use crate::peer::{PeerMessage, QueueId};
-use crate::request::{Asker, Handled, read, refuse};
+use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, Memory, Now, Outbox};
 use crate::state::records;
 use crate::topics::registry::Topic;
@@ -53,7 +53,7 @@ pub(crate) struct Question {
 /// A producer that waits for questions.
 #[derive(Debug)]
 struct Producer {
-    asker: Asker,
+    asker: ReplyTo,
     /// Empty: those of the clients that are registered on its connection.
     groups: Vec<Box<str>>,
     due_us: u64,
@@ -276,7 +276,7 @@ impl Transacting {
         &mut self,
         cx: &mut Context<M>,
         clients: &Clients,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -374,7 +374,7 @@ impl Transacting {
 /// Answers a producer, and has the questions counted.
 fn hand_over<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     taken: &[(Answers, Question)],
     out: &mut Outbox<M::Block>,
 ) {
@@ -390,7 +390,7 @@ fn hand_over<M: Memory>(
 /// Answers with half messages, as messages that a client can read.
 fn answer<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     taken: &[(Answers, Question)],
     out: &mut Outbox<M::Block>,
 ) {

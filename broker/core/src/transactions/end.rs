@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::context::append::enter;
 use crate::context::checks::unknown_topic;
 use crate::peer::QueueId;
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::records;
 use crate::transactions::table::{End, Half, Outcome};
@@ -20,7 +20,7 @@ impl Transacting {
     pub(crate) fn end_transaction<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -155,13 +155,13 @@ fn decided<M: Memory>(cx: &Context<M>, first: u64) -> End {
 }
 
 /// Answers with what was decided before. The record that says so may be on its way to the disk.
-fn answer_again<M: Memory>(cx: &mut Context<M>, asker: Asker, decided: End) {
+fn answer_again<M: Memory>(cx: &mut Context<M>, asker: ReplyTo, decided: End) {
     let end = cx.log.appended();
     cx.sync_wanted = end;
     answer(cx, end, asker, decided);
 }
 
-fn answer<M: Memory>(cx: &mut Context<M>, end: u64, asker: Asker, decided: End) {
+fn answer<M: Memory>(cx: &mut Context<M>, end: u64, asker: ReplyTo, decided: End) {
     // promise: ack-is-durable
     let topic = cx.topic_name(decided.queue.topic);
     cx.answer_at(end, true, asker, |fbb| {
@@ -180,7 +180,7 @@ fn answer<M: Memory>(cx: &mut Context<M>, end: u64, asker: Asker, decided: End) 
 pub(super) fn commit<M: Memory>(
     cx: &mut Context<M>,
     first: u64,
-    asker: Asker,
+    asker: ReplyTo,
     record: &[u8],
     out: &mut Outbox<M::Block>,
 ) {

@@ -1,7 +1,7 @@
 //! Requests for open transactions.
 
 use crate::context::Context;
-use crate::request::{Asker, Handled, read, refuse};
+use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::transactions::end::place_of;
 use crate::transactions::table::Half;
@@ -20,7 +20,7 @@ impl Transacting {
     pub(crate) fn list<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -52,7 +52,7 @@ impl Transacting {
         &self,
         cx: &mut Context<M>,
         first: u64,
-        asker: Asker,
+        asker: ReplyTo,
         record: &[u8],
         out: &mut Outbox<M::Block>,
     ) {

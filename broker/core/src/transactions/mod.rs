@@ -21,7 +21,7 @@ pub(crate) mod table;
 use crate::context::Context;
 use crate::log::Segment;
 use crate::reads::{Owner, ReadId};
-use crate::request::Asker;
+use crate::request::ReplyTo;
 use crate::seam::{Action, BLOCK_BYTES, Block, ConnectionId, DiskError, Memory, Outbox};
 use crate::table::Map;
 use crate::transactions::checks::Checks;
@@ -55,9 +55,9 @@ struct Read {
 /// What a half message is needed for.
 #[derive(Debug)]
 enum Why {
-    Commit(Asker),
+    Commit(ReplyTo),
     /// Somebody looks at it.
-    Show(Asker),
+    Show(ReplyTo),
     /// Its producers are asked.
     Check,
     /// They were asked often enough.
@@ -189,7 +189,7 @@ impl Transacting {
             if let Why::Commit(asker) | Why::Show(asker) = &mut read.why
                 && asker.connection == connection
             {
-                *asker = Asker::NOBODY;
+                *asker = ReplyTo::NOBODY;
             }
         }
         self.checks.close(connection);

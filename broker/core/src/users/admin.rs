@@ -6,7 +6,7 @@
 
 use crate::context::Context;
 use crate::peer::{Change, Origin};
-use crate::request::{Asker, Handled, Refuse, read, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::topics::accounts::{ACCOUNTS_MAX, Accounts};
 use crate::topics::changes::Changes;
@@ -23,7 +23,7 @@ impl Changes {
     pub(crate) fn change_access<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        asker: Asker,
+        asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
@@ -121,7 +121,7 @@ fn with_changed_key(
 /// Tells a server which user has an access key.
 pub(crate) fn find_access_key<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
@@ -146,7 +146,7 @@ fn bad_user(error: &BadUser) -> Refuse {
 
 pub(crate) fn list_users<M: Memory>(
     cx: &mut Context<M>,
-    asker: Asker,
+    asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
