@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::group::broker::{Broker, State, brokers, disk, register, registered};
+use crate::group::broker::{Broker, State, brokers, disk, registered};
 use crate::group::{Servers, until};
 use std::time::Duration;
 
@@ -51,17 +51,12 @@ fn a_leader_whose_entries_do_not_arrive_is_not_shown_as_working() {
     servers.run_all();
     // Heartbeats and votes still pass.
     proxies.iter().for_each(|proxy| proxy.lose("\"Normal\""));
-    let mut asked = 0;
-    // A request ends with its connection.
-    let mut clients: Vec<_> = (1..=3).map(|number| servers.client(number).unwrap()).collect();
-    let status = until("the leader says that it commits nothing", || {
-        (1..=3).find_map(|number| {
-            let status = servers.status(number)?;
-            if status.leader == number && std::mem::replace(&mut asked, number) != number {
-                register(&mut clients[number as usize - 1], &disk(0)).unwrap();
-            }
-            status.fault.as_ref()?.contains("commits nothing").then_some(status)
-        })
+    let mut client = servers.client(1).unwrap();
+    let status = until("it says that it commits nothing", || {
+        registered(&mut client, &disk(0)).unwrap_err();
+        servers
+            .status(1)
+            .filter(|status| status.fault.as_ref().is_some_and(|f| f.contains("commits nothing")))
     });
     assert_eq!(status.leader, 0);
 }

@@ -19,6 +19,17 @@ const PROBES: u32 = 2;
 /// No progress for this many times `election_timeout` is reported. An election takes up to two.
 const STALL_TIMEOUTS: u32 = 4;
 
+/// Commands that failed are forgotten after this time. A broker that repeats one fails sooner.
+const FAILURES_KEPT: Duration = Duration::from_secs(3);
+
+/// Commands that found no majority, while the table stayed at one change.
+#[derive(Debug, Clone, Copy)]
+struct Failures {
+    change: u64,
+    first: Instant,
+    last: Instant,
+}
+
 /// By name server: the round-trip time, or why it is unreachable.
 type Probed = BTreeMap<NodeId, Result<Duration, String>>;
 
@@ -31,6 +42,7 @@ pub(super) struct Health {
     pub(super) waits: Option<String>,
     /// Why nothing is committed.
     stalled: Option<String>,
+    failures: Option<Failures>,
     looked: Instant,
     stall: Duration,
 }
@@ -38,7 +50,7 @@ pub(super) struct Health {
 impl Health {
     pub(super) fn new(election_timeout: Duration) -> Health {
         let (looked, stall) = (Instant::now(), election_timeout * STALL_TIMEOUTS);
-        Health { stopped: None, waits: None, stalled: None, looked, stall }
+        Health { stopped: None, waits: None, stalled: None, failures: None, looked, stall }
     }
 
     pub(super) fn fault(&self) -> Option<String> {
@@ -80,9 +92,30 @@ impl Controller {
                 (progressed, known) = (Instant::now(), applied);
             }
             let stall = self.election_timeout() * STALL_TIMEOUTS;
-            self.note((progressed.elapsed() > stall).then(|| self.explain(&probed)));
+            // Leaders that replace each other commit their empty entries, and perhaps nothing else.
+            let fails = self.failures().is_some_and(|all| all.last - all.first > stall);
+            self.note((fails || progressed.elapsed() > stall).then(|| self.explain(&probed)));
             sleep(self.election_timeout() / PROBES).await;
         }
+    }
+
+    /// A command found no majority.
+    pub(super) fn note_failure(&self) {
+        let last = Instant::now();
+        let first = self.failures().map_or(last, |failures| failures.first);
+        let change = self.last_change();
+        self.health().failures = Some(Failures { change, first, last });
+    }
+
+    fn failures(&self) -> Option<Failures> {
+        let failures = self.health().failures?;
+        let is_current =
+            failures.last.elapsed() < FAILURES_KEPT && failures.change == self.last_change();
+        is_current.then_some(failures)
+    }
+
+    fn last_change(&self) -> u64 {
+        self.table(|table| table.sets.values().map(|entry| entry.change).max().unwrap_or(0))
     }
 
     /// Returns the address of each other name server, and its disk if it votes.

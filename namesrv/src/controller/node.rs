@@ -221,11 +221,13 @@ impl Controller {
                 Ok(Ok(result)) => return Ok(result?),
                 Ok(Err(error)) => why = error.to_string(),
                 Err(_) => {
+                    self.note_failure();
                     let why = self.fault().unwrap_or(why);
                     return Err(Fault::NoMajority(format!("{why}; try again, or read the entry")));
                 }
             }
             if timeout_at(deadline, sleep(LOOK_EVERY)).await.is_err() {
+                self.note_failure();
                 let why = self.fault().unwrap_or(why);
                 return Err(Fault::NoMajority(why));
             }
