@@ -7,7 +7,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
-use crate::route::{Queue, Routes};
+use crate::route::{BrokerRoute, Queue, Routes};
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -57,6 +57,15 @@ impl Asker {
         let route = routes.get(&queue.topic).await?;
         let broker = route.master(&queue.broker).filter(|b| queue.id < b.read_queues);
         let Some(broker) = broker else {
+            // Callers give up a queue that is not found, and an offline one comes back.
+            let is_it = |other: &&BrokerRoute| other.broker == queue.broker;
+            let mut known = route.away.iter().chain(&route.brokers).filter(is_it);
+            if route.master(&queue.broker).is_none() && known.any(|on| queue.id < on.read_queues) {
+                let text = format!("the master of broker {} is offline", queue.broker);
+                return Err(
+                    Error::new(ErrorKind::Unreachable, "find queue", text).on(queue.to_string())
+                );
+            }
             let text = "the topic's route has no such queue";
             return Err(Error::new(ErrorKind::NotFound, "find queue", text).on(queue.to_string()));
         };

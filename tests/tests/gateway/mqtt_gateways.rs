@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::gateway::mqtt_sessions::{address, resumed, site};
-use ringmq::{ConnectedClient, Record};
+use ringmq::{ConnectedClient, Record, TopicSpec};
 use ringmq_schema::names::GATEWAY_TOPIC;
 use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
@@ -260,6 +260,30 @@ fn a_gateway_that_starts_while_a_broker_is_away_loses_no_session_and_no_retained
         device.resume("device", false).inspect(|is_present| assert!(is_present)).is_some()
     });
     assert_eq!(device.arrived().unwrap().body, b"on");
+}
+
+#[test]
+fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = two_brokers(&folder);
+    let runtime = Runtime::new();
+    let client = runtime.block_on(site.client());
+    runtime.block_on(client.admin().create_topic(TopicSpec::new("lamp").queues(2))).unwrap();
+    let gateway = gateway(&site.namesrv(), &[]);
+    let mut device = resumed(&gateway, Version::V5_0, "device", false);
+    assert_eq!(device.subscribe("lamp/+", 1), 1);
+    device.leave();
+    let mut names: BTreeSet<_> = (0..20).map(|number| format!("lamp/{number}")).collect();
+    let mut service = Mqtt::connect(address(&gateway), Version::V5_0, "service");
+    names.iter().for_each(|name| service.publish(name, b"on"));
+    site.kill(1);
+    eventually("it is offline", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
+    let mut device = resumed(&gateway, Version::V5_0, "device", true);
+    names.remove(&device.arrived().unwrap().name);
+    site.start(1);
+    while !names.is_empty() {
+        names.remove(&device.arrived().unwrap().name);
+    }
 }
 
 #[test]
