@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod clock;
 pub mod config;
 mod connection;
 pub mod controller;

@@ -7,13 +7,14 @@
 //!   or pushes makes;
 //! - `run` owns every task, and ends them all before the thread ends.
 
+use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
 use crate::connection::{Connection, refuse_connection};
 use crate::controller::node;
 use crate::gateways::Gateways;
 use crate::http;
 use crate::service::{Now, Service, Wakers};
-use crate::shared::{Shared, State, wall_ms};
+use crate::shared::{Shared, State};
 use anyhow::{Context, anyhow};
 use ringmq_access::exchange::Credentials;
 use ringmq_access::guard::Guard;

@@ -1,12 +1,13 @@
 //! State that the connections of a name server share.
 
+use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
 use crate::controller::node::Controller;
 use crate::gateways::Gateways;
 use crate::service::{Now, Service, Wakers};
 use ringmq_service::tls::Dial;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 /// Shared by all connections. Locks are short and never held across an await.
 pub(crate) struct Shared {
@@ -45,9 +46,4 @@ impl State {
             }
         }
     }
-}
-
-/// Returns the time of day, in ms since 1970.
-pub(crate) fn wall_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
 }

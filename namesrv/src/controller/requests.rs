@@ -5,8 +5,8 @@
 
 use super::admission::{HOLDS_NUMBER_MS, check_cluster, check_number};
 use super::node::{Controller, Fault};
+use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
-use crate::shared::wall_ms;
 use crate::wire::{check_address, check_label};
 use ringmq_rules::candidates::{Candidates, Policy};
 use ringmq_rules::decide::REPLICAS_MAX;

@@ -8,8 +8,8 @@
 //!   the controller is asked. A slave leaves at the controller first;
 //! - one change of the in-sync set is under way at a time. It is repeated until the controller has
 //!   decided, because an earlier copy may still be carried out;
-//! - a process that has not had the whole log since it started says so in its promise: its disk may be
-//!   an old copy.
+//! - a process that has not had the whole log since it started says so when it promises, because its
+//!   disk may be an old copy.
 
 mod entry;
 #[cfg(test)]
