@@ -234,8 +234,8 @@ fn read_path(text: &str) -> Result<PathBuf, String> {
 
 fn read_switch(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
-        "on" => Ok(true),
-        "off" => Ok(false),
+        "on" | "true" => Ok(true),
+        "off" | "false" => Ok(false),
         _ => Err(format!("{text:?} is neither \"on\" nor \"off\"")),
     }
 }

@@ -174,6 +174,13 @@ impl<'a> Candidates<'a> {
         self.promised().next()?;
         let awaited = self.awaited();
         let listed = awaited.iter().map(Number::to_string).collect::<Vec<_>>().join(" and ");
+        if self.best().is_some() && !self.is_certain() && self.has_majority() {
+            return Some(format!(
+                "waiting for replica {listed}, for {} s (`return_wait`): a master is elected \
+                 without it after that",
+                self.policy.return_wait_ms / 1000
+            ));
+        }
         if self.best().is_some() {
             return (!self.is_certain() && !self.election.accept_loss).then(|| {
                 format!(

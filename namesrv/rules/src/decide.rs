@@ -337,8 +337,8 @@ impl BrokerSet {
             let which =
                 to.map_or("no other replica is".to_owned(), |to| format!("replica {to} is not"));
             let text = format!(
-                "{which} in sync: acknowledged messages may be lost; add --accept-loss to proceed \
-                 anyway"
+                "{which} in sync: wait until a replica has caught up, or add --accept-loss, which \
+                 may lose acknowledged messages"
             );
             return Err(Refused::Impossible(text));
         }

@@ -110,17 +110,25 @@ impl<M: Memory> Follower<M> {
         let is_empty = self.segments.is_empty();
         if !is_empty && (answer.anew() || from < end) {
             let shared = if answer.anew() { answer.end() } else { from };
+            let lacks = format!(
+                "it has the log up to {shared} only, but messages were acknowledged up to {watermark}"
+            );
             if shared < watermark && !self.promises.may_lose {
+                let (set, replica) = (&self.config.broker, self.config.replication.replica);
                 return Err(format!(
-                    "it has the log up to {shared} only, but messages were acknowledged up to \
-                     {watermark}. This replica may have their last copy, and keeps it: make it the \
-                     master with `ringmq cluster failover --to {} --accept-loss`, or with `ringmq \
-                     cluster promote` if there is no controller. That discards what the current \
-                     master has stored since",
-                    self.config.replication.replica
+                    "{lacks}. This replica may have their last copy, and keeps it unless the \
+                     controller says that an operator accepted their loss. To serve them, and \
+                     discard what the current master has stored since, run `ringmq cluster \
+                     failover {set} --to {replica} --accept-loss`, or `ringmq cluster promote` if \
+                     there is no controller"
                 ));
             }
             self.truncate(if answer.anew() { Task::Anew(from) } else { Task::Cut(from) }, out);
+            if shared < watermark {
+                return Err(format!(
+                    "{lacks}. An operator accepted their loss: they are discarded"
+                ));
+            }
             return Ok(());
         }
         if from != end && !is_empty {
