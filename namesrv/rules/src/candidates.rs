@@ -137,11 +137,23 @@ impl<'a> Candidates<'a> {
         skew_ms > self.policy.clock_skew_ms_max && has_others && !is_asked_for
     }
 
+    /// Whether a replica that is held back may have acknowledged messages that this one lacks.
+    fn stands_in(&self, number: Number, promise: &Promise) -> bool {
+        let log = |of: &Promise| (of.log_epoch, of.length);
+        let is_better =
+            |(other, its): (Number, &Promise)| self.is_held_back(other) && log(its) > log(promise);
+        // In a recovery, a log of middle length may be of a replica that was not in sync.
+        let is_doubtful = self.election.is_recovery || self.is_shortest(number, promise);
+        is_doubtful && !self.has_confirmed() && self.counted().any(is_better)
+    }
+
     /// The replica that should win if the election ended at this moment.
     pub(crate) fn best(&self) -> Option<Number> {
         let Election { wanted, accept_loss, .. } = *self.election;
         let (barred, has_confirmed) = (self.set.barred(), self.has_confirmed());
-        let can_lead = |(n, _): &(Number, &Promise)| barred != Some(*n) && !self.is_held_back(*n);
+        let can_lead = |&(n, promise): &(Number, &Promise)| {
+            barred != Some(n) && !self.is_held_back(n) && !self.stands_in(n, promise)
+        };
         let named = self.promised().find(|(number, _)| accept_loss && wanted == Some(*number));
         let rank = |(number, promise): &(Number, &Promise)| {
             let last = self.presence.last(self.name, *number, self.now_ms);

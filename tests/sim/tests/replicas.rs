@@ -14,6 +14,8 @@ const FAULTS: &[(u64, &str)] = &[
     (7704, "a copy that ended with a hole left out what came after it in the same segment"),
     (7652, "a master lost its power, and forgot an epoch that its slave had copied"),
     (255, "a slave that had lost its last segments forgot the epochs of the one before"),
+    (633, "an older log was elected because the newest had a wrong clock"),
+    (1031, "the judge missed that an async_master lost messages with its own disk"),
     (479, "a broker was elected that lacked what the master before had acknowledged"),
 ];
 /// A planted bug must be found within so many seeds.

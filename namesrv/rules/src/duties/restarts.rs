@@ -198,6 +198,21 @@ fn a_clock_that_is_far_ahead_wins_only_if_an_operator_names_it() {
 }
 
 #[test]
+fn a_shorter_log_does_not_win_because_the_longest_has_a_wrong_clock() {
+    let mut world = World::new();
+    let removal = world.removal(2, 0).unwrap();
+    world.give(removal);
+    world.beats[0].clock_ahead_ms = Some(3_600_000);
+    world.call();
+    world.offers(0, true, &[(50, 20)]);
+    world.offers(1, true, &[(30, 20)]);
+    assert_eq!(world.elects(&[0, 1]), None);
+    assert!(world.obstacle().starts_with("the clock of replica 0"));
+    world.beats[0].clock_ahead_ms = Some(0);
+    assert_eq!(world.elects(&[0, 1]), Some(0));
+}
+
+#[test]
 fn a_master_that_stepped_down_goes_on_if_nobody_can_take_over() {
     let mut world = World::new();
     world.fail_over(None, false);
