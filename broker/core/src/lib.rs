@@ -54,7 +54,6 @@ mod scrub;
 pub mod seam;
 pub mod settings;
 mod shard;
-mod snapshot;
 mod state;
 mod table;
 mod timers;

@@ -15,7 +15,7 @@
 //!
 //! Brokers, name servers and clients use the same code, so they cannot disagree.
 //!
-//! A user is stored and spread like a topic (`topics/accounts.rs` in the core), and the newest
+//! A user is stored and spread like a topic (`state/accounts.rs` in the core), and the newest
 //! change wins. The executor of a connection checks the password (`executor/access.rs` in the
 //! broker). The shard that serves a request authorizes it before any subject sees it
 //! (`users/caller.rs`), because it knows the names behind the ids, and it caches the decision until

@@ -8,7 +8,7 @@ use crate::groups::members::{MemberState, Subscription};
 use crate::peer::{Member, member_id, member_of};
 use crate::request::{Handled, ReplyTo, push_answer, read};
 use crate::seam::{ConnectionId, Memory, Outbox};
-use crate::topics::registry::Registry;
+use crate::state::registry::Registry;
 use crate::transactions::Transacting;
 use ringmq_schema::client::{self as wire, ListClients, ListClientsAnswer, ListClientsAnswerArgs};
 use ringmq_schema::consume::MemberId;

@@ -31,7 +31,7 @@ use crate::queue::Waiter;
 use crate::reads::Reads;
 use crate::seam::{Memory, Now};
 use crate::state::State;
-use crate::upkeep::sealing::Sealing;
+use crate::state::sealing::Sealing;
 use ringmq_access::Caller;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;

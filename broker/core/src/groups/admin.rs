@@ -6,8 +6,8 @@ use crate::groups::heartbeat::Groups;
 use crate::peer::{Change, GroupSettings, Origin, PeerMessage, TopicSettings, member_id};
 use crate::request::{Handled, Refuse, ReplyTo, push_answer, read, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::registry::Group;
 use crate::topics::changes::Changes;
-use crate::topics::registry::Group;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
     self, AlterGroup, CreateGroup, DeleteGroup, DescribeGroup, DescribeGroupAnswer,

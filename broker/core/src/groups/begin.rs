@@ -1,4 +1,4 @@
-//! How groups begin in topics ([`crate::groups::beginnings`] has the results).
+//! How groups begin in topics ([`crate::state::beginnings`] has the results).
 //!
 //! The group's shard asks every shard whether the group has committed offsets in the topics; if so,
 //! it has begun there before. For the other topics every shard records where its queues end. When
@@ -12,12 +12,12 @@
 
 use crate::context::Context;
 use crate::context::waiting::{Debt, Then};
-use crate::groups::beginnings::name_of;
 use crate::groups::heartbeat::{Groups, check_subscriptions};
 use crate::lookup::{Lookups, Time};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::beginnings::name_of;
 use crate::state::records as state;
 use crate::state::records::Began;
 use ringmq_schema::consume::{BeginGroup, BeginGroupAnswer, BeginGroupAnswerArgs};

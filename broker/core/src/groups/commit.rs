@@ -5,9 +5,9 @@ use crate::context::Context;
 use crate::context::waiting::Then;
 use crate::lookup::{Lookups, Time};
 use crate::peer::{Ownership, QueueId, member_id, member_of};
-use crate::pop::flights::Flights;
 use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
+use crate::state::flights::Flights;
 use crate::state::records as state;
 use crate::state::records::Committed;
 use ringmq_schema::consume::{

@@ -10,12 +10,12 @@
 //! indexes, by expression from the records, in steps with pauses between them.
 
 use crate::context::Context;
-use crate::groups::offsets::Progress;
 use crate::peer::{QueueId, member_id};
-use crate::pop::flights::Flights;
 use crate::queue::Place;
 use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
+use crate::state::flights::Flights;
+use crate::state::offsets::Progress;
 use crate::timers::Timers;
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagAnswerArgs, QueueLag};
 use ringmq_schema::error::Status;

@@ -1,15 +1,13 @@
 //! Topics that keep the newest message of each key for ever.
 //!
-//! The key of a message is its first one. `table` knows the newest message of each, and
+//! The key of a message is its first one. `state/latest.rs` knows the newest message of each, and
 //! `upkeep/compaction.rs` appends it again before its segment goes.
 
-pub(crate) mod table;
-
 use crate::context::Context;
-use crate::latest::table::{Key, Newest, key_of};
 use crate::peer::{QueueId, TopicSettings};
 use crate::request::{Handled, Refuse, refuse};
 use crate::seam::Memory;
+use crate::state::latest::{Key, Newest, key_of};
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 

@@ -7,7 +7,7 @@
 
 use crate::hole::{Hole, Holes};
 use crate::offline::walk::{Damage, Event};
-use crate::snapshot::{self, Item};
+use crate::state::snapshot::{self, Item};
 use ringmq_schema::record::{Kind, RecordRef};
 use std::collections::BTreeMap;
 

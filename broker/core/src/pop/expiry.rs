@@ -10,14 +10,14 @@ use crate::context::Context;
 use crate::peer::QueueId;
 use crate::pop::collect::{DEAD_A_STEP, Record, Taking, find_record, note_pop};
 use crate::pop::dead::bury;
-use crate::pop::flights::Flight;
 use crate::pop::missed::Missed;
-use crate::pop::ops::{Op, OpWriter};
 use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::pop::receipts::wake_if_held_back;
 use crate::pop::{FIRST, ROUNDS_MAX, check_pop};
 use crate::request::ReplyTo;
 use crate::seam::{Block, Memory, Outbox};
+use crate::state::flights::Flight;
+use crate::state::ops::{Op, OpWriter};
 use ringmq_schema::record::Kind;
 
 /// Pause after a message could not become a dead letter, µs.

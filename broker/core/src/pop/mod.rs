@@ -18,12 +18,9 @@ mod ahead;
 mod collect;
 mod dead;
 mod expiry;
-pub(crate) mod flights;
 mod fresh;
 mod missed;
-pub(crate) mod ops;
 pub(crate) mod parked;
-mod passed;
 pub(crate) mod receipts;
 
 use crate::context::Context;
@@ -35,13 +32,13 @@ use crate::peer::QueueId;
 use crate::pop::ahead::bytes_of_answer;
 use crate::pop::collect::{Collected, Need};
 use crate::pop::missed::Missed;
-use crate::pop::ops::{Op, OpWriter};
 use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::queue::Waiter;
 use crate::reads::pages::read_pages;
 use crate::reads::records::{Found, find_record};
 use crate::request::{Handled, Refuse, ReplyTo, check_count, read, refuse};
 use crate::seam::{Action, Block, Memory, Outbox, Slice};
+use crate::state::ops::{Op, OpWriter};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{
     FETCH_BYTES_MAX, INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, LONG_POLL_MS_MAX, POP_RECORDS_MAX,

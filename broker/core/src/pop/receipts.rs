@@ -7,11 +7,11 @@
 
 use crate::context::Context;
 use crate::peer::QueueId;
-use crate::pop::flights::{Flight, Flights};
-use crate::pop::ops::{Op, OpWriter};
 use crate::pop::parked::Poppers;
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Block, Memory, Outbox};
+use crate::state::flights::{Flight, Flights};
+use crate::state::ops::{Op, OpWriter};
 use crate::state::records::Committed;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};

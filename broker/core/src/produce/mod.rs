@@ -1,7 +1,6 @@
 //! Requests to produce: checks a batch and appends it to its queue.
 
 mod repeats;
-pub(crate) mod sequences;
 mod types;
 
 use crate::config::FlushMode;

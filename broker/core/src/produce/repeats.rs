@@ -3,9 +3,9 @@
 use crate::context::Context;
 use crate::context::waiting::Produced;
 use crate::peer::QueueId;
-use crate::produce::sequences::{Batch, Known};
 use crate::request::{Refuse, ReplyTo, refuse};
 use crate::seam::Memory;
+use crate::state::sequences::{Batch, Known};
 use ringmq_schema::error::Status;
 use ringmq_schema::record::{self, RecordHeader};
 use ringmq_schema::zerocopy::FromBytes;

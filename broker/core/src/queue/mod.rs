@@ -17,7 +17,7 @@ pub(crate) use table::Queues;
 
 use crate::index::{Entry, QueueRows, SegmentRows, StretchRow};
 use crate::peer::QueueId;
-use crate::snapshot::QueueState;
+use crate::state::snapshot::QueueState;
 use std::collections::VecDeque;
 use std::sync::Arc;
 

@@ -33,6 +33,7 @@ use crate::seam::{
 use crate::shard::Shard;
 use crate::state::records::Committed;
 use crate::state::replay::Tables;
+use crate::state::sealing::Sealing;
 use crate::state::{State, records as state};
 use crate::timers::Timers;
 use crate::topics::changes::{Changes, HomeState};
@@ -40,7 +41,6 @@ use crate::transactions::Transacting;
 use crate::upkeep::Upkeep;
 use crate::upkeep::early_roll::relief_bytes;
 use crate::upkeep::retention::Retention;
-use crate::upkeep::sealing::Sealing;
 use crate::upkeep::snapshots::Snapshots;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;

@@ -7,10 +7,10 @@
 use crate::peer::{
     Change, GroupSettings, Origin, Ownership, QueueId, RegistryChange, RetryPauses, TopicSettings,
 };
-use crate::produce::sequences::{Batch, Sent};
 use crate::settings::SharedSettings;
-use crate::timers::key::Key;
-use crate::transactions::table::{End, Half, Outcome};
+use crate::state::sequences::{Batch, Sent};
+use crate::state::timer_key::Key;
+use crate::state::transactions::{End, Half, Outcome};
 use ringmq_access::User;
 use ringmq_schema::layout::Layout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;

@@ -17,12 +17,12 @@ use crate::peer::QueueId;
 use crate::queue::Stretch;
 use crate::run;
 use crate::seam::{DamagedRange, LogFiles, Now};
-use crate::snapshot::{self, Item};
+use crate::state::contents::Span;
+use crate::state::registry::Registry;
+use crate::state::sealing::Sealing;
+use crate::state::snapshot::{self, Item};
+use crate::state::timer_key::Key;
 use crate::state::{State, Surroundings};
-use crate::timers::key::Key;
-use crate::topics::registry::Registry;
-use crate::upkeep::contents::Span;
-use crate::upkeep::sealing::Sealing;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::record::{
     FLAG_DELAYED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordHeader, RecordRef,

@@ -7,8 +7,8 @@
 
 use crate::log::Segment;
 use crate::seam::BLOCK_BYTES;
-use crate::timers::key::Key;
-use crate::timers::marks::Marks;
+use crate::state::timer_key::Key;
+use crate::state::timer_marks::Marks;
 use crate::timers::sources::Pulled;
 use ringmq_schema::record::{self, HEADER_BYTES, Kind, RecordHeader};
 use ringmq_schema::zerocopy::FromBytes;

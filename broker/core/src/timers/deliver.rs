@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::context::append::enter;
 use crate::peer::QueueId;
 use crate::seam::{Memory, Now, Outbox};
-use crate::timers::key::Key;
+use crate::state::timer_key::Key;
 use crate::timers::read::{Taken, Whose, take_bytes};
 use crate::timers::sources::{Head, Pulled};
 use crate::timers::{AHEAD_MS, STAGED_BYTES, STAGED_MAX, Timers};

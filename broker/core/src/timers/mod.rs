@@ -14,11 +14,8 @@
 //! [`Kind::Timer`]: ringmq_schema::record::Kind::Timer
 
 mod batch;
-pub(crate) mod delayed;
 mod deliver;
 mod jobs;
-pub(crate) mod key;
-pub(crate) mod marks;
 mod moving;
 mod read;
 mod recall;
@@ -30,11 +27,11 @@ use crate::context::Context;
 use crate::index::{PLACE_BYTES, Pages, TimerRow};
 use crate::log::Segment;
 use crate::seam::{Memory, Now, Outbox};
+use crate::state::timer_key::Key;
+use crate::state::timer_marks::Marks;
 use crate::table::Map;
 use crate::timers::batch::Batch;
 use crate::timers::jobs::Job;
-use crate::timers::key::Key;
-use crate::timers::marks::Marks;
 use crate::timers::moving::{Moving, Tried};
 use crate::timers::read::Reading;
 use crate::timers::sources::{Head, Sources};

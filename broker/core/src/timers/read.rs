@@ -4,9 +4,9 @@ use crate::context::Context;
 use crate::index::PAGE_BYTES;
 use crate::reads::{Owner, ReadId};
 use crate::seam::{Action, Block, DiskError, Memory, Now, Outbox, Slice};
+use crate::state::timer_key::Key;
 use crate::timers::Timers;
 use crate::timers::batch::{Batch, State, is_timer};
-use crate::timers::key::Key;
 use crate::timers::sources::Sources;
 use std::rc::Rc;
 

@@ -9,7 +9,7 @@
 use crate::index::{
     FoundTime, PLACE_BYTES, Pages, Section, TimerRow, TimerSearch, check_page, row,
 };
-use crate::timers::key::Key;
+use crate::state::timer_key::Key;
 
 /// The next page is read when this many rows of the current one are left.
 const AHEAD_ROWS: u32 = 64;

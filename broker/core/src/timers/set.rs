@@ -4,9 +4,9 @@ use crate::context::Context;
 use crate::peer::QueueId;
 use crate::request::{Handled, Refuse, refuse};
 use crate::seam::{Memory, Now, Outbox};
+use crate::state::timer_key::Key;
 use crate::timers::Timers;
 use crate::timers::deliver::patch_timer;
-use crate::timers::key::Key;
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 

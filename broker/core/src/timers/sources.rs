@@ -7,7 +7,7 @@
 //! - of a segment with an index, one or two pages are in memory (promise: bounded).
 
 use crate::index::Pages;
-use crate::timers::key::Key;
+use crate::state::timer_key::Key;
 use crate::timers::run::{Next, Run};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,9 +6,9 @@ use crate::format::Format;
 use crate::peer::{Change, Origin, TopicSettings};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::registry::Topic;
 use crate::topics::changes::Changes;
 use crate::topics::fixed::keep_queues;
-use crate::topics::registry::Topic;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
     self, AlterTopic, CreateTopic, DeleteTopic, DescribeTopic, DrainBroker, ListTopics,

@@ -16,10 +16,10 @@ use crate::peer::{Change, Origin, PeerMessage, RegistryChange, TopicSettings, Wh
 use crate::request::{Handled, Refuse, ReplyTo, push_frame, refuse};
 use crate::route::{TopicChange, UserChange};
 use crate::seam::{Action, Memory, Outbox};
-use crate::snapshot::Slice;
 use crate::state::records as state;
+use crate::state::registry::Registry;
+use crate::state::snapshot::Slice;
 use crate::topics::closing::Emptied;
-use crate::topics::registry::Registry;
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::record::Kind;

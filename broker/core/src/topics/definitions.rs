@@ -17,9 +17,9 @@ use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
+use crate::state::registry::{Group, Topic};
 use crate::topics::admin::{read_topic, write_topic};
 use crate::topics::changes::Changes;
-use crate::topics::registry::{Group, Topic};
 use ringmq_access::User;
 use ringmq_access::user::check_name;
 use ringmq_schema::admin::{

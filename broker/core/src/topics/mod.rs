@@ -4,12 +4,9 @@
 //! next version. Every other shard writes it into its own log before using it. The change is
 //! acknowledged when all shards have it. A shard that missed one gets it again at the next start.
 
-pub(crate) mod accounts;
 pub(crate) mod admin;
 pub(crate) mod changes;
 mod closing;
 pub(crate) mod definitions;
-mod deleted;
 mod fixed;
-pub(crate) mod registry;
 pub(crate) mod stored;

@@ -6,7 +6,7 @@
 use crate::context::Context;
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
-use crate::topics::registry::Topic;
+use crate::state::registry::Topic;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
     ListStored, ListStoredAnswer, ListStoredAnswerArgs, MessageType, StoredTopic, StoredTopicArgs,

@@ -3,8 +3,8 @@
 use crate::context::Context;
 use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::transactions::Half;
 use crate::transactions::Transacting;
-use crate::transactions::table::Half;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::produce::{ProduceAnswer, ProduceAnswerArgs, SendStatus};

@@ -10,7 +10,7 @@ use crate::peer::{PeerMessage, QueueId};
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, Memory, Now, Outbox};
 use crate::state::records;
-use crate::topics::registry::Topic;
+use crate::state::registry::Topic;
 use crate::transactions::{Transacting, Why, shown};
 use ringmq_schema::build::Origin;
 use ringmq_schema::error::Status;

@@ -7,7 +7,7 @@ use crate::peer::QueueId;
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::records;
-use crate::transactions::table::{End, Half, Outcome};
+use crate::state::transactions::{End, Half, Outcome};
 use crate::transactions::{Transacting, Why};
 use ringmq_schema::error::Status;
 use ringmq_schema::record::{Kind, NO_OFFSET};

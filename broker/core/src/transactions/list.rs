@@ -3,8 +3,8 @@
 use crate::context::Context;
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::transactions::Half;
 use crate::transactions::end::place_of;
-use crate::transactions::table::Half;
 use crate::transactions::{Transacting, Why, shown};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};

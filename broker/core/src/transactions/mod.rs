@@ -16,7 +16,6 @@ pub(crate) mod begin;
 mod checks;
 mod end;
 mod list;
-pub(crate) mod table;
 
 use crate::context::Context;
 use crate::log::Segment;

@@ -15,11 +15,11 @@
 
 use crate::context::Context;
 use crate::context::append::enter;
-use crate::latest::table::Newest;
 use crate::log::room::Need;
 use crate::peer::QueueId;
 use crate::reads::{Owner, ReadId};
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
+use crate::state::latest::Newest;
 use ringmq_schema::record::{
     self, FLAG_DELAYED, FLAG_KEPT, FLAG_TRANSACTION, Kind, RecordHeader, RecordRef,
 };

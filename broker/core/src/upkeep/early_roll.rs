@@ -11,9 +11,9 @@
 use crate::context::Context;
 use crate::log::Segment;
 use crate::seam::{Memory, Outbox};
+use crate::state::contents::Span;
 use crate::timers::Timers;
 use crate::upkeep::Upkeep;
-use crate::upkeep::contents::Span;
 use crate::upkeep::retention::Retention;
 use crate::upkeep::retention::is_free;
 use crate::upkeep::snapshots::Snapshots;

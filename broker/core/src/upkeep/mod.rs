@@ -2,7 +2,7 @@
 //!
 //! | part | what it does |
 //! |---|---|
-//! | `sealing`, `seal` | writes the index of a segment that is full |
+//! | `seal` | writes the index of a segment that is full, from the rows in `state/sealing.rs` |
 //! | `retention` | hides expired messages, and deletes segments that nobody needs |
 //! | `compaction` | appends the newest messages of keys again before they expire |
 //! | `early_roll` | begins snapshots and segments early, so that expired segments can be deleted |
@@ -26,14 +26,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 pub(crate) mod compaction;
-pub(crate) mod contents;
 mod copied;
 pub(crate) mod early_roll;
 pub(crate) mod punching;
 pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod seal;
-pub(crate) mod sealing;
 pub(crate) mod snapshots;
 
 /// See the module.

@@ -1,12 +1,12 @@
-//! The steps of [sealing](crate::upkeep::sealing).
+//! The steps of [sealing](crate::state::sealing).
 
 use crate::context::Context;
 use crate::index::{Coverage, Indexed, TopicRows};
 use crate::log::{SealedRows, Segment};
 use crate::seam::{Action, DiskError, Memory, Outbox};
+use crate::state::sealing::Step;
 use crate::timers::Timers;
 use crate::upkeep::Upkeep;
-use crate::upkeep::sealing::Step;
 use std::sync::Arc;
 
 /// Queues handled in one step.

@@ -9,11 +9,11 @@
 use crate::context::Context;
 use crate::context::waiting::Then;
 use crate::peer::{Change, QueueId};
-use crate::pop::ops::{Op, OpWriter};
 use crate::seam::{Memory, Outbox};
-use crate::snapshot::{QueueState, Slice};
+use crate::state::ops::{Op, OpWriter};
 use crate::state::records::Began;
-use crate::timers::key::Key;
+use crate::state::snapshot::{QueueState, Slice};
+use crate::state::timer_key::Key;
 use crate::topics::changes::Changes;
 use crate::upkeep::early_roll::relief_bytes;
 use ringmq_schema::record::Kind;

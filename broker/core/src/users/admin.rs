@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::peer::{Change, Origin};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
-use crate::topics::accounts::{ACCOUNTS_MAX, Accounts};
+use crate::state::accounts::{ACCOUNTS_MAX, Accounts};
 use crate::topics::changes::Changes;
 use ringmq_access::user::read_access_key;
 use ringmq_access::{BadUser, User};

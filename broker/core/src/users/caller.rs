@@ -7,7 +7,7 @@
 use crate::context::Context;
 use crate::request::{Handled, refuse};
 use crate::seam::Memory;
-use crate::topics::accounts::Account;
+use crate::state::accounts::Account;
 use ringmq_access::{Action, Caller, Names, Resource, gate};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;

@@ -29,17 +29,17 @@
 //!
 //! [`Kind::Snapshot`]: ringmq_schema::record::Kind::Snapshot
 
-use crate::groups::offsets::Progress;
 use crate::hole::Hole;
-use crate::latest::table::Newest;
 use crate::leaps::{Leap, Leaps};
 use crate::peer::{QueueId, RegistryChange};
-use crate::pop::ops::{self, Op, OpWriter};
-use crate::produce::sequences::Sent;
+use crate::state::latest::Newest;
+use crate::state::offsets::Progress;
+use crate::state::ops::{self, Op, OpWriter};
 use crate::state::records as state;
 use crate::state::records::{Began, Reader};
-use crate::timers::key::Key;
-use crate::transactions::table::{End, Half};
+use crate::state::sequences::Sent;
+use crate::state::timer_key::Key;
+use crate::state::transactions::{End, Half};
 
 const VERSION: u8 = 1;
 

@@ -1,13 +1,13 @@
 //! Compares the state with a naive model, by seed, and writes it to the log and back.
 
 use crate::peer::QueueId;
-use crate::pop::flights::Flight;
-use crate::pop::flights::Flights;
-use crate::pop::flights::Pops;
-use crate::pop::ops::Op;
-use crate::pop::ops::OpWriter;
-use crate::pop::ops::read;
 use crate::seam::Now;
+use crate::state::flights::Flight;
+use crate::state::flights::Flights;
+use crate::state::flights::Pops;
+use crate::state::ops::Op;
+use crate::state::ops::OpWriter;
+use crate::state::ops::read;
 use ringmq_schema::placement::mix;
 
 const QUEUE: QueueId = QueueId { topic: 3, queue: 1 };

@@ -29,7 +29,7 @@ impl Delayed {
     }
 
     /// How many belonged to topics that were deleted since the shard was opened.
-    pub(super) fn forgotten(&self) -> u64 {
+    pub(crate) fn forgotten(&self) -> u64 {
         self.forgotten
     }
 

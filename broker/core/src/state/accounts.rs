@@ -57,7 +57,7 @@ impl Accounts {
     }
 
     /// Takes over a change, unless a newer one is known.
-    pub(super) fn put(&mut self, change: &RegistryChange, name: &str, user: &Option<Arc<User>>) {
+    pub(crate) fn put(&mut self, change: &RegistryChange, name: &str, user: &Option<Arc<User>>) {
         if self.all.get(name).is_some_and(|account| account.version > change.version) {
             return;
         }
@@ -78,13 +78,13 @@ impl Accounts {
     }
 
     /// Names and versions of all changes after a version.
-    pub(super) fn news(&self, version: u64) -> impl Iterator<Item = (u64, &str)> {
+    pub(crate) fn news(&self, version: u64) -> impl Iterator<Item = (u64, &str)> {
         let all = self.all.iter().map(|(name, account)| (account.version, name.as_str()));
         all.filter(move |(changed, _)| *changed > version)
     }
 
     /// What is known of a name, as a change.
-    pub(super) fn change(&self, name: &str) -> Option<RegistryChange> {
+    pub(crate) fn change(&self, name: &str) -> Option<RegistryChange> {
         let Account { version, origin, user, .. } = self.all.get(name)?;
         let (version, origin, user) = (*version, *origin, user.clone());
         Some(RegistryChange {

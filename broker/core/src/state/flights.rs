@@ -2,7 +2,7 @@
 //!
 //! This is plain data that only [`Op`]s change. The shard applies them as it appends them to its
 //! log, and replay applies them again. An op sets a state, so applying it twice changes nothing
-//! (see `crate::snapshot`).
+//! (see `crate::state::snapshot`).
 //!
 //! Invariants:
 //! - a message below `next` is in flight, or done for ever;
@@ -13,10 +13,10 @@
 //!   no message is redelivered early, and none stays away for too long.
 
 use crate::peer::QueueId;
-use crate::pop::ops::Op;
-use crate::pop::passed::Passed;
 use crate::run;
 use crate::seam::Now;
+use crate::state::ops::Op;
+use crate::state::passed::Passed;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -24,32 +24,32 @@ use std::rc::Rc;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Flight {
     /// No other member gets it before this time, by [`Pops::now_ms`].
-    pub(super) until_ms: i64,
+    pub(crate) until_ms: i64,
     /// Nonce of the last hand-out; 0: no receipt counts, because it was never handed out or was given
     /// back.
-    pub(super) nonce: u64,
+    pub(crate) nonce: u64,
     /// Hash of its message group; 0: it has no order.
-    pub(super) lane: u64,
+    pub(crate) lane: u64,
     /// Number of times that it was handed out.
-    pub(super) attempt: u16,
+    pub(crate) attempt: u16,
 }
 
 impl Flight {
     /// One of a FIFO topic that waits for another of its message group.
-    pub(super) fn held_back(lane: u64) -> Flight {
+    pub(crate) fn held_back(lane: u64) -> Flight {
         Flight { until_ms: i64::MIN, nonce: 0, lane, attempt: 0 }
     }
 
     /// The message as it was before its last hand-out. It is available at once, before all whose
     /// time is over, and messages that are given back keep their order among each other. No receipt
     /// counts any more: with one, the same hand-out could be taken back twice.
-    pub(super) fn given_back(self) -> Flight {
+    pub(crate) fn given_back(self) -> Flight {
         let attempt = self.attempt.saturating_sub(1);
         Flight { attempt, ..Flight::held_back(self.lane) }
     }
 
     /// Whether it is available to all, because a filter left it or because it was given back.
-    pub(super) fn is_left(&self) -> bool {
+    pub(crate) fn is_left(&self) -> bool {
         self.until_ms == i64::MIN && self.lane == 0
     }
 }
@@ -90,7 +90,7 @@ impl Flights {
     }
 
     /// Position in the log up to which new messages were handed out; 0 if it is not known.
-    pub(super) fn reached(&self) -> u64 {
+    pub(crate) fn reached(&self) -> u64 {
         self.reached
     }
 
@@ -105,7 +105,7 @@ impl Flights {
     }
 
     /// Number of messages that are left for other filters.
-    pub(super) fn left(&self) -> usize {
+    pub(crate) fn left(&self) -> usize {
         self.left
     }
 
@@ -122,7 +122,7 @@ impl Flights {
     }
 
     /// When the next message can be handed out.
-    pub(super) fn earliest_ms(&self) -> Option<i64> {
+    pub(crate) fn earliest_ms(&self) -> Option<i64> {
         self.due.first().map(|(until_ms, _)| *until_ms)
     }
 
@@ -133,7 +133,7 @@ impl Flights {
     }
 
     /// The same, but at most `most`, and only those that this filter has not left yet.
-    pub(super) fn to_examine(
+    pub(crate) fn to_examine(
         &self,
         filter: &Rc<str>,
         now_ms: i64,
@@ -144,12 +144,12 @@ impl Flights {
     }
 
     /// When there is a message that this filter has not left yet.
-    pub(super) fn earliest_for(&self, filter: &Rc<str>) -> Option<i64> {
+    pub(crate) fn earliest_for(&self, filter: &Rc<str>) -> Option<i64> {
         self.passed.earliest_ms(filter, &self.due)
     }
 
     /// The same, but only those whose attempts are used up.
-    pub(super) fn spent(&self, now_ms: i64) -> impl Iterator<Item = (u64, Flight)> + '_ {
+    pub(crate) fn spent(&self, now_ms: i64) -> impl Iterator<Item = (u64, Flight)> + '_ {
         let spent = self.spent.range(..=(now_ms, u64::MAX));
         spent.filter_map(|(_, offset)| Some((*offset, *self.flights.get(offset)?)))
     }
@@ -170,23 +170,23 @@ impl Flights {
     }
 
     /// Whether a message of this lane is in flight.
-    pub(super) fn is_taken(&self, lane: u64) -> bool {
+    pub(crate) fn is_taken(&self, lane: u64) -> bool {
         lane != 0 && self.lanes.contains_key(&lane)
     }
 
     /// Whether a message of this lane is in flight that comes before `offset`.
-    pub(super) fn is_taken_before(&self, lane: u64, offset: u64) -> bool {
+    pub(crate) fn is_taken_before(&self, lane: u64, offset: u64) -> bool {
         let first = self.lanes.get(&lane).and_then(|lane| lane.first());
         first.is_some_and(|first| *first < offset)
     }
 
     /// Whether a message waits for another of its lane.
-    pub(super) fn holds_back(&self) -> bool {
+    pub(crate) fn holds_back(&self) -> bool {
         self.due.len() < self.flights.len()
     }
 
     /// The message that a receipt names, if the receipt still counts.
-    pub(super) fn of_receipt(&self, offset: u64, nonce: u64) -> Option<Flight> {
+    pub(crate) fn of_receipt(&self, offset: u64, nonce: u64) -> Option<Flight> {
         self.flights.get(&offset).filter(|flight| nonce != 0 && flight.nonce == nonce).copied()
     }
 
@@ -305,7 +305,7 @@ impl Pops {
     }
 
     /// Returns the nonce of a new hand-out.
-    pub(super) fn new_nonce(&mut self) -> u64 {
+    pub(crate) fn new_nonce(&mut self) -> u64 {
         self.nonce += 1;
         self.nonce
     }
@@ -316,7 +316,7 @@ impl Pops {
     }
 
     /// A filter does not want an available message, and leaves it to others.
-    pub(super) fn leaves(&mut self, group: u32, queue: QueueId, offset: u64, filter: &Rc<str>) {
+    pub(crate) fn leaves(&mut self, group: u32, queue: QueueId, offset: u64, filter: &Rc<str>) {
         let Some(flights) = self.queues.get_mut(&(group, queue)) else { return };
         if let Some(flight) = flights.flights.get(&offset) {
             flights.passed.leaves(filter, (flight.until_ms, offset), &flights.due);
@@ -359,12 +359,12 @@ impl Pops {
     }
 
     /// When the time ends of the next message whose attempts are used up, and its group and queue.
-    pub(super) fn next_spent(&self) -> Option<(i64, (u32, QueueId))> {
+    pub(crate) fn next_spent(&self) -> Option<(i64, (u32, QueueId))> {
         self.spent.first().copied()
     }
 
     /// Notes the position of the last new message that was handed out.
-    pub(super) fn has_reached(&mut self, group: u32, queue: QueueId, position: u64) {
+    pub(crate) fn has_reached(&mut self, group: u32, queue: QueueId, position: u64) {
         if let Some(flights) = self.queues.get_mut(&(group, queue)) {
             flights.reached = position;
         }

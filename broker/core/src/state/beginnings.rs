@@ -28,7 +28,7 @@ pub(crate) struct Beginnings {
 
 /// The hash by which a topic is known here. If two names share a hash, a group misses messages from
 /// before it began, never any from after.
-pub(super) fn name_of(topic: &str) -> u64 {
+pub(crate) fn name_of(topic: &str) -> u64 {
     mix(fnv1a(topic.as_bytes()))
 }
 
@@ -74,7 +74,7 @@ impl Beginnings {
 
     /// Forgets deleted topics if there are more than `most`, and more than twice as many as were
     /// left the last time. `topics` are the existing ones.
-    pub(super) fn forget_gone<'a>(&mut self, most: usize, topics: impl Iterator<Item = &'a str>) {
+    pub(crate) fn forget_gone<'a>(&mut self, most: usize, topics: impl Iterator<Item = &'a str>) {
         if self.topics.len() <= most.max(self.topics_max) {
             return;
         }

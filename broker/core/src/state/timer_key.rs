@@ -1,7 +1,7 @@
 //! What a pending timer is known by.
 //!
 //! Timers of a shard are delivered strictly in the order of their keys. So one mark says which were
-//! delivered ([`Marks`](super::marks::Marks)), and a delivery writes nothing but the message.
+//! delivered ([`Marks`](super::timer_marks::Marks)), and a delivery writes nothing but the message.
 
 /// The order is that of delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

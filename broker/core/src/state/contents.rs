@@ -26,7 +26,7 @@ pub(crate) struct Span {
     /// Not before this. `None`: unknown, only the wall clock tells.
     pub(crate) begun_us: Option<u64>,
     /// Not after this.
-    pub(super) ended_us: u64,
+    pub(crate) ended_us: u64,
 }
 
 /// What topics still need in a segment.
@@ -99,7 +99,7 @@ impl SegmentTopics {
 
     /// A segment was repaired and has a new index, with messages that were lost before. `is_there`: whether
     /// consumers can read messages of a topic in this segment.
-    pub(super) fn refill(
+    pub(crate) fn refill(
         &mut self,
         segment: u32,
         topics: &[TopicRows],
@@ -137,12 +137,12 @@ impl SegmentTopics {
     }
 
     /// A segment was deleted.
-    pub(super) fn retire(&mut self, segment: u32) {
+    pub(crate) fn retire(&mut self, segment: u32) {
         self.owners.remove(&segment);
     }
 
     /// All records in sealed segments were stored before now.
-    pub(super) fn end_spans(&mut self, now: Now) {
+    pub(crate) fn end_spans(&mut self, now: Now) {
         for owned in self.owners.values_mut() {
             owned.span.ended_us = now.mono_us;
         }
@@ -194,7 +194,7 @@ impl SegmentTopics {
     }
 
     /// The oldest segment with messages of a topic, if the topic need not keep these.
-    pub(super) fn due(
+    pub(crate) fn due(
         &self,
         topic: u32,
         keep: Keep,
@@ -214,7 +214,7 @@ impl SegmentTopics {
     }
 
     /// Whether a segment is indexed and no topic owns anything in it.
-    pub(super) fn is_expired(&self, segment: u32) -> bool {
+    pub(crate) fn is_expired(&self, segment: u32) -> bool {
         self.owners(segment) == Some(0)
     }
 
@@ -224,7 +224,7 @@ impl SegmentTopics {
     }
 
     /// Bytes of the messages in a segment that topics own.
-    pub(super) fn live_bytes(&self, segment: u32) -> u64 {
+    pub(crate) fn live_bytes(&self, segment: u32) -> u64 {
         self.owners.get(&segment).map_or(0, |owned| owned.bytes)
     }
 

@@ -10,9 +10,9 @@
 
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings, WholeRegistry};
 use crate::settings::SharedSettings;
+use crate::state::accounts::Accounts;
+use crate::state::deleted::Marks;
 use crate::state::records as state;
-use crate::topics::accounts::Accounts;
-use crate::topics::deleted::Marks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -99,11 +99,11 @@ impl Registry {
     }
 
     /// Topics with this id and above, sorted by id.
-    pub(super) fn topics_from(&self, id: u32) -> impl Iterator<Item = &Topic> {
+    pub(crate) fn topics_from(&self, id: u32) -> impl Iterator<Item = &Topic> {
         self.topics.range(id..).map(|(_, topic)| topic)
     }
 
-    pub(super) fn topics_by_name(&self, prefix: &str) -> impl Iterator<Item = &Topic> {
+    pub(crate) fn topics_by_name(&self, prefix: &str) -> impl Iterator<Item = &Topic> {
         let prefix = prefix.to_owned();
         self.topic_ids
             .range(prefix.clone()..)
@@ -214,7 +214,7 @@ impl Registry {
     }
 
     /// Topics with queues that are being closed.
-    pub(super) fn closing(&self) -> impl Iterator<Item = &Topic> {
+    pub(crate) fn closing(&self) -> impl Iterator<Item = &Topic> {
         self.closing.iter().filter_map(|id| self.topics.get(id))
     }
 
@@ -231,7 +231,7 @@ impl Registry {
     }
 
     /// Forgets deletions with an older stamp.
-    pub(super) fn forget_marks(&mut self, stamp: u64) {
+    pub(crate) fn forget_marks(&mut self, stamp: u64) {
         self.marks.forget_until(stamp);
     }
 
@@ -315,7 +315,7 @@ impl Registry {
     }
 
     /// The topics and groups that this shard lacked are being written to the log.
-    pub(super) fn begin_restoring(&mut self) {
+    pub(crate) fn begin_restoring(&mut self) {
         assert!(!self.has_staged(), "home sends no changes to a shard that lacks some");
         self.is_restoring = true;
     }
@@ -333,7 +333,7 @@ impl Registry {
     }
 
     /// Version of the last change that was appended.
-    pub(super) fn staged_version(&self) -> u64 {
+    pub(crate) fn staged_version(&self) -> u64 {
         self.version + self.staged.len() as u64
     }
 

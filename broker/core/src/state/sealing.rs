@@ -56,7 +56,7 @@ impl Sealing {
     }
 
     /// Rows of the segment whose index could not be written.
-    pub(super) fn unwritten(&self, base: u64) -> Option<Arc<SegmentRows>> {
+    pub(crate) fn unwritten(&self, base: u64) -> Option<Arc<SegmentRows>> {
         match &self.step {
             Step::Retry { rows, .. } if rows.base == base => Some(Arc::clone(rows)),
             _ => None,
@@ -65,7 +65,7 @@ impl Sealing {
 
     /// Space on the disk is freed at this time: an index that could not be written is tried again
     /// then.
-    pub(super) fn retry_at(&mut self, at_us: u64) {
+    pub(crate) fn retry_at(&mut self, at_us: u64) {
         if let Step::Retry { due_us, .. } = &mut self.step {
             *due_us = at_us.min(*due_us);
         }
@@ -85,7 +85,7 @@ impl Sealing {
 
     /// Whether an expired segment may be deleted. An index that could not be written is given up
     /// for it.
-    pub(super) fn may_delete(&mut self, segment: u32) -> bool {
+    pub(crate) fn may_delete(&mut self, segment: u32) -> bool {
         match &self.step {
             Step::Retry { segment: of, .. } if *of == segment => {
                 self.step = Step::Idle;
@@ -99,7 +99,7 @@ impl Sealing {
     }
 
     /// Whether there is work that does not wait for the disk.
-    pub(super) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         matches!(self.step, Step::Gather { .. } | Step::Replace { .. })
     }
 

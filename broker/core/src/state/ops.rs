@@ -12,7 +12,7 @@
 //! ```
 
 use crate::peer::QueueId;
-use crate::pop::flights::Flight;
+use crate::state::flights::Flight;
 use crate::state::records::Reader;
 
 const VERSION: u8 = 1;

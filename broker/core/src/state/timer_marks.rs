@@ -9,7 +9,7 @@
 //! - all of this follows from the log alone. Functions set state instead of changing it, so replay
 //!   from the beginning of a snapshot gives the same result, whatever the snapshot said already.
 
-use crate::timers::key::Key;
+use crate::state::timer_key::Key;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// See the module.
@@ -56,13 +56,13 @@ impl Marks {
     }
 
     /// Whether one of these is due at this time.
-    pub(super) fn is_behind_at(&self, due_ms: i64) -> bool {
+    pub(crate) fn is_behind_at(&self, due_ms: i64) -> bool {
         let at = |position| Key { due_ms, position };
         self.behind.range(at(0)..=at(u64::MAX)).next().is_some()
     }
 
     /// How many of these there are.
-    pub(super) fn behind_len(&self) -> usize {
+    pub(crate) fn behind_len(&self) -> usize {
         self.behind.len()
     }
 
@@ -72,7 +72,7 @@ impl Marks {
     }
 
     /// How many of these there are.
-    pub(super) fn recalled_len(&self) -> usize {
+    pub(crate) fn recalled_len(&self) -> usize {
         self.recalled.len()
     }
 
@@ -82,7 +82,7 @@ impl Marks {
     }
 
     /// Whether a timer that was set in a segment is pending.
-    pub(super) fn is_pending(&self, base: u64, key: Key) -> bool {
+    pub(crate) fn is_pending(&self, base: u64, key: Key) -> bool {
         (key > self.over(base) || self.behind.contains_key(&key)) && !self.is_recalled(key)
     }
 

@@ -74,7 +74,7 @@ impl Offsets {
     }
 
     /// Whether the group has committed an offset in some queue of a topic.
-    pub(super) fn has_committed(&self, group: u32, topic: u32) -> bool {
+    pub(crate) fn has_committed(&self, group: u32, topic: u32) -> bool {
         let queue = |queue| QueueId { topic, queue };
         let mut of_topic = self.entries.range((group, queue(0))..=(group, queue(u32::MAX)));
         of_topic.any(|(_, progress)| progress.committed.is_some())

@@ -46,13 +46,13 @@ impl Marks {
     }
 
     /// The newest deleted life of this name.
-    pub(super) fn last_life(&self, is_group: bool, name: &str) -> Option<u64> {
+    pub(crate) fn last_life(&self, is_group: bool, name: &str) -> Option<u64> {
         let of_name = (is_group, name.to_owned(), 0)..=(is_group, name.to_owned(), u64::MAX);
         self.lives.range(of_name).next_back().map(|(_, _, life)| *life)
     }
 
     /// Forgets deletions with an older stamp than this.
-    pub(super) fn forget_until(&mut self, stamp: u64) {
+    pub(crate) fn forget_until(&mut self, stamp: u64) {
         let is_old = |mark: &Mark| mark.origin.changed < stamp;
         let old = self.by_version.iter().filter(|(_, mark)| is_old(mark));
         for version in old.map(|(version, _)| *version).collect::<Vec<_>>() {
