@@ -299,7 +299,7 @@ pub enum Input<'a, B> {
     /// For a master: the controller says which slaves it waits for.
     InSync(Arc<InSync>),
     /// The numbers of all replicas that the controller knows, at most
-    /// [`ROSTER_MAX`](crate::replicate::page::ROSTER_MAX).
+    /// [`ROSTER_MAX`](crate::log::replica_page::ROSTER_MAX).
     Roster(&'a [u32]),
     /// For a slave: take nothing from masters of lower epochs any more, and write that down.
     Promise {

@@ -11,6 +11,8 @@ mod answers;
 pub(crate) mod append;
 pub(crate) mod checks;
 pub(crate) mod indexes;
+pub(crate) mod pages;
+pub(crate) mod records;
 pub(crate) mod repairs;
 pub(crate) mod role;
 pub(crate) mod waiting;

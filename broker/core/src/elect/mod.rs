@@ -18,7 +18,7 @@ mod tests;
 pub use entry::{Entry, Known};
 
 use crate::config::{Counted, Elected, InSync};
-use crate::replicate::page::ROSTER_MAX;
+use crate::log::replica_page::ROSTER_MAX;
 use crate::replicate::view::View;
 
 /// Who this broker is.

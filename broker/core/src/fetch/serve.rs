@@ -1,14 +1,14 @@
 //! Serves a fetch: plan, read what the plan needs, answer.
 
 use crate::context::Context;
+use crate::context::pages::{join, read_pages};
+use crate::context::records::{Found, find_record};
 use crate::fetch::answer::{Gathered, Source, answer_fetch, gather};
 use crate::fetch::faults::find_faults;
 use crate::fetch::plan::Plan;
 use crate::fetch::waiting::{Fetches, Parked, Reading, may_wait};
 use crate::queue::Waiter;
 use crate::queue::locate::{PageName, merge_adjacent};
-use crate::reads::pages::{join, read_pages};
-use crate::reads::records::{Found, find_record};
 use crate::seam::{DiskError, Memory, Outbox};
 use std::collections::BTreeSet;
 use std::rc::Rc;

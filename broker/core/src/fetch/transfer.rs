@@ -1,6 +1,7 @@
 //! Sends runs of records from the log file to the socket, without reading them into the core.
 
 use crate::context::Context;
+use crate::context::pages::{prepare_pages, read_pages};
 use crate::fetch::answer::write_answer;
 use crate::fetch::log_order::{Run, aim_ahead, note_next, order_pages};
 use crate::fetch::plan::Plan;
@@ -9,7 +10,6 @@ use crate::index::Section;
 use crate::log::Segment;
 use crate::queue::Place;
 use crate::queue::locate::{Located, PAGES_MAX, RUN_MAX, entry_pages, locate_one, merge_adjacent};
-use crate::reads::pages::{prepare_pages, read_pages};
 use crate::seam::{Action, Memory, Outbox};
 use crate::state::State;
 use ringmq_schema::consume::FetchedQueue;

@@ -2,7 +2,7 @@
 //!
 //! A slave that is promoted opens the same files as a [`Shard`](crate::Shard), which replays them. So
 //! nothing but the log itself has to be the same. Until then readers are served from tables that
-//! follow the log (`crate::shard::readers`).
+//! follow the log (`readers`).
 //!
 //! | part | what it does |
 //! |---|---|
@@ -11,6 +11,7 @@
 //! | `news` | takes the format of the log and the settings of the replica set |
 //! | `take` | checks units and hands them to the device |
 //! | `pass` | hands units on to the tables, once all replicas have them |
+//! | `readers` | keeps those tables, and serves readers from them |
 //! | `serve` | answers requests |
 //! | `promise` | refuses masters that were replaced |
 //!
@@ -25,6 +26,7 @@ mod news;
 mod open;
 mod pass;
 mod promise;
+mod readers;
 mod serve;
 mod take;
 mod talk;
@@ -32,15 +34,15 @@ mod talk;
 use crate::config::{Figures, Host, ShardConfig};
 use crate::follow::pass::Passing;
 use crate::follow::promise::Promises;
+use crate::follow::readers::Readers;
 use crate::follow::take::Writes;
 use crate::follow::talk::CREDITS;
 use crate::hole::Hole;
 use crate::log::Segment;
-use crate::replicate::page::{PAGE_US, PageFile, Task};
+use crate::log::replica_page::{PAGE_US, PageFile, Task};
 use crate::replicate::ranges::Ranges;
 use crate::request::ReplyTo;
 use crate::seam::{Action, DiskError, Input, Memory, Now, Outbox};
-use crate::shard::readers::Readers;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;
 

@@ -3,16 +3,16 @@
 use crate::config::{Figures, ShardConfig};
 use crate::follow::pass::Passing;
 use crate::follow::promise::Promises;
+use crate::follow::readers::Readers;
 use crate::follow::take::Writes;
 use crate::follow::{Follower, Heard, Link};
 use crate::log::error::OpenError;
 use crate::log::recovery::{Copied, recover_copy};
+use crate::log::replica_page::PageFile;
 use crate::replicate::cut::finish_cut;
-use crate::replicate::page::PageFile;
 use crate::replicate::ranges::Ranges;
 use crate::seam::{LogFiles, Memory, Now};
 use crate::shard::open::check_config;
-use crate::shard::readers::Readers;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;
 

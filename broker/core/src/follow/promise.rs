@@ -3,7 +3,7 @@
 //! So a master that was replaced can acknowledge no message that needs this slave.
 
 use crate::follow::{Follower, Link};
-use crate::replicate::epochs::Epochs;
+use crate::log::epochs::Epochs;
 use crate::replicate::view::View;
 use crate::seam::{Action, Memory, Outbox};
 

@@ -2,8 +2,8 @@
 
 use crate::follow::{Follower, RETRY_US};
 use crate::format::NEWER;
+use crate::log::replica_page::Task;
 use crate::log::{Segment, check_unit, is_of};
-use crate::replicate::page::Task;
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
 use ringmq_schema::record::UnitHeader;
 use ringmq_schema::replicate::ReplicateFetchAnswer;

@@ -2,8 +2,8 @@
 
 use crate::follow::{Follower, Heard, Link};
 use crate::format::Format;
-use crate::replicate::epochs::Epochs;
-use crate::replicate::page::Task;
+use crate::log::epochs::Epochs;
+use crate::log::replica_page::Task;
 use crate::seam::{Action, Memory, Outbox};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;

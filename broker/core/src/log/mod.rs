@@ -13,10 +13,12 @@
 
 mod copied;
 mod ends;
+pub mod epochs;
 pub(crate) mod error;
 mod flush;
 pub(crate) mod gathered;
 pub(crate) mod recovery;
+pub mod replica_page;
 pub(crate) mod room;
 mod segments;
 pub(crate) mod tail;

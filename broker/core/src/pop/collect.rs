@@ -5,6 +5,8 @@
 //! are not reserved while they are read from disk: the first pop to continue gets them.
 
 use crate::context::Context;
+use crate::context::pages::prepare_pages;
+use crate::context::records::{came_to, kept_record, prepare_record};
 use crate::filter::{Filter, Sql};
 use crate::pop::Piece;
 use crate::pop::dead::bury;
@@ -14,8 +16,6 @@ use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::pop::receipts::wake_if_held_back;
 use crate::queue::locate::{Located, PageName, locate, position};
 use crate::reads::cut::{cut_from, is_intact};
-use crate::reads::pages::prepare_pages;
-use crate::reads::records::{came_to, kept_record, prepare_record};
 use crate::seam::{Block, Memory, Outbox, Slice};
 use crate::state::State;
 use crate::state::flights::{Flight, Flights};

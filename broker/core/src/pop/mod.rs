@@ -25,6 +25,8 @@ pub(crate) mod receipts;
 
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
+use crate::context::pages::read_pages;
+use crate::context::records::{Found, find_record};
 use crate::context::waiting::Then;
 use crate::fetch::answer::push_slice;
 use crate::filter::Filter;
@@ -34,8 +36,6 @@ use crate::pop::collect::{Collected, Need};
 use crate::pop::missed::Missed;
 use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::queue::Waiter;
-use crate::reads::pages::read_pages;
-use crate::reads::records::{Found, find_record};
 use crate::request::{Handled, Refuse, ReplyTo, check_count, read, refuse};
 use crate::seam::{Action, Block, Memory, Outbox, Slice};
 use crate::state::ops::{Op, OpWriter};

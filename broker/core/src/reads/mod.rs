@@ -1,12 +1,11 @@
-//! Reads of the disk: the owner of each, and those that fetches and pops share.
+//! Reads of the disk: the owner of each, and those that fetches and pops share. `context/pages.rs`
+//! and `context/records.rs` begin the shared ones.
 //!
 //! Invariants:
 //! - a page or a window is read once for all that wait for it;
 //! - only durable bytes are read.
 
 pub(crate) mod cut;
-pub(crate) mod pages;
-pub(crate) mod records;
 pub(crate) mod windows;
 
 use crate::queue::Waiter;
@@ -70,8 +69,8 @@ impl ReadId {
 #[derive(Debug)]
 pub(crate) struct Reads<B> {
     pub(crate) windows: Windows<B>,
-    pages: Map<u64, PagesRead>,
-    pages_under_way: BTreeMap<PageName, u64>,
+    pub(crate) pages: Map<u64, PagesRead>,
+    pub(crate) pages_under_way: BTreeMap<PageName, u64>,
     next: u64,
     /// Positions of records that consumers asked for and that are damaged, since the last look.
     damaged: Vec<u64>,
@@ -83,10 +82,10 @@ const DAMAGED_MAX: usize = 64;
 /// A read of an index.
 #[derive(Debug)]
 pub(crate) struct PagesRead {
-    pages: PageName,
-    waiters: Vec<Waiter>,
+    pub(crate) pages: PageName,
+    pub(crate) waiters: Vec<Waiter>,
     /// The number of index changes when it began.
-    changes: u64,
+    pub(crate) changes: u64,
 }
 
 impl<B: Block> Reads<B> {
@@ -117,7 +116,7 @@ impl<B: Block> Reads<B> {
         self.windows.waiters().chain(self.pages.values().flat_map(|read| &read.waiters))
     }
 
-    fn next_id(&mut self) -> ReadId {
+    pub(crate) fn next_id(&mut self) -> ReadId {
         self.next += 1;
         ReadId { owner: Owner::Consumers, number: self.next }
     }

@@ -23,7 +23,7 @@ const OVERLAP_BYTES: u64 = 16 << 10;
 pub(crate) const WINDOW_BYTES: u64 = READ_BYTES - OVERLAP_BYTES;
 /// Windows that are read ahead of one reader. At 1 GB/s a window lasts a millisecond, and a disk
 /// may take that long to answer.
-pub(super) const AHEAD_OF_ONE: u64 = 2;
+pub(crate) const AHEAD_OF_ONE: u64 = 2;
 /// Most windows that are being read ahead for all readers together.
 const AHEAD_MAX: usize = 8;
 
@@ -141,17 +141,17 @@ impl<B: Block> Windows<B> {
     }
 
     /// Whether a window is being read.
-    pub(super) fn is_coming(&self, start: u64) -> bool {
+    pub(crate) fn is_coming(&self, start: u64) -> bool {
         self.under_way.contains_key(&start)
     }
 
     /// Whether a window of this size can be kept.
-    pub(super) fn keeps(&self, bytes: u64) -> bool {
+    pub(crate) fn keeps(&self, bytes: u64) -> bool {
         self.limit as u64 >= bytes
     }
 
     /// Whether one more window may be read ahead.
-    pub(super) fn may_read_ahead(&self) -> bool {
+    pub(crate) fn may_read_ahead(&self) -> bool {
         self.limit > 0 && self.ahead < AHEAD_MAX
     }
 

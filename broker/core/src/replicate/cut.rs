@@ -1,6 +1,6 @@
 //! Cuts off what a master does not have, before the shard is opened.
 
-use crate::replicate::page::{PageFile, Task};
+use crate::log::replica_page::{PageFile, Task};
 use crate::seam::{DiskError, LogFiles, SegmentFile};
 
 /// Zeros written at once.

@@ -14,26 +14,26 @@
 //! - with a controller, the master waits for all members that the controller knows ([`members`]).
 
 pub(crate) mod cut;
-pub mod epochs;
 pub mod members;
 mod news;
 mod own_page;
-pub mod page;
 pub(crate) mod ranges;
 mod send;
 mod slave;
 pub mod view;
+
+pub use crate::log::{epochs, replica_page as page};
 
 use crate::config::{InSync, Replication, ShardConfig};
 use crate::context::Context;
 use crate::context::checks::lacks_disk;
 use crate::context::role::Role;
 use crate::format::Format;
-use crate::replicate::epochs::{Epoch, Epochs};
+use crate::log::epochs::{Epoch, Epochs};
+use crate::log::replica_page::PageFile;
 use crate::replicate::members::Members;
 use crate::replicate::news::too_old;
 use crate::replicate::own_page::OwnPage;
-use crate::replicate::page::PageFile;
 use crate::replicate::ranges::Ranges;
 use crate::replicate::slave::{Slave, Standing};
 use crate::replicate::view::{SlaveView, View};

@@ -6,7 +6,7 @@
 //! The page also gets the high watermark, so that this replica does not truncate below it as a slave.
 //! Nothing waits for that. One write is in flight at a time, so a power failure tears one block at most.
 
-use crate::replicate::page::{PAGE_US, Page, PageFile};
+use crate::log::replica_page::{PAGE_US, Page, PageFile};
 use crate::request::ReplyTo;
 use crate::seam::{Action, ConnectionId, Outbox};
 

@@ -53,6 +53,6 @@ pub struct View {
     pub is_full: bool,
     /// Of a `sync_master`; otherwise 0.
     pub min_in_sync: u32,
-    /// See [`Page::roster`](super::page::Page::roster).
+    /// See [`Page::roster`](crate::log::replica_page::Page::roster).
     pub roster: Vec<u32>,
 }

@@ -6,8 +6,8 @@
 use crate::config::ShardConfig;
 use crate::hole::Holes;
 use crate::log::Segment;
+use crate::log::epochs::Epochs;
 use crate::log::recovery::Recovered;
-use crate::replicate::epochs::Epochs;
 use crate::scrub::damage::Damage;
 use crate::scrub::repair::{Next, Repair};
 use crate::scrub::scan::{Log, Scan};

@@ -9,7 +9,6 @@ mod changes;
 mod figures;
 mod late;
 pub(crate) mod open;
-pub(crate) mod readers;
 mod reading;
 mod settings;
 mod stalled;
@@ -54,20 +53,20 @@ use ringmq_schema::opcode::Opcode;
 
 /// See the module.
 pub struct Shard<M: Memory> {
-    cx: Context<M>,
-    fetches: Fetches,
+    pub(crate) cx: Context<M>,
+    pub(crate) fetches: Fetches,
     poppers: Poppers<M::Block>,
-    lookups: Lookups<M::Block>,
-    timers: Timers,
+    pub(crate) lookups: Lookups<M::Block>,
+    pub(crate) timers: Timers,
     transacting: Transacting,
     replies: Replies,
     clients: Clients,
     groups: Groups,
     changes: Changes,
     lags: Lags,
-    replicas: Replicas,
-    upkeep: Upkeep,
-    scrubber: Scrubber,
+    pub(crate) replicas: Replicas,
+    pub(crate) upkeep: Upkeep,
+    pub(crate) scrubber: Scrubber,
     damage: Vec<DamagedRange>,
     /// The settings of the replica set are yet to be compared with those of the replicas.
     settings_are_due: bool,
@@ -298,7 +297,7 @@ impl<M: Memory> Shard<M> {
         self.cx.reader = None;
     }
 
-    fn dispatch(
+    pub(crate) fn dispatch(
         &mut self,
         asker: ReplyTo,
         frame: Frame<'_>,

@@ -13,8 +13,10 @@ use crate::groups::heartbeat::Groups;
 use crate::groups::lag::Lags;
 use crate::index::PageCache;
 use crate::left::Departures;
+use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
 use crate::log::recovery::{self, Recovered, check_first_block};
+use crate::log::replica_page::{PageFile, Task};
 use crate::log::{Log, Resume};
 use crate::lookup::Lookups;
 use crate::peer::PeerMessage;
@@ -22,8 +24,6 @@ use crate::pop::parked::Poppers;
 use crate::reads::Reads;
 use crate::replicate::Replicas;
 use crate::replicate::cut::finish_cut;
-use crate::replicate::epochs::Epoch;
-use crate::replicate::page::{PageFile, Task};
 use crate::replies::Replies;
 use crate::scrub::Scrubber;
 use crate::scrub::at_start::repair_log;
@@ -59,19 +59,19 @@ pub fn check_segment(config: &ShardConfig, base: u64, first_block: &[u8]) -> Res
 }
 
 /// What a shard is put together from, besides its log.
-pub(super) struct Parts {
-    pub(super) state: State,
-    pub(super) timers: Timers,
-    pub(super) touched: Sealing,
+pub(crate) struct Parts {
+    pub(crate) state: State,
+    pub(crate) timers: Timers,
+    pub(crate) touched: Sealing,
     /// See [`Tables::unsure`].
-    pub(super) unsure: BTreeSet<u64>,
+    pub(crate) unsure: BTreeSet<u64>,
     /// See [`Tables::last_ms`].
-    pub(super) last_ms: Option<i64>,
+    pub(crate) last_ms: Option<i64>,
     /// Where the last snapshot begins, and its length.
-    pub(super) snapshot: (u64, u64),
-    pub(super) replicas: Replicas,
-    pub(super) damage: Vec<DamagedRange>,
-    pub(super) figures: Figures,
+    pub(crate) snapshot: (u64, u64),
+    pub(crate) replicas: Replicas,
+    pub(crate) damage: Vec<DamagedRange>,
+    pub(crate) figures: Figures,
 }
 
 /// Reads the log of a master, and cuts off a torn tail.
@@ -224,7 +224,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// Puts a shard together whose tables were replayed.
-    pub(super) fn assemble(
+    pub(crate) fn assemble(
         config: ShardConfig,
         memory: M,
         (epoch, resume): (u32, Resume),

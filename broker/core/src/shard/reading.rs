@@ -1,7 +1,7 @@
 //! Ended reads go to the subject that began them, and woken fetches and pops are served.
 
+use crate::context::pages::{self, PagesEnded};
 use crate::queue::Waiter;
-use crate::reads::pages::{self, PagesEnded};
 use crate::reads::{Owner, ReadId};
 use crate::seam::{DiskError, Memory, Outbox};
 use crate::shard::Shard;
@@ -66,7 +66,7 @@ impl<M: Memory> Shard<M> {
 
     /// Serves fetches and pops again: more is visible, a queue has another owner, or a message is
     /// done.
-    pub(super) fn serve_woken(&mut self, woken: Vec<Waiter>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn serve_woken(&mut self, woken: Vec<Waiter>, out: &mut Outbox<M::Block>) {
         for &waiter in &woken {
             match waiter {
                 Waiter::Fetch(fetch) => self.fetches.serve_parked(&mut self.cx, fetch, false, out),
@@ -83,7 +83,7 @@ impl<M: Memory> Shard<M> {
 
     /// Ends the reads of an index that was replaced meanwhile. Each comes with an error, but the
     /// index counts as changed, so the subject reads again instead of taking it for damaged.
-    pub(super) fn end_held_reads(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn end_held_reads(&mut self, out: &mut Outbox<M::Block>) {
         for read in self.cx.indexes.take_held() {
             let operation = "read the index of a segment".to_owned();
             let error = DiskError { operation, reason: "another takes its place".to_owned() };

@@ -10,7 +10,7 @@ use crate::config::ShardConfig;
 use crate::log::Segment;
 use crate::log::error::OpenError;
 use crate::log::recovery::Replay;
-use crate::replicate::page::Page;
+use crate::log::replica_page::Page;
 use crate::seam::{DamagedRange, LogFiles};
 use ringmq_schema::record::RecordRef;
 use std::collections::VecDeque;

@@ -9,7 +9,7 @@
 //! u32 replicas, (u32 number)*
 //! ```
 
-use crate::replicate::epochs::Epochs;
+use crate::log::epochs::Epochs;
 use crate::seam::{BLOCK_BYTES, DiskError, LogFiles};
 use crate::state::records::Reader;
 use ringmq_schema::checksum::crc32;
@@ -180,7 +180,7 @@ impl PageFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicate::epochs::{EPOCHS_MAX, Epoch};
+    use crate::log::epochs::{EPOCHS_MAX, Epoch};
 
     fn sample(task: Task) -> Page {
         let mut epochs = Epochs::default();
