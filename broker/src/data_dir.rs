@@ -14,6 +14,7 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`Format`]).
 
+use crate::directory::sync_directory;
 use crate::disk::file_check::{is_gone, leads_to};
 use anyhow::{Context, bail};
 use ringmq_core::{DiskError, Format};
@@ -339,13 +340,6 @@ fn sync_names_above(path: &Path) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Makes the names in a directory durable.
-pub(crate) fn sync_directory(path: &Path) -> anyhow::Result<()> {
-    File::open(path)
-        .and_then(|dir| dir.sync_all())
-        .with_context(|| format!("cannot sync the directory {}", path.display()))
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod clock;
 pub mod config;
 pub mod control;
 mod data_dir;
+mod directory;
 mod disk;
 mod executor;
 mod machine;

@@ -11,6 +11,7 @@ use crate::route::Session;
 use crate::service::Peer;
 use crate::shared::Shared;
 use crate::users::Visitor;
+use crate::wire::ASKED_MAX;
 use bytes::{Buf, BytesMut};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -33,8 +34,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 const HELLO_BYTES_MAX: u32 = 64 << 10;
 /// Requests are answered and pushes built until this many bytes wait to be sent.
 const OUT_BYTES: usize = 1 << 20;
-/// Most requests of a connection that wait for the controller. A broker needs two for each set.
-pub(crate) const ASKED_MAX: usize = 64;
 /// Room made for each read.
 const READ_BYTES: usize = 16 << 10;
 /// A refused connection stays open for this long, so that the refusal arrives.

@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 /// Longest broker name, cluster name and address (a DNS name has at most 253 characters).
 pub const LABEL_BYTES_MAX: usize = 260;
+/// Most requests of a connection that wait for the controller. A broker needs two for each set.
+pub(crate) const ASKED_MAX: usize = 64;
 
 /// Reads the broker of a registration. `features` are those of its `Hello`.
 pub fn broker(table: &RegisterBroker<'_>, features: u64) -> Result<Broker, String> {

@@ -7,7 +7,6 @@
 //!   isolation);
 //! - no memory is allocated for a record, unless an expression names its keys.
 
-use crate::fetch::WORK_MAX;
 use crate::index::Entry;
 use crate::log::tail::Tail;
 use crate::peer::QueueId;
@@ -37,7 +36,7 @@ const BYTES_PER_WORK: usize = 256;
 const VALUE_BYTES_PER_WORK: usize = 32;
 /// Work of a message that cannot be verified, or has too many properties: the verifier takes at
 /// most 0.2 ms.
-const STRANGE_WORK: u32 = 10_000;
+pub(crate) const STRANGE_WORK: u32 = 10_000;
 /// Most work of evaluating one message. Within the limits of properties and expressions none costs
 /// more.
 const EVALUATION_WORK_MAX: u32 = 1_000_000;
@@ -244,8 +243,6 @@ impl Programs {
 fn bad_filter(error: &Error) -> Refuse {
     refuse(Status::BadFilter, format!("{error}\n{}", error.caret()))
 }
-
-const _: () = assert!(STRANGE_WORK < WORK_MAX, "a fetch can examine several such messages");
 
 #[cfg(test)]
 mod tests {

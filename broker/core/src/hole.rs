@@ -11,7 +11,7 @@
 //!
 //! [`Kind::Hole`]: ringmq_schema::record::Kind::Hole
 
-use crate::state::records::Reader;
+use crate::reader::Reader;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 

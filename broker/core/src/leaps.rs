@@ -17,8 +17,8 @@
 //! [`Kind::Leap`]: ringmq_schema::record::Kind::Leap
 
 use crate::clock::offset_ms;
+use crate::reader::Reader;
 use crate::seam::Now;
-use crate::state::records::Reader;
 
 /// Smaller differences are ignored: they change the age of a message by no more than this.
 const LEAP_MS: i64 = 60_000;

@@ -42,6 +42,7 @@ pub mod peer;
 mod pop;
 mod produce;
 mod queue;
+mod reader;
 mod reads;
 mod replica;
 pub mod replicate;

@@ -13,7 +13,7 @@
 
 use super::overrides::{InForce, LIVE, Own};
 use super::{BrokerConfig, KEYS, Layers, Source};
-use crate::data_dir::sync_directory;
+use crate::directory::sync_directory;
 use anyhow::Context as _;
 use ringmq_core::ShardConfig;
 use ringmq_core::settings::SharedSettings;

@@ -7,7 +7,7 @@
 //! - no more requests are in flight than the other side accepts, and forwarded ones never take the
 //!   places of votes and heartbeats.
 
-use crate::connection::ASKED_MAX;
+use crate::wire::ASKED_MAX;
 use bytes::{Buf, BytesMut};
 use ringmq_access::exchange::{self, Credentials, Exchange, Next};
 use ringmq_schema::build::FrameBuilder;

@@ -9,7 +9,7 @@
 //! - `count` and `bytes` are the sums over all registered clients;
 //! - a request registers all clients that it names, or changes nothing.
 
-mod list;
+pub(crate) mod list;
 
 use crate::context::Context;
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};

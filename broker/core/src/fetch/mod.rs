@@ -22,7 +22,11 @@ mod transfer;
 mod turns;
 pub(crate) mod waiting;
 
+use crate::filter::STRANGE_WORK;
+
 /// Most filter work for one fetch. Then it is answered with the offsets that its filters reached,
 /// so that no consumer holds up the others. To leave out one record by its tag costs 1; `filter`
 /// has the other costs.
 pub(crate) const WORK_MAX: u32 = 50_000;
+
+const _: () = assert!(STRANGE_WORK < WORK_MAX, "a fetch can examine several such messages");

@@ -7,6 +7,7 @@ use crate::peer::{Change, GroupSettings, Origin, PeerMessage, TopicSettings, mem
 use crate::request::{Handled, Refuse, ReplyTo, push_answer, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::registry::Group;
+use crate::topics::admin::write_group;
 use crate::topics::changes::Changes;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
@@ -16,20 +17,9 @@ use ringmq_schema::admin::{
     MemberSubscription, MemberSubscriptionArgs,
 };
 use ringmq_schema::error::Status;
-use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::names;
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::produce::Flush;
-
-pub(crate) fn write_group(
-    fbb: &mut FlatBufferBuilder<'static>,
-    group: &Group,
-) -> WIPOffset<admin::Group<'static>> {
-    let name = Some(fbb.create_string(&group.name));
-    let settings = Some(group.settings.write(fbb));
-    let args = admin::GroupArgs { name, id: group.id, version: group.version, settings };
-    admin::Group::create(fbb, &args)
-}
 
 impl Changes {
     pub(crate) fn create_group<M: Memory>(

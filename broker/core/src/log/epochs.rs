@@ -5,7 +5,7 @@
 //! - an epoch with the same number, id and start in two logs was written by one master, so both logs
 //!   are the same in it up to the shorter end, and in everything before it.
 
-use crate::state::records::Reader;
+use crate::reader::Reader;
 use ringmq_schema::replicate;
 
 /// What one master wrote without a break.

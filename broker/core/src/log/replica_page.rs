@@ -10,8 +10,8 @@
 //! ```
 
 use crate::log::epochs::Epochs;
+use crate::reader::Reader;
 use crate::seam::{BLOCK_BYTES, DiskError, LogFiles};
-use crate::state::records::Reader;
 use ringmq_schema::checksum::crc32;
 
 const VERSION: u8 = 1;

@@ -17,7 +17,6 @@ pub(crate) use table::Queues;
 
 use crate::index::{Entry, QueueRows, SegmentRows, StretchRow};
 use crate::peer::QueueId;
-use crate::state::snapshot::QueueState;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -163,6 +162,15 @@ pub(crate) struct Queue {
 
 // Three cache lines: what every fetch reads, the record found last, and where the records are.
 const _: () = assert!(size_of::<Queue>() == 192 && std::mem::offset_of!(Queue, found) == 64);
+
+/// A queue without its records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct QueueState {
+    pub(crate) id: QueueId,
+    pub(crate) min: u64,
+    pub(crate) next: u64,
+    pub(crate) last_store_ms: i64,
+}
 
 impl Queue {
     fn new(id: QueueId) -> Queue {

@@ -6,6 +6,7 @@
 
 mod answers;
 mod changes;
+mod client_list;
 mod figures;
 mod late;
 pub(crate) mod open;
@@ -357,10 +358,7 @@ impl<M: Memory> Shard<M> {
                 self.transacting.registered(cx, &self.clients, asker.connection, out);
                 Ok(())
             }
-            Opcode::ListClients => {
-                let others = (&self.groups, &self.transacting);
-                self.clients.list(&mut self.cx, others, asker, frame.table, out)
-            }
+            Opcode::ListClients => self.list_clients(asker, frame.table, out),
             Opcode::ListTransactions => {
                 self.transacting.list(&mut self.cx, asker, frame.table, out)
             }

@@ -12,8 +12,8 @@
 //! ```
 
 use crate::peer::QueueId;
+use crate::reader::Reader;
 use crate::state::flights::Flight;
-use crate::state::records::Reader;
 
 const VERSION: u8 = 1;
 /// Most offsets in one run: more than any record has.

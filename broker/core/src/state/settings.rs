@@ -5,8 +5,8 @@
 //! (u32 length, name, u32 length, value)*
 //! ```
 
+use crate::reader::Reader;
 use crate::settings::{Retention, SharedSettings};
-use crate::state::records::Reader;
 
 impl SharedSettings {
     /// See the module.

@@ -32,25 +32,18 @@
 use crate::hole::Hole;
 use crate::leaps::{Leap, Leaps};
 use crate::peer::{QueueId, RegistryChange};
+use crate::queue::QueueState;
+use crate::reader::Reader;
 use crate::state::latest::Newest;
 use crate::state::offsets::Progress;
 use crate::state::ops::{self, Op, OpWriter};
 use crate::state::records as state;
-use crate::state::records::{Began, Reader};
+use crate::state::records::Began;
 use crate::state::sequences::Sent;
 use crate::state::timer_key::Key;
 use crate::state::transactions::{End, Half};
 
 const VERSION: u8 = 1;
-
-/// A queue without its records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct QueueState {
-    pub(crate) id: QueueId,
-    pub(crate) min: u64,
-    pub(crate) next: u64,
-    pub(crate) last_store_ms: i64,
-}
 
 /// One item of a slice.
 #[derive(Debug, Clone, PartialEq)]

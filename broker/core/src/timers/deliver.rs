@@ -1,5 +1,6 @@
 //! Delivers timers that are due, as messages of their queues.
 
+use crate::config::FlushMode;
 use crate::config::LATENESS_BOUNDS_MS;
 use crate::context::Context;
 use crate::context::append::enter;
@@ -125,7 +126,7 @@ fn append_due<M: Memory>(
     let durable = match header.flags.get() & FLAG_FLUSH_MASK {
         1 => true,
         2 => false,
-        _ => flush == crate::FlushMode::Sync,
+        _ => flush == FlushMode::Sync,
     };
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);

@@ -6,7 +6,7 @@ use crate::format::Format;
 use crate::peer::{Change, Origin, TopicSettings};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
-use crate::state::registry::Topic;
+use crate::state::registry::{Group, Topic};
 use crate::topics::changes::Changes;
 use crate::topics::fixed::keep_queues;
 use ringmq_access::Resource;
@@ -23,6 +23,13 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::{limits, names};
 
 type Fbb = FlatBufferBuilder<'static>;
+
+pub(crate) fn write_group(fbb: &mut Fbb, group: &Group) -> WIPOffset<admin::Group<'static>> {
+    let name = Some(fbb.create_string(&group.name));
+    let settings = Some(group.settings.write(fbb));
+    let args = admin::GroupArgs { name, id: group.id, version: group.version, settings };
+    admin::Group::create(fbb, &args)
+}
 
 pub(super) fn write_topic(
     fbb: &mut Fbb,

@@ -12,13 +12,12 @@
 //! - of a user, the newest change counts, and a deletion is one.
 
 use crate::context::Context;
-use crate::groups::admin::write_group;
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
 use crate::state::registry::{Group, Topic};
-use crate::topics::admin::{read_topic, write_topic};
+use crate::topics::admin::{read_topic, write_group, write_topic};
 use crate::topics::changes::Changes;
 use ringmq_access::User;
 use ringmq_access::user::check_name;

@@ -9,10 +9,11 @@
 use crate::context::Context;
 use crate::context::waiting::Then;
 use crate::peer::{Change, QueueId};
+use crate::queue::QueueState;
 use crate::seam::{Memory, Outbox};
 use crate::state::ops::{Op, OpWriter};
 use crate::state::records::Began;
-use crate::state::snapshot::{QueueState, Slice};
+use crate::state::snapshot::Slice;
 use crate::state::timer_key::Key;
 use crate::topics::changes::Changes;
 use crate::upkeep::early_roll::relief_bytes;
