@@ -1,90 +1,103 @@
-//! Files of the servers import each other in one direction, as ARCHITECTURE.md says: a circle inside a folder is a matter of
-//! that folder, and there is none from folder to folder.
+//! The top-level modules of a server import each other in one direction, as ARCHITECTURE.md says. A
+//! folder counts as one module with all its files, so a circle inside it is a matter of that folder.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
-/// A file of a crate.
-struct Module {
-    /// Path of its folder as a module; empty for the crate's own.
-    folder: String,
-    imports: BTreeSet<String>,
+/// By top-level module: those that it imports, each with one file that does so.
+type Imports = BTreeMap<String, BTreeMap<String, String>>;
+
+/// The code of a file, or of all files below a folder, without comments and unit tests.
+fn sources(path: &Path) -> Vec<(String, String)> {
+    if path.is_dir() {
+        let entries = std::fs::read_dir(path).unwrap();
+        return entries.flat_map(|entry| sources(&entry.unwrap().path())).collect();
+    }
+    let name = path.file_name().unwrap().to_string_lossy().into_owned();
+    if !name.ends_with(".rs") || name == "tests.rs" {
+        return Vec::new();
+    }
+    let source = std::fs::read_to_string(path).unwrap();
+    let lines = source.split("#[cfg(test)]\nmod tests {").next().unwrap().lines();
+    let code: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
+    vec![(name, code.join("\n"))]
 }
 
-type Modules = BTreeMap<String, Module>;
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
 
-/// Reads the sources below a folder: module, its folder, and its text.
-fn read(folder: &Path, inside: &str, sources: &mut Vec<(String, String, String)>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+/// The first name of each path that begins with `crate::`, in `use` or elsewhere.
+fn first_names(code: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    for rest in code.split("crate::").skip(1) {
+        match rest.strip_prefix('{') {
+            Some(list) => {
+                let paths = list.split(';').next().unwrap().split(',');
+                names.extend(paths.filter_map(|path| words(path).next()));
+            }
+            None => names.extend(words(rest).next()),
+        }
+    }
+    names
+}
+
+fn imports(crate_folder: &str) -> Imports {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(crate_folder);
+    let mut files: BTreeMap<String, Vec<(String, String)>> = BTreeMap::new();
+    for entry in std::fs::read_dir(root).unwrap() {
         let path = entry.unwrap().path();
-        let name = path.file_stem().unwrap().to_string_lossy().into_owned();
-        let inner = if inside.is_empty() { name.clone() } else { format!("{inside}::{name}") };
-        if path.is_dir() {
-            read(&path, &inner, sources);
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
-            let module = if name == "mod" { inside.to_owned() } else { inner };
-            let source = std::fs::read_to_string(&path).unwrap();
-            // Unit tests may use everything.
-            let source = source.split("#[cfg(test)]\nmod tests").next().unwrap();
-            sources.push((module, inside.to_owned(), source.to_owned()));
+        let module = path.file_stem().unwrap().to_string_lossy().into_owned();
+        files.entry(module).or_default().extend(sources(&path));
+    }
+    files.remove("main");
+    let (_, lib) = files.remove("lib").unwrap().remove(0);
+    // A name that `lib.rs` exports again stands for its module.
+    let exports = lib.split("pub use ").skip(1).map(|rest| rest.split(';').next().unwrap());
+    let exports: Vec<&str> = exports.map(|path| path.trim_start_matches("crate::")).collect();
+    let module_of = |name: &str| {
+        let export = exports.iter().find(|path| words(path).any(|word| word == name));
+        let exporter = export.and_then(|path| words(path).next());
+        [name].into_iter().chain(exporter).find(|m| files.contains_key(*m)).map(str::to_owned)
+    };
+    let mut imports = Imports::new();
+    for (module, sources) in &files {
+        let imported = imports.entry(module.clone()).or_default();
+        for (file, code) in sources {
+            let others = first_names(code).into_iter().filter_map(module_of);
+            imported.extend(others.filter(|m| m != module).map(|other| (other, file.clone())));
         }
     }
+    imports
 }
 
-fn modules(crate_folder: &str) -> Modules {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let mut sources = Vec::new();
-    read(&root.join(crate_folder), "", &mut sources);
-    sources.retain(|(module, ..)| module != "lib" && module != "main");
-    let names: BTreeSet<String> = sources.iter().map(|(module, ..)| module.clone()).collect();
-    let target = |line: &str| {
-        let mut path = line.strip_prefix("use crate::")?.split(['{', ';', ' ']).next()?;
-        while !names.contains(path) {
-            path = path.rsplit_once("::")?.0;
-        }
-        Some(path.to_owned())
-    };
-    let with_imports = |(module, folder, source): (String, String, String)| {
-        let imports = source.lines().filter_map(target).filter(|other| *other != module);
-        let imports = imports.collect();
-        (module, Module { folder, imports })
-    };
-    sources.into_iter().map(with_imports).collect()
-}
-
-/// Whether both are in one folder, or one is in the other's.
-fn are_together(modules: &Modules, one: &str, other: &str) -> bool {
-    let (ones, others) = (&modules[one].folder, &modules[other].folder);
-    ones == others || ones == other || others == one
-}
-
-fn reaches(modules: &Modules, from: &str, to: &str) -> bool {
-    let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
-    while let Some(module) = next.pop() {
-        if module == to {
-            return true;
-        }
-        if seen.insert(module) {
-            next.extend(modules[module].imports.iter().map(String::as_str));
+/// A shortest chain of imports from a module back to itself.
+fn circle(imports: &Imports, start: &str) -> Option<String> {
+    let (mut seen, mut next) = (BTreeSet::new(), VecDeque::from([(start, String::new())]));
+    while let Some((module, chain)) = next.pop_front() {
+        for (other, file) in &imports[module] {
+            let chain = format!("{chain}{module} ({file}) -> ");
+            if other == start {
+                return Some(chain + start);
+            }
+            if seen.insert(other) {
+                next.push_back((other, chain));
+            }
         }
     }
-    false
+    None
 }
 
 #[test]
 fn no_import_leads_in_a_circle_from_folder_to_folder() {
     let mut circles = Vec::new();
     for crate_folder in ["broker/core/src", "broker/src", "namesrv/src"] {
-        let modules = modules(crate_folder);
-        let count: usize = modules.values().map(|module| module.imports.len()).sum();
+        let imports = imports(crate_folder);
+        let count: usize = imports.values().map(BTreeMap::len).sum();
         assert!(count > 10, "{crate_folder} has {count} imports");
-        for (name, module) in &modules {
-            let outside =
-                module.imports.iter().filter(|other| !are_together(&modules, other, name));
-            let back = outside.filter(|other| reaches(&modules, other, name));
-            circles.extend(back.map(|other| format!("{crate_folder}: {name} -> {other}")));
-        }
+        let found = imports.keys().filter_map(|module| circle(&imports, module));
+        circles.extend(found.map(|circle| format!("{crate_folder}: {circle}")));
     }
     assert!(circles.is_empty(), "imports in a circle:\n{}", circles.join("\n"));
 }
