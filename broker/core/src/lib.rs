@@ -40,6 +40,7 @@ mod lookup;
 pub mod offline;
 pub mod peer;
 mod pop;
+mod position;
 mod produce;
 mod queue;
 mod reader;
@@ -68,6 +69,7 @@ pub use follow::Follower;
 pub use format::Format;
 pub use left::Left;
 pub use log::error::OpenError;
+pub use position::LogPosition;
 pub use replica::Replica;
 pub use seam::{
     Action, BLOCK_BYTES, Block, ConnectionId, DamagedRange, DiskError, Finding, Greeting, Input,

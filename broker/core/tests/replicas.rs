@@ -4,8 +4,8 @@ use crate::desk::{Answer, Desk, Files, Heap, Pool, START, config, numbers, read_
 use ringmq_core::config::{Counted, Elected, InSync};
 use ringmq_core::replicate::page::Page;
 use ringmq_core::{
-    Action, BLOCK_BYTES, Block, DiskError, Finding, Follower, Input, LogFiles, Now, Outbox,
-    Replication, ShardConfig,
+    Action, BLOCK_BYTES, Block, DiskError, Finding, Follower, Input, LogFiles, LogPosition, Now,
+    Outbox, Replication, ShardConfig,
 };
 use ringmq_schema::admin::{QueryShard, QueryShardAnswer, QueryShardArgs};
 use ringmq_schema::consume::FetchQueue;
@@ -614,7 +614,7 @@ fn end_after_hole(files: &Files) {
     let mut pages = files.2.borrow_mut();
     let newest = pages.chunks(BLOCK_BYTES).filter_map(Page::read).max_by_key(|(_, n)| *n);
     let (mut page, counter) = newest.unwrap();
-    (page.durable, page.watermark) = (end, end);
+    (page.durable, page.watermark) = (LogPosition(end), LogPosition(end));
     let at = counter as usize % 2 * BLOCK_BYTES;
     pages[at..at + BLOCK_BYTES].copy_from_slice(&page.write(counter));
 }

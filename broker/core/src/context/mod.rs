@@ -29,6 +29,7 @@ use crate::index::{Entry, PageCache};
 use crate::left::Departures;
 use crate::log::Log;
 use crate::peer::PeerMessage;
+use crate::position::LogPosition;
 use crate::queue::Waiter;
 use crate::reads::Reads;
 use crate::seam::{Memory, Now};
@@ -94,8 +95,8 @@ impl<M: Memory> Context<M> {
 
     /// Up to where all members have the log. A new master does not know before they have the first
     /// unit of its epoch: its own log may be longer than theirs.
-    pub(crate) fn common_end(&self) -> u64 {
-        if self.epoch_is_durable { self.log.watermark() } else { 0 }
+    pub(crate) fn common_end(&self) -> LogPosition {
+        if self.epoch_is_durable { self.log.ends().watermark() } else { LogPosition::ZERO }
     }
 
     /// The record at this position is corrupt, and the scrubber looks at it at once. Returns whether its

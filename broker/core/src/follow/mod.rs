@@ -40,6 +40,7 @@ use crate::follow::talk::CREDITS;
 use crate::hole::Hole;
 use crate::log::Segment;
 use crate::log::replica_page::{PAGE_US, PageFile, Task};
+use crate::position::LogPosition;
 use crate::replicate::ranges::Ranges;
 use crate::request::ReplyTo;
 use crate::seam::{Action, DiskError, Input, Memory, Now, Outbox};
@@ -71,8 +72,8 @@ enum Link {
 #[derive(Debug, Clone, Copy, Default)]
 struct Heard {
     at_us: u64,
-    end: u64,
-    watermark: u64,
+    end: LogPosition,
+    watermark: LogPosition,
 }
 
 /// See the module.
@@ -85,12 +86,12 @@ pub struct Follower<M: Memory> {
     /// It changed since, and must be written again at once.
     page_owed: bool,
     /// `durable` and `watermark` of the page that is being written, and of the last one that was.
-    page_says: [(u64, u64); 2],
+    page_says: [(LogPosition, LogPosition); 2],
     promises: Promises,
     /// It led before this start, may have lost what was not durable, and has nothing of another master yet.
     has_crashed: bool,
     /// Where the log of the last master ended when it was greeted, unless an earlier such end was reached.
-    catch_up_to: Option<u64>,
+    catch_up_to: Option<LogPosition>,
     /// When a master last sent a part of the log or a heartbeat.
     served_us: u64,
     disk_has_room: bool,
@@ -103,7 +104,7 @@ pub struct Follower<M: Memory> {
     /// Why it could not be made.
     segment_failure: Option<String>,
     /// End of what was taken from the master.
-    next: u64,
+    next: LogPosition,
     /// Epoch of the last unit before `next`.
     epoch: u32,
     writes: Writes<M::Block>,
@@ -111,12 +112,12 @@ pub struct Follower<M: Memory> {
     /// What readers see. It writes the indexes too.
     readers: Readers<M>,
     /// Holes of the master that are yet to be punched here, and the end of the record that says so.
-    holes: VecDeque<(u64, Hole)>,
+    holes: VecDeque<(LogPosition, Hole)>,
     /// Ranges of holes that are to be punched.
     punches: VecDeque<(u64, u64)>,
     /// The master has nothing before the second position. This counts once the log is durable up to
     /// the first.
-    first: Option<(u64, u64)>,
+    first: Option<(LogPosition, LogPosition)>,
     link: Link,
     heard: Heard,
     /// The last time at which nothing was missing, in `Now::mono_us`.
@@ -127,7 +128,7 @@ pub struct Follower<M: Memory> {
     /// The slave was paused or is new, and its master may have gone on without it.
     is_in_doubt: bool,
     /// The doubt ends when the log is durable up to here.
-    sure_from: Option<u64>,
+    sure_from: Option<LogPosition>,
     correlation: u64,
     next_read: u64,
     ranges: Ranges,
@@ -255,7 +256,7 @@ impl<M: Memory> Follower<M> {
     }
 
     /// The highest high watermark that this replica has known, of what it has had.
-    fn watermark(&self) -> u64 {
+    fn watermark(&self) -> LogPosition {
         self.heard.watermark.min(self.writes.flushed()).max(self.page.page.watermark)
     }
 
@@ -314,7 +315,7 @@ impl<M: Memory> Follower<M> {
         let Some((_, first)) = self.first.filter(|(end, _)| *end <= self.writes.flushed()) else {
             return;
         };
-        while let Some(segment) = self.segments.front().copied().filter(|s| s.end() <= first)
+        while let Some(segment) = self.segments.front().copied().filter(|s| s.range().end <= first)
             && self.segments.len() > 1
         {
             if !self.readers.retire(&segment) {
@@ -335,8 +336,9 @@ impl<M: Memory> Follower<M> {
             return;
         }
         let ((durable, watermark), readers) = (self.page_says[1], &self.readers);
-        let is_due = |(end, hole): &mut (u64, Hole)| {
-            let is_whole = hole.ranges.iter().all(|(at, bytes)| at + bytes <= durable);
+        let is_due = |(end, hole): &mut (LogPosition, Hole)| {
+            let is_whole =
+                hole.ranges.iter().all(|&(at, bytes)| LogPosition(at) + bytes <= durable);
             is_whole && *end <= watermark && readers.has_index(hole.base)
         };
         let Some((_, hole)) = self.holes.pop_front_if(is_due) else { return };

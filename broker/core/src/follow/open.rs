@@ -9,6 +9,7 @@ use crate::follow::{Follower, Heard, Link};
 use crate::log::error::OpenError;
 use crate::log::recovery::{Copied, recover_copy};
 use crate::log::replica_page::PageFile;
+use crate::position::LogPosition;
 use crate::replicate::cut::finish_cut;
 use crate::replicate::ranges::Ranges;
 use crate::seam::{LogFiles, Memory, Now};
@@ -32,6 +33,7 @@ impl<M: Memory> Follower<M> {
         let has_crashed = page.exists && page.page.leads;
         let cut_bytes = finish_cut(&mut page, files)?;
         let Copied { segments, end, epoch, torn_bytes } = recover_copy(&config, files, &page.page)?;
+        let end = LogPosition(end);
         // All of it was synced, and from here on every unit is the master's.
         let has_led = std::mem::replace(&mut page.page.leads, false);
         page.page.durable = end;

@@ -6,6 +6,7 @@
 
 use crate::follow::Follower;
 use crate::log::{Segment, check_unit, is_of};
+use crate::position::LogPosition;
 use crate::reads::{Owner, ReadId};
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
 use ringmq_schema::record::UnitHeader;
@@ -22,8 +23,8 @@ const RETRY_US: u64 = 1_000_000;
 /// Units that came together, or a hole.
 #[derive(Debug)]
 struct Run<B> {
-    position: u64,
-    next: u64,
+    position: LogPosition,
+    next: LogPosition,
     /// `None`: a hole.
     block: Option<Rc<B>>,
     /// Some of it was passed on.
@@ -34,10 +35,10 @@ struct Run<B> {
 #[derive(Debug)]
 struct Read {
     number: u64,
-    position: u64,
+    position: LogPosition,
     /// The log was durable up to there when the read began. What was written meanwhile may be missing in
     /// it, and is read again.
-    until: u64,
+    until: LogPosition,
 }
 
 /// See the module.
@@ -55,7 +56,11 @@ impl<B: Block> Passing<B> {
     }
 
     /// Adds what was just taken from the master. Without a block it is a hole.
-    pub(super) fn push(&mut self, (position, next): (u64, u64), block: Option<Rc<B>>) {
+    pub(super) fn push(
+        &mut self,
+        (position, next): (LogPosition, LogPosition),
+        block: Option<Rc<B>>,
+    ) {
         let bytes = block.as_ref().map_or(0, |block| block.bytes().len());
         if self.bytes + bytes <= WAITING_BYTES {
             self.bytes += bytes;
@@ -64,7 +69,7 @@ impl<B: Block> Passing<B> {
     }
 
     /// Forgets runs that end at this position or before it.
-    fn drop_below(&mut self, position: u64) {
+    fn drop_below(&mut self, position: LogPosition) {
         while let Some(run) = self.runs.pop_front_if(|run| run.next <= position) {
             self.bytes -= run.block.map_or(0, |block| block.bytes().len());
         }
@@ -73,16 +78,17 @@ impl<B: Block> Passing<B> {
 
 impl<M: Memory> Follower<M> {
     /// Up to where all replicas have the log, as far as this one knows.
-    pub(super) fn passed(&self) -> u64 {
+    pub(super) fn passed(&self) -> LogPosition {
         self.heard.watermark.max(self.page.page.watermark)
     }
 
     /// Hands on everything that is below the watermark by now.
     pub(super) fn pass(&mut self, out: &mut Outbox<M::Block>) {
         let end = self.writes.flushed().min(self.passed());
-        if let Some(first) = self.segments.front().filter(|first| first.base > self.readers.end()) {
+        let first = self.segments.front().map(|first| first.range().start);
+        if let Some(first) = first.filter(|first| *first > self.readers.end()) {
             // The copy begins there.
-            self.readers.skip_to(None, first.base);
+            self.readers.skip_to(None, first);
         }
         while self.readers.end() < end && self.passing.read.is_none() {
             let at = self.readers.end();
@@ -109,14 +115,19 @@ impl<M: Memory> Follower<M> {
         }
     }
 
-    fn segment_at(&self, position: u64) -> Option<Segment> {
-        let within = |segment: &&Segment| segment.base <= position && position < segment.end();
-        self.segments.iter().find(within).copied()
+    fn segment_at(&self, position: LogPosition) -> Option<Segment> {
+        self.segments.iter().find(|segment| segment.range().contains(&position)).copied()
     }
 
     /// Hands on the units of a run from where the tables end up to `end`. After the last one, the log
     /// continues at `next`.
-    fn pass_units(&mut self, segment: Segment, (position, next): (u64, u64), run: &[u8], end: u64) {
+    fn pass_units(
+        &mut self,
+        segment: Segment,
+        (position, next): (LogPosition, LogPosition),
+        run: &[u8],
+        end: LogPosition,
+    ) {
         let mut at = (self.readers.end() - position) as usize;
         while let Some(header) = run.get(at..).and_then(UnitHeader::read) {
             let bytes = header.unit_bytes.get() as usize;
@@ -132,17 +143,23 @@ impl<M: Memory> Follower<M> {
         }
     }
 
-    fn read_again(&mut self, segment: Segment, at: u64, bytes: u64, out: &mut Outbox<M::Block>) {
+    fn read_again(
+        &mut self,
+        segment: Segment,
+        at: LogPosition,
+        bytes: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
         if self.now.mono_us < self.passing.retry_us {
             return;
         }
         self.next_read += 1;
-        let bytes = bytes.min(segment.end() - at);
+        let bytes = bytes.min(segment.range().end - at);
         let (number, until) = (self.next_read, self.writes.flushed());
         self.passing.read = Some(Read { number, position: at, until });
         self.readers.keep((at, at), None);
         let read = ReadId { owner: Owner::Replication, number: self.next_read }.code();
-        out.actions.push(Action::Read { read, position: at, bytes: bytes as u32 });
+        out.actions.push(Action::Read { read, position: at.0, bytes: bytes as u32 });
     }
 
     /// Takes the end of a read, if it was one for this.
@@ -165,9 +182,9 @@ impl<M: Memory> Follower<M> {
         let mut at = 0;
         while position + (at as u64) < end && at < block.bytes().len() {
             let (from, rest) = (position + at as u64, &block.bytes()[at..]);
-            let header = UnitHeader::read(rest).filter(|h| is_of(h, log_id, shard, from));
+            let header = UnitHeader::read(rest).filter(|h| is_of(h, log_id, shard, from.0));
             let length = header.map_or(0, |header| header.unit_bytes.get() as usize);
-            if length > rest.len() && from + length as u64 <= segment.end() {
+            if length > rest.len() && from + length as u64 <= segment.range().end {
                 self.read_again(segment, from, READ_BYTES.max(length as u64), out);
                 return true;
             }
@@ -181,7 +198,7 @@ impl<M: Memory> Follower<M> {
                         after <= self.passed(),
                         "readers get no record above the high watermark"
                     );
-                    let next = if is_last { segment.end() } else { after };
+                    let next = if is_last { segment.range().end } else { after };
                     let holes = self.readers.take(segment, unit, next);
                     self.holes.extend(holes.into_iter().map(|hole| (after, hole)));
                     if is_last {

@@ -62,9 +62,9 @@ impl<M: Memory> Follower<M> {
         let page = &self.page.page;
         View {
             is_open: true,
-            end: self.writes.flushed(),
+            end: self.writes.flushed().0,
             epoch: self.epoch,
-            watermark: self.watermark(),
+            watermark: self.watermark().0,
             has_caught_up: self.has_caught_up(),
             lacks_master: self.master_missed_us().is_none(),
             is_full: !self.disk_has_room || self.segment_failure.is_some(),

@@ -27,6 +27,7 @@ use crate::log::recovery::{Replayed, replay_copy};
 use crate::log::replica_page::{Page, PageFile};
 use crate::log::{Resume, Segment};
 use crate::peer::{Change, QueueId};
+use crate::position::{LogPosition, QueueOffset};
 use crate::reads::ReadId;
 use crate::replicate::Replicas;
 use crate::request::{Handled, Refuse, ReplyTo, refuse};
@@ -62,7 +63,7 @@ pub(crate) struct Readers<M: Memory> {
     /// The tables have everything that the log says.
     is_whole: bool,
     /// Until the watermark is known to be here, readers might see what a fail-over takes back.
-    serves_from: u64,
+    serves_from: LogPosition,
     /// Queues had gaps when the log was opened. An index does not say whether they are holes, and the
     /// records that do may be yet to come.
     gaps: Gaps,
@@ -80,7 +81,7 @@ pub(crate) struct Readers<M: Memory> {
 enum Gaps {
     Unexplained,
     /// The master punched them before its log ended here.
-    ExplainedAt(u64),
+    ExplainedAt(LogPosition),
 }
 
 /// What a repair brought back that the tables were made without.
@@ -99,10 +100,10 @@ impl<M: Memory> Readers<M> {
         config: ShardConfig,
         memory: M,
         files: &mut dyn LogFiles,
-        (page, until): (&Page, u64),
+        (page, until): (&Page, LogPosition),
         now: Now,
     ) -> Result<Readers<M>, OpenError> {
-        let mut replay = |until| {
+        let mut replay = |LogPosition(until)| {
             let mut tables = Tables::new(&config, false, now);
             let mut replayed = replay_copy(&config, files, page, until, &mut tables)?;
             let log = (&replayed.segments, &replayed.fenced[..]);
@@ -116,7 +117,7 @@ impl<M: Memory> Readers<M> {
         let mut read = replay(until)?;
         if !read.2 {
             // The snapshot that tells the state before the last holes is named after them.
-            read = replay(u64::MAX)?;
+            read = replay(LogPosition::MAX)?;
         }
         let (mut tables, replayed, is_whole) = read;
         let Replayed { mut segments, end, content_end, epoch, records, mut fenced, .. } = replayed;
@@ -133,11 +134,11 @@ impl<M: Memory> Readers<M> {
         }
         state.queues.show_all();
         let has_gap = (0..state.queues.slots()).any(|slot| state.queues.at(slot).has_gap());
-        let gaps = if has_gap { Gaps::Unexplained } else { Gaps::ExplainedAt(0) };
+        let gaps = if has_gap { Gaps::Unexplained } else { Gaps::ExplainedAt(LogPosition::ZERO) };
         (state.marks, state.transactions, state.sequences) = Default::default();
         state.latest = Default::default();
         let resume = Resume { segments, end, rows, snapshot: 0, named: 0 };
-        let epoch_of_copy = Epoch { number: epoch, id: 0, start: end };
+        let epoch_of_copy = Epoch { number: epoch, id: 0, start: LogPosition(end) };
         let parts = Parts {
             state,
             timers: Timers::default(),
@@ -154,7 +155,7 @@ impl<M: Memory> Readers<M> {
         shard.cx.role = Role::Slave { is_partial: false, has_master: false };
         shard.cx.epoch_is_durable = true;
         shard.cx.repairs.has_replicas = true;
-        let (serves_from, fault, fetched_us) = (content_end, None, None);
+        let (serves_from, fault, fetched_us) = (LogPosition(content_end), None, None);
         shard.scrubber.look_at(&fenced);
         Ok(Readers {
             shard,
@@ -170,7 +171,7 @@ impl<M: Memory> Readers<M> {
     }
 
     /// The log of the master ends here.
-    pub(crate) fn hear_end(&mut self, end: u64) {
+    pub(crate) fn hear_end(&mut self, end: LogPosition) {
         if self.gaps == Gaps::Unexplained {
             self.gaps = Gaps::ExplainedAt(end);
         }
@@ -182,12 +183,12 @@ impl<M: Memory> Readers<M> {
     }
 
     /// End of the records that the tables have.
-    pub(crate) fn end(&self) -> u64 {
-        self.shard.cx.log.appended()
+    pub(crate) fn end(&self) -> LogPosition {
+        LogPosition(self.shard.cx.log.appended())
     }
 
     /// The log continues at `next`: it begins there, or has a hole before it.
-    pub(crate) fn skip_to(&mut self, segment: Option<Segment>, next: u64) {
+    pub(crate) fn skip_to(&mut self, segment: Option<Segment>, next: LogPosition) {
         let log = &mut self.shard.cx.log;
         segment.into_iter().for_each(|segment| log.begin_copied(segment));
         let epoch = log.epoch();
@@ -196,7 +197,8 @@ impl<M: Memory> Readers<M> {
 
     /// Notes that no unit lies in this range: a hole, as a later record says, or damage. Records of state
     /// may have lain there too. A later snapshot has what they said.
-    pub(crate) fn lacks(&mut self, from: u64, to: u64) {
+    pub(crate) fn lacks(&mut self, from: LogPosition, to: LogPosition) {
+        let (from, to) = (from.0, to.0);
         (self.has_state, self.is_whole) = (false, false);
         let cx = &mut self.shard.cx;
         cx.indexes.gaps_until = to;
@@ -209,12 +211,12 @@ impl<M: Memory> Readers<M> {
     }
 
     /// What lies at this position may be damaged, and not a hole.
-    pub(crate) fn suspect(&mut self, position: u64) {
-        self.shard.cx.reads.is_damaged(position);
+    pub(crate) fn suspect(&mut self, position: LogPosition) {
+        self.shard.cx.reads.is_damaged(position.0);
     }
 
     /// Keeps units that are about to be taken in memory, if anyone fetches.
-    pub(crate) fn keep(&mut self, range: (u64, u64), block: Option<&Rc<M::Block>>) {
+    pub(crate) fn keep(&mut self, range: (LogPosition, LogPosition), block: Option<&Rc<M::Block>>) {
         let cx = &mut self.shard.cx;
         let is_read = self.fetched_us.is_some_and(|at_us| cx.now.mono_us < at_us + KEEP_US);
         match block.filter(|_| is_read) {
@@ -227,7 +229,7 @@ impl<M: Memory> Readers<M> {
 
     /// Takes the records of a unit that was checked, is durable here and on all replicas. After it
     /// the log continues at `next`. Returns the holes that the master has punched.
-    pub(crate) fn take(&mut self, segment: Segment, unit: &[u8], next: u64) -> Vec<Hole> {
+    pub(crate) fn take(&mut self, segment: Segment, unit: &[u8], next: LogPosition) -> Vec<Hole> {
         let (mut at, mut holes) = (UNIT_HEADER_BYTES, Vec::new());
         let (position, epoch) = UnitHeader::read(unit)
             .map_or((u64::MAX, 0), |header| (header.position.get(), header.epoch.get()));
@@ -290,11 +292,11 @@ impl<M: Memory> Readers<M> {
         if header.flags.get() & FLAG_DELAYED != 0 {
             cx.state.delayed.end(id);
         }
-        let (queue, offset) = (cx.state.queues.at_mut(slot), header.offset.get());
+        let (queue, offset) = (cx.state.queues.at_mut(slot), QueueOffset(header.offset.get()));
         if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
             queue.begin_at(offset);
         }
-        if offset < queue.next {
+        if offset < queue.next_offset() {
             self.fault = Some("its queue offset was given before");
             return;
         }
@@ -442,7 +444,7 @@ impl<M: Memory> Readers<M> {
         &mut self,
         connection: ConnectionId,
         frame: Frame<'_>,
-        (watermark, now): (u64, Now),
+        (watermark, now): (LogPosition, Now),
         out: &mut Outbox<M::Block>,
     ) -> Handled {
         let asker = ReplyTo::of(connection, &frame);
@@ -497,7 +499,7 @@ impl<M: Memory> Readers<M> {
         matches!(self.gaps, Gaps::ExplainedAt(end) if end <= self.end())
     }
 
-    fn check_serving(&self, watermark: u64) -> Handled {
+    fn check_serving(&self, watermark: LogPosition) -> Handled {
         let why = match (self.fault, self.fenced.first()) {
             (Some(NEWER), _) => format!("it cannot read a record of its log: {NEWER}"),
             (Some(fault), _) => format!("its log has an invalid record: {fault}"),

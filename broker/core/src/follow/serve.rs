@@ -2,6 +2,7 @@
 
 use crate::config::Figures;
 use crate::follow::{Follower, Link};
+use crate::position::LogPosition;
 use crate::reads::{Owner, ReadId};
 use crate::report::Report;
 use crate::request::{Refuse, ReplyTo, push_answer};
@@ -66,8 +67,8 @@ impl<M: Memory> Follower<M> {
     fn read_range(&mut self, asker: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
         self.next_read += 1;
         let segments = &self.segments;
-        let segment_at = |position: u64| {
-            segments.iter().find(|s| s.ready && s.base <= position && position < s.end()).copied()
+        let segment_at = |position: LogPosition| {
+            segments.iter().find(|s| s.ready && s.range().contains(&position)).copied()
         };
         let (read, end) = ((self.next_read, asker), self.writes.flushed());
         if let Err(refused) = self.ranges.ask(read, table, segment_at, end, out) {
@@ -135,15 +136,15 @@ impl<M: Memory> Follower<M> {
         Figures {
             follows: true,
             epoch: self.epoch,
-            appended: self.next,
-            written: flushed,
-            flushed,
-            watermark: self.heard.watermark.min(flushed),
+            appended: self.next.0,
+            written: flushed.0,
+            flushed: flushed.0,
+            watermark: self.heard.watermark.min(flushed).0,
             log_bytes: self.segments.iter().map(|segment| segment.bytes).sum(),
             is_in_doubt: self.is_in_doubt || self.link == Link::Cuts,
             is_in_set: true,
-            seen_elsewhere_bytes: self.heard.watermark.saturating_sub(flushed),
-            replica_lag_bytes: self.heard.end.saturating_sub(flushed),
+            seen_elsewhere_bytes: self.heard.watermark.bytes_beyond(flushed),
+            replica_lag_bytes: self.heard.end.bytes_beyond(flushed),
             replica_lag_ms: lag_us / 1000,
             refused: own.refused + read.refused,
             unit_bytes: own.unit_bytes,

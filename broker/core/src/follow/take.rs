@@ -4,6 +4,7 @@ use crate::follow::{Follower, RETRY_US};
 use crate::format::NEWER;
 use crate::log::replica_page::Task;
 use crate::log::{Segment, check_unit, is_of};
+use crate::position::LogPosition;
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
 use ringmq_schema::record::UnitHeader;
 use ringmq_schema::replicate::ReplicateFetchAnswer;
@@ -14,7 +15,7 @@ use std::rc::Rc;
 #[derive(Debug)]
 struct Write<B> {
     number: u64,
-    position: u64,
+    position: LogPosition,
     /// Until it is handed to the device.
     block: Option<Rc<B>>,
     is_done: bool,
@@ -22,7 +23,7 @@ struct Write<B> {
     /// tail, so it is done when the replica page says that the log goes on behind it.
     is_gap: bool,
     /// Where the log continues after it.
-    next: u64,
+    next: LogPosition,
     /// From the answer; the acknowledgement repeats it. `None`: that connection is closed.
     sent_us: Option<u64>,
 }
@@ -32,16 +33,16 @@ struct Write<B> {
 pub(super) struct Writes<B> {
     writes: VecDeque<Write<B>>,
     next_number: u64,
-    flushed: u64,
+    flushed: LogPosition,
 }
 
 impl<B: Block> Writes<B> {
-    pub(super) fn new(end: u64) -> Writes<B> {
+    pub(super) fn new(end: LogPosition) -> Writes<B> {
         Writes { writes: VecDeque::new(), next_number: 0, flushed: end }
     }
 
     /// End of what is durable.
-    pub(super) fn flushed(&self) -> u64 {
+    pub(super) fn flushed(&self) -> LogPosition {
         self.flushed
     }
 
@@ -55,7 +56,13 @@ impl<B: Block> Writes<B> {
     }
 
     /// Adds an answer. Without a block there is nothing to write.
-    pub(super) fn push(&mut self, position: u64, block: Option<Rc<B>>, next: u64, sent_us: u64) {
+    pub(super) fn push(
+        &mut self,
+        position: LogPosition,
+        block: Option<Rc<B>>,
+        next: LogPosition,
+        sent_us: u64,
+    ) {
         let end = self.writes.back().map_or(self.flushed, |last| last.next);
         assert!(position == end && next >= end, "a slave writes only where its log ends");
         let (number, is_gap) = (self.next_number, block.is_none() && next > position);
@@ -66,20 +73,20 @@ impl<B: Block> Writes<B> {
     }
 
     /// If a gap comes next: the end of what is durable after it.
-    pub(super) fn end_after_gap(&self) -> Option<u64> {
+    pub(super) fn end_after_gap(&self) -> Option<LogPosition> {
         self.writes.front().filter(|write| write.is_gap)?;
         let durable = self.writes.iter().take_while(|write| write.is_gap || write.is_done);
         durable.last().map(|write| write.next)
     }
 
     /// The replica page says that the log is durable up to `end`.
-    pub(super) fn pass_gaps(&mut self, end: u64) {
+    pub(super) fn pass_gaps(&mut self, end: LogPosition) {
         let gaps = self.writes.iter_mut().filter(|write| write.is_gap && write.next <= end);
         gaps.for_each(|gap| gap.is_done = true);
     }
 
     /// A log without a segment begins here.
-    pub(super) fn begin_at(&mut self, position: u64) {
+    pub(super) fn begin_at(&mut self, position: LogPosition) {
         // Without a segment, only heartbeats can wait here.
         self.writes
             .iter_mut()
@@ -88,7 +95,7 @@ impl<B: Block> Writes<B> {
     }
 
     /// Forgets what was not handed to the device. Returns where the log ends without it.
-    pub(super) fn drop_waiting(&mut self, mut end: u64) -> u64 {
+    pub(super) fn drop_waiting(&mut self, mut end: LogPosition) -> LogPosition {
         while let Some(write) = self.writes.pop_back_if(|write| write.block.is_some()) {
             end = write.position;
         }
@@ -103,14 +110,12 @@ impl<B: Block> Writes<B> {
     /// Hands to the device what lies in segments that are ready.
     fn submit(&mut self, segments: &VecDeque<Segment>, out: &mut Vec<Action<B>>) {
         for write in self.writes.iter_mut().filter(|write| write.block.is_some()) {
-            let within = |segment: &&Segment| {
-                segment.base <= write.position && write.position < segment.end()
-            };
+            let within = |segment: &&Segment| segment.range().contains(&write.position);
             if !segments.iter().rev().find(within).is_some_and(|segment| segment.ready) {
                 return;
             }
             let Some(block) = write.block.take() else { return };
-            let (write, position) = (write.number, write.position);
+            let (write, position) = (write.number, write.position.0);
             out.push(Action::Write { write, position, block, durable: true });
         }
     }
@@ -138,7 +143,7 @@ impl<M: Memory> Follower<M> {
         run: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Result<(), String> {
-        let (position, gap) = (answer.position(), answer.gap_bytes());
+        let (position, gap) = (LogPosition(answer.position()), answer.gap_bytes());
         if run.is_empty() && gap == 0 {
             self.writes.push(self.next, None, self.next, answer.sent_us());
             return Ok(());
@@ -148,7 +153,7 @@ impl<M: Memory> Follower<M> {
         }
         let segment = self.segment_for(answer, out)?;
         let (next, block) = if gap > 0 {
-            if gap > segment.end() - position || !gap.is_multiple_of(BLOCK_BYTES as u64) {
+            if gap > segment.range().end - position || !gap.is_multiple_of(BLOCK_BYTES as u64) {
                 return Err(format!("a gap of {gap} bytes at {position} does not fit its segment"));
             }
             (position + gap, None)
@@ -160,7 +165,7 @@ impl<M: Memory> Follower<M> {
             self.has_crashed &= epoch == self.epoch;
             assert!(epoch >= self.epoch, "epochs never fall within a log");
             self.epoch = epoch;
-            let next = if is_full { segment.end() } else { position + run.len() as u64 };
+            let next = if is_full { segment.range().end } else { position + run.len() as u64 };
             self.figures.replicated_bytes += run.len() as u64;
             self.figures.unit_bytes += run.len() as u64;
             (next, Some(Rc::new(block)))
@@ -231,14 +236,14 @@ impl<M: Memory> Follower<M> {
                 return wrong("its header checksum does not match");
             };
             let bytes = header.unit_bytes.get() as usize;
-            if !is_of(header, log_id, shard, position) || header.epoch.get() < epoch {
+            if !is_of(header, log_id, shard, position.0) || header.epoch.get() < epoch {
                 return wrong("it is of another log, position or epoch");
             }
             let fits = bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES);
             let Some(unit) = run.get(at..at + bytes).filter(|_| fits) else {
                 return wrong("its length does not fit");
             };
-            if position + bytes as u64 > segment.end() {
+            if position + bytes as u64 > segment.range().end {
                 return wrong("it is longer than the rest of its segment");
             }
             is_full = match check_unit(unit, true) {
@@ -254,7 +259,7 @@ impl<M: Memory> Follower<M> {
                 return wrong("more follows the end of its segment");
             }
         }
-        Ok((is_full || self.next + run.len() as u64 == segment.end(), epoch))
+        Ok((is_full || self.next + run.len() as u64 == segment.range().end, epoch))
     }
 
     /// A write ended: the master learns what is durable, and may send more.

@@ -4,6 +4,7 @@ use crate::follow::{Follower, Heard, Link};
 use crate::format::Format;
 use crate::log::epochs::Epochs;
 use crate::log::replica_page::Task;
+use crate::position::LogPosition;
 use crate::seam::{Action, Memory, Outbox};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
@@ -44,7 +45,7 @@ impl<M: Memory> Follower<M> {
         epochs.cut(self.next);
         let epochs: Vec<_> = epochs.sent().collect();
         let (log_id, replica_id) = (self.config.log_id, self.page.page.replica_id);
-        let (replica, end) = (self.config.replication.replica, self.next);
+        let (replica, end) = (self.config.replication.replica, self.next.0);
         let address = self.config.replication.address.clone();
         let [time_ms, bytes, tombstones_ms] = self.config.replication.retention.0;
         let overrides = self.config.replication.settings.checksum();
@@ -78,7 +79,7 @@ impl<M: Memory> Follower<M> {
             assert!(flushed <= self.next, "a slave reports only what is durable");
             self.acknowledged_us = self.now.mono_us;
             self.request(Opcode::ReplicateFetch, out, |fbb| {
-                ReplicateFetch::create(fbb, &ReplicateFetchArgs { flushed, sent_us })
+                ReplicateFetch::create(fbb, &ReplicateFetchArgs { flushed: flushed.0, sent_us })
             });
         }
     }
@@ -104,12 +105,12 @@ impl<M: Memory> Follower<M> {
             .map_err(|error| format!("its response is malformed: {error}"))?;
         let epochs = Epochs::read(answer.epochs().iter().flatten().copied());
         self.check_epoch(&epochs)?;
-        let (from, end) = (answer.from(), self.next);
+        let (from, end) = (LogPosition(answer.from()), self.next);
         let watermark = self.watermark().min(end);
         // A log without a segment has nothing to remove.
         let is_empty = self.segments.is_empty();
         if !is_empty && (answer.anew() || from < end) {
-            let shared = if answer.anew() { answer.end() } else { from };
+            let shared = if answer.anew() { LogPosition(answer.end()) } else { from };
             let lacks = format!(
                 "it has the log up to {shared} only, but messages were acknowledged up to {watermark}"
             );
@@ -123,7 +124,7 @@ impl<M: Memory> Follower<M> {
                      there is no controller"
                 ));
             }
-            self.truncate(if answer.anew() { Task::Anew(from) } else { Task::Cut(from) }, out);
+            self.truncate(if answer.anew() { Task::Anew(from.0) } else { Task::Cut(from.0) }, out);
             if shared < watermark {
                 return Err(format!(
                     "{lacks}. An operator accepted their loss: they are discarded"
@@ -139,7 +140,7 @@ impl<M: Memory> Follower<M> {
             self.writes.begin_at(from);
         }
         if !self.has_caught_up() {
-            self.catch_up_to = Some(answer.end());
+            self.catch_up_to = Some(LogPosition(answer.end()));
         }
         let page = &mut self.page.page;
         // What this disk has lost comes from this master, which may have another log there.
@@ -175,13 +176,14 @@ impl<M: Memory> Follower<M> {
         self.hear_news(&answer, out)?;
         self.take(&answer, frame.run, out)?;
         // A new master does not know it yet.
-        let (end, watermark) = (answer.end(), answer.watermark().max(self.heard.watermark));
+        let (end, watermark) =
+            (LogPosition(answer.end()), LogPosition(answer.watermark()).max(self.heard.watermark));
         self.heard = Heard { end, watermark, ..self.heard };
         self.served_us = self.now.mono_us;
         self.readers.hear_end(end);
         let has_gone = self.segments.front().is_some_and(|first| first.base < answer.first());
         if has_gone && self.first.is_none() {
-            self.first = Some((end, answer.first()));
+            self.first = Some((end, LogPosition(answer.first())));
         }
         self.answers += 1;
         // Older answers may have waited in the socket while this slave was paused.

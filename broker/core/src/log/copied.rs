@@ -4,6 +4,7 @@
 use crate::index::NO_QUEUE;
 use crate::log::ends::Ends;
 use crate::log::{Log, Put, Segment, note};
+use crate::position::LogPosition;
 use crate::seam::Memory;
 use ringmq_schema::record::RecordHeader;
 use std::rc::Rc;
@@ -28,13 +29,17 @@ impl<M: Memory> Log<M> {
     }
 
     /// All records of a unit were noted. The log continues at `next`.
-    pub(crate) fn end_copied(&mut self, next: u64, epoch: u32) {
+    pub(crate) fn end_copied(&mut self, next: LogPosition, epoch: u32) {
         debug_assert!(next >= self.ends.next(), "the log grows");
         (self.ends, self.epoch) = (Ends::new(next), epoch);
     }
 
     /// Keeps units in memory for readers at the tail.
-    pub(crate) fn keep_copied(&mut self, (position, next): (u64, u64), block: &Rc<M::Block>) {
-        self.tail.push((position, next), block, next, next);
+    pub(crate) fn keep_copied(
+        &mut self,
+        (position, next): (LogPosition, LogPosition),
+        block: &Rc<M::Block>,
+    ) {
+        self.tail.push((position.0, next.0), block, next.0, next.0);
     }
 }

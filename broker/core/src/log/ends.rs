@@ -2,55 +2,57 @@
 //!
 //! Invariant: watermark <= flushed <= written <= next, and each only rises.
 
+use crate::position::LogPosition;
+
 /// See the module.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ends {
-    next: u64,
-    written: u64,
-    flushed: u64,
-    watermark: u64,
+    next: LogPosition,
+    written: LogPosition,
+    flushed: LogPosition,
+    watermark: LogPosition,
 }
 
 impl Ends {
     /// For a log that is durable up to `end`.
-    pub(crate) fn new(end: u64) -> Ends {
+    pub(crate) fn new(end: LogPosition) -> Ends {
         Ends { next: end, written: end, flushed: end, watermark: end }
     }
 
     /// Where the next unit begins.
-    pub(crate) fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> LogPosition {
         self.next
     }
 
     /// End of what the device has taken.
-    pub(crate) fn written(&self) -> u64 {
+    pub(crate) fn written(&self) -> LogPosition {
         self.written
     }
 
     /// End of what is durable here.
-    pub(crate) fn flushed(&self) -> u64 {
+    pub(crate) fn flushed(&self) -> LogPosition {
         self.flushed
     }
 
     /// End of what is durable on all replicas and may be read. With one copy of the log, this is
     /// what is durable here.
-    pub(crate) fn watermark(&self) -> u64 {
+    pub(crate) fn watermark(&self) -> LogPosition {
         self.watermark
     }
 
     /// The next unit begins at `to`, because one was closed or the rest of a segment is skipped.
-    pub(super) fn move_next(&mut self, to: u64) {
+    pub(super) fn move_next(&mut self, to: LogPosition) {
         assert!(to >= self.next, "the log grows: {to} after {}", self.next);
         self.next = to;
     }
 
-    pub(super) fn move_written(&mut self, to: u64) {
+    pub(super) fn move_written(&mut self, to: LogPosition) {
         let Ends { next, written, .. } = *self;
         assert!((written..=next).contains(&to), "written moves from {written} up to {next}: {to}");
         self.written = to;
     }
 
-    pub(super) fn move_flushed(&mut self, to: u64) {
+    pub(super) fn move_flushed(&mut self, to: LogPosition) {
         let Ends { written, flushed, .. } = *self;
         assert!(
             (flushed..=written).contains(&to),
@@ -59,7 +61,7 @@ impl Ends {
         self.flushed = to;
     }
 
-    pub(super) fn move_watermark(&mut self, to: u64) {
+    pub(super) fn move_watermark(&mut self, to: LogPosition) {
         let Ends { flushed, watermark, .. } = *self;
         assert!(
             (watermark..=flushed).contains(&to),

@@ -5,6 +5,7 @@
 //! - an epoch with the same number, id and start in two logs was written by one master, so both logs
 //!   are the same in it up to the shorter end, and in everything before it.
 
+use crate::position::LogPosition;
 use crate::reader::Reader;
 use ringmq_schema::replicate;
 
@@ -16,7 +17,7 @@ pub struct Epoch {
     /// Random; 0: written before epochs had ids.
     pub id: u64,
     /// Position of its first unit.
-    pub start: u64,
+    pub start: LogPosition,
 }
 
 /// Epochs that are remembered. Of older ones only the newest is needed to find a common end, and a
@@ -32,7 +33,7 @@ impl Epochs {
     pub(crate) fn read(sent: impl Iterator<Item = replicate::Epoch>) -> Epochs {
         let mut epochs = Epochs::default();
         for epoch in sent.take(EPOCHS_MAX) {
-            let (number, id, start) = (epoch.number(), epoch.id(), epoch.start());
+            let (number, id, start) = (epoch.number(), epoch.id(), LogPosition(epoch.start()));
             if epochs.0.last().is_none_or(|last| number > last.number && start >= last.start) {
                 epochs.0.push(Epoch { number, id, start });
             }
@@ -42,7 +43,7 @@ impl Epochs {
 
     /// As another replica reads them.
     pub(crate) fn sent(&self) -> impl Iterator<Item = replicate::Epoch> {
-        self.0.iter().map(|epoch| replicate::Epoch::new(epoch.number, 0, epoch.id, epoch.start))
+        self.0.iter().map(|epoch| replicate::Epoch::new(epoch.number, 0, epoch.id, epoch.start.0))
     }
 
     /// The newest one.
@@ -51,7 +52,7 @@ impl Epochs {
     }
 
     /// The one that wrote this position, if it is remembered and has an id.
-    pub(crate) fn at(&self, position: u64) -> Option<Epoch> {
+    pub(crate) fn at(&self, position: LogPosition) -> Option<Epoch> {
         self.0.iter().rfind(|epoch| epoch.start <= position).copied().filter(|epoch| epoch.id != 0)
     }
 
@@ -71,13 +72,18 @@ impl Epochs {
     }
 
     /// Forgets the epochs that begin at or after the end of the log.
-    pub fn cut(&mut self, end: u64) {
+    pub fn cut(&mut self, end: LogPosition) {
         self.0.retain(|epoch| epoch.start < end);
     }
 
     /// Up to where this log, which ends at `end`, is the same as another. `None`: they have no
     /// epoch in common.
-    pub fn common(&self, end: u64, other: &Epochs, other_end: u64) -> Option<u64> {
+    pub fn common(
+        &self,
+        end: LogPosition,
+        other: &Epochs,
+        other_end: LogPosition,
+    ) -> Option<LogPosition> {
         let shared = self.0.iter().rposition(|epoch| other.0.contains(epoch))?;
         let in_other = other.0.iter().position(|epoch| *epoch == self.0[shared])?;
         let ends = |epochs: &Epochs, at: usize, end| epochs.0.get(at + 1).map_or(end, |e| e.start);
@@ -89,7 +95,7 @@ impl Epochs {
         for Epoch { number, id, start } in &self.0 {
             out.extend_from_slice(&number.to_le_bytes());
             out.extend_from_slice(&id.to_le_bytes());
-            out.extend_from_slice(&start.to_le_bytes());
+            out.extend_from_slice(&start.0.to_le_bytes());
         }
     }
 
@@ -100,7 +106,7 @@ impl Epochs {
         }
         let mut epochs = Vec::with_capacity(count);
         for _ in 0..count {
-            let (number, id, start) = (reader.u32()?, reader.u64()?, reader.u64()?);
+            let (number, id, start) = (reader.u32()?, reader.u64()?, LogPosition(reader.u64()?));
             epochs.push(Epoch { number, id, start });
         }
         Some(Epochs(epochs)).filter(Epochs::is_rising)
@@ -114,7 +120,7 @@ mod tests {
     fn epochs(all: &[(u32, u64, u64)]) -> Epochs {
         let mut epochs = Epochs::default();
         all.iter().for_each(|(number, id, start)| {
-            epochs.begin(Epoch { number: *number, id: *id, start: *start });
+            epochs.begin(Epoch { number: *number, id: *id, start: LogPosition(*start) });
         });
         epochs
     }
@@ -122,7 +128,9 @@ mod tests {
     #[test]
     fn logs_differ_from_the_end_of_the_last_epoch_that_they_share() {
         let master = epochs(&[(1, 7, 0), (2, 8, 100), (5, 9, 300)]);
-        let common = |slave: &[(u32, u64, u64)], end| master.common(400, &epochs(slave), end);
+        let common = |slave: &[(u32, u64, u64)], end| {
+            master.common(LogPosition(400), &epochs(slave), LogPosition(end)).map(|common| common.0)
+        };
         assert_eq!(common(&[(1, 7, 0), (2, 8, 100), (5, 9, 300)], 350), Some(350));
         assert_eq!(common(&[(1, 7, 0), (2, 8, 100), (5, 9, 300)], 500), Some(400));
         // It led in an epoch of its own, with the same number even.
@@ -136,10 +144,10 @@ mod tests {
     #[test]
     fn an_epoch_that_left_no_unit_is_forgotten() {
         let mut epochs = epochs(&[(1, 7, 0), (2, 8, 100), (3, 9, 100), (3, 4, 200)]);
-        assert_eq!(epochs.last(), Some(Epoch { number: 3, id: 4, start: 200 }));
-        epochs.cut(200);
+        assert_eq!(epochs.last(), Some(Epoch { number: 3, id: 4, start: LogPosition(200) }));
+        epochs.cut(LogPosition(200));
         assert_eq!(epochs.last().map(|last| last.number), Some(1));
-        epochs.cut(0);
+        epochs.cut(LogPosition::ZERO);
         assert_eq!(epochs.last(), None);
     }
 }

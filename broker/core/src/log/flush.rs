@@ -3,6 +3,7 @@
 
 use crate::log::Log;
 use crate::log::unit::{OpenUnit, State};
+use crate::position::LogPosition;
 use crate::seam::{Action, BLOCK_BYTES, Memory, Now, Outbox};
 
 impl<M: Memory> Log<M> {
@@ -29,7 +30,7 @@ impl<M: Memory> Log<M> {
             if !matches!(unit.state, State::Written) {
                 break;
             }
-            self.ends.move_written(unit.end());
+            self.ends.move_written(LogPosition(unit.end()));
             self.taken += 1;
         }
     }
@@ -53,20 +54,21 @@ impl<M: Memory> Log<M> {
 
     /// Advances `flushed`, and the watermark up to `limit`, where the other replicas end. `visit` gets
     /// each queue slot with new records below the watermark, and the offset after them.
-    pub(crate) fn advance(&mut self, limit: u64, mut visit: impl FnMut(u32, u64)) {
+    pub(crate) fn advance(&mut self, limit: LogPosition, mut visit: impl FnMut(u32, u64)) {
         while let Some(unit) = self.units.front() {
             if !matches!(unit.state, State::Written) || !unit.synced {
                 break;
             }
             let Some(unit) = self.units.pop_front() else { break };
-            self.ends.move_flushed(unit.end());
+            self.ends.move_flushed(LogPosition(unit.end()));
             self.durable_units -= usize::from(unit.durable);
             self.taken -= 1;
             self.submitted -= 1;
             self.hidden.push_back((unit.end(), unit.touched));
         }
         let watermark = self.ends.flushed().min(limit).max(self.ends.watermark());
-        while let Some((_, mut touched)) = self.hidden.pop_front_if(|(end, _)| *end <= watermark) {
+        while let Some((_, mut touched)) = self.hidden.pop_front_if(|(end, _)| *end <= watermark.0)
+        {
             for (slot, offset) in touched.drain(..) {
                 visit(slot, offset);
             }
@@ -74,7 +76,7 @@ impl<M: Memory> Log<M> {
                 self.spare_touched.push(touched);
             }
         }
-        while let Some((_, snapshot)) = self.naming.pop_front_if(|(end, _)| *end <= watermark) {
+        while let Some((_, snapshot)) = self.naming.pop_front_if(|(end, _)| *end <= watermark.0) {
             if snapshot > self.named {
                 self.named_before = std::mem::replace(&mut self.named, snapshot);
             }
@@ -133,7 +135,7 @@ impl<M: Memory> Log<M> {
         self.find_segment(BLOCK_BYTES, now, out);
         let block = self.memory.allocate(BLOCK_BYTES);
         let touched = self.spare_touched.pop().unwrap_or_default();
-        let mut open = OpenUnit::new(self.ends.next(), block, BLOCK_BYTES, touched);
+        let mut open = OpenUnit::new(self.ends.next().0, block, BLOCK_BYTES, touched);
         open.durable = true;
         self.open = Some(open);
         self.close(now);

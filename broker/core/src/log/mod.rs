@@ -12,7 +12,7 @@
 //!   Failures?", Rebello et al., ATC 2020: a retry reports success for lost data).
 
 mod copied;
-mod ends;
+pub(crate) mod ends;
 pub mod epochs;
 pub(crate) mod error;
 mod flush;
@@ -32,11 +32,13 @@ use crate::index::{NO_QUEUE, OrderRow, PLACE_BYTES, Pages, SegmentRows, TimerRow
 use crate::log::ends::Ends;
 use crate::log::tail::Tail;
 use crate::log::unit::{Mark, OpenUnit, State, Unit};
+use crate::position::LogPosition;
 use crate::seam::{Action, BLOCK_BYTES, Block, Memory, Now, Outbox, Stamp};
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::record::{self, HEADER_BYTES, Kind, RecordHeader, UNIT_HEADER_BYTES};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 /// One file of the log.
@@ -58,6 +60,11 @@ pub(crate) struct Segment {
 impl Segment {
     pub(crate) fn end(&self) -> u64 {
         self.base + self.bytes
+    }
+
+    /// From its base to its end.
+    pub(crate) fn range(&self) -> Range<LogPosition> {
+        LogPosition(self.base)..LogPosition(self.end())
     }
 }
 
@@ -253,7 +260,7 @@ impl<M: Memory> Log<M> {
             segments,
             segment_retry_us: None,
             segment_failure: None,
-            ends: Ends::new(end),
+            ends: Ends::new(LogPosition(end)),
             open: None,
             units: VecDeque::new(),
             submitted: 0,
@@ -296,32 +303,37 @@ impl<M: Memory> Log<M> {
         self.epoch
     }
 
+    /// How far the log has come.
+    pub(crate) fn ends(&self) -> &Ends {
+        &self.ends
+    }
+
     pub(crate) fn written(&self) -> u64 {
-        self.ends.written()
+        self.ends.written().0
     }
 
     pub(crate) fn flushed(&self) -> u64 {
-        self.ends.flushed()
+        self.ends.flushed().0
     }
 
     /// Where the log continues after what the device has taken. After a full segment, that is the
     /// next one.
-    pub(crate) fn written_to(&self) -> u64 {
-        self.units.get(self.taken).map_or(self.ends.next(), |unit| unit.position)
+    pub(crate) fn written_to(&self) -> LogPosition {
+        self.units.get(self.taken).map_or(self.ends.next(), |unit| LogPosition(unit.position))
     }
 
     /// End of what is acknowledged and may be read.
     pub(crate) fn watermark(&self) -> u64 {
-        self.ends.watermark()
+        self.ends.watermark().0
     }
 
     pub(crate) fn appended(&self) -> u64 {
-        self.open.as_ref().map_or(self.ends.next(), |open| open.position + open.used as u64)
+        self.open.as_ref().map_or(self.ends.next().0, |open| open.position + open.used as u64)
     }
 
     /// Where the open unit begins, or the next one if none is open.
     pub(crate) fn open_position(&self) -> u64 {
-        self.open.as_ref().map_or(self.ends.next(), |open| open.position)
+        self.open.as_ref().map_or(self.ends.next().0, |open| open.position)
     }
 
     /// Whether the open unit is to be durable by its own write.
@@ -490,8 +502,8 @@ impl<M: Memory> Log<M> {
         let mut remaining = self.find_segment(need, now, out);
         // The first unit of a segment is never punched, so it is kept to one block.
         let is_first = self
-            .segment_of(self.ends.next())
-            .is_some_and(|segment| segment.base == self.ends.next());
+            .segment_of(self.ends.next().0)
+            .is_some_and(|segment| segment.base == self.ends.next().0);
         if is_first && remaining >= need + BLOCK_BYTES {
             self.write_mark(now, out);
             remaining = self.find_segment(need, now, out);
@@ -505,7 +517,7 @@ impl<M: Memory> Log<M> {
         };
         let touched = self.spare_touched.pop().unwrap_or_default();
         let block = self.memory.allocate(capacity);
-        self.open = Some(OpenUnit::new(self.ends.next(), block, limit, touched));
+        self.open = Some(OpenUnit::new(self.ends.next().0, block, limit, touched));
     }
 
     /// Expected length of the next unit when it goes. A unit much longer or shorter than its block
@@ -525,7 +537,7 @@ impl<M: Memory> Log<M> {
         self.unit_hint_bytes = open.used.next_multiple_of(BLOCK_BYTES);
         let padding = open.finish(&self.mark(), &mut self.memory);
         let bytes = open.block.bytes().len();
-        self.marked = self.marked.max(self.ends.flushed());
+        self.marked = self.marked.max(self.ends.flushed().0);
         let block = Rc::new(open.block);
         let unit = Unit {
             id: self.next_unit,
@@ -540,7 +552,7 @@ impl<M: Memory> Log<M> {
             touched: open.touched,
         };
         self.next_unit += 1;
-        self.ends.move_next(unit.end());
+        self.ends.move_next(LogPosition(unit.end()));
         if self.snapshot > self.naming.back().map_or(self.named, |(_, snapshot)| *snapshot) {
             self.naming.push_back((unit.end(), self.snapshot));
         }
@@ -555,7 +567,7 @@ impl<M: Memory> Log<M> {
         self.figures.padding_bytes += padding as u64;
         let segment = if is_seal { self.segment_of(unit.position) } else { None };
         let next = segment.map_or(unit.end(), |segment| segment.end());
-        self.tail.push((unit.position, next), &block, self.ends.flushed(), self.ends.written());
+        self.tail.push((unit.position, next), &block, self.ends.flushed().0, self.ends.written().0);
         self.units.push_back(unit);
     }
 
@@ -563,7 +575,7 @@ impl<M: Memory> Log<M> {
         Mark {
             epoch: self.epoch,
             shard: self.shard,
-            flushed: self.ends.flushed(),
+            flushed: self.ends.flushed().0,
             log_id: self.log_id,
             snapshot: self.snapshot,
             epoch_id: self.epoch_id,

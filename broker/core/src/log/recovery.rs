@@ -100,7 +100,7 @@ pub(crate) fn recover(
 ) -> Result<Recovered, OpenError> {
     let segments = list(files)?;
     let start = segments.front().map_or(0, |s| s.base);
-    let mut scan = Scan::new(config, page.durable, page.leads);
+    let mut scan = Scan::new(config, page.durable.0, page.leads);
     let last_index = last_index(config, files, &segments);
     let indexed_end = last_index.as_ref().map_or(0, |header| header.end);
     let clean = last_index.filter(is_of_clean_stop);

@@ -10,6 +10,7 @@
 //! ```
 
 use crate::log::epochs::Epochs;
+use crate::position::LogPosition;
 use crate::reader::Reader;
 use crate::seam::{BLOCK_BYTES, DiskError, LogFiles};
 use ringmq_schema::checksum::crc32;
@@ -48,10 +49,10 @@ pub struct Page {
     /// A controller elects the master of the set, so this replica does not lead by itself.
     pub is_governed: bool,
     /// The log is durable on this replica up to here.
-    pub durable: u64,
+    pub durable: LogPosition,
     /// Up to here, all members had the log when the page was written. It falls only if an operator
     /// accepts a loss, or if the log itself has lost that part.
-    pub watermark: u64,
+    pub watermark: LogPosition,
     /// What was begun.
     pub task: Task,
     /// Who wrote the log.
@@ -73,7 +74,7 @@ impl Page {
         out.extend_from_slice(&[VERSION, u8::from(self.leads), task, u8::from(self.waits)]);
         let Page { log_id, replica_id, durable, watermark, .. } = *self;
         let promise = u64::from(self.promised) | u64::from(self.is_governed) << 32;
-        for number in [counter, log_id, replica_id, promise, durable, watermark, position] {
+        for number in [counter, log_id, replica_id, promise, durable.0, watermark.0, position] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         self.epochs.write(&mut out);
@@ -97,7 +98,8 @@ impl Page {
         let (leads, task, waits) = (reader.u8()? != 0, reader.u8()?, reader.u8()? != 0);
         let (counter, log_id, replica_id) = (reader.u64()?, reader.u64()?, reader.u64()?);
         let (promised, is_governed) = (reader.u32()?, reader.u32()? != 0);
-        let (durable, watermark, position) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let (durable, watermark, position) =
+            (LogPosition(reader.u64()?), LogPosition(reader.u64()?), reader.u64()?);
         let task = match task {
             0 => Task::None,
             1 => Task::Cut(position),
@@ -185,9 +187,13 @@ mod tests {
     fn sample(task: Task) -> Page {
         let mut epochs = Epochs::default();
         for number in 1..=EPOCHS_MAX as u32 + 3 {
-            epochs.begin(Epoch { number, id: u64::from(number) << 40, start: u64::from(number) });
+            epochs.begin(Epoch {
+                number,
+                id: u64::from(number) << 40,
+                start: LogPosition(u64::from(number)),
+            });
         }
-        let (log_id, replica_id, durable, watermark) = (5, 6, 1 << 40, 7);
+        let (log_id, replica_id, durable, watermark) = (5, 6, LogPosition(1 << 40), LogPosition(7));
         let (leads, waits, promised, is_governed) = (true, true, 77, true);
         Page {
             roster: (0..ROSTER_MAX as u32).collect(),

@@ -44,7 +44,7 @@ impl<M: Memory> Log<M> {
     }
 
     fn short_bytes(&self) -> u64 {
-        let whole = self.whole_bytes(self.ends.next());
+        let whole = self.whole_bytes(self.ends.next().0);
         let usual = (whole / SHORT_SHARE).clamp(SHORT_BYTES.0, SHORT_BYTES.1);
         let short = usual.max(self.reserve_bytes).min(whole / 2);
         short.next_multiple_of(BLOCK_BYTES as u64)
@@ -58,7 +58,7 @@ impl<M: Memory> Log<M> {
 
     /// Plans a whole segment after the current one, unless there is one.
     pub(super) fn plan_ahead(&mut self, out: &mut Outbox<M::Block>) {
-        let next = self.ends.next();
+        let next = self.ends.next().0;
         let mut ahead = self.segments.iter().rev().take_while(|segment| segment.base > next);
         if !ahead.any(|segment| self.is_whole(segment))
             && let Some(end) = self.segments.back().map(Segment::end)
@@ -103,7 +103,7 @@ impl<M: Memory> Log<M> {
         now: Now,
         out: &mut Outbox<M::Block>,
     ) {
-        let (short, next) = (self.short_bytes(), self.ends.next());
+        let (short, next) = (self.short_bytes(), self.ends.next().0);
         // Records that were already placed in the segment stay where they are.
         let open = self.open.as_ref().map(|open| open.position + open.block.bytes().len() as u64);
         let taken = open.unwrap_or(next);
@@ -158,7 +158,7 @@ impl<M: Memory> Log<M> {
     /// Whether the next segment can be begun.
     pub(crate) fn has_next_segment(&self) -> bool {
         let end =
-            self.segment_of(self.ends.next()).map_or(self.ends.next(), |segment| segment.end());
+            self.segment_of(self.ends.next().0).map_or(self.ends.next().0, |segment| segment.end());
         self.segment_of(end).is_some_and(|segment| segment.ready)
     }
 

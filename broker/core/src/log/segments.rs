@@ -10,6 +10,7 @@
 use crate::index::{Pages, SegmentRows};
 use crate::log::unit::OpenUnit;
 use crate::log::{Log, SealedRows, Segment};
+use crate::position::LogPosition;
 use crate::seam::{BLOCK_BYTES, Memory, Now, Outbox};
 
 impl<M: Memory> Log<M> {
@@ -26,7 +27,7 @@ impl<M: Memory> Log<M> {
 
     /// First position that the log still has.
     pub(crate) fn first(&self) -> u64 {
-        self.segments.front().map_or(self.ends.next(), |segment| segment.base)
+        self.segments.front().map_or(self.ends.next().0, |segment| segment.base)
     }
 
     /// Total length of the segments that exist, with their holes.
@@ -127,14 +128,14 @@ impl<M: Memory> Log<M> {
 
     /// Whether rows of a sealed segment can be taken.
     pub(crate) fn has_sealed(&self) -> bool {
-        self.sealed.front().is_some_and(|sealed| sealed.segment.end() <= self.ends.flushed())
+        self.sealed.front().is_some_and(|sealed| sealed.segment.end() <= self.ends.flushed().0)
     }
 
     /// Whether the device has taken all of a sealed segment that is not durable yet. Its rows stay
     /// in memory until it is.
     pub(super) fn seal_waits(&self) -> bool {
         let end = self.sealed.front().map(|sealed| sealed.segment.end());
-        end.is_some_and(|end| end > self.ends.flushed() && end <= self.ends.written())
+        end.is_some_and(|end| end > self.ends.flushed().0 && end <= self.ends.written().0)
     }
 
     /// Takes the rows of the active segment when the shard stops. They end where the log ends.
@@ -142,7 +143,7 @@ impl<M: Memory> Log<M> {
         debug_assert!(self.is_quiet());
         let segment = self.segment_of(self.rows.base).filter(|_| self.rows.bytes > 0)?;
         let rows = SegmentRows {
-            end: self.ends.flushed().min(segment.end()),
+            end: self.ends.flushed().0.min(segment.end()),
             epoch: self.epoch,
             snapshot: self.snapshot,
             ..std::mem::take(&mut self.rows)
@@ -152,7 +153,7 @@ impl<M: Memory> Log<M> {
 
     /// Sealed segments that are durable to their ends, in order.
     pub(crate) fn sealed_segments(&self) -> impl Iterator<Item = Segment> + '_ {
-        let end = self.ends.flushed().min(self.rows.base);
+        let end = self.ends.flushed().0.min(self.rows.base);
         self.segments.iter().copied().take_while(move |segment| segment.end() <= end)
     }
 
@@ -185,17 +186,17 @@ impl<M: Memory> Log<M> {
         self.close(now);
         self.submit(out);
         self.find_segment(BLOCK_BYTES, now, out);
-        let Some(segment) = self.segment_of(self.ends.next()) else { return };
-        if segment.base < self.ends.next() {
+        let Some(segment) = self.segment_of(self.ends.next().0) else { return };
+        if segment.base < self.ends.next().0 {
             self.seal_segment(now, out);
-            self.ends.move_next(segment.end());
+            self.ends.move_next(LogPosition(segment.end()));
         }
         self.write_mark(now, out);
     }
 
     /// Takes the rows of the next sealed segment that is durable to its end.
     pub(crate) fn take_sealed(&mut self) -> Option<SealedRows> {
-        let flushed = self.ends.flushed();
+        let flushed = self.ends.flushed().0;
         self.sealed.pop_front_if(|sealed| sealed.segment.end() <= flushed)
     }
 
@@ -209,32 +210,32 @@ impl<M: Memory> Log<M> {
         assert!(need as u64 <= self.limits.segment_bytes, "runs are limited to a segment");
         loop {
             let last = self.segments.back().copied();
-            let segment = match self.segment_of(self.ends.next()) {
+            let segment = match self.segment_of(self.ends.next().0) {
                 Some(segment) => segment,
                 None => {
-                    let base = last.map_or(self.ends.next(), |s| s.end());
-                    assert_eq!(base, self.ends.next(), "segments adjoin");
+                    let base = last.map_or(self.ends.next().0, |s| s.end());
+                    assert_eq!(base, self.ends.next().0, "segments adjoin");
                     self.add_segment(base, out);
                     continue;
                 }
             };
             // The next segment is created while this one fills.
             self.plan_ahead(out);
-            let remaining = segment.end() - self.ends.next();
+            let remaining = segment.end() - self.ends.next().0;
             if need as u64 <= remaining {
                 return remaining as usize;
             }
             if remaining > 0 {
                 self.seal_segment(now, out);
             }
-            self.ends.move_next(segment.end());
+            self.ends.move_next(LogPosition(segment.end()));
         }
     }
 
     /// Writes one block that says: the log continues in the next segment.
     fn seal_segment(&mut self, now: Now, out: &mut Outbox<M::Block>) {
         let block = self.memory.allocate(BLOCK_BYTES);
-        let mut open = OpenUnit::new(self.ends.next(), block, BLOCK_BYTES, Vec::new());
+        let mut open = OpenUnit::new(self.ends.next().0, block, BLOCK_BYTES, Vec::new());
         // After plain units, the seal waits for the sync that makes the whole segment durable. A
         // durable seal would need the units before it flushed first: measured at five flushes per
         // segment, and a tenth of the speed.

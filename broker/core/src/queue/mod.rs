@@ -17,6 +17,7 @@ pub(crate) use table::Queues;
 
 use crate::index::{Entry, QueueRows, SegmentRows, StretchRow};
 use crate::peer::QueueId;
+use crate::position::QueueOffset;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -248,10 +249,15 @@ impl Queue {
         }
     }
 
+    /// The offset that the next message gets.
+    pub(crate) fn next_offset(&self) -> QueueOffset {
+        QueueOffset(self.next)
+    }
+
     /// Begins a queue of which nothing is known yet at this offset: earlier records have expired.
-    pub(crate) fn begin_at(&mut self, offset: u64) {
-        self.min = offset;
-        self.next = offset;
+    pub(crate) fn begin_at(&mut self, offset: QueueOffset) {
+        self.min = offset.0;
+        self.next = offset.0;
     }
 
     /// Takes over the state in a snapshot. Records after the snapshot may have been added before.
@@ -302,9 +308,9 @@ impl Queue {
     }
 
     /// Skips the offsets up to `next`: they are lost, and never used again.
-    pub(crate) fn skip_to(&mut self, next: u64) {
-        debug_assert!(next >= self.next, "offsets only grow");
-        self.next = next;
+    pub(crate) fn skip_to(&mut self, next: QueueOffset) {
+        debug_assert!(next >= self.next_offset(), "offsets only grow");
+        self.next = next.0;
     }
 
     /// Where the entry of an offset is; `None` outside of `min..next`.
@@ -504,7 +510,7 @@ mod tests {
     fn lost_offsets_are_reported_and_not_used_again() {
         let mut queue = queue();
         (0..10u32).for_each(|n| _ = queue.push(0, entry(n)));
-        queue.skip_to(15);
+        queue.skip_to(QueueOffset(15));
         (10..20u32).for_each(|n| _ = queue.push(0, entry(n)));
         assert_eq!(queue.next, 25);
         assert_eq!(queue.find(12), Some(Place::Lost(15)));
@@ -516,7 +522,7 @@ mod tests {
         queue.indexed(0, stretches.into_iter());
         assert_eq!(queue.find(14), Some(Place::Lost(15)));
         assert_eq!(queue.find(24), Some(Place::Disk(stretches[1], 9)));
-        queue.skip_to(30);
+        queue.skip_to(QueueOffset(30));
         assert_eq!(queue.find(27), Some(Place::Lost(30)));
     }
 }

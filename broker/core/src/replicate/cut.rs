@@ -1,6 +1,7 @@
 //! Cuts off what a master does not have, before the shard is opened.
 
 use crate::log::replica_page::{PageFile, Task};
+use crate::position::LogPosition;
 use crate::seam::{DiskError, LogFiles, SegmentFile};
 
 /// Zeros written at once.
@@ -11,14 +12,14 @@ const WIPE_BYTES: u64 = 16 << 20;
 pub(crate) fn finish_cut(page: &mut PageFile, files: &mut dyn LogFiles) -> Result<u64, DiskError> {
     let from = match page.page.task {
         Task::None => return Ok(0),
-        Task::Cut(from) => from,
-        Task::Anew(_) => 0,
+        Task::Cut(from) => LogPosition(from),
+        Task::Anew(_) => LogPosition::ZERO,
     };
     assert!(page.exists, "a truncation begins only after the replica page records it");
     let mut gone = 0;
     for SegmentFile { base, bytes } in files.segments()?.into_iter().rev() {
-        let end = base + bytes;
-        if base >= from {
+        let end = LogPosition(base) + bytes;
+        if LogPosition(base) >= from {
             // Its units have positions that will be used again, so the file must not come back.
             files.remove_segment(base)?;
             gone += bytes;
@@ -27,7 +28,7 @@ pub(crate) fn finish_cut(page: &mut PageFile, files: &mut dyn LogFiles) -> Resul
             let mut at = from;
             while at < end {
                 let bytes = WIPE_BYTES.min(end - at);
-                files.wipe(at, bytes)?;
+                files.wipe(at.0, bytes)?;
                 at += bytes;
             }
             gone += end - from;
@@ -36,8 +37,8 @@ pub(crate) fn finish_cut(page: &mut PageFile, files: &mut dyn LogFiles) -> Resul
     files.sync()?;
     match page.page.task {
         Task::Anew(start) => {
-            page.page.durable = start;
-            page.page.epochs.cut(0);
+            page.page.durable = LogPosition(start);
+            page.page.epochs.cut(LogPosition::ZERO);
         }
         _ => {
             page.page.durable = page.page.durable.min(from);

@@ -8,6 +8,7 @@
 
 use super::slave::Slave;
 use crate::config::{Counted, InSync, Replication};
+use crate::position::LogPosition;
 use crate::seam::Now;
 
 /// After a start, members have this long to find their master.
@@ -16,7 +17,7 @@ const FIND_US: u64 = 1_500_000;
 #[derive(Debug)]
 struct Member {
     counted: Counted,
-    flushed: u64,
+    flushed: LogPosition,
     /// When it was heard, and when it lacked nothing.
     heard_us: u64,
     whole_us: u64,
@@ -61,7 +62,7 @@ impl Members {
             let last = acknowledged.iter().find(|(replica, _)| *replica == counted.replica);
             let new = || Member {
                 counted: *counted,
-                flushed: 0,
+                flushed: LogPosition::ZERO,
                 heard_us: now_us,
                 whole_us: now_us,
                 acknowledged_us: last.map_or(0, |(_, acknowledged_us)| *acknowledged_us),
@@ -91,7 +92,7 @@ impl Members {
     }
 
     /// Up to where all of them have the log.
-    pub(super) fn flushed(&self) -> Option<u64> {
+    pub(super) fn flushed(&self) -> Option<LogPosition> {
         self.all.iter().map(|member| member.flushed).min()
     }
 
@@ -154,18 +155,18 @@ mod tests {
         let mut members = Members::at_start(&told(0, &[]), at(0));
         assert_eq!((members.flushed(), members.approved()), (None, 0));
         members.set(&told(1, &[(1, 7, false)]), at(10));
-        let mut slave = Slave::new(0, at(10));
+        let mut slave = Slave::new(LogPosition::ZERO, at(10));
         slave.id = 7;
         slave.answered(true, at(20));
-        slave.acknowledged(4096, 20_000, at(21));
+        slave.acknowledged(LogPosition(4096), 20_000, at(21));
         members.note(1, &slave);
-        assert_eq!((members.flushed(), members.approved()), (Some(4096), 0));
+        assert_eq!((members.flushed(), members.approved()), (Some(LogPosition(4096)), 0));
         members.set(&told(2, &[(1, 7, true)]), at(30));
-        assert_eq!((members.flushed(), members.approved()), (Some(4096), 1));
+        assert_eq!((members.flushed(), members.approved()), (Some(LogPosition(4096)), 1));
         assert_eq!(members.gone(at(30), &settings).count(), 0);
         members.lose(1);
         assert_eq!(members.gone(at(700), &settings).collect::<Vec<_>>(), [1]);
-        assert_eq!(members.flushed(), Some(4096), "it may still be elected");
+        assert_eq!(members.flushed(), Some(LogPosition(4096)), "it may still be elected");
         members.set(&told(1, &[]), at(800));
         assert_eq!(members.approved(), 1, "an older set changes nothing");
         members.set(&told(3, &[]), at(800));
@@ -177,9 +178,9 @@ mod tests {
         let settings = Replication::default();
         let mut members = Members::at_start(&told(1, &[(1, 7, true), (2, 8, true)]), at(0));
         assert!(members.grant_lease(at(settings.lease_ms - 1), &settings));
-        let mut slave = Slave::new(0, at(0));
+        let mut slave = Slave::new(LogPosition::ZERO, at(0));
         slave.id = 7;
-        slave.acknowledged(0, 500_000, at(510));
+        slave.acknowledged(LogPosition::ZERO, 500_000, at(510));
         members.note(1, &slave);
         assert!(!members.grant_lease(at(settings.lease_ms), &settings));
         slave.id = 8;
@@ -191,7 +192,7 @@ mod tests {
         members.set(&told(3, &[(1, 7, false)]), at(9_000));
         assert!(!members.grant_lease(at(9_000), &settings), "it has acknowledged nothing");
         slave.id = 7;
-        slave.acknowledged(0, 8_500_000, at(9_000));
+        slave.acknowledged(LogPosition::ZERO, 8_500_000, at(9_000));
         members.note(1, &slave);
         assert!(members.grant_lease(at(9_499), &settings));
         assert!(!members.grant_lease(at(9_500), &settings), "it may have been approved");

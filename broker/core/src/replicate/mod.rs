@@ -31,6 +31,7 @@ use crate::context::role::Role;
 use crate::format::Format;
 use crate::log::epochs::{Epoch, Epochs};
 use crate::log::replica_page::PageFile;
+use crate::position::LogPosition;
 use crate::replicate::members::Members;
 use crate::replicate::news::too_old;
 use crate::replicate::own_page::OwnPage;
@@ -65,7 +66,7 @@ pub(crate) struct Replicas {
     page: OwnPage,
     epochs: Epochs,
     /// A slave is no member before it has the first unit of the epoch, which ends here.
-    epoch_end: u64,
+    epoch_end: LogPosition,
     /// By replica number.
     slaves: BTreeMap<u32, Slave>,
     /// What the controller said last, if there is one.
@@ -104,15 +105,15 @@ impl Replicas {
     pub(crate) fn new(mut page: PageFile, epoch: Epoch) -> Self {
         let epochs = &mut page.page.epochs;
         epochs.cut(epoch.start);
-        if !page.exists && epoch.start > 0 {
-            epochs.begin(Epoch { number: epoch.number - 1, id: 0, start: 0 });
+        if !page.exists && epoch.start > LogPosition::ZERO {
+            epochs.begin(Epoch { number: epoch.number - 1, id: 0, start: LogPosition::ZERO });
         }
         epochs.begin(epoch);
         let epochs = epochs.clone();
         Replicas {
             page: OwnPage::new(page),
             epochs,
-            epoch_end: u64::MAX,
+            epoch_end: LogPosition::MAX,
             slaves: BTreeMap::new(),
             members: None,
             views: Vec::new(),
@@ -144,7 +145,7 @@ impl Replicas {
     }
 
     /// The first record of the epoch ends here.
-    pub(crate) fn epoch_ends_at(&mut self, end: u64) {
+    pub(crate) fn epoch_ends_at(&mut self, end: LogPosition) {
         self.epoch_end = end;
     }
 
@@ -196,9 +197,9 @@ impl Replicas {
             // Before its first unit is durable, the epoch may still be lost with the power.
             is_open: self.has_begun(cx),
             leads: true,
-            end: cx.log.flushed(),
+            end: cx.log.ends().flushed().0,
             epoch: cx.log.epoch(),
-            watermark: cx.common_end(),
+            watermark: cx.common_end().0,
             promised: self.page.get().promised,
             replica_id: self.page.get().replica_id,
             told: self.members.as_ref().filter(|_| knows_controller).map_or(0, |m| m.number),
@@ -217,7 +218,7 @@ impl Replicas {
     }
 
     fn has_begun<M: Memory>(&self, cx: &Context<M>) -> bool {
-        cx.log.flushed() >= self.epoch_end
+        cx.log.ends().flushed() >= self.epoch_end
     }
 
     fn store_page<M: Memory>(&mut self, cx: &Context<M>, out: &mut Outbox<M::Block>) {
@@ -238,18 +239,18 @@ impl Replicas {
     }
 
     /// Up to where all members have the log. The watermark stops here.
-    pub(crate) fn limit<M: Memory>(&self, cx: &Context<M>) -> u64 {
+    pub(crate) fn limit<M: Memory>(&self, cx: &Context<M>) -> LogPosition {
         if self.slaves.is_empty() && self.grace_until_us == 0 && self.members.is_none() {
-            return u64::MAX;
+            return LogPosition::MAX;
         }
-        let watermark = cx.log.watermark();
+        let watermark = cx.log.ends().watermark();
         if self.is_too_small(&cx.config.replication) && cx.now.mono_us < self.grace_until_us {
             return watermark;
         }
         let waited_for = self.slaves.values().filter(|slave| slave.standing != Standing::Behind);
         let members = self.members.as_ref().and_then(Members::flushed);
         let ends = waited_for.map(|slave| slave.flushed).chain(members);
-        ends.map(|flushed| flushed.max(watermark)).min().unwrap_or(u64::MAX)
+        ends.map(|flushed| flushed.max(watermark)).min().unwrap_or(LogPosition::MAX)
     }
 
     /// Rejects messages that would be under-replicated, if the settings ask for that.
@@ -277,8 +278,8 @@ impl Replicas {
     }
 
     /// First position that a slave still has to copy.
-    pub(crate) fn needed_from(&self) -> u64 {
-        self.slaves.values().map(|slave| slave.flushed).min().unwrap_or(u64::MAX)
+    pub(crate) fn needed_from(&self) -> LogPosition {
+        self.slaves.values().map(|slave| slave.flushed).min().unwrap_or(LogPosition::MAX)
     }
 
     /// A slave that has everything that consumers may see, as name servers number it. They take turns.
@@ -304,7 +305,7 @@ impl Replicas {
                 Some(members) => members.is_approved(*replica),
                 None => slave.standing == Standing::Member,
             },
-            behind_bytes: written.saturating_sub(slave.flushed),
+            behind_bytes: written.bytes_beyond(slave.flushed),
             behind_ms: slave.behind_us(now_us) / 1000,
         };
         self.slaves.iter().map(state).collect()
@@ -365,8 +366,8 @@ impl Replicas {
             return Ok(());
         }
         let epochs = Epochs::read(request.epochs().iter().flatten().copied());
-        let (first, end) = (cx.log.first(), cx.log.written_to());
-        let common = self.epochs.common(end, &epochs, request.end());
+        let (first, end) = (LogPosition(cx.log.first()), cx.log.written_to());
+        let common = self.epochs.common(end, &epochs, LogPosition(request.end()));
         let common = common.filter(|common| *common >= first);
         let (from, anew) = (common.unwrap_or(first), common.is_none());
         assert!(from <= end.max(first), "a slave continues within the master's log");
@@ -377,6 +378,7 @@ impl Replicas {
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
         let (epochs, waits) = (self.epochs.sent().collect::<Vec<_>>(), cx.config.replication.waits);
+        let (from, end) = (from.0, end.0);
         cx.answer(asker, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let args =
@@ -449,12 +451,12 @@ impl Replicas {
             let text = "a slave must send ReplicateEpochs first";
             return Err(refuse(Status::EpochMismatch, text));
         };
-        if request.flushed() > cx.log.written_to() {
-            let (has, end) = (request.flushed(), cx.log.written_to());
+        let (has, end) = (LogPosition(request.flushed()), cx.log.written_to());
+        if has > end {
             let text = format!("the slave's log ends at {has}, the master's at {end}");
             return Err(refuse(Status::EpochMismatch, text));
         }
-        slave.acknowledged(request.flushed(), request.sent_us(), cx.now);
+        slave.acknowledged(has, request.sent_us(), cx.now);
         slave.credits.push_back(asker);
         self.judge(cx);
         Ok(())
@@ -463,7 +465,7 @@ impl Replicas {
     /// Decides which slaves the master waits for.
     fn judge<M: Memory>(&mut self, cx: &Context<M>) {
         let settings = &cx.config.replication;
-        let ends = (cx.log.watermark(), self.epoch_end);
+        let ends = (cx.log.ends().watermark(), self.epoch_end);
         let mut is_missed = false;
         for slave in self.slaves.values_mut() {
             is_missed |= slave.judge(ends, cx.now, settings);
@@ -562,13 +564,14 @@ impl Replicas {
         out: &mut Outbox<M::Block>,
     ) -> Handled {
         self.next_read += 1;
-        let (segment_at, end) = (|position| cx.log.segment_of(position), cx.log.written());
+        let segment_at = |position: LogPosition| cx.log.segment_of(position.0);
+        let end = cx.log.ends().written();
         self.ranges.ask((self.next_read, asker), table, segment_at, end, out)
     }
 
     /// The shard stops: whether members still lack something and may get it soon.
     pub(crate) fn hold_stop<M: Memory>(&mut self, cx: &Context<M>) -> bool {
-        let is_missing = cx.log.watermark() < cx.log.flushed();
+        let is_missing = cx.log.ends().watermark() < cx.log.ends().flushed();
         let since = *self.stopping_us.get_or_insert(cx.now.mono_us);
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
         (is_missing && has_lease || self.page.is_written_now()) && cx.now.mono_us < since + STOP_US

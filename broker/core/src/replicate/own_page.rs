@@ -7,6 +7,7 @@
 //! Nothing waits for that. One write is in flight at a time, so a power failure tears one block at most.
 
 use crate::log::replica_page::{PAGE_US, Page, PageFile};
+use crate::position::LogPosition;
 use crate::request::ReplyTo;
 use crate::seam::{Action, ConnectionId, Outbox};
 
@@ -70,7 +71,7 @@ impl OwnPage {
     /// last one.
     pub(super) fn note_watermark<B>(
         &mut self,
-        (watermark, is_last): (u64, bool),
+        (watermark, is_last): (LogPosition, bool),
         now_us: u64,
         out: &mut Outbox<B>,
     ) {

@@ -1,6 +1,7 @@
 //! Ranges of the log that another replica asks for, to repair its own.
 
 use crate::log::Segment;
+use crate::position::LogPosition;
 use crate::reads::{Owner, ReadId};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Outbox, Slice};
@@ -16,7 +17,7 @@ const RANGES_MAX: usize = 8;
 
 /// Who asked, and the position, by the number of the read.
 #[derive(Debug, Default)]
-pub(crate) struct Ranges(BTreeMap<u64, (ReplyTo, u64)>);
+pub(crate) struct Ranges(BTreeMap<u64, (ReplyTo, LogPosition)>);
 
 impl Ranges {
     /// Has a range read, as the read with this number. `segment_at` finds the segment of a position,
@@ -25,20 +26,20 @@ impl Ranges {
         &mut self,
         (number, asker): (u64, ReplyTo),
         table: &[u8],
-        segment_at: impl Fn(u64) -> Option<Segment>,
-        end: u64,
+        segment_at: impl Fn(LogPosition) -> Option<Segment>,
+        end: LogPosition,
         out: &mut Outbox<B>,
     ) -> Handled {
         let request = read::<ReplicateRead<'_>>(table)?;
-        let (position, bytes) = (request.position(), request.bytes());
+        let (position, bytes) = (LogPosition(request.position()), request.bytes());
         let block = BLOCK_BYTES as u64;
-        let is_whole = position.is_multiple_of(block) && u64::from(bytes).is_multiple_of(block);
+        let is_whole = position.0.is_multiple_of(block) && u64::from(bytes).is_multiple_of(block);
         if !is_whole || bytes == 0 || bytes > RANGE_BYTES_MAX {
             let text = format!("{bytes} bytes at {position} are not 1 to 1024 whole blocks");
             return Err(refuse(Status::BadRequest, text));
         }
-        let to = position.saturating_add(u64::from(bytes));
-        if segment_at(position).is_none_or(|segment| to > segment.end()) || to > end {
+        let to = LogPosition(position.0.saturating_add(u64::from(bytes)));
+        if segment_at(position).is_none_or(|segment| to > segment.range().end) || to > end {
             let text = format!("no segment has {bytes} bytes at {position}");
             return Err(refuse(Status::OffsetOutOfRange, text));
         }
@@ -48,7 +49,7 @@ impl Ranges {
         }
         self.0.insert(number, (asker, position));
         let read = ReadId { owner: Owner::Replication, number }.code();
-        out.actions.push(Action::Read { read, position, bytes });
+        out.actions.push(Action::Read { read, position: position.0, bytes });
         Ok(())
     }
 
@@ -71,7 +72,7 @@ impl Ranges {
         let (head, slice) = (out.heads.len(), out.slices.len());
         let ReplyTo { connection, correlation, opcode, .. } = asker;
         frames.answer(&mut out.heads, opcode, correlation, range.len(), |fbb| {
-            ReplicateReadAnswer::create(fbb, &ReplicateReadAnswerArgs { position })
+            ReplicateReadAnswer::create(fbb, &ReplicateReadAnswerArgs { position: position.0 })
         });
         out.slices.push(Slice { block, range });
         let (head, slices) = (head..out.heads.len(), slice..out.slices.len());

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::log::{Segment, check_unit, is_of};
+use crate::position::LogPosition;
 use crate::reads::{Owner, ReadId};
 use crate::replicate::news::too_old;
 use crate::replicate::slave::Slave;
@@ -22,11 +23,11 @@ struct Part<B> {
     /// Bytes that are left out: a hole, or damage.
     gap: u64,
     /// Where the log continues after it.
-    next: u64,
+    next: LogPosition,
 }
 
 impl<B> Part<B> {
-    fn nothing(at: u64) -> Part<B> {
+    fn nothing(at: LogPosition) -> Part<B> {
         Part { slices: Vec::new(), gap: 0, next: at }
     }
 }
@@ -39,7 +40,10 @@ impl Slave {
         next_read: &mut u64,
         out: &mut Outbox<M::Block>,
     ) {
-        while !self.credits.is_empty() && self.read.is_none() && self.cursor < cx.log.written() {
+        while !self.credits.is_empty()
+            && self.read.is_none()
+            && self.cursor < cx.log.ends().written()
+        {
             let part = part_in_memory(cx, self.cursor).or_else(|| part_in_hole(cx, self.cursor));
             let Some(part) = part else {
                 self.read_on(cx, next_read, out);
@@ -64,17 +68,17 @@ impl Slave {
         }
         let ReplyTo { connection, correlation, opcode, .. } = asker;
         assert!(part.next >= self.cursor, "a slave gets the log in order");
-        let is_written = part.slices.is_empty() || self.cursor < cx.log.written();
+        let is_written = part.slices.is_empty() || self.cursor < cx.log.ends().written();
         assert!(is_written, "only what the device has taken is sent");
-        let segment = cx.log.segment_of(self.cursor);
+        let segment = cx.log.segment_of(self.cursor.0);
         let args = ReplicateFetchAnswerArgs {
-            position: self.cursor,
+            position: self.cursor.0,
             segment: segment.map_or(0, |segment| segment.base),
             segment_bytes: segment.map_or(0, |segment| segment.bytes),
             gap_bytes: part.gap,
             first: cx.log.first(),
-            end: cx.log.written_to(),
-            watermark: cx.common_end(),
+            end: cx.log.written_to().0,
+            watermark: cx.common_end().0,
             sent_us: cx.now.mono_us,
             format: self.format_to_tell(cx),
             settings: None,
@@ -91,7 +95,7 @@ impl Slave {
         out.actions.push(Action::Answer { connection, head, slices });
         cx.figures.replicated_bytes += run as u64;
         self.cursor = part.next;
-        self.answered(self.cursor >= cx.log.written(), cx.now);
+        self.answered(self.cursor >= cx.log.ends().written(), cx.now);
     }
 
     fn read_on<M: Memory>(
@@ -100,16 +104,16 @@ impl Slave {
         next_read: &mut u64,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(segment) = cx.log.segment_of(self.cursor) else { return };
+        let Some(segment) = cx.log.segment_of(self.cursor.0) else { return };
         if cx.now.mono_us < self.retry_us {
             return;
         }
-        let end = segment.end().min(cx.log.written());
+        let end = segment.range().end.min(cx.log.ends().written());
         let bytes = self.read_bytes.max(SEND_BYTES).min(end - self.cursor) as u32;
         *next_read += 1;
         let read = ReadId { owner: Owner::Replication, number: *next_read };
         self.read = Some(read.number);
-        out.actions.push(Action::Read { read: read.code(), position: self.cursor, bytes });
+        out.actions.push(Action::Read { read: read.code(), position: self.cursor.0, bytes });
     }
 
     /// A part of the log was read, or could not be.
@@ -120,7 +124,7 @@ impl Slave {
         out: &mut Outbox<M::Block>,
     ) {
         self.read = None;
-        let Some(segment) = cx.log.segment_of(self.cursor) else { return };
+        let Some(segment) = cx.log.segment_of(self.cursor.0) else { return };
         let Ok(block) = result else {
             self.retry_us = cx.now.mono_us + RETRY_US;
             return;
@@ -136,14 +140,19 @@ impl Slave {
 }
 
 /// The units from `cursor` on that are in memory and that the device has taken.
-fn part_in_memory<M: Memory>(cx: &Context<M>, cursor: u64) -> Option<Part<M::Block>> {
-    let (segment, written) = (cx.log.segment_of(cursor)?, cx.log.written());
+fn part_in_memory<M: Memory>(cx: &Context<M>, cursor: LogPosition) -> Option<Part<M::Block>> {
+    let (segment, written) = (cx.log.segment_of(cursor.0)?, cx.log.ends().written());
     let mut part = Part::nothing(cursor);
     let mut bytes = 0;
-    for (position, block, next) in cx.log.tail.units_from(cursor) {
+    for (position, block, next) in cx.log.tail.units_from(cursor.0) {
+        let (position, next) = (LogPosition(position), LogPosition(next));
         let length = block.bytes().len() as u64;
         let is_full = bytes > 0 && bytes + length > SEND_BYTES;
-        if position != part.next || position >= segment.end() || position >= written || is_full {
+        if position != part.next
+            || position >= segment.range().end
+            || position >= written
+            || is_full
+        {
             break;
         }
         if position + length > written {
@@ -156,17 +165,17 @@ fn part_in_memory<M: Memory>(cx: &Context<M>, cursor: u64) -> Option<Part<M::Blo
     (bytes > 0).then_some(part)
 }
 
-fn part_in_hole<M: Memory>(cx: &Context<M>, cursor: u64) -> Option<Part<M::Block>> {
+fn part_in_hole<M: Memory>(cx: &Context<M>, cursor: LogPosition) -> Option<Part<M::Block>> {
     let next = hole_end(cx, cursor)?;
     Some(Part { slices: Vec::new(), gap: next - cursor, next })
 }
 
 /// The end of the hole that has this position.
-fn hole_end<M: Memory>(cx: &Context<M>, position: u64) -> Option<u64> {
+fn hole_end<M: Memory>(cx: &Context<M>, position: LogPosition) -> Option<LogPosition> {
     // A slave that may not get the hole's record must get what is still there.
-    let segment = cx.log.segment_of(position).filter(|s| cx.next_hole != Some(s.base))?;
-    let (from, bytes) = cx.state.holes.get(segment.base)?.range_at(position)?;
-    Some(from + bytes)
+    let segment = cx.log.segment_of(position.0).filter(|s| cx.next_hole != Some(s.base))?;
+    let (from, bytes) = cx.state.holes.get(segment.base)?.range_at(position.0)?;
+    Some(LogPosition(from) + bytes)
 }
 
 /// The whole units at the beginning of what was read at `cursor`. If none begins there, the range is
@@ -174,7 +183,7 @@ fn hole_end<M: Memory>(cx: &Context<M>, position: u64) -> Option<u64> {
 fn whole_units<M: Memory>(
     cx: &Context<M>,
     segment: Segment,
-    cursor: u64,
+    cursor: LogPosition,
     block: Rc<M::Block>,
 ) -> Result<Part<M::Block>, u64> {
     let bytes = block.bytes();
@@ -182,7 +191,7 @@ fn whole_units<M: Memory>(
         let header = UnitHeader::read(&bytes[at..])?;
         let shard = u32::from(cx.config.shard);
         let length = header.unit_bytes.get() as usize;
-        let is_ours = is_of(header, cx.config.log_id, shard, cursor + at as u64);
+        let is_ours = is_of(header, cx.config.log_id, shard, cursor.0 + at as u64);
         (is_ours && length > 0).then_some(length)
     };
     let (mut at, mut next) = (0, cursor);
@@ -202,7 +211,7 @@ fn whole_units<M: Memory>(
         };
         let Ok(is_seal) = check_unit(unit, false) else { break };
         at += length;
-        next = if is_seal { segment.end() } else { cursor + at as u64 };
+        next = if is_seal { segment.range().end } else { cursor + at as u64 };
         if is_seal {
             break;
         }

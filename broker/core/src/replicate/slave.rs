@@ -2,6 +2,7 @@
 
 use crate::config::Replication;
 use crate::format::Format;
+use crate::position::LogPosition;
 use crate::request::ReplyTo;
 use crate::seam::{ConnectionId, Now};
 use crate::settings::Retention;
@@ -37,9 +38,9 @@ pub(super) struct Slave {
     /// Requests that wait for something to copy.
     pub(super) credits: VecDeque<ReplyTo>,
     /// What it gets next.
-    pub(super) cursor: u64,
+    pub(super) cursor: LogPosition,
     /// Its log is durable up to here.
-    pub(super) flushed: u64,
+    pub(super) flushed: LogPosition,
     pub(super) heard_us: u64,
     /// When the last answer was sent that it has acknowledged.
     pub(super) acknowledged_us: u64,
@@ -58,7 +59,7 @@ pub(super) struct Slave {
 
 impl Slave {
     /// A slave that copies from `cursor` on.
-    pub(super) fn new(cursor: u64, now: Now) -> Slave {
+    pub(super) fn new(cursor: LogPosition, now: Now) -> Slave {
         Slave {
             connection: ConnectionId::MAX,
             id: 0,
@@ -71,7 +72,7 @@ impl Slave {
             credits: VecDeque::new(),
             cursor,
             // What it has may still be on its way to its disk.
-            flushed: 0,
+            flushed: LogPosition::ZERO,
             heard_us: now.mono_us,
             acknowledged_us: 0,
             sent_us: now.mono_us,
@@ -101,7 +102,7 @@ impl Slave {
     }
 
     /// It has everything up to `flushed`, which the answer sent at `sent_us` brought.
-    pub(super) fn acknowledged(&mut self, flushed: u64, sent_us: u64, now: Now) {
+    pub(super) fn acknowledged(&mut self, flushed: LogPosition, sent_us: u64, now: Now) {
         self.heard_us = now.mono_us;
         self.acknowledged_us = self.acknowledged_us.max(sent_us);
         self.flushed = self.flushed.max(flushed);
@@ -121,7 +122,7 @@ impl Slave {
     /// Decides whether the master waits for it. Returns whether a member has fallen silent.
     pub(super) fn judge(
         &mut self,
-        (watermark, epoch_end): (u64, u64),
+        (watermark, epoch_end): (LogPosition, LogPosition),
         now: Now,
         settings: &Replication,
     ) -> bool {
@@ -153,20 +154,20 @@ mod tests {
     #[test]
     fn the_master_waits_for_a_slave_that_has_everything_and_not_for_a_silent_one() {
         let settings = Replication::default();
-        let mut slave = Slave::new(0, at(0));
+        let mut slave = Slave::new(LogPosition::ZERO, at(0));
         let judge = |slave: &mut Slave, watermark, ms| {
-            slave.judge((watermark, 8192), at(ms), &settings);
+            slave.judge((LogPosition(watermark), LogPosition(8192)), at(ms), &settings);
             slave.standing
         };
         slave.answered(false, at(1));
-        slave.acknowledged(4096, 1000, at(2));
+        slave.acknowledged(LogPosition(4096), 1000, at(2));
         assert_eq!(judge(&mut slave, 4096, 2), Standing::Behind, "it lacked something");
         slave.answered(true, at(3));
-        slave.acknowledged(4096, 3000, at(4));
+        slave.acknowledged(LogPosition(4096), 3000, at(4));
         assert_eq!(judge(&mut slave, 4096, 4), Standing::Behind, "it lacks the epoch's first unit");
-        slave.acknowledged(8192, 3000, at(4));
+        slave.acknowledged(LogPosition(8192), 3000, at(4));
         assert_eq!(judge(&mut slave, 12_288, 4), Standing::Joining);
-        slave.acknowledged(12_288, 3000, at(5));
+        slave.acknowledged(LogPosition(12_288), 3000, at(5));
         assert_eq!(judge(&mut slave, 12_288, 5), Standing::Member);
         assert_eq!(judge(&mut slave, 12_288, 5 + settings.silence_ms), Standing::Member);
         assert_eq!(judge(&mut slave, 12_288, 6 + settings.silence_ms), Standing::Behind);
@@ -175,14 +176,14 @@ mod tests {
     #[test]
     fn a_slave_that_lacks_old_data_is_left_behind() {
         let settings = Replication::default();
-        let mut slave = Slave::new(0, at(0));
+        let mut slave = Slave::new(LogPosition::ZERO, at(0));
         slave.answered(true, at(1));
-        slave.acknowledged(4096, 1000, at(2));
-        slave.judge((4096, 4096), at(2), &settings);
+        slave.acknowledged(LogPosition(4096), 1000, at(2));
+        slave.judge((LogPosition(4096), LogPosition(4096)), at(2), &settings);
         assert_eq!(slave.standing, Standing::Member);
         let late = 2 + settings.lag_ms;
-        slave.acknowledged(8192, 1000, at(late));
-        slave.judge((8192, 4096), at(late), &settings);
+        slave.acknowledged(LogPosition(8192), 1000, at(late));
+        slave.judge((LogPosition(8192), LogPosition(4096)), at(late), &settings);
         assert_eq!(slave.standing, Standing::Behind);
     }
 }

@@ -8,6 +8,7 @@ use crate::hole::Holes;
 use crate::log::Segment;
 use crate::log::epochs::Epochs;
 use crate::log::recovery::Recovered;
+use crate::position::LogPosition;
 use crate::scrub::damage::Damage;
 use crate::scrub::repair::{Next, Repair};
 use crate::scrub::scan::{Log, Scan};
@@ -85,7 +86,7 @@ fn locate(
 /// Where the epochs are known, a replica need not have the unit after the range: its log may end or
 /// diverge there.
 fn trusting(mut damage: Damage, epochs: &Epochs) -> Damage {
-    if epochs.at(damage.range.from).is_some() {
+    if epochs.at(LogPosition(damage.range.from)).is_some() {
         damage.after = None;
     }
     damage
@@ -112,7 +113,7 @@ fn run(
                     Err(why) => return Ok(Err(why)),
                 };
                 // Logs that have the same epoch at a position are the same up to there.
-                let own = epochs.at(from + bytes as u64 - 1);
+                let own = epochs.at(LogPosition(from + bytes as u64 - 1));
                 if own.is_some_and(|own| (own.number, own.id) != epoch) {
                     repair.give_up("has a different log there")
                 } else {

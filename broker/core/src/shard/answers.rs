@@ -44,7 +44,7 @@ impl<M: Memory> Shard<M> {
         // Without a lease, another master may have been elected that lacks these messages.
         match settings.waits || !self.replicas.has_lease(settings, self.cx.now) {
             true => {
-                let taken = written.min(self.replicas.limit(&self.cx));
+                let taken = written.min(self.replicas.limit(&self.cx).0);
                 Reached { taken, acknowledged: watermark, watermark, status }
             }
             false => Reached { taken: written, acknowledged: log.flushed(), watermark, status },

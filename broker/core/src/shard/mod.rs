@@ -533,7 +533,7 @@ impl<M: Memory> Shard<M> {
         let mut woken = self.cx.take_woken();
         let limit = self.replicas.limit(&self.cx);
         if let Role::Master { slaves_from, reads_at, .. } = &mut self.cx.role {
-            *slaves_from = self.replicas.needed_from();
+            *slaves_from = self.replicas.needed_from().0;
             *reads_at = self.replicas.reader(&self.cx.config.replication, now);
         }
         let queues = &mut self.cx.state.queues;

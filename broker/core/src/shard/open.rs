@@ -21,6 +21,7 @@ use crate::log::{Log, Resume};
 use crate::lookup::Lookups;
 use crate::peer::PeerMessage;
 use crate::pop::parked::Poppers;
+use crate::position::LogPosition;
 use crate::reads::Reads;
 use crate::replicate::Replicas;
 use crate::replicate::cut::finish_cut;
@@ -190,16 +191,17 @@ impl<M: Memory> Shard<M> {
             ..Figures::default()
         };
         let resume = Resume { segments, end, rows, snapshot, named };
-        let begins = Epoch { number: epoch, id: config.replication.epoch_id, start: end };
+        let begins =
+            Epoch { number: epoch, id: config.replication.epoch_id, start: LogPosition(end) };
         // Promoted by hand, it no longer waits for a controller.
         page.page.is_governed = elected.is_some();
         if page.exists || elected.is_some() {
             // The units from here on are this replica's own.
-            (page.page.leads, page.page.durable) = (true, end);
+            (page.page.leads, page.page.durable) = (true, begins.start);
             // Only an operator lets a replica lead that has lost a part of its log.
-            page.page.watermark = page.page.watermark.min(end);
+            page.page.watermark = page.page.watermark.min(begins.start);
             page.page.waits = config.replication.waits;
-            page.page.epochs.cut(end);
+            page.page.epochs.cut(begins.start);
             page.page.epochs.begin(begins);
             page.store(files)?;
         }
@@ -310,7 +312,7 @@ impl<M: Memory> Shard<M> {
             let payload = state::write_offsets(offsets);
             end = self.cx.log.append_state(Kind::Offsets, &payload, true, now, out);
         }
-        self.replicas.epoch_ends_at(end);
+        self.replicas.epoch_ends_at(LogPosition(end));
         self.cx.waiting.push(end, true, Then::Epoch);
         self.cx.log.pump(now, out);
         let owners: Vec<_> = self.cx.state.offsets.owners().collect();

@@ -14,6 +14,7 @@ use crate::log::error::OpenError;
 use crate::log::recovery::Replay;
 use crate::log::{Put, Segment, note};
 use crate::peer::QueueId;
+use crate::position::QueueOffset;
 use crate::queue::Stretch;
 use crate::run;
 use crate::seam::{DamagedRange, LogFiles, Now};
@@ -171,7 +172,7 @@ impl Tables {
         for slot in 0..self.state.queues.slots() {
             if !self.seen.contains_key(&slot) {
                 let queue = self.state.queues.at_mut(slot);
-                queue.skip_to(queue.next + most);
+                queue.skip_to(queue.next_offset() + most);
             }
         }
         fenced
@@ -235,15 +236,15 @@ impl Tables {
         let before = self.seen.insert(slot, epoch);
         let Some(put) = self.note(slot, header) else { return Ok(()) };
         let queue = self.state.queues.at_mut(slot);
-        let offset = header.offset.get();
+        let offset = QueueOffset(header.offset.get());
         if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
             // Earlier records have expired. Only if the log is damaged and there from position 0,
             // they may be lost.
             let is_lost = self.is_damaged && self.is_whole;
-            queue.begin_at(if is_lost { 0 } else { offset });
+            queue.begin_at(if is_lost { QueueOffset(0) } else { offset });
         }
         // promise: fifo
-        match offset.checked_sub(queue.next) {
+        match offset.0.checked_sub(queue.next) {
             None => return Err("its queue offset was given before"),
             Some(0) => {}
             Some(_) if self.is_damaged => queue.skip_to(offset),

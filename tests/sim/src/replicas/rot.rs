@@ -162,7 +162,7 @@ impl World {
         let units: Vec<_> = units.filter(|unit| unit.range.end <= watermark).collect();
         // The units of a slave describe the disk of its master.
         let marked = units.iter().filter(|_| page.leads).map(|unit| unit.flushed).max();
-        let durable = page.durable.max(marked.unwrap_or(0));
+        let durable = page.durable.0.max(marked.unwrap_or(0));
         let is_everywhere = |at: u64| {
             !self.judge.is_gone_for_good(at)
                 && self.brokers.iter().all(|broker| unit_at(&broker.disk, at).is_some())

@@ -50,9 +50,9 @@ pub(crate) fn recover_copy(
 ) -> Result<Copied, OpenError> {
     let replay = &mut Nothing;
     let mut segments = list(files)?;
-    let mut scan = Scan::new(config, page.durable, page.leads);
+    let mut scan = Scan::new(config, page.durable.0, page.leads);
     let whole = scan.whole_end(files, &segments)?;
-    let mut end = segments.front().map_or(page.durable, |segment| segment.base);
+    let mut end = segments.front().map_or(page.durable.0, |segment| segment.base);
     let mut is_behind = false;
     // Writes to several segments may have been under way, so a later one says nothing of those before.
     'segments: for segment in &segments {
@@ -122,14 +122,14 @@ pub(crate) fn replay_copy(
 ) -> Result<Replayed, OpenError> {
     let mut segments = list(files)?;
     let start = segments.front().map_or(0, |segment| segment.base);
-    let mut until = until.min(page.durable);
-    for segment in segments.iter().filter(|segment| segment.end() <= page.durable) {
+    let mut until = until.min(page.durable.0);
+    for segment in segments.iter().filter(|segment| segment.end() <= page.durable.0) {
         if files.index_bytes(segment.base)?.is_some() {
             until = until.max(segment.end());
         }
     }
     segments.retain(|segment| segment.base < until);
-    let mut scan = Scan::new(config, page.durable, page.leads);
+    let mut scan = Scan::new(config, page.durable.0, page.leads);
     // The first units of segments are enough: after their snapshot there is little more to read.
     let snapshot = match find_named(config, &mut scan, files, &segments, true)? {
         Some(named) => Some(named),
