@@ -32,7 +32,7 @@ pub enum Duty {
     Doubt(Master, Order),
 }
 
-/// See the module.
+/// The policy and the timers by which the controller's leader begins and ends elections.
 #[derive(Debug)]
 pub struct Duties {
     policy: Policy,

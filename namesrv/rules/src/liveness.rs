@@ -48,7 +48,7 @@ pub enum Opinion {
     Unknown,
 }
 
-/// See the module.
+/// The last heartbeat of each replica, and what masters have reported of their sets.
 #[derive(Debug)]
 pub struct Presence {
     started_ms: u64,

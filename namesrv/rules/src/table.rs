@@ -15,7 +15,7 @@ pub struct Entry {
     pub change: u64,
 }
 
-/// See the module.
+/// The controller's replicated state: one entry for each replica set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     /// Random number of this group of name servers.

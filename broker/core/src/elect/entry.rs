@@ -20,7 +20,7 @@ pub struct Known {
     pub votes: bool,
 }
 
-/// See the module.
+/// The controller's record of one replica set: its epoch, its master and its replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Entry {
     /// Random number of the controller.

@@ -78,7 +78,7 @@ pub struct Wish {
     pub roster: Vec<u32>,
 }
 
-/// See the module.
+/// A broker's part in elections: the controller's last entry, and the in-sync change in flight.
 #[derive(Debug)]
 pub struct Candidate {
     me: Me,

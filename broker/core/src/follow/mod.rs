@@ -76,7 +76,7 @@ struct Heard {
     watermark: LogPosition,
 }
 
-/// See the module.
+/// One shard of a slave: it replicates its master's log, and serves reads from it.
 pub struct Follower<M: Memory> {
     config: ShardConfig,
     now: Now,

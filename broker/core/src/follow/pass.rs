@@ -41,7 +41,7 @@ struct Read {
     until: LogPosition,
 }
 
-/// See the module.
+/// Units that wait for the high watermark before the tables for readers get them.
 #[derive(Debug)]
 pub(super) struct Passing<B> {
     runs: VecDeque<Run<B>>,

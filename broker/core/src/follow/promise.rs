@@ -7,7 +7,7 @@ use crate::log::epochs::Epochs;
 use crate::replicate::view::View;
 use crate::seam::{Action, Memory, Outbox};
 
-/// See the module.
+/// How far the promise of an epoch has come on its way to the disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Promises {
     /// In the page that is being written, and in the last one that was.

@@ -55,7 +55,7 @@ const KEEP_US: u64 = 60_000_000;
 /// Pause before a request that came too early is sent again.
 const RETRY_AFTER_MS: u32 = 200;
 
-/// See the module.
+/// A shard that only serves reads, from the part of the log below the high watermark.
 pub(crate) struct Readers<M: Memory> {
     shard: Shard<M>,
     /// Records of state count: the log is known from its beginning, or a snapshot has begun.

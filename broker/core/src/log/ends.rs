@@ -4,7 +4,7 @@
 
 use crate::position::LogPosition;
 
-/// See the module.
+/// Up to where a log is appended, written, durable and readable.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ends {
     next: LogPosition,

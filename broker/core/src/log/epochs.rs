@@ -24,7 +24,7 @@ pub struct Epoch {
 /// replica that was away for more of them copies the log anew.
 pub const EPOCHS_MAX: usize = 128;
 
-/// See the module.
+/// The newest epochs of a log, at most [`EPOCHS_MAX`], oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Epochs(Vec<Epoch>);
 

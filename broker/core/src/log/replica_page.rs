@@ -33,7 +33,7 @@ pub enum Task {
     Anew(u64),
 }
 
-/// See the module.
+/// The contents of the replica page: a replica's identity, promise, durable end and epochs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
     /// Identity of the log.

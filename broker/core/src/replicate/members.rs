@@ -25,7 +25,7 @@ struct Member {
     acknowledged_us: u64,
 }
 
-/// See the module.
+/// The in-sync slaves that the controller named last, connected or not.
 #[derive(Debug)]
 pub(super) struct Members {
     pub(super) number: u64,

@@ -60,7 +60,7 @@ const SLAVES_MAX: usize = 8;
 /// A master that stops waits for its slaves for at most this long.
 const STOP_US: u64 = 2_000_000;
 
-/// See the module.
+/// A master's side of replication for one shard: its slaves, its epochs and its replica page.
 #[derive(Debug)]
 pub(crate) struct Replicas {
     page: OwnPage,

@@ -14,7 +14,7 @@ use crate::seam::{Action, ConnectionId, Outbox};
 /// Most greetings that wait.
 const GREETINGS_MAX: usize = 16;
 
-/// See the module.
+/// A master's replica page, with its write in flight and the greetings that wait for it.
 #[derive(Debug)]
 pub(super) struct OwnPage {
     file: PageFile,

@@ -19,7 +19,7 @@ pub(super) enum Standing {
     Member,
 }
 
-/// See the module.
+/// One connected slave: what it was sent, what it has durably, and when it was last heard.
 #[derive(Debug)]
 pub(super) struct Slave {
     pub(super) connection: ConnectionId,
