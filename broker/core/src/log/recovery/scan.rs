@@ -223,7 +223,8 @@ impl Scan {
             return Ok(self.durable);
         }
         for segment in segments.iter().rev() {
-            if self.is_unit(files, *segment, segment.base)? {
+            // In the first segment, intact units may follow a corrupt first one.
+            if segment.number == 0 || self.is_unit(files, *segment, segment.base)? {
                 let whole = self.look_ahead(files, segments, segment.base)?.flushed;
                 self.ahead = None;
                 return Ok(whole);
