@@ -260,3 +260,42 @@ fn consumers_wait_for_what_a_rebuilt_index_lacks() {
     pair.pass(2_000);
     assert_eq!(fetch(&mut pair.master, topic, 5).2[0], 15);
 }
+
+#[test]
+fn a_new_slave_waits_for_what_is_corrupt_at_its_master() {
+    // In the header, and in the payload.
+    for at in [40, HEADER_BYTES as u64 + 100] {
+        let mut pair = pair();
+        let position = positions(&pair.master.files, Kind::Message)[5];
+        flip(&pair.master.files, position + at);
+        pair.master.handle(Input::ConnectionClosed { connection: LINK });
+        pair.master.answers.clear();
+        let mut new = Slave::open_with(settings(2), Files::default(), pair.master.now);
+        new.link(&mut pair.master);
+        new.pass(&mut pair.master, 1_500);
+        assert_eq!(new.trouble, [""; 0]);
+        assert!(new.follower.figures().flushed <= position);
+        assert!(pair.master.shard.figures().unrepaired_bytes > 0);
+
+        pair.master.handle(Input::ConnectionClosed { connection: LINK });
+        pair.master.answers.clear();
+        pair.slave.link(&mut pair.master);
+        pair.pass(3_000);
+        pair.master.handle(Input::ConnectionClosed { connection: LINK });
+        pair.master.answers.clear();
+        new.link(&mut pair.master);
+        new.pass(&mut pair.master, 1_500);
+        crate::replicas::assert_copied(&pair.master, &new);
+    }
+}
+
+#[test]
+fn consumers_wait_from_the_moment_that_the_first_slave_connects() {
+    let mut master = Desk::open(master_config(5001), Files::default());
+    let topic = master.create_topic("t", 1);
+    crate::replicas::fill(&mut master, topic, 0, 3);
+    let mut slave = Slave::open(Files::default(), master.now);
+    slave.link(&mut master);
+    flip(&master.files, positions(&master.files, Kind::Message)[0] + 40);
+    assert_eq!(fetch(&mut master, topic, 0), (Status::ReadFailed, 0, vec![]));
+}

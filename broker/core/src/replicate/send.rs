@@ -94,6 +94,9 @@ impl Slave {
         let (head, slices) = (head..out.heads.len(), slices..out.slices.len());
         out.actions.push(Action::Answer { connection, head, slices });
         cx.figures.replicated_bytes += run as u64;
+        if part.next > self.cursor {
+            self.is_after_unit = part.gap == 0;
+        }
         self.cursor = part.next;
         self.answered(self.cursor >= cx.log.ends().written(), cx.now);
     }
@@ -116,6 +119,17 @@ impl Slave {
         out.actions.push(Action::Read { read: read.code(), position: self.cursor.0, bytes });
     }
 
+    /// Whether a unit must begin at the cursor, where these bytes were read.
+    fn expects_unit<M: Memory>(&self, cx: &Context<M>, segment: Segment, bytes: &[u8]) -> bool {
+        // Where a hole has taken the last unit of a segment, the unused rest looks like corruption.
+        let has_no_hole = cx.state.holes.get(segment.base).is_none();
+        let follows_unit = self.is_after_unit || self.cursor.0 == segment.base;
+        let is_known = cx.repairs.is_awaited(self.cursor.0, cx.now);
+        let has_header = unit_bytes(cx, self.cursor, bytes).is_some();
+        (has_header || is_known || has_no_hole && follows_unit)
+            && hole_end(cx, self.cursor).is_none()
+    }
+
     /// A part of the log was read, or could not be.
     pub(super) fn read_ended<M: Memory>(
         &mut self,
@@ -129,12 +143,17 @@ impl Slave {
             self.retry_us = cx.now.mono_us + RETRY_US;
             return;
         };
+        let is_unit = self.expects_unit(cx, segment, block.bytes());
         match whole_units(cx, segment, self.cursor, block) {
+            // promise: repair. A slave would take the gap for a hole, and never get the range.
+            Ok(part) if part.gap > 0 && is_unit && cx.awaits_repair(self.cursor.0) => {
+                self.retry_us = cx.now.mono_us + RETRY_US;
+            }
             Ok(part) => {
                 self.read_bytes = 0;
                 self.answer(cx, part, out);
             }
-            Err(unit_bytes) => self.read_bytes = unit_bytes,
+            Err(longer) => self.read_bytes = longer,
         }
     }
 }
@@ -178,6 +197,13 @@ fn hole_end<M: Memory>(cx: &Context<M>, position: LogPosition) -> Option<LogPosi
     Some(LogPosition(from) + bytes)
 }
 
+/// The length of the unit whose header begins `bytes`, if it belongs at this position.
+fn unit_bytes<M: Memory>(cx: &Context<M>, position: LogPosition, bytes: &[u8]) -> Option<usize> {
+    let header = UnitHeader::read(bytes)?;
+    let is_ours = is_of(header, cx.config.log_id, u32::from(cx.config.shard), position.0);
+    Some(header.unit_bytes.get() as usize).filter(|length| is_ours && *length > 0)
+}
+
 /// The whole units at the beginning of what was read at `cursor`. If none begins there, the range is
 /// damaged, and the log continues at the next one. The error is the length of a longer unit.
 fn whole_units<M: Memory>(
@@ -187,13 +213,7 @@ fn whole_units<M: Memory>(
     block: Rc<M::Block>,
 ) -> Result<Part<M::Block>, u64> {
     let bytes = block.bytes();
-    let unit_at = |at: usize| {
-        let header = UnitHeader::read(&bytes[at..])?;
-        let shard = u32::from(cx.config.shard);
-        let length = header.unit_bytes.get() as usize;
-        let is_ours = is_of(header, cx.config.log_id, shard, cursor.0 + at as u64);
-        (is_ours && length > 0).then_some(length)
-    };
+    let unit_at = |at: usize| unit_bytes(cx, cursor + at as u64, &bytes[at..]);
     let (mut at, mut next) = (0, cursor);
     while at < bytes.len()
         && let Some(length) = unit_at(at)
@@ -209,7 +229,7 @@ fn whole_units<M: Memory>(
             }
             break;
         };
-        let Ok(is_seal) = check_unit(unit, false) else { break };
+        let Ok(is_seal) = check_unit(unit, true) else { break };
         at += length;
         next = if is_seal { segment.range().end } else { cursor + at as u64 };
         if is_seal {

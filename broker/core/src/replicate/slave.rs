@@ -39,6 +39,8 @@ pub(super) struct Slave {
     pub(super) credits: VecDeque<ReplyTo>,
     /// What it gets next.
     pub(super) cursor: LogPosition,
+    /// `cursor` is the end of a unit that was sent. A log that was shortened may end within one.
+    pub(super) is_after_unit: bool,
     /// Its log is durable up to here.
     pub(super) flushed: LogPosition,
     pub(super) heard_us: u64,
@@ -71,6 +73,7 @@ impl Slave {
             standing: Standing::Behind,
             credits: VecDeque::new(),
             cursor,
+            is_after_unit: false,
             // What it has may still be on its way to its disk.
             flushed: LogPosition::ZERO,
             heard_us: now.mono_us,

@@ -522,7 +522,6 @@ impl<M: Memory> Shard<M> {
         self.cx.log.retry_segment(now, out);
         self.cx.log.mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers);
-        self.cx.repairs.has_replicas = self.replicas.is_in_set();
         self.scrubber.step(&mut self.cx, &self.replicas, out);
     }
 

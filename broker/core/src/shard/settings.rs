@@ -47,6 +47,7 @@ impl<M: Memory> Shard<M> {
     /// A slave may have come.
     pub(super) fn slaves_changed(&mut self, out: &mut Outbox<M::Block>) {
         self.cx.oldest_slave = self.replicas.oldest_slave();
+        self.cx.repairs.has_replicas = self.replicas.is_in_set();
         self.settings_are_due = self.changes.home.is_some();
         self.compare_settings(out);
     }
