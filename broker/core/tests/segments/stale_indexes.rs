@@ -1,9 +1,12 @@
 //! An index says what its segment has, also after the segment lost a part.
 
 use super::{QUEUES, config, copy, fill, read_all};
-use crate::desk::{Desk, Files, Limited, Pool, START};
+use crate::desk::{Desk, Files, Limited, Pool, START, run};
 use ringmq_core::index::{Coverage, read_rows};
 use ringmq_core::{Input, Outbox, Shard};
+use ringmq_schema::consume::FetchQueue;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::produce::{Flush, ProduceAnswer};
 
 /// promise: prefix. The next segment is empty, so no later unit says that the lost part was durable.
 #[test]
@@ -75,4 +78,45 @@ fn segments_around_a_gap_of_offsets_are_read_once() {
         desk.handle(Input::Stop);
     }
     assert!(replayed[0] > 20 && replayed[1] < 10, "{replayed:?}");
+}
+
+/// Sends one message to the first queue. Returns its offset and its position.
+fn send_one(desk: &mut Desk, topic: u32) -> (u64, u64) {
+    let sent = desk.produce(topic, 0, &run(topic, 0, 0, 1, 700), 1, Flush::Sync);
+    desk.handle(Input::TurnEnd);
+    let answer = desk.take(sent).unwrap();
+    let answer = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap();
+    (answer.base_offset(), answer.position())
+}
+
+/// promise: fifo. Snapshots come before the message, after it, or not at all.
+#[test]
+fn a_queue_whose_only_message_and_index_are_corrupt_does_not_begin_again() {
+    let amounts = [0, 90].into_iter().flat_map(|before| [40, 70, 160].map(|after| (before, after)));
+    for (before, after) in amounts {
+        for (is_read, stops) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut desk = Desk::open(config(), Files::default());
+            let (busy, rare) = (desk.create_topic("busy", QUEUES), desk.create_topic("rare", 1));
+            fill(&mut desk, busy, 0..before, 700);
+            let (_, position) = send_one(&mut desk, rare);
+            fill(&mut desk, busy, before..before + after, 700);
+            desk.files.write(position, &[0xff; 16]);
+            let mut indexes = desk.files.1.borrow_mut();
+            indexes.range_mut(..=position).next_back().unwrap().1[4096..].fill(0);
+            drop(indexes);
+            for _ in 0..3 {
+                // A read has the index rebuilt, and so has a start.
+                for _ in 0..3 * u32::from(is_read) {
+                    desk.fetch(&[FetchQueue::new(rare, 0, 0, 0, 0, 0)], 0);
+                    desk.advance(100);
+                }
+                if stops {
+                    desk.handle(Input::Stop);
+                }
+                desk = desk.reopened();
+            }
+            let (offset, _) = send_one(&mut desk, rare);
+            assert!(offset > 0, "{before} before, {after} after, {is_read}, {stops}");
+        }
+    }
 }
