@@ -6,6 +6,8 @@
 //! Invariants, unless an operator accepts a loss:
 //! - without a confirmed member, nobody wins before all members have promised or are known to have
 //!   lost their disks;
+//! - a member that is not confirmed wins only with all that a confirmed one has. Without a confirmed
+//!   one, a log that has all of every other wins, whatever else speaks against its replica;
 //! - a log that ends below a high watermark which any member knows never wins;
 //! - a replica whose clock is far ahead does not win while another member exists: it would deliver
 //!   delayed messages early, and delete others.
@@ -36,6 +38,12 @@ impl Default for Policy {
         let (silence_ms, return_wait_ms, clock_skew_ms_max) = (600, 10_000, 60_000);
         Policy { silence_ms, return_wait_ms, clock_skew_ms_max, by_majority: false }
     }
+}
+
+/// Whether one log is at least as new as the other in every shard.
+fn covers(one: &Promise, other: &Promise) -> bool {
+    let mut shards = one.shards.iter().zip(&other.shards);
+    shards.all(|(own, its)| (own.epoch, own.end) >= (its.epoch, its.end))
 }
 
 /// An election at one moment.
@@ -105,6 +113,16 @@ impl<'a> Candidates<'a> {
         self.counted().any(|(_, promise)| self.is_confirmed(promise))
     }
 
+    /// Whether another member may have acknowledged messages that this one lacks, and is the safer choice.
+    pub(crate) fn is_surpassed(&self, promise: &Promise) -> bool {
+        if self.has_confirmed() {
+            let is_matched = |(_, other)| self.is_confirmed(other) && covers(promise, other);
+            return !self.is_confirmed(promise) && !self.counted().any(is_matched);
+        }
+        let has_all = |own: &Promise| self.counted().all(|(_, other)| covers(own, other));
+        !has_all(promise) && self.counted().any(|(_, other)| has_all(other))
+    }
+
     /// Members whose disks may still exist.
     fn members(&self) -> impl Iterator<Item = Number> {
         let has_disk = |number: &Number| !self.set.has_lost_disk(*number);
@@ -152,7 +170,9 @@ impl<'a> Candidates<'a> {
         let Election { wanted, accept_loss, .. } = *self.election;
         let (barred, has_confirmed) = (self.set.barred(), self.has_confirmed());
         let can_lead = |&(n, promise): &(Number, &Promise)| {
-            barred != Some(n) && !self.is_held_back(n) && !self.stands_in(n, promise)
+            let is_unsafe =
+                !accept_loss && self.is_surpassed(promise) || self.stands_in(n, promise);
+            barred != Some(n) && !self.is_held_back(n) && !is_unsafe
         };
         let named = self.promised().find(|(number, _)| accept_loss && wanted == Some(*number));
         let rank = |(number, promise): &(Number, &Promise)| {
@@ -165,7 +185,7 @@ impl<'a> Candidates<'a> {
                 (last.is_some_and(|(_, beat)| beat.is_full), promise.damaged, is_skewed)
             });
             let log = Reverse((promise.log_epoch, promise.length));
-            (!is_wanted, is_doubtful, faults, log, *number)
+            (self.is_surpassed(promise), !is_wanted, is_doubtful, faults, log, *number)
         };
         let any = || self.promised().filter(can_lead).min_by_key(rank).filter(|_| accept_loss);
         let best = named.or_else(|| self.counted().filter(can_lead).min_by_key(rank)).or_else(any);

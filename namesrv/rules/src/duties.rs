@@ -123,7 +123,8 @@ impl Duties {
         let barred = set.barred();
         let best = candidates.best();
         // If nobody can take over, the master that wanted to leave goes on.
-        let stays = || barred.filter(|barred| candidates.counted().any(|(n, _)| n == *barred));
+        let can_stay = |(n, promise)| barred == Some(n) && !candidates.is_surpassed(promise);
+        let stays = || barred.filter(|_| candidates.counted().any(can_stay));
         let Some(winner) = best.or_else(stays) else {
             self.candidates.remove(name);
             return None;
@@ -141,14 +142,14 @@ impl Duties {
         let is_wanted = election.wanted.is_some_and(|wanted| !has_promised(wanted));
         let mut others = candidates.counted().filter(|(number, _)| barred != Some(*number));
         let all_crashed = others.all(|(_, promise)| promise.crashed);
-        let needs_loss = !candidates.has_confirmed();
+        let all_restarted = !candidates.has_confirmed();
         let wait_ms = if awaited.is_empty() && !is_wanted && candidates.counted().next().is_some() {
             0
         } else if !election.accept_loss && !candidates.is_certain() {
             candidates.has_majority().then_some(self.policy.return_wait_ms)?
         } else if all_crashed && !election.accept_loss {
             self.policy.return_wait_ms
-        } else if awaited.iter().any(is_asked) || is_wanted || needs_loss {
+        } else if awaited.iter().any(is_asked) || is_wanted || all_restarted {
             self.policy.silence_ms
         } else {
             0

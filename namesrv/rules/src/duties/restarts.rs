@@ -109,6 +109,18 @@ fn a_log_that_is_the_shortest_in_one_shard_loses_although_it_is_the_longest_in_a
 }
 
 #[test]
+fn two_old_copies_do_not_outvote_the_log_that_has_everything() {
+    for restarted in [true, false] {
+        let mut world = World::new();
+        world.fail_over(Some(1), false);
+        world.offers(0, true, &[(30, 10)]);
+        world.offers(1, true, &[(30, 10)]);
+        world.offers(2, restarted, &[(40, 10)]);
+        assert_eq!(world.elects(&[0, 1, 2]), Some(2));
+    }
+}
+
+#[test]
 fn a_sole_member_that_was_restored_is_known_after_the_name_servers_restart() {
     let mut world = World::new();
     for number in [1, 2] {
