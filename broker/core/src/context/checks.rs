@@ -67,6 +67,7 @@ impl<M: Memory> Context<M> {
     }
 
     /// Refuses messages of this many bytes when they cannot be taken.
+    #[inline(always)] // A call would cost a send as much as these checks do.
     pub(crate) fn check_room(&self, bytes: usize) -> Handled {
         if let Some(text) = lacks_disk(self, bytes) {
             return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::DiskFull, text) });

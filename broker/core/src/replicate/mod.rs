@@ -254,9 +254,14 @@ impl Replicas {
     }
 
     /// Rejects messages that would be under-replicated, if the settings ask for that.
-    #[inline]
+    #[inline(always)] // Each send passes here, and mostly only looks at the setting.
     pub(crate) fn check_minimum(&self, config: &ShardConfig) -> Handled {
-        if !config.replication.rejects || !self.is_too_small(&config.replication) {
+        if config.replication.rejects { self.reject_below_minimum(config) } else { Ok(()) }
+    }
+
+    #[inline(never)]
+    fn reject_below_minimum(&self, config: &ShardConfig) -> Handled {
+        if !self.is_too_small(&config.replication) {
             return Ok(());
         }
         let text = format!(
