@@ -63,10 +63,11 @@ pub struct Device {
     pub watermark: u64,
 }
 
+/// Copies of a disk share the bytes until one of them writes.
 #[derive(Debug, Clone)]
 struct Segment {
-    view: Vec<u8>,
-    medium: Vec<u8>,
+    view: Rc<Vec<u8>>,
+    medium: Rc<Vec<u8>>,
 }
 
 /// Part of a write that ended but is not durable.
@@ -214,9 +215,7 @@ impl Disk {
                 self.check_range("read", *position, u64::from(*bytes))?;
                 // A device may read at any moment until the end of the operation.
                 if self.next_op.is_multiple_of(2) {
-                    let mut out = vec![0; *bytes as usize];
-                    self.read(*position, &mut out);
-                    *early = Some(out);
+                    *early = self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
                 }
             }
             Op::Mend { position, block } => {
@@ -278,8 +277,8 @@ impl Disk {
 
     /// Ends an operation as it should and hands it back, with the bytes of a read.
     pub fn finish(&mut self, number: u64) -> (Op, Option<Vec<u8>>) {
-        let op = self.in_flight.remove(&number).expect("the world finishes what it started");
-        let mut read = None;
+        let mut op = self.in_flight.remove(&number).expect("the world finishes what it started");
+        let mut read = if let Op::Read { early, .. } = &mut op { early.take() } else { None };
         match &op {
             Op::Write { position, block, durable, covers, .. } => {
                 let bytes = block.bytes().len();
@@ -300,12 +299,9 @@ impl Disk {
                 self.keep_holes(*from, *to);
             }
             Op::Make { base, bytes } => self.make(*base, *bytes),
-            Op::Read { position, bytes, early, .. } => {
-                read = Some(early.clone().unwrap_or_else(|| {
-                    let mut out = vec![0; *bytes as usize];
-                    self.read(*position, &mut out);
-                    out
-                }));
+            Op::Read { position, bytes, .. } => {
+                let late = || self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
+                read = read.or_else(late);
             }
             Op::Mend { position, block } => self.mend(*position, block.bytes()),
             beside => read = self.finish_beside(beside),
@@ -389,17 +385,18 @@ impl Disk {
 
     /// What recovery reads.
     pub fn read(&self, position: u64, out: &mut [u8]) {
-        let (base, segment) = self.segment_at(position);
-        let at = (position - base) as usize;
-        out.copy_from_slice(&segment.view[at..at + out.len()]);
+        out.copy_from_slice(self.bytes(position, out.len() as u64).expect("ranges were checked"));
+    }
+
+    /// A range as reads see it, if it lies in one segment.
+    pub fn bytes(&self, position: u64, bytes: u64) -> Option<&[u8]> {
+        let (base, segment) = self.segments.range(..=position).next_back()?;
+        segment.view.get((position - base) as usize..)?.get(..bytes as usize)
     }
 
     /// Whether a range lies in one segment.
     pub fn has(&self, position: u64, bytes: u64) -> bool {
-        self.segments
-            .range(..=position)
-            .next_back()
-            .is_some_and(|(base, s)| position + bytes <= base + s.view.len() as u64)
+        self.bytes(position, bytes).is_some()
     }
 
     /// Recovery's zeros, durable when this returns.
@@ -445,8 +442,8 @@ impl Disk {
                 }
             }
         }
-        let medium = content.clone();
-        self.segments.insert(base, Segment { view: content, medium });
+        let view = Rc::new(content);
+        self.segments.insert(base, Segment { medium: Rc::clone(&view), view });
     }
 
     fn segment_at(&self, position: u64) -> (u64, &Segment) {
@@ -464,13 +461,13 @@ impl Disk {
     fn put_in_view(&mut self, position: u64, bytes: &[u8]) {
         let (base, segment) = self.segment_at_mut(position);
         let at = (position - base) as usize;
-        segment.view[at..at + bytes.len()].copy_from_slice(bytes);
+        Rc::make_mut(&mut segment.view)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
     fn put_on_medium(&mut self, position: u64, bytes: &[u8]) {
         let (base, segment) = self.segment_at_mut(position);
         let at = (position - base) as usize;
-        segment.medium[at..at + bytes.len()].copy_from_slice(bytes);
+        Rc::make_mut(&mut segment.medium)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
     fn cache(&mut self, position: u64, block: &Rc<SimBlock>, from: usize, to: usize) {
@@ -554,7 +551,7 @@ impl Disk {
             }
         }
         for segment in self.segments.values_mut() {
-            segment.view.copy_from_slice(&segment.medium);
+            segment.view = Rc::clone(&segment.medium);
         }
     }
 }

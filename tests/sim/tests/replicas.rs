@@ -17,6 +17,11 @@ const FAULTS: &[(u64, &str)] = &[
     (633, "an older log was elected because the newest had a wrong clock"),
     (1031, "the judge missed that an async_master lost messages with its own disk"),
     (479, "a broker was elected that lacked what the master before had acknowledged"),
+    (6407, "a former master whose first unit was corrupt took its whole log for a torn tail"),
+    (7902, "a master that had just got its first slave made consumers skip a corrupt message"),
+    (5274, "the judge expected the repair of a segment that the master had deleted"),
+    (3075, "the judge took a failed read of an expired message at a slave for a loss"),
+    (9655, "two shortened logs outvoted the only whole one, whose clock differed"),
 ];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;

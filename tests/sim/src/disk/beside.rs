@@ -322,7 +322,7 @@ impl Disk {
         let has_holes = self.beside.holes.range(base..end).next().is_some();
         self.beside.holes.retain(|block| !(base..end).contains(block));
         self.beside.given_back.retain(|block| !(base..end).contains(block));
-        (Some(segment.view), has_holes)
+        (Some(std::rc::Rc::unwrap_or_clone(segment.view)), has_holes)
     }
 
     /// A retired file becomes a segment, with all it holds.

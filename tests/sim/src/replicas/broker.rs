@@ -147,9 +147,8 @@ impl World {
             Err(error) => return violation(format!("broker {broker} does not start: {error}")),
         };
         // The planted bug is to be found by what follows from it.
-        if let Some(range) =
-            core.damage().first().filter(|_| !self.planted.is(Bug::LeadsUnrepaired))
-        {
+        let mut damage = core.damage().iter().filter(|_| !self.planted.is(Bug::LeadsUnrepaired));
+        if let Some(range) = damage.find(|range| !self.judge.is_gone_for_good(range.from)) {
             return violation(format!(
                 "broker {broker} starts with damage that no other disk has: {range:?}"
             ));
@@ -160,6 +159,8 @@ impl World {
             format!("broker {broker} starts as {role}, log ends at {}", figures.flushed)
         });
         self.brokers[broker].began = figures.flushed;
+        let known = &self.brokers[broker].config.replication.settings;
+        let logged = core.shared_settings().filter(|logged| logged.number >= known.number);
         self.brokers[broker].core = Some(core);
         match before {
             Some(before) => {
@@ -176,6 +177,7 @@ impl World {
         }
         self.begins_to_speak(broker);
         self.carry_out_all(broker)?;
+        logged.map_or(Ok(()), |settings| self.adopts(broker, settings))?;
         self.arm(broker);
         Ok(())
     }

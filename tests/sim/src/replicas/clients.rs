@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Places among the clients; producers follow.
 pub(super) const ADMIN: usize = 0;
-const READER: usize = 1;
+pub(super) const READER: usize = 1;
 /// Where topics are made all the time, one is made when the administrator has looked this often.
 const TOPIC_PAUSE: u64 = 20;
 /// Queues of each topic.
@@ -20,7 +20,7 @@ const QUEUES: u32 = 2;
 /// Requests of a producer that have no answer.
 const UNDER_WAY_MAX: usize = 4;
 /// Connections of clients have numbers from here on.
-const CLIENTS_FROM: u64 = 1 << 40;
+pub(super) const CLIENTS_FROM: u64 = 1 << 40;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -53,6 +53,8 @@ impl World {
             ADMIN => self.administers(),
             _ if Some(client) == self.popper() && waiting > 0 => return Ok(()),
             _ if Some(client) == self.popper() => self.pops(),
+            _ if Some(client) == self.operator_client() && waiting > 0 => return Ok(()),
+            _ if Some(client) == self.operator_client() => self.operates(),
             READER => self.reads(READER),
             _ if waiting >= UNDER_WAY_MAX || !self.produces => return Ok(()),
             _ => self.sends_messages(),
@@ -69,8 +71,11 @@ impl World {
         if !self.has_listed {
             return Some(self.words.list());
         }
-        let missing =
-            (0..self.plan.topics).find(|n| !self.topics.contains_key(&format!("t{n}")))?;
+        // They are made in order.
+        let missing = self.topics.keys().filter(|name| name.starts_with('t')).count();
+        if missing >= self.plan.topics {
+            return None;
+        }
         if self.is_varied && !(self.produces && self.random.once_in(TOPIC_PAUSE)) {
             return None;
         }
@@ -79,7 +84,7 @@ impl World {
         Some(self.words.create(missing, &format!("t{missing}"), QUEUES, 0, keep, false))
     }
 
-    fn queues(&self) -> Vec<QueueKey> {
+    pub(super) fn queues(&self) -> Vec<QueueKey> {
         self.topics.values().flat_map(|id| (0..QUEUES).map(|queue| (*id, queue))).collect()
     }
 
@@ -101,10 +106,10 @@ impl World {
     }
 
     fn sends_messages(&mut self) -> Option<Request> {
-        let queues = self.queues();
-        if queues.is_empty() || self.judge.sent() >= self.plan.messages {
+        if self.topics.is_empty() || self.judge.sent() >= self.plan.messages {
             return None;
         }
+        let queues = self.queues();
         let queue = *self.random.pick(&queues);
         let deliver_ms = self.delays(queue);
         let count = if deliver_ms > 0 { 1 } else { self.random.skewed(1, 40) as u32 };
@@ -129,6 +134,9 @@ impl World {
     /// The next request of a client comes in.
     pub(super) fn request(&mut self, broker: usize, client: usize) -> Verdict {
         let Some(request) = self.clients[client].requests.pop_front() else { return Ok(()) };
+        if matches!(request.intent, Intent::Idle) {
+            return self.changes_settings(broker, request.correlation);
+        }
         let connection = CLIENTS_FROM + client as u64;
         let parsed = frame::parse(&request.bytes, u32::MAX);
         let frame = parsed.expect("clients send frames").expect("clients send whole frames");
@@ -190,6 +198,9 @@ impl World {
         }
         if Some(client) == self.popper() {
             return self.popper_hears(broker, reply);
+        }
+        if Some(client) == self.operator_client() {
+            return self.operator_hears(broker, intent, reply);
         }
         match (intent, reply) {
             (Intent::Produce { queue, first, .. }, Reply::Produced { base, records, position }) => {

@@ -14,22 +14,13 @@ use ringmq_schema::zerocopy::FromBytes;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// The whole unit at a position, if there is one.
-pub(super) fn unit_at(disk: &Disk, position: u64) -> Option<Vec<u8>> {
-    if !disk.has(position, BLOCK) {
-        return None;
-    }
-    let mut block = vec![0; BLOCK_BYTES];
-    disk.read(position, &mut block);
-    let header = UnitHeader::read(&block).filter(|header| header.position.get() == position)?;
+pub(super) fn unit_at(disk: &Disk, position: u64) -> Option<&[u8]> {
+    let header = UnitHeader::read(disk.bytes(position, BLOCK)?)?;
     let bytes = u64::from(header.unit_bytes.get());
-    if !disk.has(position, bytes) {
-        return None;
-    }
-    block.resize(bytes as usize, 0);
-    disk.read(position, &mut block);
+    let block = disk.bytes(position, bytes).filter(|_| header.position.get() == position)?;
     let mut at = UNIT_HEADER_BYTES;
     while at < block.len() {
-        let (next, found) = record::read_one(&block, at).ok()?;
+        let (next, found) = record::read_one(block, at).ok()?;
         let is_whole = |found: RecordRef<'_>| {
             let belongs = found.header.position.get() == position + at as u64;
             belongs && found.check_header().and(found.check_payload()).is_ok()
@@ -87,17 +78,13 @@ fn differ(one: &Disk, other: &Disk, end: u64, judge: &Judge) -> Result<u64, Diff
                 return Ok(reached);
             };
             is_behind_hole = false;
-            let (content, is_last) = content(&unit);
+            let (content, is_last) = content(unit);
             let mut is_compared = false;
             for block in (at..at + unit.len() as u64).step_by(BLOCK_BYTES) {
-                let mut theirs = vec![0; BLOCK_BYTES];
-                let is_there = other.has(block, BLOCK);
-                if is_there {
-                    other.read(block, &mut theirs);
-                }
                 let from = (block - at) as usize;
                 let to = content.clamp(from, from + BLOCK_BYTES);
-                let is_same = is_there && theirs[..to - from] == unit[from..to];
+                let is_same =
+                    other.bytes(block, BLOCK).is_some_and(|its| its.starts_with(&unit[from..to]));
                 if judge.is_punched(block) {
                     continue;
                 }
@@ -126,7 +113,7 @@ pub(super) fn whole_to(disk: &Disk, judge: &Judge) -> u64 {
         end = segment.base + segment.bytes;
         while at < end {
             match unit_at(disk, at) {
-                Some(unit) if content(&unit).1 => break,
+                Some(unit) if content(unit).1 => break,
                 Some(unit) => (at, is_behind_hole) = (at + unit.len() as u64, false),
                 None if judge.is_punched(at) => (at, is_behind_hole) = (at + BLOCK, true),
                 // The last unit of this segment was punched.

@@ -1,10 +1,11 @@
 //! What is to happen to a set of replicas, by time; chance decides among things of one moment.
 
 use crate::random::Random;
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 /// Something that happens to one life of a broker, and is nothing in another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub(super) enum Happens {
     TurnEnd,
@@ -40,7 +41,7 @@ pub(super) enum Happens {
 }
 
 /// Something that happens.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub(super) enum Event {
     Broker {
@@ -75,7 +76,7 @@ pub(super) enum Event {
 #[derive(Debug)]
 pub(super) struct Events {
     /// By time, chance, and count.
-    all: BTreeMap<(u64, u64, u64), Event>,
+    all: BinaryHeap<Reverse<(u64, u64, u64, Event)>>,
     count: u64,
     random: Random,
 }
@@ -83,19 +84,19 @@ pub(super) struct Events {
 impl Events {
     /// Nothing yet.
     pub(super) fn new(random: Random) -> Events {
-        Events { all: BTreeMap::new(), count: 0, random }
+        Events { all: BinaryHeap::new(), count: 0, random }
     }
 
     /// It happens at that time.
     pub(super) fn at(&mut self, at_us: u64, event: Event) {
         self.count += 1;
-        self.all.insert((at_us, self.random.number(), self.count), event);
+        self.all.push(Reverse((at_us, self.random.number(), self.count, event)));
     }
 
     /// The next thing and its time, unless it is later than `end_us`.
     pub(super) fn pop_until(&mut self, end_us: u64) -> Option<(u64, Event)> {
-        let next = self.all.first_entry().filter(|next| next.key().0 <= end_us)?;
-        let ((at_us, ..), event) = next.remove_entry();
+        self.all.peek().filter(|Reverse((at_us, ..))| *at_us <= end_us)?;
+        let Reverse((at_us, .., event)) = self.all.pop()?;
         Some((at_us, event))
     }
 }

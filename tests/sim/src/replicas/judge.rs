@@ -57,6 +57,8 @@ pub(super) struct Judge {
     punched: BTreeSet<u64>,
     /// Blocks that rotted on one disk and are not repaired.
     rotten: BTreeSet<u64>,
+    /// The same where the other replicas have deleted them.
+    abandoned: BTreeSet<u64>,
     /// Topics that others were told of.
     pub(super) announced: BTreeSet<String>,
 }
@@ -118,9 +120,14 @@ impl Judge {
         self.rotten.clear();
     }
 
+    /// What rotted was deleted on another disk first, so nobody repairs it.
+    pub(super) fn is_beyond_repair(&mut self) {
+        self.abandoned.append(&mut self.rotten);
+    }
+
     /// Whether a block is in a hole of any broker, or its copy rotted.
     pub(super) fn is_punched(&self, block: u64) -> bool {
-        self.punched.contains(&block) || self.rotten.contains(&block)
+        [&self.punched, &self.rotten, &self.abandoned].iter().any(|all| all.contains(&block))
     }
 
     /// Whether a position was deleted somewhere.
@@ -295,8 +302,14 @@ impl World {
     /// Whatever was seen between where it began and where it continues must be there again.
     pub(super) fn check_seen(&self, broker: usize, wanted: &Wanted, got: &Fetched) -> Verdict {
         let queue = got.queue;
+        // A slave may have a hole before its tables know of it, and nobody repairs what has expired.
+        let may_fail = !self.brokers[broker].leads() || self.rot.count() > 0;
+        let first = self.judge.has_seen(queue, wanted.offset);
+        let is_deleted =
+            first.map_or(self.expires(queue), |(_, at)| self.judge.is_gone_for_good(at));
         let end = match got.status {
             Status::Ok => got.next_offset,
+            Status::ReadFailed | Status::Corrupt if may_fail && is_deleted => got.next_offset,
             // The consumer waits for a repair.
             Status::ReadFailed if self.rot.count() > 0 => wanted.offset,
             Status::Corrupt => {

@@ -8,6 +8,7 @@
 //! | `clients` | producers and a consumer |
 //! | `readers` | a consumer that reads from slaves |
 //! | `poppers` | a consumer that pops, in some runs |
+//! | `operator` | changes of settings and of a group's offsets, in some runs |
 //! | `trouble` | faults, and operators who promote |
 //! | `rot` | damage on one disk, which another replica repairs |
 //! | `controller` | name servers that elect the master instead, in every other seed |
@@ -26,6 +27,7 @@ mod delayed;
 mod events;
 mod judge;
 mod link;
+mod operator;
 mod plan;
 mod planted;
 mod poppers;
@@ -45,11 +47,13 @@ use delayed::Delayed;
 use events::{Event, Events, Happens};
 use judge::Judge;
 use link::Link;
+use operator::Operator;
 use plan::Plan;
 pub use planted::Bug;
 use planted::Planted;
 use poppers::Popper;
 use ringmq_core::seam::Input;
+use ringmq_core::settings::Retention;
 use rot::Rot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -127,6 +131,7 @@ pub struct World {
     /// A consumer pops, and topics are made all the time.
     is_varied: bool,
     popper: Popper,
+    operator: Option<Operator>,
     has_listed: bool,
     produces: bool,
     words: Words,
@@ -171,11 +176,15 @@ impl World {
         if is_varied {
             plan.topics = TOPICS_OF_VARIED_RUNS;
         }
+        let has_operator = bug.map_or(seed % 3 == 1, |bug| bug == Bug::SettingsStayLocal);
         let broker = |n: usize| {
             let mut config = plan.config.clone();
             config.replication.replica = n as u32;
             config.replication.address = n.to_string();
             config.replication.replica_id = random.number() | 1;
+            if has_operator {
+                config.replication.retention = Retention([random.below(3), 0, 0]);
+            }
             let mut disk = Disk::new(plan.device, random.fork());
             disk.reuse_removed(is_reused);
             let mut broker = Broker::new(config, disk, &mut random);
@@ -197,12 +206,13 @@ impl World {
             links: BTreeMap::new(),
             next_link: 0,
             cuts: BTreeMap::new(),
-            clients: (0..plan.producers + 3 + usize::from(is_varied))
+            clients: (0..plan.producers + 3 + usize::from(is_varied) + usize::from(has_operator))
                 .map(|_| Client::default())
                 .collect(),
             topics: BTreeMap::new(),
             is_varied,
             popper: Popper::default(),
+            operator: has_operator.then(Operator::default),
             has_listed: false,
             produces: true,
             words: Words::default(),
@@ -316,7 +326,10 @@ impl World {
         if self.awaits_scrubber() {
             return Some("what rotted on one disk is not repaired".to_owned());
         }
-        (waiting > 0).then(|| format!("{waiting} requests of producers wait, logs end at {ends:?}"))
+        if waiting > 0 {
+            return Some(format!("{waiting} requests of producers wait, logs end at {ends:?}"));
+        }
+        self.left_to_adopt()
     }
 
     fn producers(&self) -> impl Iterator<Item = &Client> {

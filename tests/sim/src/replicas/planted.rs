@@ -74,6 +74,8 @@ pub enum Bug {
     /// Others learn of a topic as soon as the master has it. A set has one shard here, so clients stand
     /// for the other shards.
     TopicIsToldTooEarly,
+    /// A change of settings stays with the broker that made it.
+    SettingsStayLocal,
     /// A slave accepts bytes of an old epoch after its promise.
     PromiseIsIgnored,
     /// A promise is forgotten at a restart.
@@ -122,6 +124,7 @@ impl Bug {
         Bug::SlaveDeniesOffsets,
         Bug::NoncesRepeat,
         Bug::TopicIsToldTooEarly,
+        Bug::SettingsStayLocal,
         Bug::PromiseIsIgnored,
         Bug::PromiseIsForgotten,
         Bug::LeaseTooLong,
@@ -277,7 +280,7 @@ impl Planted {
         let end = position + units.len() as u64;
         let starts = (position..end).step_by(BLOCK_BYTES);
         let messages =
-            starts.filter_map(|at| unit_at(disk, at)).filter_map(|unit| again(&unit, end));
+            starts.filter_map(|at| unit_at(disk, at)).filter_map(|unit| again(unit, end));
         if let Some(unit) = messages.last()
             && disk.has(end, unit.len() as u64)
             && unit_at(disk, end).is_none()

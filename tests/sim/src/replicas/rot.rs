@@ -179,7 +179,7 @@ impl World {
             }
         });
         let whole = starts.into_iter().filter(|at| is_everywhere(*at));
-        whole.flat_map(|at| targets(at, &unit_at(disk, at).expect("it is whole"))).collect()
+        whole.flat_map(|at| targets(at, unit_at(disk, at).expect("it is whole"))).collect()
     }
 
     /// The replicas that a broker can ask while it starts.
@@ -200,9 +200,12 @@ impl World {
         let Some((at, bytes)) = self.rot.unit else { return false };
         let has_it = |disk: &Disk| !disk.has(at, bytes) || unit_at(disk, at).is_some();
         let is_whole = self.brokers.iter().all(|broker| has_it(&broker.disk));
-        if is_whole || self.judge.is_gone_for_good(at) {
+        if is_whole {
             self.rot.unit = None;
             self.judge.is_repaired();
+        } else if self.judge.is_gone_for_good(at) {
+            self.rot.unit = None;
+            self.judge.is_beyond_repair();
         }
         self.rot.unit.is_some()
     }

@@ -22,7 +22,7 @@ enum Then {
 impl World {
     pub(super) fn carry_out_all(&mut self, broker: usize) -> Verdict {
         let mut out = std::mem::take(&mut self.brokers[broker].out);
-        let mut then = Then::Continues;
+        let (mut then, mut settings) = (Then::Continues, None);
         for action in out.actions.drain(..) {
             if let Some(left) = &mut self.brokers[broker].dies_in {
                 if *left == 0 {
@@ -41,13 +41,14 @@ impl World {
                     self.trace(|| format!("broker {broker} is to be opened again: {why}"));
                     then = Then::Ends;
                 }
+                Action::Settings(new) => settings = Some(new),
                 action => self.carry_out(broker, action, &out.heads, &out.slices)?,
             }
         }
         out.clear();
         self.brokers[broker].out = out;
         match then {
-            Then::Continues => Ok(()),
+            Then::Continues => settings.map_or(Ok(()), |new| self.adopts(broker, new)),
             Then::Dies => {
                 let kind = self.crash_kind();
                 self.trace(|| format!("broker {broker} dies between two actions: {kind:?}"));
@@ -103,7 +104,10 @@ impl World {
             }
             Action::Report(finding) => {
                 self.trace(|| format!("broker {broker} reports {finding:?}"));
-                if matches!(finding, Finding::Damaged(_)) && !self.rot.is_on() {
+                // With the end of its log it may have lost the record of a hole.
+                let is_damage = matches!(&finding, Finding::Damaged(range)
+                    if !(self.lacks_its_end(broker) && self.judge.is_gone_for_good(range.from)));
+                if is_damage && !self.rot.is_on() {
                     return violation(format!(
                         "broker {broker} reports {finding:?}, and nothing rots"
                     ));
@@ -152,10 +156,9 @@ impl World {
             Action::Topic(_)
             | Action::User(_)
             | Action::RaiseFormat(_)
-            | Action::Settings(_)
             | Action::WatchRoute { .. }
             | Action::MemberLeft { .. } => Ok(()),
-            Action::Stopped | Action::Reopen { .. } => Ok(()),
+            Action::Stopped | Action::Reopen { .. } | Action::Settings(_) => Ok(()),
         }
     }
 

@@ -146,6 +146,7 @@ impl World {
             self.fit.retain(|fit| *fit != broker);
         }
         self.brokers[broker].is_replaced = true;
+        self.brokers[broker].config.replication.settings = Default::default();
         // What it alone had as a master is gone with that disk.
         if self.elections.is_some() && self.served_by == broker {
             self.served_by = self.brokers.len();

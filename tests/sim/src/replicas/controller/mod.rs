@@ -278,6 +278,10 @@ impl World {
         self.sees_old_disks();
         let elections = self.elections.as_ref()?;
         let set = elections.register.set()?;
+        // A controller that has lost its entries lists all replicas, in sync or not.
+        if set.election.as_ref().is_some_and(|election| election.is_recovery) {
+            return Some(Vec::new());
+        }
         let can_lead = |number: usize, id: u64| {
             let has_all = !elections.agents[number].past.has_old_disk;
             number != master && has_all && disk_id(&self.brokers[number]) == id

@@ -135,6 +135,11 @@ impl World {
         self.elections.is_none() || self.brokers[broker].older.as_ref().is_some_and(is_governed)
     }
 
+    /// Whether a broker has less than it once had, and has not caught up since.
+    pub(in super::super) fn lacks_its_end(&self, broker: usize) -> bool {
+        self.elections.as_ref().is_some_and(|all| all.agents[broker].past.has_old_disk)
+    }
+
     /// The disk of a broker is an old copy, or empty.
     pub(in super::super) fn has_old_disk(&mut self, broker: usize) {
         if let Some(elections) = &mut self.elections {
