@@ -31,6 +31,7 @@ pub mod service;
 pub mod settings;
 mod shared;
 pub mod subscribe;
+mod unheard;
 mod users;
 pub mod wire;
 

@@ -12,8 +12,11 @@ use crate::controller::admission::{cluster_of, in_other_cluster};
 use crate::controller::node::Controller;
 use crate::controller::requests::are_for_controller;
 use crate::liveness::Liveness;
-use crate::route::{Broker, Outcome, RouteError, RouteTable, Session, TableLimits};
+use crate::route::{
+    Broker, Outcome, Registered, RouteError, RouteTable, Session, TableLimits, TopicSnapshot,
+};
 use crate::subscribe::Subscriptions;
+use crate::unheard::Unheard;
 use crate::users::{Refusal, Users, Visitor};
 use crate::wire;
 use ringmq_access::Action;
@@ -131,6 +134,7 @@ pub struct Service {
     /// When the first broker registered.
     first_broker_ms: Option<u64>,
     table: RouteTable,
+    unheard: Unheard,
     liveness: Liveness,
     subscriptions: Subscriptions,
     wake: BTreeSet<Session>,
@@ -152,6 +156,7 @@ impl Service {
         let first_version = now.wall_ms.max(0).unsigned_abs() * 1000;
         Service {
             table: RouteTable::new(first_version, limits),
+            unheard: Unheard::default(),
             liveness: Liveness::new(config.expiry.as_millis() as u64),
             subscriptions: Subscriptions::default(),
             wake: BTreeSet::new(),
@@ -341,7 +346,7 @@ impl Service {
             Opcode::UnregisterBroker => {
                 self.liveness.forget(peer.session);
                 let changed = if table::<UnregisterBroker>(frame, opcode)?.for_good() {
-                    self.table.remove_for_good(peer.session)
+                    self.remove_for_good(peer.session)
                 } else {
                     self.table.remove(peer.session, now.mono_ms)
                 };
@@ -441,9 +446,23 @@ impl Service {
         let (name, id, count) = (broker.name.clone(), broker.id, topics.len());
         let announced = (table.version(), table.hash());
         let outcome = self.table.register(session, broker, announced, topics)?;
+        if id == 0 {
+            self.unheard.heard(&name);
+        }
         let changed = outcome.changed.len();
         tracing::info!(session, broker = name, id, topics = count, changed, "registration");
         Ok(outcome)
+    }
+
+    /// The session's broker will not return. Returns the topics whose route changed.
+    fn remove_for_good(&mut self, session: Session) -> Vec<Arc<str>> {
+        let master = self.table.broker(session).filter(|broker| broker.id == 0);
+        let name = master.map(|master| master.name.clone());
+        let changed = self.table.remove_for_good(session);
+        if let Some(name) = name {
+            self.unheard.retire(&name, &self.table, self.controller.as_deref());
+        }
+        changed
     }
 
     /// If two brokers were started under one name, they would take it from each other for ever. So
@@ -551,9 +570,23 @@ impl Service {
         }
         let (code, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
         let since_first = self.first_broker_ms.map(|first_ms| now.mono_ms.saturating_sub(first_ms));
-        let starting = since_first.is_none_or(|passed_ms| passed_ms < STARTING_MS);
+        let starting = since_first.is_none_or(|passed_ms| passed_ms < STARTING_MS)
+            || self.may_be_unheard(&routes);
         self.builder.answer(out, code, correlation, 0, |fbb| wire::routes(fbb, &routes, starting));
         Ok(())
+    }
+
+    /// Whether a topic without brokers may be on a replica set whose topics are not known here.
+    fn may_be_unheard(&self, routes: &[Arc<TopicSnapshot>]) -> bool {
+        // Each broker creates the retry and dead-letter topics of a group when it needs them.
+        // Consumers on the other replica sets must not wait for these.
+        let is_of_group = |topic: &str| {
+            names::group_of(topic).is_some()
+                && self.table.brokers().any(|(registered, _)| registered.broker.id == 0)
+        };
+        let mut unknown = routes.iter().filter(|it| it.brokers.is_empty() && it.away.is_empty());
+        unknown.any(|route| !is_of_group(&route.topic))
+            && !self.unheard.masters(&self.table, self.controller.as_deref()).is_empty()
     }
 
     fn query_cluster(
@@ -570,6 +603,11 @@ impl Service {
         let away = table
             .away()
             .map(|(registered, since_ms)| (registered, now.mono_ms.saturating_sub(since_ms)));
+        let unheard = self.unheard.masters(table, self.controller.as_deref());
+        let unheard =
+            unheard.iter().map(|broker| Registered { broker, topics: 0, version: 0, lost: 0 });
+        // They have been missing since this name server started.
+        let away = away.chain(unheard.map(|registered| (registered, now.mono_ms)));
         self.builder.answer(out, code, correlation, 0, |fbb| {
             let brokers = Some(wire::entries(fbb, connected));
             let away = Some(wire::entries(fbb, away));
@@ -590,7 +628,10 @@ impl Service {
             );
             return refused(Status::BadRequest, message);
         }
-        let Some(changed) = self.table.forget(&identity) else {
+        let changed = self.table.forget(&identity);
+        let is_retired =
+            *id == 0 && self.unheard.retire(name, &self.table, self.controller.as_deref());
+        let Some(changed) = changed.or_else(|| is_retired.then(Vec::new)) else {
             let message = format!("no broker {name} (id {id}) is offline");
             return refused(Status::NotFound, message);
         };

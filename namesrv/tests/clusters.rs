@@ -1,4 +1,4 @@
-//! A broker that has the name of a replica set in another cluster.
+//! Which brokers of a replica set are listed: none of another cluster, and a master that is missing.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
@@ -37,6 +37,31 @@ fn a_slave_of_another_cluster_is_not_listed_whoever_registers_first() {
     let listed = frame::read_table::<QueryClusterAnswer>(&answer.table).unwrap();
     let listed = listed.brokers().into_iter().chain(listed.away()).flatten();
     assert_eq!(listed.map(|broker| broker.broker_id()).collect::<Vec<_>>(), [0, 2]);
+    server.stop().unwrap();
+}
+
+#[test]
+fn a_replica_set_without_a_master_is_listed_as_offline_until_it_is_forgotten() {
+    let server = start(config());
+    let [mut slave, mut master, mut client] = [(); 3].map(|()| Peer::new(&server));
+    let offline = |client: &mut Peer| -> Vec<(u32, u16)> {
+        let answer = client
+            .call(Opcode::QueryCluster, |fbb| QueryCluster::create(fbb, &QueryClusterArgs {}));
+        let listed = frame::read_table::<QueryClusterAnswer>(&answer.table).unwrap();
+        listed.away().into_iter().flatten().map(|it| (it.broker_id(), it.shards())).collect()
+    };
+    route(&mut slave, "shop", 2);
+    assert_eq!(offline(&mut client), [(0, 0)]);
+    let forgotten = client.call(Opcode::ForgetBroker, |fbb| {
+        let broker = Some(fbb.create_string("s"));
+        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0 })
+    });
+    assert_eq!((forgotten.status, offline(&mut client)), (Status::Ok, vec![]));
+    route(&mut master, "shop", 0);
+    master.call(Opcode::UnregisterBroker, |fbb| {
+        UnregisterBroker::create(fbb, &UnregisterBrokerArgs { for_good: true })
+    });
+    assert_eq!(offline(&mut client), [], "nobody waits for a master that was drained");
     server.stop().unwrap();
 }
 

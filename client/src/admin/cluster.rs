@@ -5,6 +5,7 @@ use super::types::{BrokerStatus, ShardStatus, SlaveStatus};
 use crate::boxed::BoxFuture;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
+use crate::route::no_master;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{
@@ -26,12 +27,17 @@ impl Admin {
     /// Brokers that were connected to the name servers and are offline, sorted by name.
     /// [`BrokerStatus::idle`] says for how long. Name servers remember such brokers for a day by
     /// default.
+    ///
+    /// A replica set that has had no master since the name servers started is listed as a master
+    /// with 0 [shards](BrokerStatus::shards). The name servers do not know its topics.
     pub async fn brokers_away(&self) -> Result<Vec<BrokerStatus>> {
         Ok(self.query_cluster().await?.1)
     }
 
     /// Brokers that are connected to at least one name server, and brokers that are away from all.
-    fn query_cluster(&self) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
+    pub(super) fn query_cluster(
+        &self,
+    ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
         Box::pin(async move {
             let (mut connected, mut away) = (BTreeMap::new(), BTreeMap::new());
             for answer in self.routes().find_brokers().await? {
@@ -42,7 +48,9 @@ impl Admin {
                     keep(&mut connected, read_broker(&broker), order);
                 }
                 for broker in table.away().into_iter().flatten() {
-                    keep(&mut away, read_broker(&broker), |b| std::cmp::Reverse(b.idle));
+                    // A name server that has seen the broker knows more than one that only misses it.
+                    let order = |b: &BrokerStatus| (b.shards > 0, std::cmp::Reverse(b.idle));
+                    keep(&mut away, read_broker(&broker), order);
                 }
             }
             away.retain(|identity, _| !connected.contains_key(identity));
@@ -59,13 +67,19 @@ impl Admin {
         Box::pin(async move {
             let deadline = tokio::time::Instant::now() + self.limit();
             loop {
-                let mut brokers = self.brokers().await?;
+                let (mut brokers, away) = self.query_cluster().await?;
                 brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
                 if !brokers.is_empty() {
                     return Ok(brokers);
                 }
                 if tokio::time::Instant::now() >= deadline {
-                    let text = format!("the name servers knew no broker within {:?}", self.limit());
+                    let masters = away.into_iter().filter(|broker| broker.broker_id == 0);
+                    let sets: Vec<String> = masters.map(|master| master.broker).collect();
+                    let mut text =
+                        format!("the name servers knew no broker within {:?}", self.limit());
+                    if !sets.is_empty() {
+                        text = format!("{text}: {}", no_master(&sets));
+                    }
                     return Err(Error::new(ErrorKind::Unreachable, operation, text));
                 }
                 tokio::time::sleep(CLUSTER_STEP).await;

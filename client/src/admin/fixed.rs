@@ -107,6 +107,8 @@ impl Admin {
         for answer in self.routes().find_brokers().await? {
             let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
             let all = table.brokers().into_iter().chain(table.away()).flatten();
+            // Nothing is known of a master without shards: it has never registered.
+            let all = all.filter(|broker| broker.shards() > 0);
             let without = all.filter(|broker| broker.features() & FEATURE_FIXED_TOPICS == 0);
             older.extend(without.map(|broker| broker.broker().to_owned()));
         }

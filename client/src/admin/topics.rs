@@ -17,6 +17,7 @@ use ringmq_schema::latest::write_permission;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{QueryTopics, QueryTopicsAnswer, QueryTopicsArgs};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ use std::time::Duration;
 const VISIBLE_LIMIT: Duration = Duration::from_secs(10);
 /// How often the name servers are asked for it.
 const VISIBLE_STEP: Duration = Duration::from_millis(20);
+
+const DELETE: &str = "delete topic";
 
 impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name
@@ -193,7 +196,7 @@ impl Admin {
 
     /// Deletes a topic and its messages on every broker.
     pub async fn delete_topic(&self, topic: &str) -> Result<()> {
-        let operation = "delete topic";
+        let operation = DELETE;
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
         let places: Vec<_> = route.masters().map(|m| &*m.broker).collect();
         let (opcode, name, spreads) = (Opcode::DeleteTopic, topic, true);
@@ -205,21 +208,28 @@ impl Admin {
         self.wait_visible(operation, topic, |route| route.brokers.is_empty()).await
     }
 
-    /// Returns the names of all topics that start with `prefix`, sorted.
+    /// Returns the names of all topics that start with `prefix`, sorted. Name servers learn topics
+    /// from masters, so this waits until they know one, and otherwise fails with
+    /// [`ErrorKind::Unreachable`]. [`Admin::brokers_away`] shows whether they miss others.
     pub async fn topics(&self, prefix: &str) -> Result<Vec<String>> {
-        let request = Request::new(Opcode::QueryTopics, "list topics");
-        let answer = self
-            .routes()
-            .ask(self.acts_for().as_ref(), request, |fbb| {
-                let prefix = Some(fbb.create_string(prefix));
-                QueryTopics::create(fbb, &QueryTopicsArgs { prefix })
-            })
-            .await?;
-        let table = answer.read::<QueryTopicsAnswer<'_>>("list topics")?;
-        let mut topics: Vec<String> =
-            table.topics().into_iter().flatten().map(str::to_owned).collect();
-        topics.sort_unstable();
-        Ok(topics)
+        let operation = "list topics";
+        let (connected, away) = self.query_cluster().await.map_err(|e| e.during(operation))?;
+        if !connected.iter().chain(&away).any(|broker| broker.broker_id == 0 && broker.shards > 0) {
+            self.masters(operation).await?;
+        }
+        let request = Request::new(Opcode::QueryTopics, operation);
+        let (routes, acts_for) = (self.routes(), self.acts_for());
+        // One name server may have just started.
+        let answers = routes.ask_each(acts_for.as_ref(), request, |fbb| {
+            let prefix = Some(fbb.create_string(prefix));
+            QueryTopics::create(fbb, &QueryTopicsArgs { prefix })
+        });
+        let mut topics = BTreeSet::new();
+        for answer in answers.await? {
+            let table = answer.read::<QueryTopicsAnswer<'_>>(operation)?;
+            topics.extend(table.topics().into_iter().flatten().map(str::to_owned));
+        }
+        Ok(Vec::from_iter(topics))
     }
 
     /// Returns a topic's settings on each broker that has it.
@@ -337,9 +347,18 @@ impl Admin {
         visible: impl Fn(&TopicRoute) -> bool,
     ) -> Result<()> {
         let deadline = tokio::time::Instant::now() + VISIBLE_LIMIT;
+        let is_deletion = operation == DELETE;
         let gone = TopicRoute::unknown(topic.into());
+        let (routes, acts_for) = (self.routes(), self.acts_for());
         loop {
-            match self.routes().ask_route(self.acts_for().as_ref(), topic).await {
+            // A deletion does not wait for replica sets that might have the topic: they learn of it.
+            let route = match is_deletion {
+                true => routes.ask_route_once(acts_for.as_ref(), topic).await,
+                false => {
+                    routes.ask_route(acts_for.as_ref(), topic).await.map(|it| it.map(Arc::new))
+                }
+            };
+            match route {
                 Ok(Some(route)) if visible(&route) => break,
                 Ok(None) if visible(&gone) => break,
                 Err(error) if !error.is_retryable() => return Err(error.during(operation)),

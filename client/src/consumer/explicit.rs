@@ -7,13 +7,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
-use crate::route::{BrokerRoute, Queue, Routes};
+use crate::route::{BrokerRoute, Queue, Routes, no_master};
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Most bytes of an answer.
 const PULL_BYTES: u32 = 1 << 20;
@@ -65,6 +65,14 @@ impl Asker {
                 return Err(
                     Error::new(ErrorKind::Unreachable, "find queue", text).on(queue.to_string())
                 );
+            }
+            if route.master(&queue.broker).is_none() {
+                let mut sets = routes.unheard(Instant::now() + self.limit).await?;
+                sets.retain(|set| **set == *queue.broker);
+                if !sets.is_empty() {
+                    let error = Error::new(ErrorKind::Unreachable, "find queue", no_master(&sets));
+                    return Err(error.on(queue.to_string()));
+                }
             }
             let text = "the topic's route has no such queue";
             return Err(Error::new(ErrorKind::NotFound, "find queue", text).on(queue.to_string()));

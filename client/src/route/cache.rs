@@ -68,8 +68,8 @@ pub(crate) type Sender<'a> = Option<&'a Arc<Actor>>;
 /// How much the name servers that answered know of brokers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Knows {
-    /// They have just started, and brokers may still have to register. A topic that they do not
-    /// know may exist.
+    /// They have just started and brokers may still have to register, or a replica set has had no
+    /// master since. A topic that they do not know may exist.
     Little,
     All,
 }
@@ -147,7 +147,7 @@ impl Routes {
         deadline: Instant,
         enough: impl Fn(&TopicRoute) -> bool,
     ) -> Result<Arc<TopicRoute>> {
-        let mut changes = self.changes();
+        let (mut changes, mut last) = (self.changes(), None);
         loop {
             changes.borrow_and_update();
             if let Some(route) = self.known_or_empty(topic).filter(|route| enough(route)) {
@@ -161,26 +161,35 @@ impl Routes {
             let (error, pause) = match (asked, route) {
                 (Err(error), _) => (error.during("query route").on(topic), ASK_AGAIN),
                 (Ok(_), Some(route)) if !route.is_unknown() => (route.nobody_there(), ASK_AGAIN),
-                (Ok(Knows::Little), _) => (nobody_knows(topic), STARTING_PAUSE),
+                (Ok(Knows::Little), _) => {
+                    (self.nobody_knows(topic, deadline).await, STARTING_PAUSE)
+                }
                 (Ok(Knows::All), _) => return Err(unknown_topic(topic)),
             };
+            if Instant::now() >= deadline {
+                // An attempt that the deadline cut short does not know the reason.
+                return Err(last.unwrap_or(error));
+            }
             let again = (Instant::now() + pause).min(deadline);
             // The sender lives as long as `self`.
             let _ = tokio::time::timeout_at(again.into(), changes.changed()).await;
             if Instant::now() >= deadline || !error.is_retryable() {
                 return Err(error);
             }
+            last = Some(error);
         }
     }
 
     /// Queries the route again and returns it. Returns the known one if no name server answers.
     pub(crate) async fn refresh(&self, topic: &str) -> Result<Arc<TopicRoute>> {
-        let asked = self.ask_for(&[topic.into()], Instant::now() + self.limit).await;
+        let deadline = Instant::now() + self.limit;
+        let asked = self.ask_for(&[topic.into()], deadline).await;
         match (self.known_or_empty(topic), asked) {
             (Some(route), _) if !route.brokers.is_empty() => Ok(route),
             (_, Err(error)) => Err(error.during("query route").on(topic)),
             (Some(route), _) if !route.is_unknown() => Err(route.nobody_there()),
-            _ => Err(unknown_topic(topic)),
+            (_, Ok(Knows::Little)) => Err(self.nobody_knows(topic, deadline).await),
+            (_, Ok(Knows::All)) => Err(unknown_topic(topic)),
         }
     }
 
@@ -224,8 +233,9 @@ impl Routes {
                 if knows == Knows::All {
                     return Ok(None);
                 }
-                if Instant::now() + STARTING_PAUSE >= deadline {
-                    return Err(nobody_knows(topic));
+                // The second pause is the time to ask for the reason.
+                if Instant::now() + 2 * STARTING_PAUSE >= deadline {
+                    return Err(self.nobody_knows(topic, deadline).await);
                 }
                 tokio::time::sleep(STARTING_PAUSE).await;
             }
@@ -269,19 +279,6 @@ impl Routes {
             }
             tokio::time::sleep(STARTING_PAUSE).await;
         }
-    }
-
-    /// Sends a request to the name servers. Returns the first answer.
-    pub(crate) async fn ask<T>(
-        &self,
-        acts_for: Sender<'_>,
-        request: Request,
-        build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
-    ) -> Result<Answer> {
-        let answers =
-            self.ask_all(acts_for, request, Instant::now() + self.limit, &untyped(build)).await?;
-        let first = answers.into_iter().next();
-        Ok(first.expect("without an answer there is an error").1)
     }
 
     /// Sends a request to the name servers. Returns the answer of each.
@@ -422,7 +419,7 @@ impl Routes {
 
     /// Sends a request to all name servers at the same time, and to those that join meanwhile.
     /// Waits until the deadline for the first answer, and then only a moment for the others.
-    fn ask_all<'a>(
+    pub(super) fn ask_all<'a>(
         &'a self,
         acts_for: Sender<'a>,
         request: Request,
@@ -689,12 +686,6 @@ fn subscribing(fbb: &mut Tables, topics: &[Arc<str>]) -> WIPOffset<QueryRoute<'s
     let names: Vec<_> = topics.iter().map(|name| fbb.create_string(name)).collect();
     let topics = Some(fbb.create_vector(&names));
     QueryRoute::create(fbb, &QueryRouteArgs { topics, subscribe: true })
-}
-
-/// The error if no server can say yet whether a topic exists.
-fn nobody_knows(topic: &str) -> Error {
-    let text = "the name servers have just started and do not know the topic yet";
-    Error::new(ErrorKind::Unreachable, "query route", text).on(topic)
 }
 
 /// The error for a topic that no name server knows.

@@ -4,8 +4,10 @@ mod cache;
 mod members;
 mod server;
 mod table;
+mod unheard;
 
 pub(crate) use cache::{Routes, unknown_topic};
+pub(crate) use unheard::no_master;
 
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::layout::Layout;

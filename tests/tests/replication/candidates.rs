@@ -3,7 +3,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{ErrorKind, Message, MessageType, TopicSpec};
+use ringmq::{Client, ErrorKind, Message, MessageType, TopicSpec};
 use ringmq_tests::damage;
 use ringmq_tests::proxy::Proxy;
 use ringmq_tests::replica_set::Server::{self, Replica};
@@ -114,9 +114,43 @@ fn patient_set(folder: &Path) -> ReplicaSet {
     set
 }
 
+/// Exit code and standard error of a command.
+fn ringmq(set: &ReplicaSet, arguments: &[&str]) -> (Option<i32>, String) {
+    let mut command = Command::new(binary("ringmq"));
+    let output = command.args(["--namesrv", &set.namesrv()]).args(arguments).output().unwrap();
+    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+/// New clients are told that the replica set has no master, and not that its topic is missing.
+fn assert_unavailable(set: &mut ReplicaSet) {
+    const WHY: &str = "replica set broker-a has no master";
+    let limit = Duration::from_millis(500);
+    set.wait("clients name the replica set", |set| {
+        let errors = set.runtime.block_on(async {
+            let client = Client::builder(set.namesrv()).request_timeout(limit);
+            let client = client.connect().await.unwrap();
+            let (admin, producer) = (client.admin(), client.producer("p").timeout(limit));
+            let producer = producer.build().await.unwrap();
+            let (sent, route, topics) = tokio::join!(
+                producer.send(Message::new(TOPIC, "0")),
+                admin.route(TOPIC),
+                admin.topics("")
+            );
+            [sent.unwrap_err(), route.unwrap_err(), topics.unwrap_err()]
+        });
+        assert!(errors.iter().all(ringmq::Error::is_retryable), "{errors:?}");
+        let (code, text) = ringmq(set, &["--timeout=500ms", "topic", "ls"]);
+        assert_eq!(code, Some(5), "{text}");
+        // On a busy machine, a name server may miss the short limit.
+        let is_named = text.contains(WHY) && errors.iter().all(|it| it.to_string().contains(WHY));
+        if is_named { Ok(()) } else { Err(format!("{errors:?}, {text}")) }
+    });
+}
+
 /// After a crash of all servers, starts the name servers and the replica `stale`, which has lost
 /// some of the 400 messages, and the other replicas only when every wait of the controller is over.
-fn assert_stale_replica_waits(set: &mut ReplicaSet, stale: usize) {
+/// `check` runs just before that.
+fn assert_stale_replica_waits(set: &mut ReplicaSet, stale: usize, check: fn(&mut ReplicaSet)) {
     Server::NAMES.into_iter().chain([Replica(stale)]).for_each(|server| set.start(server));
     set.wait("the controller hears of the stale replica", |set| {
         let status = set.status()?;
@@ -128,6 +162,7 @@ fn assert_stale_replica_waits(set: &mut ReplicaSet, stale: usize) {
         assert_ne!(set.master(), Ok(stale), "the stale replica was elected");
         std::thread::park_timeout(Duration::from_millis(200));
     }
+    check(set);
     Server::ALL.into_iter().for_each(|server| set.start(server));
     set.wait_until_healed();
     assert_stored(set, 400);
@@ -150,7 +185,7 @@ fn a_slave_restored_from_an_old_copy_is_not_elected_after_a_full_outage() {
     set.wait_until_healed();
     set.kill(&Server::ALL);
     damage::copy(&backup, &set.directory(Replica(1)));
-    assert_stale_replica_waits(&mut set, 1);
+    assert_stale_replica_waits(&mut set, 1, assert_unavailable);
 }
 
 /// promise: ack-is-durable
@@ -166,7 +201,7 @@ fn a_slave_with_a_shortened_segment_is_not_elected_after_a_full_outage() {
         let (segment, bytes) = damage::files(&set.directory(Replica(1)), shard, ".log").remove(0);
         damage::shorten(&segment, (bytes / 2).next_multiple_of(4096));
     }
-    assert_stale_replica_waits(&mut set, 1);
+    assert_stale_replica_waits(&mut set, 1, |_| {});
 }
 
 /// promise: ack-is-durable
@@ -179,7 +214,7 @@ fn a_former_master_is_not_elected_after_all_name_servers_lost_their_disks() {
     send(&set, numbers(200..400));
     set.kill(&Server::ALL);
     Server::NAMES.into_iter().for_each(|server| damage::wipe(&set.directory(server)));
-    assert_stale_replica_waits(&mut set, 0);
+    assert_stale_replica_waits(&mut set, 0, assert_unavailable);
 }
 
 #[test]

@@ -33,12 +33,23 @@ impl Away {
         Ok(Away(away.filter(|broker| broker.broker_id == 0).map(|broker| broker.broker).collect()))
     }
 
-    /// Brokers that have the topic and are away.
+    /// Replica sets that have had no master since the name servers started, so their topics are
+    /// not known.
+    pub(super) async fn unheard(admin: &Admin) -> Result<Away, Failure> {
+        let away = admin.brokers_away().await?.into_iter();
+        Ok(Away(away.filter(|broker| broker.shards == 0).map(|broker| broker.broker).collect()))
+    }
+
+    /// Brokers that are away and have the topic, or may have it.
     pub(super) async fn with(topic: &str, admin: &Admin) -> Result<Away, Failure> {
         let route = admin.route(topic).await?;
         let masters = route.away.iter().filter(|broker| broker.broker_id == 0);
         let mut names: Vec<String> = masters.map(|broker| broker.broker.to_string()).collect();
         names.extend(super::fixed::missing_brokers(&route));
+        // The layout of a fixed topic names all its brokers.
+        if route.layout().is_none() {
+            names.extend(Away::unheard(admin).await?.0);
+        }
         Ok(Away(names))
     }
 

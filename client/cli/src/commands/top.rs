@@ -188,7 +188,7 @@ async fn look(admin: &Admin) -> Result<Look, Failure> {
     let known = reports(admin).await?;
     let at = Instant::now();
     let shards = known.iter().flat_map(shards).collect();
-    let (topics, groups) = tokio::join!(topics(admin), groups(admin, &known));
+    let (topics, groups) = tokio::join!(topics(admin, &known), groups(admin, &known));
     Ok(Look { seconds: 0.0, topics: topics?, groups, shards, at })
 }
 
@@ -217,7 +217,11 @@ fn shards(broker: &Known) -> Vec<ShardRow> {
     numbers.map(row).collect()
 }
 
-async fn topics(admin: &Admin) -> Result<Vec<TopicRow>, Failure> {
+async fn topics(admin: &Admin, known: &[Known]) -> Result<Vec<TopicRow>, Failure> {
+    // The live view outlasts a time without masters.
+    if !known.iter().any(|broker| broker.status.broker_id == 0) {
+        return Ok(Vec::new());
+    }
     let topics = admin.topics("").await?.into_iter().take(TOPICS_MAX);
     let asking = topics.map(async |topic| {
         // Deleted meanwhile, or its broker does not answer.

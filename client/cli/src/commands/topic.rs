@@ -219,6 +219,7 @@ fn figure(row: &ListRow, of: impl Fn(&FiguresRow) -> String) -> String {
 async fn ls(prefix: &str, all: bool, admin: &Admin, global: &Global) -> Result<(), Failure> {
     let internal = |name: &str| name.starts_with('%') || name.starts_with("RMQ_SYS_");
     let names = admin.topics(prefix).await?.into_iter();
+    let unheard = Away::unheard(admin).await?;
     // Names alone are there at once. Brokers of older versions do not know the rest.
     let known = match global.output {
         Form::Table => Vec::new(),
@@ -228,6 +229,10 @@ async fn ls(prefix: &str, all: bool, admin: &Admin, global: &Global) -> Result<(
         known.into_iter().map(|topic| (topic.name.clone(), topic)).collect();
     let row = |name: String| ListRow { figures: known.remove(&name).map(figures_row), name };
     let rows: Vec<ListRow> = names.filter(|name| all || !internal(name)).map(row).collect();
+    if rows.is_empty() && !unheard.names().is_empty() {
+        return Err(unheard.doubt(Failure::not_found("no topic was found", "")));
+    }
+    unheard.warn("topics that exist only there are not shown");
     output::list(global.output, "topics", &rows, LIST_COLUMNS)
 }
 

@@ -151,6 +151,10 @@ async fn silent(servers: &Cluster, global: &Global) -> Result<Vec<(String, Strin
 }
 
 async fn letters(admin: &Admin) -> Result<Vec<Letters>, Failure> {
+    // Without a master, topics cannot be listed. That is a finding of its own.
+    if !admin.brokers().await?.iter().any(|broker| broker.broker_id == 0) {
+        return Ok(Vec::new());
+    }
     let topics = admin.topics(DEAD_LETTER_PREFIX).await?.into_iter();
     let asking = topics.map(async |topic| {
         // Brokers that do not answer are reported in any case.
