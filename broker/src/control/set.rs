@@ -148,7 +148,12 @@ pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64
         let begun = Instant::now();
         let mut reported = false;
         loop {
-            let found = match master(config, dial).await {
+            let mut known = None;
+            let master = match &config.master {
+                Some(master) => Some(master.clone()),
+                None => known.insert(find(config, dial).await).master.clone(),
+            };
+            let found = match master {
                 Some(address) => ids(config, dial, &address).await.map(|(ids, _)| ids),
                 None => Err(anyhow::anyhow!("no name server knows one, and `master` is not set")),
             };
@@ -167,22 +172,23 @@ pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64
                     config.broker
                 );
             }
-            report_empty_disk(config, dial, disk).await;
+            let known = match known {
+                Some(known) => known,
+                None => find(config, dial).await,
+            };
+            report_empty_disk(config, dial, &known.electing, disk).await;
             tokio::time::sleep(PAUSE).await;
         }
     })?
 }
 
-/// Tells a controller that this replica has lost its disk. An election may be waiting for it, while it
-/// waits for the winner.
-async fn report_empty_disk(config: &BrokerConfig, dial: &Dial, disk: u64) {
+/// Tells these name servers that this replica has lost its disk. Their election may be waiting for it,
+/// while it waits for the winner.
+async fn report_empty_disk(config: &BrokerConfig, dial: &Dial, servers: &[String], disk: u64) {
     let address = advertised(config, SocketAddr::new(config.listen, config.port.max(1)));
-    for server in name_servers(config).await {
+    for server in servers {
         let report = async {
-            if !known_at(config, dial, &server).await?.is_electing {
-                return anyhow::Ok(());
-            }
-            let mut peer = Peer::connect(dial, &server, &config.broker).await?;
+            let mut peer = Peer::connect(dial, server, &config.broker).await?;
             let asked = peer.ask(Opcode::RegisterReplica, |fbb| {
                 let args = RegisterReplicaArgs {
                     set: Some(fbb.create_string(&config.broker)),
@@ -190,6 +196,7 @@ async fn report_empty_disk(config: &BrokerConfig, dial: &Dial, disk: u64) {
                     id: disk,
                     run: disk,
                     address: Some(fbb.create_string(&address)),
+                    cluster: Some(fbb.create_string(&config.cluster)),
                     shards: Some(fbb.create_vector(&[ShardLog::new(0, 0)])),
                     ..Default::default()
                 };
@@ -221,8 +228,8 @@ struct Set {
     has_slaves: bool,
     /// A controller knows the set.
     is_governed: bool,
-    /// That controller is electing a master.
-    is_electing: bool,
+    /// The name servers that say that the controller is electing a master.
+    electing: Vec<String>,
     /// A name server responded, and its controller, if it has one, has a leader.
     is_sure: bool,
     /// Addresses of all of them.
@@ -254,6 +261,7 @@ async fn find(config: &BrokerConfig, dial: &Dial) -> Set {
                 all.master = all.master.or(known.master);
                 all.has_slaves |= known.has_slaves;
                 all.is_governed |= known.is_governed;
+                all.electing.extend(known.electing);
                 all.is_sure |= known.is_sure;
                 all.replicas.extend(known.replicas);
             }
@@ -290,7 +298,7 @@ async fn known_at(config: &BrokerConfig, dial: &Dial, server: &str) -> anyhow::R
         let table = frame::read_large_table::<QueryControllerAnswer<'_>>(&answer)?;
         let entry = table.sets().into_iter().flatten().find(|entry| entry.set() == config.broker);
         (set.is_governed, set.is_sure) = (entry.is_some(), table.leader() != 0);
-        set.is_electing = entry.is_some_and(|entry| entry.electing() > 0);
+        set.electing.extend(entry.filter(|entry| entry.electing() > 0).map(|_| server.to_owned()));
         let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
         set.replicas.extend(replicas.map(|replica| replica.address().to_owned()));
     }

@@ -8,7 +8,7 @@ use ringmq_tests::damage;
 use ringmq_tests::proxy::Proxy;
 use ringmq_tests::replica_set::Server::{self, Replica};
 use ringmq_tests::replica_set::{RETURN_WAIT, ReplicaSet, SET};
-use ringmq_tests::server::{PATIENCE, binary};
+use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary};
 use ringmq_tests::wait::until_ok;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -147,6 +147,24 @@ fn assert_unavailable(set: &mut ReplicaSet) {
     });
 }
 
+/// A new broker of another cluster does not pass for replica 2 with a lost disk, which would end the
+/// wait for that replica.
+fn assert_other_cluster_is_rejected(set: &mut ReplicaSet) {
+    let folder = folder();
+    let mut options = BrokerOptions::new(SET, &folder.path().join("data"));
+    options.namesrv = Server::NAMES.map(|server| set.address(server)).to_vec();
+    options.more = ["--cluster=other", "--role=slave", "--broker-id=2"].map(Into::into).to_vec();
+    let mut command = Command::new(binary("ringmq-broker"));
+    command.args(options.args());
+    let _stranger = Process::spawn("stranger", command).unwrap();
+    set.wait("the controller rejects it", |set| {
+        let status = set.runtime.block_on(set.client().admin().controller());
+        let status = status.map_err(|error| error.to_string())?;
+        let is_rejected = status.rejected.iter().any(|why| why.contains("is in other"));
+        if is_rejected { Ok(()) } else { Err(format!("{status:?}")) }
+    });
+}
+
 /// After a crash of all servers, starts the name servers and the replica `stale`, which has lost
 /// some of the 400 messages, and the other replicas only when every wait of the controller is over.
 /// `check` runs just before that.
@@ -201,7 +219,7 @@ fn a_slave_with_a_shortened_segment_is_not_elected_after_a_full_outage() {
         let (segment, bytes) = damage::files(&set.directory(Replica(1)), shard, ".log").remove(0);
         damage::shorten(&segment, (bytes / 2).next_multiple_of(4096));
     }
-    assert_stale_replica_waits(&mut set, 1, |_| {});
+    assert_stale_replica_waits(&mut set, 1, assert_other_cluster_is_rejected);
 }
 
 /// promise: ack-is-durable
