@@ -118,6 +118,8 @@ fn the_controller_is_shown_and_another_master_asked_for() {
         }
     };
     silent("its master is unreachable, and no other broker is in sync");
+    let table = text(&run(address, &["controller"]).stdout);
+    assert!(table.contains("  offline master  "), "{table}");
     register(address, 1, 0);
     register(address, 0, 7);
     ask(address, Opcode::ChangeInSync, |fbb| {
@@ -134,6 +136,14 @@ fn the_controller_is_shown_and_another_master_asked_for() {
         ChangeInSync::create(fbb, &args)
     });
     silent("its master is unreachable, and replica 1, which is in sync, is unreachable");
+
+    // A master that has restarted must be elected again.
+    register_at(address, "127.0.0.1:10911", (0, 0), 7);
+    let shown = json(&text(&run(address, &["controller", "-o", "json"]).stdout));
+    let set = &shown["controller"]["sets"][0];
+    assert!(set["master"].is_null() && set["previous_master"] == 0, "{set}");
+    let table = text(&run(address, &["controller"]).stdout);
+    assert!(!table.contains("master  "), "{table}");
     server.stop().expect("it stops");
 }
 

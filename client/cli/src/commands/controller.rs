@@ -50,7 +50,10 @@ impl ServerRow {
 struct SetRow {
     set: String,
     epoch: u32,
+    /// None during an election.
     master: Option<u32>,
+    /// During an election, the master before it.
+    previous_master: Option<u32>,
     state: String,
     loss_accepted: bool,
     replicas: Vec<ReplicaRow>,
@@ -203,7 +206,8 @@ impl From<&BrokerSetStatus> for SetRow {
         SetRow {
             set: set.name.clone(),
             epoch: set.epoch,
-            master: set.master,
+            master: set.master.filter(|_| set.electing.is_none()),
+            previous_master: set.master.filter(|_| set.electing.is_some()),
             state,
             loss_accepted: set.loss_accepted,
             replicas: set.replicas.iter().map(ReplicaRow::from).collect(),
@@ -244,6 +248,7 @@ impl SetRow {
         let SetRow { set, epoch, master, state, replicas, .. } = self;
         replicas.into_iter().map(move |replica| {
             let role = match replica.in_sync {
+                _ if master == Some(replica.replica) && replica.offline => "offline master",
                 _ if master == Some(replica.replica) => "master",
                 _ if replica.offline => "offline",
                 true => "in sync",
