@@ -144,6 +144,11 @@ fn the_controller_is_shown_and_another_master_asked_for() {
     assert!(set["master"].is_null() && set["previous_master"] == 0, "{set}");
     let table = text(&run(address, &["controller"]).stdout);
     assert!(!table.contains("master  "), "{table}");
+
+    let late = run(address, &["failover", "broker-a", "--to", "1", "--timeout", "1s"]);
+    let why = text(&late.stderr);
+    assert_eq!(late.status.code(), Some(5), "{why}");
+    assert!(why.contains("was elected within 1s: ") && why.contains("waits for"), "{why}");
     server.stop().expect("it stops");
 }
 

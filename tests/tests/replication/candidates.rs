@@ -251,6 +251,16 @@ fn a_master_that_is_cut_off_from_both_slaves_is_replaced() {
     assert_stored(&mut set, 400);
     proxies[0].cut(false);
     set.wait_until_healed();
+    // A failover by command ends only when the new master serves.
+    set.wait("the failover succeeds", |set| {
+        match ringmq(set, &["--timeout=20s", "cluster", "failover", SET, "--to=0"]) {
+            (Some(0), _) => Ok(()),
+            (_, text) => Err(text),
+        }
+    });
+    let brokers = set.runtime.block_on(set.client().admin().brokers()).unwrap();
+    let master = brokers.iter().find(|broker| broker.broker_id == 0).map(|it| &it.address);
+    assert_eq!(master, Some(&proxies[0].address.to_string()), "{brokers:?}");
     assert_stored(&mut set, 400);
 }
 

@@ -23,7 +23,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
     match verb {
         ClusterVerb::Controller => super::controller::show(&admin, global).await,
         ClusterVerb::Failover { set, to, accept_loss } => {
-            super::controller::fail_over(&admin, set, *to, *accept_loss, global).await
+            super::failover::run(&admin, set, *to, *accept_loss, global).await
         }
         ClusterVerb::Brokers => brokers(&admin, global).await,
         ClusterVerb::Clients(args) => super::clients::run(args, &admin, global).await,

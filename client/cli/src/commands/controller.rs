@@ -1,10 +1,10 @@
-//! `cluster controller` and `cluster failover`.
+//! `cluster controller` and `cluster isr`.
 
 use ringmq::{
     Admin, BrokerSetStatus, ControllerServer, ControllerStatus, ErrorKind, ReplicaStatus,
 };
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::servers_of;
 use crate::args::Global;
@@ -14,8 +14,6 @@ use crate::output::{self, Column, Form, age_or_dash, bytes, milliseconds};
 
 /// A master that was not heard of for this long does not answer.
 const SILENT: Duration = Duration::from_secs(3);
-/// Pause between two looks whether a master was elected.
-const LOOK: Duration = Duration::from_millis(50);
 
 #[derive(Serialize)]
 struct ControllerRow {
@@ -300,7 +298,7 @@ pub(super) async fn show(admin: &Admin, global: &Global) -> Result<(), Failure> 
     })
 }
 
-fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
+pub(super) fn check_majority(status: &ControllerStatus) -> Result<(), Failure> {
     if status.leader.is_some() {
         return Ok(());
     }
@@ -340,47 +338,7 @@ pub(super) async fn go_on_alone(admin: &Admin, set: &str, global: &Global) -> Re
     Ok(())
 }
 
-pub(super) async fn fail_over(
-    admin: &Admin,
-    set: &str,
-    to: Option<u32>,
-    accept_loss: bool,
-    global: &Global,
-) -> Result<(), Failure> {
-    let status = admin.controller().await.map_err(no_controller)?;
-    check_majority(&status)?;
-    let before = epoch(status, set).unwrap_or_default().0;
-    admin.fail_over(set, to, accept_loss).await.map_err(no_controller)?;
-    let deadline = Instant::now() + global.timeout;
-    let leads = loop {
-        match admin.controller().await.ok().and_then(|status| epoch(status, set)) {
-            Some((epoch, Some(master))) if epoch > before => break master,
-            _ if Instant::now() > deadline => {
-                let message = format!("no broker of {set} was elected within {:?}", global.timeout);
-                let advice = "`ringmq cluster controller` shows which brokers are online";
-                return Err(Failure { exit: Exit::Unreachable, ..Failure::new(message, advice) });
-            }
-            _ => tokio::time::sleep(LOOK).await,
-        }
-    };
-    if let Some(to) = to.filter(|to| *to != leads) {
-        let message =
-            format!("replica {leads} is the master of {set}: replica {to} did not respond in time");
-        return Err(Failure::new(message, "try again"));
-    }
-    if !global.quiet {
-        eprintln!("replica {leads} is the master of {set}");
-    }
-    Ok(())
-}
-
-/// The epoch of a set and its master, unless one is being elected.
-fn epoch(status: ControllerStatus, set: &str) -> Option<(u32, Option<u32>)> {
-    let set = status.sets.into_iter().find(|known| known.name == set)?;
-    Some((set.epoch, set.master.filter(|_| set.electing.is_none())))
-}
-
-fn no_controller(error: ringmq::Error) -> Failure {
+pub(super) fn no_controller(error: ringmq::Error) -> Failure {
     let advice = match error.kind() {
         ErrorKind::Unsupported => Some(
             "start three name servers with --controller; docs/operating/replication.md says how",

@@ -18,6 +18,7 @@ mod dev;
 mod dev_set;
 mod dlq;
 mod doctor;
+mod failover;
 mod fixed;
 mod generate;
 mod group;
