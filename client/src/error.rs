@@ -8,6 +8,7 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 /// Result of this crate's operations.
@@ -79,6 +80,7 @@ struct Inner {
     retry_after: Option<Duration>,
     receipt: Option<SendReceipt>,
     bounds: Option<(u64, u64)>,
+    corrupt: Option<Range<u64>>,
     source: Option<std::sync::Arc<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -98,6 +100,7 @@ impl Error {
                 retry_after: None,
                 receipt: None,
                 bounds: None,
+                corrupt: None,
                 source: None,
             }),
         }
@@ -171,6 +174,12 @@ impl Error {
         self
     }
 
+    /// Adds the corrupt offsets of a queue, and its first offset and end.
+    pub(crate) fn with_corrupt(mut self, offsets: Range<u64>, bounds: (u64, u64)) -> Error {
+        (self.inner.corrupt, self.inner.bounds) = (Some(offsets), Some(bounds));
+        self
+    }
+
     pub(crate) fn because(
         mut self,
         cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -229,9 +238,15 @@ impl Error {
     }
 
     /// First readable offset and end of the queue, for [`ErrorKind::OutOfRange`] if the server
-    /// named them.
+    /// named them, and together with [`Error::corrupt_offsets`].
     pub fn readable_offsets(&self) -> Option<(u64, u64)> {
         self.inner.bounds
+    }
+
+    /// The offsets that a pull cannot read, for [`ErrorKind::Corrupt`]. The range is never empty.
+    /// To skip these messages, pull again from its end.
+    pub fn corrupt_offsets(&self) -> Option<Range<u64>> {
+        self.inner.corrupt.clone()
     }
 }
 

@@ -35,6 +35,7 @@ mod amqp;
 mod clients;
 mod config;
 mod connection;
+mod corrupt;
 mod expressions;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -19,6 +19,9 @@ use std::time::{Duration, Instant};
 const PULL_BYTES: u32 = 1 << 20;
 
 /// Records that one pull returned.
+///
+/// They end before a corrupt message. A pull that begins with one fails, and
+/// [`Error::corrupt_offsets`] says where to continue.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Pulled {
@@ -138,6 +141,12 @@ fn read(
         pulled.next_offset = match Status::from_code(fetched.status()) {
             _ if fetched.status() == 0 => fetched.next_offset().max(offset),
             Status::OffsetOutOfRange => offset.clamp(min, max.max(min)),
+            Status::Corrupt if fetched.next_offset() > offset => {
+                let next = fetched.next_offset();
+                let mut error = Error::of_status("pull", Status::Corrupt).on(queue.to_string());
+                error.say(format!("offsets {offset} to {} are corrupt", next - 1));
+                return Err(error.with_corrupt(offset..next, (min, max)));
+            }
             status => return Err(Error::of_status("pull", status).on(queue.to_string())),
         };
     }
@@ -148,10 +157,20 @@ fn read(
             |error: String| Error::new(ErrorKind::Corrupt, "pull", error).on(queue.to_string());
         let (end, found) =
             record::read_one(&run, at).map_err(|error| damaged(error.to_string()))?;
-        if found.is_some() {
-            let record = Record::verify(&queue, shard, run.slice(at..end)).map_err(damaged)?;
-            if record.offset() >= offset && filter.matches(record.tag()) {
-                pulled.records.push(record);
+        if let Some(found) = found {
+            found.check_header().map_err(|error| damaged(error.to_string()))?;
+            let own = found.header.offset.get();
+            // A broker without replicas leaves the payloads to its clients.
+            match Record::verify_payload(Arc::clone(&queue), shard, run.slice(at..end)) {
+                _ if own < offset => {}
+                Ok(record) if filter.matches(record.tag()) => pulled.records.push(record),
+                Ok(_) => {}
+                Err(_) if own > offset => return Ok(Pulled { next_offset: own, ..pulled }),
+                Err((why, _)) => {
+                    let error = damaged(format!("offset {own} is corrupt: {why}"));
+                    let bounds = (pulled.min_offset, pulled.max_offset);
+                    return Err(error.with_corrupt(own..own.saturating_add(1), bounds));
+                }
             }
         }
         at = end;

@@ -4,6 +4,7 @@ use super::held::Taken;
 use super::temporary::Temporary;
 use super::terminus::Kind;
 use crate::agents::Agent;
+use crate::corrupt;
 use crate::gateway::Gateway;
 use ringmq::{
     ConsumeFrom, Filter, GroupAccess, PullConsumer, Queue, Record, Result, SeekTo, SimpleConsumer,
@@ -206,13 +207,16 @@ impl Browsing {
         let queues = self.queues.get_or_insert_default();
         while let Some((queue, next, end)) = queues.front_mut() {
             let pulling = self.access.pull(queue, &self.filter, *next, max, Duration::ZERO);
-            let pulled = pulling.await?;
+            let (records, next_offset) = match pulling.await {
+                Ok(pulled) => (pulled.records, pulled.next_offset),
+                Err(error) => (Vec::new(), corrupt::skip(queue, error)?),
+            };
             let (from, until) = (*next, *end);
-            *next = pulled.next_offset.max(from + 1);
+            *next = next_offset.max(from + 1);
             if *next >= until {
                 queues.pop_front();
             }
-            let records = pulled.records.into_iter().filter(|record| record.offset() < until);
+            let records = records.into_iter().filter(|record| record.offset() < until);
             let records: Vec<Taken> = records.map(|record| Taken::Read(record, 0)).collect();
             if !records.is_empty() {
                 return Ok(records);

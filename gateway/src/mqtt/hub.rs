@@ -373,17 +373,22 @@ impl Hub {
         let hub = &gateway.mqtt;
         // The semaphore is never closed.
         let _place = hub.catching_up.acquire().await;
-        let pulled = match gateway.admin.pull(queue, offset, MOST).await {
+        let (records, next_offset, dropped) = match gateway.admin.pull(queue, offset, MOST).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 mailbox.give_up(queue);
                 return Ok(());
             }
-            pulled => pulled?,
+            Err(error) => {
+                let next = crate::corrupt::skip(queue, error)?;
+                (Vec::new(), next, next - offset)
+            }
+            Ok(pulled) => {
+                (pulled.records, pulled.next_offset, pulled.min_offset.saturating_sub(offset))
+            }
         };
-        let expired = pulled.min_offset.saturating_sub(offset);
-        hub.figures.mqtt_dropped.fetch_add(expired, Relaxed);
+        hub.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
         let named = |record: &Record| Some(Arc::new(Delivery::read(record, hub.name(record)?)));
-        let read: Vec<_> = pulled.records.iter().filter_map(named).collect();
+        let read: Vec<_> = records.iter().filter_map(named).collect();
         let reader = hub.readers().get(&queue.topic).map(|(reader, _)| Arc::clone(reader));
         let Some(reader) = reader else {
             // The client has no subscription to the topic any more.
@@ -392,7 +397,7 @@ impl Hub {
         };
         let next = reader.next();
         let shared = next.get(queue).copied().unwrap_or(0);
-        mailbox.catch_up(queue, read, pulled.next_offset, shared);
+        mailbox.catch_up(queue, read, next_offset, shared);
         Ok(())
     }
 }

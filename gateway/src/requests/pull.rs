@@ -4,6 +4,7 @@ use super::consumers::filter;
 use super::offsets::{may_be_absent, queue_of};
 use super::{Answer, Answered, Call, Refusal};
 use crate::clients::BROADCASTING;
+use crate::corrupt;
 use crate::remoting::codes::answer;
 use crate::remoting::fields::Fields;
 use crate::remoting::stored;
@@ -82,7 +83,12 @@ pub(super) async fn messages(call: &Call) -> Answered {
                 }
                 tokio::time::sleep(ABSENT_PAUSE.min(left)).await;
             }
-            pulled => break pulled?,
+            Err(error) => {
+                let range = error.readable_offsets().unwrap_or_default();
+                let next = corrupt::skip(&queue, error)?;
+                return Ok(answered(answer::PULL_RETRY_IMMEDIATELY, next, range));
+            }
+            Ok(pulled) => break pulled,
         }
     };
     let Pulled { records, next_offset, min_offset, max_offset, .. } = pulled;

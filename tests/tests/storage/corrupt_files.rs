@@ -10,6 +10,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{Load, restart};
+use ringmq_tests::remoting::{Remoting, gateway, stored};
 use ringmq_tests::server::{BrokerOptions, Process, binary};
 use ringmq_tests::site::{Site, read_queues, read_topic, send_all, wait_for_brokers};
 use ringmq_tests::wait::eventually;
@@ -124,8 +125,42 @@ fn damage_in_a_segment_costs_what_lies_there_and_is_reported() {
     let got = consume(left.site.addresses[0], "readers", "orders", move |got| got.len() >= there);
     assert!(missing.iter().all(|place| !got.contains_key(place)), "{missing:?}");
     assert_eq!(got.len(), there);
+    assert!(pulled_at_gateway(&left).into_iter().eq(got.keys().copied().collect::<BTreeSet<_>>()));
     eventually("it is counted", || broker.metric("ringmq_corrupt_records_total") > 0.0);
     assert_eq!(broker.terminate(), Some(0));
+}
+
+/// Queue and offset of all messages that a pull consumer of RocketMQ gets, in their order.
+fn pulled_at_gateway(left: &Left) -> Vec<(u32, u64)> {
+    const PULL: i64 = 11;
+    const PULL_NOT_FOUND: i64 = 19;
+    let gateway = gateway(&left.site.namesrv(), &[]);
+    let mut broker = Remoting::connect(gateway.address()).of_topic("orders");
+    let mut places = Vec::new();
+    for queue in (0..QUEUES).map(|queue| queue.to_string()) {
+        let mut offset = 0;
+        loop {
+            let from = offset.to_string();
+            let fields = [
+                ("consumerGroup", "pulls"),
+                ("topic", "orders"),
+                ("queueId", &*queue),
+                ("queueOffset", &*from),
+                ("maxMsgNums", "256"),
+                ("sysFlag", "4"),
+                ("subscription", "*"),
+            ];
+            let pulled = broker.call(PULL, &fields, b"");
+            if pulled.code == PULL_NOT_FOUND {
+                break;
+            }
+            places.extend(stored(&pulled.body).iter().map(|message| message.place));
+            let next = pulled.number("nextBeginOffset");
+            assert!(next > offset && next <= pulled.number("maxOffset"), "{offset}: {pulled:?}");
+            offset = next;
+        }
+    }
+    places
 }
 
 /// What a client's log says while it reads a queue up to an offset.
