@@ -280,3 +280,20 @@ fn brokers_find_damage_and_repair_it_while_they_run() {
     });
     end_with_equal_logs(set);
 }
+
+#[test]
+fn doctor_names_a_slave_that_runs_and_does_not_replicate() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "async_master");
+    set.run(async |client| in_sync(&client).await);
+    let mut doctor = Command::new(binary("ringmq"));
+    doctor.args(["--namesrv", &set.namesrv(), "doctor"]);
+    let mut findings = || String::from_utf8(doctor.output().unwrap().stdout).unwrap();
+    const FOUND: &str = "broker-a (slave 1): it does not replicate";
+    assert!(!findings().contains(FOUND));
+    set.stop(1);
+    // A name server rejects it as surely as a newer master would.
+    set.options[1].more.push(format!("--master={}", set.addresses[0]));
+    set.restart(1);
+    eventually("the slave is named", || findings().contains(FOUND));
+}

@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::super::fixed::Survey;
 use super::super::{Cluster, tls_of};
 use super::access::Unready;
-use super::{access, checks};
+use super::slaves::Detached;
+use super::{access, checks, slaves};
 use crate::args::Global;
 use crate::failure::{Failure, chain};
 use crate::figures::Figures;
@@ -31,6 +32,7 @@ pub(crate) struct Facts {
     pub(crate) controller: Option<ControllerStatus>,
     pub(crate) brokers: Vec<Known>,
     pub(crate) away: Vec<BrokerStatus>,
+    pub(crate) detached: Vec<Detached>,
     pub(crate) letters: Vec<Letters>,
     /// Why groups are late.
     pub(crate) causes: BTreeMap<String, String>,
@@ -100,11 +102,13 @@ pub(crate) async fn gather(
         Err(error) if error.kind() == ErrorKind::Unsupported => None,
         Err(error) => return Err(error.into()),
     };
+    let brokers = reports?;
     let mut facts = Facts {
         silent_name_servers: silent?,
         has_elections: controller.as_ref().map(|status| status.leader.is_some()),
         controller,
-        brokers: reports?,
+        detached: slaves::detached(admin, &brokers).await,
+        brokers,
         away: admin.brokers_away().await?,
         letters: letters?,
         causes: BTreeMap::new(),

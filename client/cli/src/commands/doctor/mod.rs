@@ -8,6 +8,7 @@ mod access;
 mod checks;
 mod controller;
 mod facts;
+mod slaves;
 
 use ringmq::Admin;
 use serde::Serialize;
@@ -67,6 +68,7 @@ fn examine(facts: &Facts) -> Vec<Finding> {
     let mut findings = checks::check(facts);
     findings.extend(facts.unready.findings());
     findings.extend(facts.controller.iter().flat_map(controller::findings));
+    findings.extend(facts.detached.iter().map(slaves::Detached::finding));
     if facts.brokers.is_empty() {
         findings.push(Finding {
             urgency: Urgency::Critical,
