@@ -16,10 +16,13 @@
 //! `log-format-2-settings` is of 0.3.0: a slave without its `config-set.toml`. Its log has 3 messages in `orders`, the
 //! overrides `retention=36500d` and `max_topics=77`, and that its master retains tombstones for 7 days.
 //!
+//! `log-format-2-fixed-topic` is of 0.3.0, too. Its topic `orders` is fixed with 2 queues here and 2 on the broker `other`, and
+//! has 3 messages here.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Record};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Record, TopicSpec};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
 use ringmq_tests::site::{Site, read_topic, wait_for_topic};
@@ -190,6 +193,18 @@ fn a_directory_with_the_settings_of_its_replica_set_opens_whole() {
         assert_eq!(values, ["36500d", "77", "7d"]);
     });
     site.end();
+}
+
+#[test]
+fn a_directory_with_a_fixed_topic_opens_whole() {
+    opens_whole("log-format-2-fixed-topic", async |client| {
+        wait_for_topic(client, "orders").await;
+        let route = client.admin().route("orders").await.unwrap();
+        assert_eq!(route.layout().unwrap(), [("other".into(), 2), ("sample".into(), 2)]);
+        assert_eq!(read_topic(client, "orders").await.values().flatten().count(), 3);
+        let altered = client.admin().alter_topic(TopicSpec::new("orders").queues(3)).await;
+        assert!(altered.unwrap_err().to_string().contains("is fixed"));
+    });
 }
 
 fn unpacked(sample: &str) -> tempfile::TempDir {
