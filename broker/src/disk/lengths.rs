@@ -5,39 +5,32 @@
 //!
 //! Invariants:
 //! - a file only grows, and its content never changes;
-//! - a missing file is not replaced: recovery refuses the folder, so that the file can be restored.
+//! - a missing file is not replaced: the folder is refused as it is, so that the file can be restored.
 
-use super::names::{failed, file_name, index_name};
+use super::names::{failed, file_name, index_base_of, index_name};
 use ringmq_core::index::{Header, PAGE_BYTES};
-use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile};
+use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile, ShardConfig};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Restores the lengths of these segments, in the order of the log. `usual` is the length of a new
-/// one.
+/// Restores the lengths of these segments, in the order of the log.
 pub(super) fn restore(
     folder: &Path,
     segments: &mut [SegmentFile],
-    usual: u64,
+    config: &ShardConfig,
 ) -> Result<(), DiskError> {
-    for at in 0..segments.len() {
-        let SegmentFile { base, bytes } = segments[at];
-        let indexed = indexed_bytes(folder, base);
-        let was = match segments.get(at + 1) {
-            // It reaches to the next segment, unless one between them is missing.
-            Some(next) => {
-                let reach = next.base - base;
-                Some(reach).filter(|reach| indexed == Some(*reach) || *reach <= usual)
-            }
-            // The last segment may have any length if nothing else tells it.
-            None if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES as u64) => {
-                let whole = bytes.next_multiple_of(BLOCK_BYTES as u64).max(usual);
-                Some(indexed.unwrap_or(whole))
-            }
-            None => indexed,
-        };
-        let Some(was) = was.filter(|was| *was > bytes) else { continue };
+    let original = |at: usize| SegmentFile {
+        base: segments[at].base,
+        bytes: original_bytes(folder, &segments[at..], config).max(segments[at].bytes),
+    };
+    let originals: Vec<SegmentFile> = (0..segments.len()).map(original).collect();
+    check_complete(folder, &originals)?;
+    for (segment, SegmentFile { base, bytes: was }) in segments.iter_mut().zip(originals) {
+        let bytes = segment.bytes;
+        if was == bytes {
+            continue;
+        }
         let path = folder.join(file_name(base));
         let grow = || {
             let file = OpenOptions::new().write(true).open(&path)?;
@@ -46,12 +39,61 @@ pub(super) fn restore(
         };
         grow()
             .map_err(|error| failed(format!("restore the length of {}", path.display()), error))?;
-        segments[at].bytes = was;
+        segment.bytes = was;
         tracing::error!(
             file = %path.display(), bytes, was,
             "a segment was truncated: the messages in the missing part are lost and replaced with \
              zeros"
         );
+    }
+    Ok(())
+}
+
+/// Returns the length that the first of these segments had.
+fn original_bytes(folder: &Path, segments: &[SegmentFile], config: &ShardConfig) -> u64 {
+    let SegmentFile { base, bytes } = segments[0];
+    let reach = segments.get(1).map(|next| next.base - base);
+    let fits = |indexed: &u64| reach.is_none_or(|reach| *indexed <= reach);
+    if let Some(indexed) = indexed_bytes(folder, base).filter(fits) {
+        return indexed;
+    }
+    let is_blocks = bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES as u64);
+    let planned = config.segment_bytes_at(base);
+    match reach {
+        // The last segment may have any length if nothing else tells it.
+        None if is_blocks => bytes,
+        None => bytes.next_multiple_of(BLOCK_BYTES as u64).max(config.segment_bytes),
+        // Segments grow with the log, so two early ones are shorter than one of the usual length.
+        Some(reach) if bytes == planned || reach > config.segment_bytes => bytes,
+        Some(reach) => reach,
+    }
+}
+
+/// Refuses a log that lacks a segment. At its ends an index shows that: a segment that is deleted in
+/// order loses its index first.
+fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskError> {
+    let missing = |base: u64, otherwise: String| {
+        let remedy = format!(
+            "the segment is missing. Nothing was changed. Restore it from a backup; a replica can \
+             instead start with an empty data directory, if another one has the log{otherwise}"
+        );
+        Err(failed(format!("open {}", folder.join(file_name(base)).display()), remedy))
+    };
+    let end = |segment: &SegmentFile| segment.base + segment.bytes;
+    if let Some(pair) = segments.windows(2).find(|pair| end(&pair[0]) < pair[1].base) {
+        return missing(end(&pair[0]), String::new());
+    }
+    let Some((first, last)) = segments.first().zip(segments.last()) else { return Ok(()) };
+    let list = |error| failed(format!("list {}", folder.display()), error);
+    for entry in std::fs::read_dir(folder).map_err(list)? {
+        let name = entry.map_err(list)?.file_name();
+        let Some(base) = index_base_of(&name.to_string_lossy()) else { continue };
+        let is_outside = base < first.base || base == end(last);
+        let bytes = is_outside.then(|| indexed_bytes(folder, base)).flatten();
+        if bytes.is_some_and(|bytes| base > first.base || base + bytes == first.base) {
+            let index = index_name(base);
+            return missing(base, format!(". To start without its messages, remove {index}"));
+        }
     }
     Ok(())
 }
@@ -67,28 +109,58 @@ fn indexed_bytes(folder: &Path, base: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringmq_core::index::SegmentRows;
 
-    #[test]
-    fn what_was_cut_is_filled_and_what_is_missing_is_not() {
+    /// Segments of 8, 16 and 32 KiB, and then of 64 KiB.
+    fn config() -> ShardConfig {
+        let (first_segment_bytes, segment_bytes) = (8192, 65_536);
+        ShardConfig { first_segment_bytes, segment_bytes, ..ShardConfig::new(0, 1, 7) }
+    }
+
+    /// Returns the lengths of these files after a start, or its error.
+    fn start(files: &[(u64, usize)], indexes: &[(u64, u64)]) -> Result<Vec<u64>, String> {
         let dir = tempfile::tempdir().unwrap();
-        // The second was cut short, the one after the third is missing, and only an odd rest is
-        // left of the last.
-        let files = [(0, 8192), (8192, 5000), (16_384, 8192), (32_768, 100)];
         let mut segments = Vec::new();
-        for (base, bytes) in files {
+        for &(base, bytes) in files {
             std::fs::write(dir.path().join(file_name(base)), vec![7; bytes]).unwrap();
             segments.push(SegmentFile { base, bytes: bytes as u64 });
         }
-        restore(dir.path(), &mut segments, 8192).unwrap();
-        assert!(segments.iter().all(|segment| segment.bytes == 8192));
-        let second = std::fs::read(dir.path().join(file_name(8192))).unwrap();
-        assert_eq!(second.len(), 8192);
-        assert!(second[..5000].iter().all(|byte| *byte == 7));
-        assert!(second[5000..].iter().all(|byte| *byte == 0));
+        for &(base, bytes) in indexes {
+            let rows = SegmentRows { base, bytes, end: base + bytes, ..SegmentRows::default() };
+            std::fs::write(dir.path().join(index_name(base)), rows.encode()).unwrap();
+        }
+        let restored = restore(dir.path(), &mut segments, &config());
+        for (segment, &(base, bytes)) in segments.iter().zip(files) {
+            let content = std::fs::read(dir.path().join(file_name(base))).unwrap();
+            assert_eq!(content.len() as u64, segment.bytes);
+            assert!(restored.is_ok() || content.len() == bytes);
+            assert!(content[..bytes].iter().all(|byte| *byte == 7));
+            assert!(content[bytes..].iter().all(|byte| *byte == 0));
+        }
+        restored.map_err(|error| error.to_string())?;
+        Ok(segments.iter().map(|segment| segment.bytes).collect())
+    }
+
+    #[test]
+    fn what_was_cut_is_filled() {
+        let files = [(0, 4096), (8192, 5000), (24_576, 0), (57_344, 100)];
+        assert_eq!(start(&files, &[(0, 8192)]).unwrap(), [8192, 16_384, 32_768, 65_536]);
         // A last segment of whole blocks may have had this length from the start.
-        std::fs::write(dir.path().join(file_name(32_768)), vec![7; 4096]).unwrap();
-        segments[3].bytes = 4096;
-        restore(dir.path(), &mut segments, 8192).unwrap();
-        assert_eq!(segments[3].bytes, 4096);
+        assert_eq!(start(&[(0, 8192), (8192, 4096)], &[]).unwrap(), [8192, 4096]);
+    }
+
+    #[test]
+    fn what_is_missing_is_named_and_not_filled() {
+        let is_missing = |files: &[(u64, usize)], indexes: &[(u64, u64)], base: u64| {
+            let error = start(files, indexes).unwrap_err();
+            assert!(error.contains(&file_name(base)) && error.contains("is missing"), "{error}");
+        };
+        is_missing(&[(0, 8192), (24_576, 32_768)], &[(0, 8192)], 8192);
+        is_missing(&[(0, 8192), (24_576, 32_768)], &[], 8192);
+        is_missing(&[(0, 100), (24_576, 32_768)], &[(0, 8192)], 8192);
+        is_missing(&[(8192, 16_384)], &[(0, 8192)], 0);
+        is_missing(&[(0, 8192)], &[(8192, 16_384)], 8192);
+        // This index is of a segment that expired long ago.
+        assert_eq!(start(&[(24_576, 32_768)], &[(0, 8192)]).unwrap(), [32_768]);
     }
 }

@@ -41,6 +41,11 @@ pub(crate) fn spare_base_of(name: &str) -> Option<u64> {
     base_before(name, ".spare")
 }
 
+/// Returns the base of the segment whose index has this name.
+pub(super) fn index_base_of(name: &str) -> Option<u64> {
+    base_before(name, ".index")
+}
+
 fn base_before(name: &str, suffix: &str) -> Option<u64> {
     let digits = name.strip_suffix(suffix)?;
     (digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit()))

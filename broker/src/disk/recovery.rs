@@ -72,9 +72,9 @@ impl RecoveryFiles {
         Ok(RecoveryFiles { folder, segments, spares, leaving, open: None, open_index: None })
     }
 
-    /// Restores the length of segments that were cut short. `usual` is the length of new ones.
-    pub(crate) fn restore_lengths(&mut self, usual: u64) -> Result<(), DiskError> {
-        super::lengths::restore(&self.folder, &mut self.segments, usual)
+    /// Restores the length of segments that were cut short, and refuses a log that lacks one.
+    pub(crate) fn restore_lengths(&mut self, config: &ShardConfig) -> Result<(), DiskError> {
+        super::lengths::restore(&self.folder, &mut self.segments, config)
     }
 
     /// Takes the retired segments that can become new ones of this length. The others are to be

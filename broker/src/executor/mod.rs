@@ -152,7 +152,7 @@ fn open_shards(
             writes_max: state.config.units_in_flight,
             segment_bytes: state.config.segment_bytes.0,
         };
-        files.restore_lengths(limits.segment_bytes)?;
+        files.restore_lengths(&config)?;
         let spares = files.take_spares(limits.segment_bytes);
         state.threads.removals.remove(files.take_leaving());
         let (mut out, now) = (Outbox::default(), state.now());

@@ -175,6 +175,9 @@ fn spoil(set: &mut ReplicaSet, replica: Server, how: Damage, backup: &Path) {
         let byte = (byte..*bytes).find(|at| content[*at as usize] != 0).unwrap_or(byte);
         eprintln!("[test] a bit of byte {byte} of {bytes} is flipped in {}", path.display());
         damage::flip(path, byte * 8 + random.below(8));
+    } else if random.percent(25) {
+        eprintln!("[test] {} is removed", path.display());
+        std::fs::remove_file(path).expect("it is a file");
     } else {
         let byte = if random.percent(70) { byte / 4096 * 4096 } else { byte };
         eprintln!("[test] {} is cut from {bytes} to {byte} bytes", path.display());

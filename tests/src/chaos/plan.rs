@@ -29,7 +29,7 @@ pub enum Damage {
         /// Chooses the file and the bit.
         seed: u64,
     },
-    /// A segment is cut off.
+    /// A segment is cut off, or removed.
     Shorten {
         /// Chooses the segment and its new length.
         seed: u64,

@@ -257,10 +257,16 @@ fn a_segment_that_was_cut_short_costs_what_lay_behind_the_cut() {
 fn a_segment_that_is_missing_is_asked_for_and_nothing_is_written() {
     let left = Left::new();
     let (mine, kept) = (left.files(1, ".log"), left.site.folder().join("kept"));
-    fs::rename(&mine[1], &kept).unwrap();
-    let error = Process::try_start("broker-a", "ringmq-broker", &left.options.args()).unwrap_err();
-    assert!(error.contains("a segment at 1048576 should come before it"), "{error}");
-    fs::rename(&kept, &mine[1]).unwrap();
+    // Without this setting, two segments together are shorter than a new one.
+    let mut args = left.options.args();
+    args.retain(|arg| !arg.starts_with("--segment-bytes"));
+    for path in &mine[..2] {
+        fs::rename(path, &kept).unwrap();
+        let error = Process::try_start("broker-a", "ringmq-broker", &args).unwrap_err();
+        let missing = format!("{} failed: the segment is missing", path.display());
+        assert!(error.contains(&missing), "{error}");
+        fs::rename(&kept, path).unwrap();
+    }
     let broker = restart(&left.options);
     left.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));

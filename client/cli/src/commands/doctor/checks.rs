@@ -269,8 +269,7 @@ fn copies(name: &str, broker: &Known, found: &mut Findings) {
             Critical,
             name,
             format!("only {} of the required {wanted} replicas are in sync", copies),
-            "start its slaves, or replace them; `ringmq cluster status` shows how far behind they \
-             are",
+            "start its slaves; `ringmq cluster status` shows how far behind they are",
             "RingmqTooFewCopies",
         );
     }
