@@ -48,7 +48,8 @@ async fn fill(producer: &Producer, mib: usize) {
 #[test]
 fn every_key_is_there_when_its_segment_is_gone_and_the_broker_was_killed() {
     let folder = tempfile::tempdir().unwrap();
-    let mut site = Site::new(folder.path(), &["--retention=1s"]);
+    let flags = ["--retention=1s", "--snapshot-bytes=1 MiB", "--snapshot-pause=0s"];
+    let mut site = Site::new(folder.path(), &flags);
     site.run(async |client| {
         let topic = TopicSpec::new("prices").queues(4).latest_per_key();
         client.admin().create_topic(topic).await.unwrap();
