@@ -38,15 +38,16 @@ async fn wait_for_expiry(client: &Client, topic: &str, more_than: u64) -> u64 {
 
 /// What is there of a topic is there: each message from the earliest offset on, in order and whole.
 async fn is_whole(client: &Client, topic: &str) -> u64 {
-    let bounds = bounds(client, topic).await;
-    let ends = bounds.iter().map(|(queue, (_, end))| (queue.clone(), *end));
+    let before = bounds(client, topic).await;
+    let ends = before.iter().map(|(queue, (_, end))| (queue.clone(), *end));
     let mut read = read_queues(client, ends).await;
+    // The earliest offset may have moved on since, also past the reader.
+    let after = bounds(client, topic).await;
     let mut count = 0;
-    for (queue, (_, end)) in &bounds {
-        let records = read.remove(&queue.id).unwrap_or_default();
-        let offsets: Vec<u64> = records.iter().map(ringmq::Record::offset).collect();
-        // The earliest may have moved on since.
-        let first = offsets.first().copied().unwrap_or(*end);
+    for (queue, (_, end)) in &before {
+        let (records, (first, _)) = (read.remove(&queue.id).unwrap_or_default(), after[queue]);
+        let offsets = records.iter().map(ringmq::Record::offset);
+        let offsets: Vec<u64> = offsets.skip_while(|offset| *offset < first).collect();
         assert_eq!(offsets, (first..*end).collect::<Vec<_>>(), "{queue}");
         assert!(records.iter().all(|record| record.body().len() == BODY));
         count += offsets.len() as u64;
