@@ -99,14 +99,18 @@ fn count_again(
     again: &mut Again,
 ) -> Result<(), String> {
     let mut given: BTreeMap<u64, usize> = BTreeMap::new();
+    // A member works through what it has prefetched while the broker is offline, and cannot commit it.
+    // So the queue goes back once, over messages that were first given during the outage too.
+    let mut went_back_at = None;
     for (at, (member, delivery)) in deliveries.iter().enumerate() {
         let (_, _, offset) = delivery.place;
         let Some(before) = given.insert(offset, at) else { continue };
-        let (had_by, had) = deliveries[before];
-        let away = outage_ns.is_some_and(|at| (had.begun_ns..delivery.begun_ns).contains(&at));
+        let (had_by, _) = deliveries[before];
+        let is_after_kill = outage_ns.is_some_and(|begun_ns| begun_ns < delivery.begun_ns);
+        let is_uncommitted = is_after_kill && before < *went_back_at.get_or_insert(at);
         let changed_hands = deliveries[before..at].iter().any(|(other, _)| other != member);
         match () {
-            () if away => again.after_the_outage += 1,
+            () if is_uncommitted => again.after_the_outage += 1,
             () if members[had_by].was_killed => again.after_a_kill += 1,
             () if changed_hands => again.after_a_hand_over += 1,
             () => return Err(format!("{member} was given {offset} twice")),
@@ -167,6 +171,9 @@ mod tests {
         assert_eq!(judged(&[member(&[(0, 1, 2)]), member(&[(0, 5, 6)])]), Ok(expected));
         let expected = Again { after_the_outage: 1, ..Again::default() };
         assert_eq!(judged(&[member(&[(0, 1, 2), (0, 1001, 1002)])]), Ok(expected));
+        let prefetched = [(0, 1001, 1002), (0, 1003, 1004), (0, 1005, 1006)];
+        assert_eq!(judged(&[member(&prefetched[..2])]), Ok(expected));
+        assert!(judged(&[member(&prefetched)]).is_err(), "the broker was killed once");
         let found = judged(&[member(&[(0, 1, 2), (0, 5, 6)])]).unwrap_err();
         assert!(found.contains("0 was given 0 twice"), "{found}");
     }
