@@ -103,6 +103,29 @@ fn a_client_id_has_one_connection_among_all_gateways() {
 }
 
 #[test]
+fn a_gateway_that_lags_does_not_close_the_newer_connection() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [ahead, lagging] = gateways(&site, &[]);
+    lagging.freeze();
+    let clients = (0..32).map(|number| format!("client-{number}"));
+    let connect = |client: String| {
+        let older = device(&ahead, &client, 0);
+        let mut newer = Mqtt::open(address(&lagging), Version::V5_0);
+        newer.send(v5_0::Connect::builder().client_id(client).unwrap().build().unwrap());
+        (older, newer)
+    };
+    let pairs: Vec<_> = clients.map(connect).collect();
+    lagging.thaw();
+    for (older, mut newer) in pairs {
+        assert!(matches!(newer.read(), Some(Packet::V5_0Connack(_))));
+        assert_eq!(reason(older), 0x8e);
+        newer.leave();
+    }
+    end([ahead, lagging], site);
+}
+
+#[test]
 fn a_will_waits_and_is_taken_back_when_its_client_returns() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);

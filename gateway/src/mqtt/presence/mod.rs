@@ -182,6 +182,17 @@ impl Presences {
         }
     }
 
+    /// Whether no gateway had a record of this key when the call began. One that was read later would
+    /// be taken for the claim of a newer connection.
+    async fn has_no_record(&self, key: &str) -> bool {
+        let Some(table) = self.table.get().filter(|table| table.get(key).is_none()) else {
+            return false;
+        };
+        // Clients are let in without the table, too.
+        let _ = timeout(PATIENCE, table.refresh()).await;
+        table.get(key).is_none()
+    }
+
     fn forget(&self, presence: &Arc<Presence>) {
         let mut held = self.held();
         if held.get(&presence.key).is_some_and(|current| Arc::ptr_eq(current, presence)) {
@@ -243,7 +254,7 @@ impl Presence {
             return;
         }
         let has_will = self.state().record.as_ref().is_some_and(|record| record.will.is_some());
-        if !has_will && all.table.get().is_some_and(|table| table.get(&self.key).is_none()) {
+        if !has_will && all.has_no_record(&self.key).await {
             return self.defer(gateway);
         }
         self.write_soon(gateway);
