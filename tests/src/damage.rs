@@ -51,6 +51,14 @@ pub fn files(directory: &Path, shard: u16, suffix: &str) -> Vec<(PathBuf, u64)> 
     files
 }
 
+/// Removes a file, and the index of a segment with it.
+pub fn remove_with_index(path: &Path) {
+    fs::remove_file(path).expect("it is a file");
+    if let Err(error) = fs::remove_file(path.with_extension("index")) {
+        assert_eq!(error.kind(), ErrorKind::NotFound, "{}: {error}", path.display());
+    }
+}
+
 /// Cuts a file off.
 pub fn shorten(path: &Path, bytes: u64) {
     open(path).set_len(bytes).expect("it can be written");

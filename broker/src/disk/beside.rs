@@ -8,6 +8,7 @@
 //! - a job that fails is answered as failed, whatever the reason.
 
 use super::file_check::are_there;
+use super::markers;
 use super::names::{failed, file_name, index_name, spare_indexes, spare_name};
 use super::recovery::NewIndex;
 use super::removal::{GIVEN_BACK_AT_ONCE, Removals, give_back, remove, take_name, unless_missing};
@@ -219,6 +220,7 @@ fn retire(
 ) -> Result<bool, DiskError> {
     let path = folder.join(file_name(segment.base));
     let retire = || -> std::io::Result<bool> {
+        markers::move_start(folder, segment.base, segment.base + segment.bytes)?;
         // The index goes first: it means nothing without its segment, and the name may be used
         // again.
         let index = folder.join(index_name(segment.base));
@@ -256,6 +258,7 @@ fn retire(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::names::start_name;
     use std::cell::RefCell;
     use std::io::Read;
 
@@ -400,7 +403,8 @@ mod tests {
             let names = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name());
             names.collect::<std::collections::BTreeSet<_>>()
         };
-        let spares = [spare_name(0), "spare-0.index".to_owned()].map(Into::into);
+        let start = start_name(3 * BYTES);
+        let spares = [spare_name(0), "spare-0.index".to_owned(), start.clone()].map(Into::into);
         assert_eq!(left(), spares.into());
         // The next index is written into the spare one, and has its own length.
         let spare = folder.join("spare-0.index");
@@ -412,6 +416,6 @@ mod tests {
         done(vec![Job::Index { shard: 0, folder: folder.clone(), rows: rows.into() }]);
         let index = folder.join(index_name(4096));
         assert_eq!((inode(&index), fs::read(&index).unwrap()), (was, bytes));
-        assert_eq!(left(), [index_name(4096), spare_name(0)].map(Into::into).into());
+        assert_eq!(left(), [index_name(4096), spare_name(0), start].map(Into::into).into());
     }
 }

@@ -7,7 +7,8 @@
 //! - a file only grows, and its content never changes;
 //! - a missing file is not replaced: the folder is refused as it is, so that the file can be restored.
 
-use super::names::{failed, file_name, index_base_of, index_name};
+use super::markers;
+use super::names::{failed, file_name, index_base_of, index_name, start_name};
 use ringmq_core::index::{Header, PAGE_BYTES};
 use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile, ShardConfig};
 use std::fs::{File, OpenOptions};
@@ -69,8 +70,8 @@ fn original_bytes(folder: &Path, segments: &[SegmentFile], config: &ShardConfig)
     }
 }
 
-/// Refuses a log that lacks a segment. At its ends an index shows that: a segment that is deleted in
-/// order loses its index first.
+/// Refuses a log that lacks a segment. At its ends a marker or an index shows that: a segment that is
+/// deleted in order loses these first.
 fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskError> {
     let missing = |base: u64, otherwise: String| {
         let remedy = format!(
@@ -83,8 +84,13 @@ fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskErr
     if let Some(pair) = segments.windows(2).find(|pair| end(&pair[0]) < pair[1].base) {
         return missing(end(&pair[0]), String::new());
     }
-    let Some((first, last)) = segments.first().zip(segments.last()) else { return Ok(()) };
     let list = |error| failed(format!("list {}", folder.display()), error);
+    let is_lost = |start: &u64| segments.first().is_none_or(|first| first.base > *start);
+    if let Some(start) = markers::start(folder).map_err(list)?.filter(is_lost) {
+        let marker = start_name(start);
+        return missing(start, format!(". To start without its messages, remove {marker}"));
+    }
+    let Some((first, last)) = segments.first().zip(segments.last()) else { return Ok(()) };
     for entry in std::fs::read_dir(folder).map_err(list)? {
         let name = entry.map_err(list)?.file_name();
         let Some(base) = index_base_of(&name.to_string_lossy()) else { continue };

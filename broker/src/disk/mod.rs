@@ -12,6 +12,7 @@ pub(crate) mod beside;
 pub(crate) mod file_check;
 mod index;
 mod lengths;
+mod markers;
 pub(crate) mod memory;
 pub(crate) mod names;
 pub(crate) mod precedence;
@@ -155,8 +156,13 @@ impl Disk {
 
     /// Makes a segment ready to be written. Returns whether a retired one was used again.
     pub(crate) async fn make_segment(&self, base: u64, bytes: u64) -> Result<bool, DiskError> {
+        let is_first = self.segments.is_empty();
         let is_recycled = self.segments.make(&self.runtime, base, bytes).await?;
         self.place.is_there()?;
+        if is_first {
+            let folder = self.folder();
+            self.runtime.blocking(move || markers::mark_start(&folder)).await;
+        }
         self.ahead.look_again();
         Ok(is_recycled)
     }

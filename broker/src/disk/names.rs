@@ -11,6 +11,20 @@ pub(crate) const SPARES_MAX: usize = 16;
 /// The name of the file with the replica page.
 pub(super) const REPLICA_PAGE: &str = "replica";
 
+/// The name of the marker of a shard that has had a replica page.
+pub(super) const REPLICATED: &str = "replicated";
+
+/// Returns the name of the marker of a log that begins at `base`. Releases that do not move it remove
+/// every file that ends in `.new`, so it is not stale after a rollback.
+pub(super) fn start_name(base: u64) -> String {
+    format!("{base:020}.start.new")
+}
+
+/// Returns the position in the name of such a marker.
+pub(super) fn start_base_of(name: &str) -> Option<u64> {
+    base_before(name, ".start.new")
+}
+
 /// Returns the name of the segment that begins at `base`.
 pub(crate) fn file_name(base: u64) -> String {
     format!("{base:020}.log")

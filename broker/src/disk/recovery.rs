@@ -6,9 +6,10 @@
 //! - a file gets its name only when it is complete. What a crash leaves incomplete ends with `.new`
 //!   and is removed at the next start.
 
+use super::markers;
 use super::names::{
     REPLICA_PAGE, SPARES_MAX, base_of, failed, file_name, index_name, spare_base_of, spare_indexes,
-    spare_name,
+    spare_name, start_base_of,
 };
 use super::removal::{is_leaving, remove};
 use crate::sys;
@@ -53,7 +54,7 @@ impl RecoveryFiles {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if is_leaving(&entry.path()) {
                     leaving.push(entry.path());
-                } else if name.ends_with(".new") {
+                } else if name.ends_with(".new") && start_base_of(&name).is_none() {
                     fs::remove_file(entry.path())?;
                 } else if let Some(base) = base_of(&name) {
                     segments.push(SegmentFile { base, bytes: entry.metadata()?.len() });
@@ -75,6 +76,14 @@ impl RecoveryFiles {
     /// Restores the length of segments that were cut short, and refuses a log that lacks one.
     pub(crate) fn restore_lengths(&mut self, config: &ShardConfig) -> Result<(), DiskError> {
         super::lengths::restore(&self.folder, &mut self.segments, config)
+    }
+
+    /// Marks what the folder has after recovery.
+    pub(crate) fn mark(&self) {
+        markers::mark_start(&self.folder);
+        if last_page(&self.folder).is_some() {
+            markers::mark_replicated(&self.folder);
+        }
     }
 
     /// Takes the retired segments that can become new ones of this length. The others are to be
@@ -135,7 +144,11 @@ pub(crate) fn write_replica_page(folder: &Path, block: u64, bytes: &[u8]) -> Res
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
         file.write_all_at(bytes, block * bytes.len() as u64)?;
         file.sync_data()?;
-        if is_new { File::open(folder)?.sync_all() } else { Ok(()) }
+        if is_new {
+            File::open(folder)?.sync_all()?;
+        }
+        markers::mark_replicated(folder);
+        Ok(())
     };
     write().map_err(|error| failed(format!("write {}", path.display()), error))
 }
@@ -206,10 +219,14 @@ pub(super) fn write_index(folder: &Path, base: u64, bytes: &[u8]) -> Result<(), 
     index.finish()
 }
 
-/// Refuses a folder that has segments of another log or of a newer version. Changes nothing.
+/// Refuses a folder that has segments of another log or of a newer version, or that has lost its
+/// replica page. Changes nothing.
 pub(crate) fn check_folder(config: &ShardConfig, folder: &Path) -> anyhow::Result<()> {
     let shard = config.shard;
     let unreadable = || format!("shard {shard}: cannot read {}", folder.display());
+    if last_page(folder).is_none() {
+        markers::check_never_replicated(folder)?;
+    }
     for entry in fs::read_dir(folder).with_context(unreadable)? {
         let entry = entry.with_context(unreadable)?;
         let Some(base) = base_of(&entry.file_name().to_string_lossy()) else { continue };
@@ -324,6 +341,10 @@ impl LogFiles for RecoveryFiles {
     }
 
     fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
+        if self.segments.first().is_some_and(|first| first.base == base) {
+            let operation = || format!("unmark the first segment in {}", self.folder.display());
+            markers::clear_start(&self.folder).map_err(|error| failed(operation(), error))?;
+        }
         self.remove_index(base)?;
         self.open = None;
         let path = self.folder.join(file_name(base));

@@ -278,6 +278,11 @@ impl Segments {
         segment.in_use()
     }
 
+    /// Whether the log has no segment yet.
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.borrow().is_empty()
+    }
+
     /// Returns the first position of each segment.
     pub(super) fn bases(&self) -> Vec<u64> {
         self.all.borrow().keys().copied().collect()

@@ -174,6 +174,7 @@ fn open_shards(
             state.store_settings();
         }
         // A slave may have removed segments.
+        files.mark();
         let disk = Disk::new(folder, files.list(), spares, limits, runtime);
         let figures = shard.figures();
         if figures.torn_bytes > 0 {

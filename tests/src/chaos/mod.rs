@@ -158,7 +158,7 @@ fn spoil(set: &mut ReplicaSet, replica: Server, how: Damage, backup: &Path) {
     let (shard, is_flip) = (random.below(2) as u16, matches!(how, Damage::Flip { .. }));
     let suffix = match random.below(10) {
         0 if is_flip => ".index",
-        1 if is_flip => "replica",
+        1 => "replica",
         _ => ".log",
     };
     let mut files = damage::files(&directory, shard, suffix);
@@ -175,9 +175,12 @@ fn spoil(set: &mut ReplicaSet, replica: Server, how: Damage, backup: &Path) {
         let byte = (byte..*bytes).find(|at| content[*at as usize] != 0).unwrap_or(byte);
         eprintln!("[test] a bit of byte {byte} of {bytes} is flipped in {}", path.display());
         damage::flip(path, byte * 8 + random.below(8));
-    } else if random.percent(25) {
+    } else if random.percent(15) {
         eprintln!("[test] {} is removed", path.display());
         std::fs::remove_file(path).expect("it is a file");
+    } else if random.percent(20) {
+        eprintln!("[test] {} is removed, with its index", files[0].0.display());
+        damage::remove_with_index(&files[0].0);
     } else {
         let byte = if random.percent(70) { byte / 4096 * 4096 } else { byte };
         eprintln!("[test] {} is cut from {bytes} to {byte} bytes", path.display());

@@ -4,7 +4,8 @@
 use crate::replication::replicas::{SET, TOPIC, end_with_equal_logs, in_sync, number, replica_set};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
 use ringmq_tests::consume::consume;
-use ringmq_tests::server::PATIENCE;
+use ringmq_tests::damage;
+use ringmq_tests::server::{PATIENCE, Process};
 use ringmq_tests::site::{read_topic, send_all};
 use ringmq_tests::wait::until_ok;
 use std::os::unix::fs::FileExt as _;
@@ -78,6 +79,39 @@ fn a_failover_to_a_corrupt_replica_loses_no_delayed_message_and_no_topic() {
         assert!(shards.iter().all(|s| (s.damaged_bytes, s.damaged_messages) == (0, 0)));
         client.shutdown(PATIENCE).await.unwrap();
     });
+    end_with_equal_logs(set);
+}
+
+#[test]
+fn a_replica_that_lost_its_page_or_first_segment_does_not_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "sync_master");
+    let client = set.runtime().block_on(set.connect());
+    set.runtime().block_on(async {
+        create_topic(&client).await;
+        send(&client, (0..100).map(|n| Message::new(TOPIC, body(n, 40)))).await;
+    });
+    for replica in [1, 0] {
+        set.stop(replica);
+        let options = &set.options[replica];
+        let is_refused = |why: &str| {
+            let started = Process::try_start(SET, "ringmq-broker", &options.args());
+            assert!(started.as_ref().is_err_and(|error| error.contains(why)), "{started:?}");
+        };
+        let (shard, kept) = (options.data_dir.join("shard-0001"), folder.path().join("kept"));
+        damage::copy(&shard, &kept);
+        std::fs::write(shard.join("replica"), [0; 8192]).unwrap();
+        is_refused("the replica page is missing or corrupt");
+        std::fs::remove_file(shard.join("replica")).unwrap();
+        is_refused("the replica page is missing or corrupt");
+        damage::copy(&kept, &shard);
+        damage::remove_with_index(&shard.join(format!("{:020}.log", 0)));
+        is_refused("the segment is missing");
+        damage::copy(&kept, &shard);
+        set.start(replica);
+        set.runtime().block_on(in_sync(&client));
+    }
+    set.runtime().block_on(client.shutdown(PATIENCE)).unwrap();
     end_with_equal_logs(set);
 }
 

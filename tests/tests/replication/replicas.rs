@@ -204,7 +204,8 @@ fn damage(data_dir: &Path) {
     let first = |shard: &str| data_dir.join(shard).join(format!("{:020}.log", 0));
     let damaged = ["shard-0000", "shard-0001"].map(first).into_iter().find(|path| {
         // The shard with the messages has more than one segment.
-        std::fs::read_dir(path.parent().unwrap()).unwrap().count() > 4
+        let files = std::fs::read_dir(path.parent().unwrap()).unwrap().flatten();
+        files.filter(|file| file.path().extension().is_some_and(|end| end == "log")).count() > 2
     });
     let file = std::fs::File::options().write(true).open(damaged.unwrap()).unwrap();
     file.write_all_at(&[7; 30_000], 300_000).unwrap();

@@ -273,6 +273,24 @@ fn a_segment_that_is_missing_is_asked_for_and_nothing_is_written() {
 }
 
 #[test]
+fn first_segments_that_are_gone_with_their_indexes_are_not_taken_for_expired() {
+    let left = Left::new();
+    let (segments, indexes) = (left.files(1, ".log"), left.files(1, ".index"));
+    let kept = |path: &Path| left.site.folder().join(path.file_name().unwrap());
+    for count in [1, usize::MAX] {
+        let lost = || segments.iter().take(count).chain(indexes.iter().take(count));
+        lost().for_each(|path| fs::rename(path, kept(path)).unwrap());
+        let error = Process::try_start("broker-a", "ringmq-broker", &left.options.args());
+        let missing = format!("{} failed: the segment is missing", segments[0].display());
+        assert!(error.as_ref().is_err_and(|error| error.contains(&missing)), "{error:?}");
+        lost().for_each(|path| fs::rename(kept(path), path).unwrap());
+    }
+    let broker = restart(&left.options);
+    left.load.verify_all(broker.address());
+    assert_eq!(broker.terminate(), Some(0));
+}
+
+#[test]
 fn a_segment_of_a_newer_format_is_refused_untouched() {
     let left = Left::new();
     for segment in [0, 1] {
