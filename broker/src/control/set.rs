@@ -155,6 +155,11 @@ pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64
             };
             let found = match master {
                 Some(address) => ids(config, dial, &address).await.map(|(ids, _)| ids),
+                None if known.as_ref().is_some_and(|set| set.is_governed) => Err(anyhow::anyhow!(
+                    "none is elected. Start a replica that has its data. If all have lost their disks, \
+                     run `ringmq cluster forget {}` and start them again",
+                    config.broker
+                )),
                 None => Err(anyhow::anyhow!("no name server knows one, and `master` is not set")),
             };
             let error = match found {
