@@ -12,7 +12,7 @@ use crate::route::{Broker, RouteTable};
 use ringmq_rules::set::BrokerSet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// See the module.
+/// What a name server must remember to tell which replica sets are unheard.
 #[derive(Debug, Default)]
 pub(crate) struct Unheard {
     /// Sets that nobody is to wait for.

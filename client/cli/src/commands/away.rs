@@ -1,6 +1,6 @@
-//! Brokers that are away, and what a command cannot show because of that.
+//! Brokers that are offline, and what a command cannot show because of that.
 //!
-//! Invariant: while a broker is away that may have more, a command says that its output is
+//! Invariant: while a broker is offline that may have more, a command says that its output is
 //! incomplete.
 
 use std::time::Duration;
@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub(super) struct Away(Vec<String>);
 
 impl Away {
-    /// All brokers of the cluster that are away.
+    /// All brokers of the cluster that are offline.
     pub(super) async fn anywhere(admin: &Admin) -> Result<Away, Failure> {
         let away = admin.brokers_away().await?.into_iter();
         Ok(Away(away.filter(|broker| broker.broker_id == 0).map(|broker| broker.broker).collect()))
@@ -40,7 +40,7 @@ impl Away {
         Ok(Away(away.filter(|broker| broker.shards == 0).map(|broker| broker.broker).collect()))
     }
 
-    /// Brokers that are away and have the topic, or may have it.
+    /// Brokers that are offline and have the topic, or may have it.
     pub(super) async fn with(topic: &str, admin: &Admin) -> Result<Away, Failure> {
         let route = admin.route(topic).await?;
         let masters = route.away.iter().filter(|broker| broker.broker_id == 0);
@@ -78,7 +78,7 @@ impl Away {
         }
     }
 
-    /// Turns "not found" into "unreachable" while a broker is away that may have it.
+    /// Turns "not found" into "unreachable" while a broker is offline that may have it.
     pub(super) fn doubt(&self, found: Failure) -> Failure {
         if self.0.is_empty() || found.exit != Exit::NotFound {
             return found;
