@@ -5,7 +5,7 @@
 
 use super::ControlConfig;
 use super::session::Session;
-use ringmq_core::elect::{Candidate, Change, Entry};
+use ringmq_core::elect::{Candidate, Change, Entry, Standing};
 use ringmq_core::replicate::view::View;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::controller::{
@@ -26,19 +26,12 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Longest wait for news of the set.
 const WATCH_MS: u32 = 10_000;
 
-/// What a registration says. Another one is due when it changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Registered {
-    leads: u32,
-    promised: u32,
-}
-
 /// What was asked on one connection.
 #[derive(Debug, Default)]
 pub(super) struct Asks {
     /// The name server has no controller.
     is_off: bool,
-    registered: Option<Registered>,
+    registered: Option<Standing>,
     /// The registration was answered, and accepted.
     is_answered: bool,
     is_known: bool,
@@ -85,12 +78,9 @@ impl Asks {
         let id = views.first().map_or(0, |view| view.replica_id);
         let shards: Vec<_> = views.iter().map(|view| ShardLog::new(view.end, view.epoch)).collect();
         let watermarks: Vec<_> = views.iter().map(|view| view.watermark).collect();
-        let promised = views.iter().map(|view| view.promised).max().unwrap_or(0);
         let leads = candidate.leads(views);
-        let registered = Registered { leads, promised };
-        let is_beyond = candidate.is_beyond(views) && self.registered != Some(registered);
-        if self.registered.is_none() || is_beyond {
-            self.registered = Some(registered);
+        if let Some(standing) = candidate.registration(views, self.registered) {
+            self.registered = Some(standing);
             self.retry = None;
             return session.request(out, Opcode::RegisterReplica, |fbb| {
                 let (set, address) = (fbb.create_string(set), fbb.create_string(address));
@@ -102,8 +92,8 @@ impl Asks {
                     address: Some(address),
                     cluster: Some(fbb.create_string(&config.cluster)),
                     shards: Some(fbb.create_vector(&shards)),
-                    promised,
-                    leads,
+                    promised: standing.promised,
+                    leads: standing.leads,
                     claims: me.claims,
                     votes: true,
                     roster: Some(fbb.create_vector(candidate.roster(views))),

@@ -127,9 +127,10 @@ impl BrokerSet {
             return Err(Refused::Impossible(text));
         }
         // A master with messages of its own. An empty one follows without a dispute, and so does one
-        // that the set knows.
+        // that the set knows, or a former master that has had elections.
         let is_known = self.replicas.get(&number).is_some_and(|known| known.id == broker.id);
-        let has_claim = broker.leads > 0 || (broker.claims && broker.log_epoch > 0);
+        let has_messages = broker.log_epoch > 0 && broker.roster.len() <= 1;
+        let has_claim = broker.leads > 0 || (broker.claims && has_messages);
         let is_member = self.in_sync.get(&number).is_some_and(|member| member.id == broker.id);
         if has_claim && !is_known && !self.in_sync.is_empty() && !self.settled {
             self.dispute(broker)?;
@@ -154,8 +155,11 @@ impl BrokerSet {
         } else if self.in_sync.is_empty() {
             if (broker.claims || broker.leads > 0) && broker.votes {
                 self.adopt(broker);
+                self.end_forgotten_election();
             }
             return Ok(());
+        } else if !is_known && broker.seen > broker.begun {
+            self.end_forgotten_election();
         }
         let has_led = self.master.is_some_and(|m| m.number == number && m.run != broker.run);
         if has_led && is_member {
@@ -186,6 +190,16 @@ impl BrokerSet {
         if let Some(election) = self.election.as_mut().filter(|e| e.epoch <= self.epoch) {
             election.epoch = self.epoch + 1;
             election.promises.clear();
+        }
+    }
+
+    /// Replicas may have promised a later epoch to a controller that has lost its entry since. They do
+    /// not follow the adopted master, so it needs a new epoch.
+    fn end_forgotten_election(&mut self) {
+        let Some(master) = self.master else { return };
+        if self.replicas.iter().any(|(n, replica)| *n != master.number && replica.seen > self.epoch)
+        {
+            self.begin();
         }
     }
 

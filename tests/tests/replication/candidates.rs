@@ -236,6 +236,31 @@ fn a_former_master_is_not_elected_after_all_name_servers_lost_their_disks() {
 }
 
 #[test]
+fn name_servers_that_lose_their_disks_during_an_election_elect_a_master() {
+    let folder = folder();
+    let mut set = patient_set(folder.path());
+    start(&mut set);
+    // The election waits for this one.
+    set.process(Replica(1)).freeze();
+    set.runtime.block_on(set.client().admin().fail_over(SET, Some(1), false)).unwrap();
+    set.wait("the master steps down", |set| {
+        let brokers = set.runtime.block_on(set.client().admin().brokers());
+        let brokers = brokers.map_err(|error| error.to_string())?;
+        let master = set.address(Replica(0)).to_string();
+        let follows = brokers.iter().any(|it| it.address == master && it.broker_id > 0);
+        if follows { Ok(()) } else { Err(format!("{brokers:?}")) }
+    });
+    set.kill(&Server::NAMES);
+    set.process(Replica(1)).thaw();
+    for server in Server::NAMES {
+        damage::wipe(&set.directory(server));
+        set.start(server);
+    }
+    set.wait_until_healed();
+    assert_stored(&mut set, 200);
+}
+
+#[test]
 fn a_master_that_is_cut_off_from_both_slaves_is_replaced() {
     let folder = folder();
     let mut set = ReplicaSet::new(folder.path());

@@ -36,6 +36,17 @@ pub struct Me {
     pub is_confirmed: bool,
 }
 
+/// The part of a registration that can change while a broker is connected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Standing {
+    /// The epoch that it leads beyond doubt; 0: none.
+    pub leads: u32,
+    /// The highest epoch that it has promised.
+    pub promised: u32,
+    /// [`Candidate::roster`] names other replicas.
+    pub has_roster: bool,
+}
+
 /// A change of the in-sync set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
@@ -142,10 +153,11 @@ impl Candidate {
         Wish { roster: roster.map(|known| known.replica).take(ROSTER_MAX).collect(), ..wish }
     }
 
-    /// The replicas that a controller without an entry has to wait for. A slave that is confirmed names
-    /// none: its master may still be running, and needs no election then.
+    /// The replicas that a controller without an entry has to wait for. A confirmed slave names none
+    /// while its master serves it: that master needs no election.
     pub fn roster<'a>(&self, views: &'a [View]) -> &'a [u32] {
-        let names = self.me.leads || !self.me.is_confirmed;
+        let lacks_master = views.iter().any(|view| view.lacks_master);
+        let names = self.me.leads || !self.me.is_confirmed || lacks_master;
         let rosters = views.iter().filter(|_| names).map(|view| &view.roster[..]);
         rosters.max_by_key(|roster| roster.len()).unwrap_or_default()
     }
@@ -273,10 +285,20 @@ impl Candidate {
         (self.is_asked(views) && views.iter().all(has_promised)).then_some(electing)
     }
 
-    /// Whether the epoch that is being assigned is too low: this broker registers again.
-    pub fn is_beyond(&self, views: &[View]) -> bool {
+    /// What this broker registers with, unless the controller knows enough. `last`: what it has
+    /// registered with on this connection.
+    pub fn registration(&self, views: &[View], last: Option<Standing>) -> Option<Standing> {
         let promised = views.iter().map(|view| view.promised).max().unwrap_or(0);
-        self.is_asked(views) && self.entry.electing < promised
+        let has_roster = self.roster(views).len() > 1;
+        // Without its lease a master may have a successor, which only its roster can tell.
+        let is_in_doubt = has_roster && views.iter().any(|view| view.lacks_lease);
+        let leads = if is_in_doubt { 0 } else { self.leads(views) };
+        let standing = Standing { leads, promised, has_roster };
+        let is_too_low = self.is_asked(views) && self.entry.electing < promised;
+        let has_members = self.entry.replicas.iter().any(|known| known.in_sync || known.other_disk);
+        let is_leaderless = self.entry.change > 0 && !has_members && has_roster;
+        let is_due = last.is_none_or(|last| last != standing && (is_too_low || is_leaderless));
+        is_due.then_some(standing)
     }
 
     /// The epoch that this broker leads; 0: it does not.

@@ -137,3 +137,22 @@ fn a_master_whose_disk_does_not_answer_asks_for_another_one() {
     assert!(!master.gives_up(&[view(true, 0, &[])]));
     assert!(master.gives_up(&[view(true, 0, &[]), stuck]));
 }
+
+#[test]
+fn a_controller_without_a_master_hears_of_all_replicas_from_whoever_is_in_doubt() {
+    let with_roster = |leads| View { roster: vec![0, 1, 2], ..view(leads, 0, &[]) };
+    let mut slave = Candidate::new(Me { is_confirmed: true, ..candidate(false).me() }, 1_000, None);
+    let served = slave.registration(&[with_roster(false)], None);
+    assert!(served.is_some_and(|standing| !standing.has_roster));
+    let abandoned = [View { lacks_master: true, ..with_roster(false) }];
+    slave.learn(entry(1, 1, &[1]));
+    assert_eq!(slave.registration(&abandoned, served), None, "the controller knows the set");
+    slave.learn(Entry { group: 2, master_run: 0, ..entry(1, 0, &[]) });
+    let again = slave.registration(&abandoned, served);
+    assert!(again.is_some_and(|standing| standing.has_roster));
+    assert_eq!(slave.registration(&abandoned, again), None);
+
+    let leads = |view| candidate(true).registration(&[view], None).map(|standing| standing.leads);
+    assert_eq!(leads(with_roster(true)), Some(4));
+    assert_eq!(leads(View { lacks_lease: true, ..with_roster(true) }), Some(0));
+}

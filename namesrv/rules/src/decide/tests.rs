@@ -331,3 +331,14 @@ fn a_replica_that_is_not_in_sync_can_be_forgotten() {
     call(&mut set, None).unwrap();
     refused(set.apply(&Command::Forget { number: Some(1) }), "is being assigned");
 }
+
+#[test]
+fn an_adopted_master_gets_a_new_epoch_if_a_slave_has_promised_one() {
+    let master = Registration { leads: 1, begun: 1, ..broker(0, true) };
+    let slave = Registration { begun: 1, seen: 2, ..broker(1, false) };
+    for order in [[&master, &slave], [&slave, &master]] {
+        let mut set = BrokerSet::default();
+        order.into_iter().for_each(|one| set.register(one).unwrap());
+        assert_eq!(set.election.map(|election| election.epoch), Some(3));
+    }
+}

@@ -4,7 +4,7 @@
 use super::planted::Past;
 use super::post::Text;
 use ringmq_core::config::{Elected, InSync};
-use ringmq_core::elect::{Candidate, Change, Me, Next};
+use ringmq_core::elect::{Candidate, Change, Me, Next, Standing};
 use ringmq_core::replicate::view::View;
 use ringmq_rules::liveness::Beat;
 use ringmq_rules::set::{Command, Promise, Registration, ShardEnd};
@@ -37,8 +37,8 @@ pub(super) struct Agent {
     pub(super) news: u64,
     /// How far its clock is ahead of the name servers'.
     pub(super) clock_ahead_ms: i64,
-    /// The epochs that it leads and has promised, as it registered. `None`: it has to.
-    registered: Option<(u32, u32)>,
+    /// What it has registered with. `None`: it has to.
+    registered: Option<Standing>,
     /// The controller has accepted that.
     is_known: bool,
     not_before_us: u64,
@@ -93,6 +93,12 @@ impl Agent {
         (self.changed, self.promised) = (None, None);
     }
 
+    /// No name server answers before this time, even if the broker restarts.
+    pub(super) fn is_unheard_until(&mut self, back_us: u64) {
+        self.registers_again(0);
+        self.past.unheard_until_us = back_us;
+    }
+
     /// The controller answered with an entry. Returns whether it had done so before.
     pub(super) fn is_accepted(&mut self) -> bool {
         std::mem::replace(&mut self.is_known, true)
@@ -107,14 +113,12 @@ impl Agent {
     pub(super) fn requests(&mut self, views: &[View; 1], now_us: u64) -> Vec<Text> {
         let (candidate, [view]) = (&self.candidate, views);
         let mut texts = Vec::new();
-        if now_us < self.not_before_us {
+        if now_us < self.not_before_us.max(self.past.unheard_until_us) {
             return texts;
         }
         let (me, id, leads) = (candidate.me(), view.replica_id, candidate.leads(views));
-        let registered = (leads, view.promised);
-        let is_beyond = candidate.is_beyond(views) && self.registered != Some(registered);
-        if self.registered.is_none() || is_beyond {
-            self.registered = Some(registered);
+        if let Some(standing) = candidate.registration(views, self.registered) {
+            self.registered = Some(standing);
             texts.push(Text::Give(Command::Register(Registration {
                 number: me.replica,
                 id,
@@ -126,7 +130,7 @@ impl Agent {
                 seen: view.epoch.max(view.promised),
                 votes: true,
                 claims: me.claims,
-                leads,
+                leads: standing.leads,
                 roster: candidate.roster(views).iter().copied().collect(),
             })));
             return texts;

@@ -35,11 +35,7 @@ impl World {
         if may_lose {
             self.loses_end(first);
         }
-        // What a replica has never heard of, it cannot tell a new controller.
-        let count = self.brokers.len();
-        let knows_all = |disk| page_of(disk).is_some_and(|page| page.roster.len() == count);
-        let all_know = self.brokers.iter().all(|broker| knows_all(&broker.disk));
-        let loses_disks = all_know && self.random.percent(30);
+        let loses_disks = self.all_know_each_other() && self.random.percent(30);
         let now_us = self.now_us;
         let Some(elections) = &mut self.elections else { return Ok(()) };
         for (broker, agent) in elections.agents.iter_mut().enumerate() {
@@ -53,6 +49,29 @@ impl World {
             self.trace(|| "the name servers have lost their disks".to_owned());
         }
         Ok(())
+    }
+
+    /// All name servers lose their disks, and the brokers keep running.
+    pub(super) fn name_servers_are_wiped(&mut self) {
+        let (now_us, all_know) = (self.now_us, self.all_know_each_other());
+        let Some(elections) = self.elections.as_mut().filter(|_| all_know) else { return };
+        // Nothing but the controller tells that a disk is an old copy.
+        if elections.agents.iter().any(|agent| agent.past.has_old_disk) {
+            return;
+        }
+        // New name servers take longer than a lease to start and to elect their leader.
+        let back_us = now_us + 1_100 * self.plan.config.replication.lease_ms;
+        elections.agents.iter_mut().for_each(|agent| agent.is_unheard_until(back_us));
+        elections.letters.clear();
+        elections.register.restarts(now_us / 1000, true);
+        self.trace(|| "only the name servers have lost their disks".to_owned());
+    }
+
+    /// What a replica has never heard of, it cannot tell a new controller.
+    fn all_know_each_other(&self) -> bool {
+        let count = self.brokers.len();
+        let knows_all = |disk| page_of(disk).is_some_and(|page| page.roster.len() == count);
+        self.brokers.iter().all(|broker| knows_all(&broker.disk))
     }
 
     /// A disk is restored from its snapshot, or loses its last segment.

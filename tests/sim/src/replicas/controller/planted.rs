@@ -16,6 +16,8 @@ pub(super) struct Past {
     pub(super) has_old_disk: bool,
     /// After a restart of everything it stays down until then.
     pub(super) returns_us: u64,
+    /// The name servers are new, and do not answer before this time.
+    pub(super) unheard_until_us: u64,
     /// Until then it reports a full disk, and a clock that is days ahead.
     pub(super) full_until_us: u64,
     pub(super) ahead_until_us: u64,

@@ -51,6 +51,10 @@ impl World {
                     self.gives(master, Command::FailOver { epoch, version, to, accept_loss })?;
                 }
             }
+            7 if self.random.percent(50) => {
+                self.name_servers_are_wiped();
+                return Ok(false);
+            }
             7 => return Ok(false),
             8 | 9 => {
                 self.takes_snapshot();
