@@ -4,7 +4,7 @@
 //! - nothing else has the files open. The kernel drops what this leaves in the page cache when
 //!   O_DIRECT writes follow;
 //! - a file gets its name only when it is complete. What a crash leaves incomplete ends with `.new`
-//!   and is removed at the next start.
+//!   and is removed at the next start. Only the marker of the first segment ([`start_base_of`]) stays.
 
 use super::markers;
 use super::names::{
