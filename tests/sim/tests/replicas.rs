@@ -32,6 +32,7 @@ const FAULTS: &[(u64, &str)] = &[
     (29825, "a former master served readers from a hole after its second start as a slave"),
     (32544, "the disk made a hole again of what a repair had written into one"),
     (32602, "a flipped bit in the version of a first unit was taken for a newer format"),
+    (36335, "the judge missed the copy on a disk that was replaced a moment ago"),
 ];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;

@@ -22,6 +22,8 @@ pub(super) struct Broker {
     pub(super) disk: Disk,
     /// Its disk as it was some time ago.
     pub(super) older: Option<Disk>,
+    /// The disk that an operator took away last.
+    pub(super) taken: Option<Disk>,
     pub(super) config: ShardConfig,
     pub(super) out: Outbox<SimBlock>,
     /// Another one at each start.
@@ -54,6 +56,7 @@ impl Broker {
             core: None,
             disk,
             older: None,
+            taken: None,
             config,
             out: Outbox::default(),
             life: 0,

@@ -232,7 +232,9 @@ impl World {
                 }
             }
             // An ASYNC message may be in the cache of the master's disk only.
-            let has_it = |b: &&Broker| b.disk.holds(at, &id_of(number), sent.is_sync);
+            let holds = |disk: &Disk| disk.holds(at, &id_of(number), sent.is_sync);
+            // A slave may lose its disk between its acknowledgement and the master's.
+            let has_it = |b: &&Broker| holds(&b.disk) || b.taken.as_ref().is_some_and(holds);
             let mut copies = self.brokers.iter().filter(has_it);
             if is_everywhere && copies.nth(1).is_none() {
                 return violation(format!("message {number} at {at} has one copy, and SendOk"));

@@ -122,7 +122,8 @@ impl World {
         let percent = if self.troubles() && !self.rot.is_on() { 10 } else { 0 };
         let one = &mut self.brokers[broker];
         if self.random.percent(percent) {
-            one.disk = Disk::new(self.plan.device, self.random.fork());
+            let empty = Disk::new(self.plan.device, self.random.fork());
+            one.taken = Some(std::mem::replace(&mut one.disk, empty));
             if !self.planted.is(Bug::EmptyIsElected) {
                 one.config.replication.replica_id = self.random.number() | 1;
             }
@@ -132,7 +133,8 @@ impl World {
             && self.may_restore(broker)
             && let Some(older) = self.brokers[broker].older.take()
         {
-            self.brokers[broker].disk = older;
+            let one = &mut self.brokers[broker];
+            one.taken = Some(std::mem::replace(&mut one.disk, older));
             self.loses_disk(broker);
             self.trace(|| format!("broker {broker} has an older copy of its disk"));
         } else if self.random.percent(30) {
