@@ -518,6 +518,24 @@ fn a_slave_that_was_away_for_too_long_copies_everything_anew() {
     assert_copied(&other, &slave);
 }
 
+#[test]
+fn a_slave_that_lacks_the_oldest_segment_of_its_master_is_the_last_choice() {
+    let mut master = master();
+    let topic = master.create_topic("t", 1);
+    fill(&mut master, topic, 0, 200);
+    let mut slave = Slave::open(Files::default(), master.now);
+    for is_lacking in [false, true] {
+        if is_lacking {
+            slave.files.remove_segment(0).unwrap();
+            slave = slave.reopened(&mut master);
+        }
+        slave.link(&mut master);
+        slave.pass(&mut master, 2000);
+        assert_copied(&master, &slave);
+        assert_eq!(slave.follower.view().is_damaged, is_lacking);
+    }
+}
+
 /// A slave that copied all of this without any time passing: its replica page says nothing of it.
 fn crashed_copy(master: &mut Desk) -> (Files, u64) {
     let mut slave = Slave::open(Files::default(), master.now);

@@ -5,49 +5,94 @@
 //!
 //! Invariants:
 //! - a file only grows, and its content never changes;
-//! - a missing file is not replaced: the folder is refused as it is, so that the file can be restored.
+//! - a replica gets zeros for a missing file of known length, and repairs them from another replica.
+//!   Without that file it would, as the master, make the others delete their copies;
+//! - no other missing file is replaced: the folder is refused as it is, so that the file can be restored.
 
 use super::markers;
-use super::names::{failed, file_name, index_base_of, index_name, start_name};
+use super::names::{REPLICA_PAGE, failed, file_name, index_base_of, index_name, start_name};
 use ringmq_core::index::{Header, PAGE_BYTES};
 use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile, ShardConfig};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+/// Most adjoining segments that a replica replaces. A file's name may have any number.
+const MISSING_MAX: usize = 1 << 16;
+
 /// Restores the lengths of these segments, in the order of the log.
 pub(super) fn restore(
     folder: &Path,
-    segments: &mut [SegmentFile],
+    segments: &mut Vec<SegmentFile>,
     config: &ShardConfig,
 ) -> Result<(), DiskError> {
     let original = |at: usize| SegmentFile {
         base: segments[at].base,
         bytes: original_bytes(folder, &segments[at..], config).max(segments[at].bytes),
     };
-    let originals: Vec<SegmentFile> = (0..segments.len()).map(original).collect();
+    let mut originals: Vec<SegmentFile> = (0..segments.len()).map(original).collect();
+    if is_replica(folder) {
+        let missing = missing_segments(folder, &originals, config);
+        originals.extend(missing.map_err(|e| failed(format!("list {}", folder.display()), e))?);
+        originals.sort_by_key(|segment| segment.base);
+    }
     check_complete(folder, &originals)?;
-    for (segment, SegmentFile { base, bytes: was }) in segments.iter_mut().zip(originals) {
-        let bytes = segment.bytes;
+    // From the end, so that after a crash the next segment tells the length of a new file.
+    for &SegmentFile { base, bytes: was } in originals.iter().rev() {
+        let found = segments.binary_search_by_key(&base, |segment| segment.base);
+        let bytes = found.map_or(0, |at| segments[at].bytes);
         if was == bytes {
             continue;
         }
         let path = folder.join(file_name(base));
         let grow = || {
-            let file = OpenOptions::new().write(true).open(&path)?;
+            let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
             file.set_len(was)?;
-            file.sync_all()
+            file.sync_all()?;
+            File::open(folder)?.sync_all()
         };
         grow()
             .map_err(|error| failed(format!("restore the length of {}", path.display()), error))?;
-        segment.bytes = was;
         tracing::error!(
             file = %path.display(), bytes, was,
-            "a segment was truncated: the messages in the missing part are lost and replaced with \
-             zeros"
+            "a segment was truncated or removed: the missing part is replaced with zeros, and its \
+             messages are lost unless another replica has them"
         );
     }
+    *segments = originals;
     Ok(())
+}
+
+fn is_replica(folder: &Path) -> bool {
+    folder.join(REPLICA_PAGE).exists()
+}
+
+/// Returns the segments that are missing before or between these, where their lengths are known.
+fn missing_segments(
+    folder: &Path,
+    segments: &[SegmentFile],
+    config: &ShardConfig,
+) -> std::io::Result<Vec<SegmentFile>> {
+    let Some(first) = segments.first() else { return Ok(Vec::new()) };
+    let adjoins = |base: &u64| indexed_bytes(folder, *base) == first.base.checked_sub(*base);
+    let indexed = markers::bases(folder, index_base_of)?.into_iter();
+    let indexed = indexed.filter(|base| *base < first.base).filter(adjoins);
+    let start = indexed.chain(markers::start(folder)?).min().unwrap_or(first.base);
+    let ends = segments.iter().map(|segment| segment.base + segment.bytes);
+    let mut missing = Vec::new();
+    for (mut base, next) in [start].into_iter().chain(ends).zip(segments) {
+        let mut gap = Vec::new();
+        while base < next.base && gap.len() < MISSING_MAX {
+            let bytes = indexed_bytes(folder, base).unwrap_or(config.segment_bytes_at(base));
+            gap.push(SegmentFile { base, bytes });
+            base = base.saturating_add(bytes);
+        }
+        // Otherwise the segments were made with other settings.
+        if base == next.base {
+            missing.append(&mut gap);
+        }
+    }
+    Ok(missing)
 }
 
 /// Returns the length that the first of these segments had.
@@ -80,7 +125,7 @@ fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskErr
         );
         Err(failed(format!("open {}", folder.join(file_name(base)).display()), remedy))
     };
-    let by_removing = |file: String| match markers::is_replicated(folder) {
+    let by_removing = |file: String| match is_replica(folder) {
         true => format!(
             ". Only if no replica has the segment, remove {file} to start without its messages: \
              as the master, this replica would make the others delete them too"
@@ -118,6 +163,7 @@ fn indexed_bytes(folder: &Path, base: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::names::base_of;
     use ringmq_core::index::SegmentRows;
 
     /// Segments of 8, 16 and 32 KiB, and then of 64 KiB.
@@ -156,6 +202,31 @@ mod tests {
         assert_eq!(start(&files, &[(0, 8192)]).unwrap(), [8192, 16_384, 32_768, 65_536]);
         // A last segment of whole blocks may have had this length from the start.
         assert_eq!(start(&[(0, 8192), (8192, 4096)], &[]).unwrap(), [8192, 4096]);
+    }
+
+    #[test]
+    fn a_replica_gets_zeros_for_missing_segments_of_known_length() {
+        let start = |first: u64, files: &[(u64, u64)]| {
+            let dir = tempfile::tempdir().unwrap();
+            let create = |name: &str| File::create(dir.path().join(name)).unwrap();
+            create(REPLICA_PAGE);
+            create(&start_name(first));
+            files
+                .iter()
+                .for_each(|(base, bytes)| create(&file_name(*base)).set_len(*bytes).unwrap());
+            let mut segments =
+                files.iter().map(|&(base, bytes)| SegmentFile { base, bytes }).collect();
+            let restored = restore(dir.path(), &mut segments, &config()).ok();
+            assert_eq!(markers::bases(dir.path(), base_of).unwrap().len(), segments.len());
+            let length = |base| std::fs::metadata(dir.path().join(file_name(base))).unwrap().len();
+            restored.map(|()| segments.iter().map(|s| length(s.base)).collect::<Vec<_>>())
+        };
+        assert_eq!(start(0, &[(24_576, 32_768)]).unwrap(), [8192, 16_384, 32_768]);
+        assert_eq!(start(0, &[(0, 8192), (24_576, 32_768)]).unwrap(), [8192, 16_384, 32_768]);
+        assert_eq!(start(8192, &[(24_576, 32_768)]).unwrap(), [16_384, 32_768]);
+        assert_eq!(start(0, &[(20_480, 32_768)]), None);
+        assert_eq!(start(0, &[(1 << 60, 65_536)]), None);
+        assert_eq!(start(0, &[]), None);
     }
 
     #[test]

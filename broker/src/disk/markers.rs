@@ -70,14 +70,9 @@ pub(super) fn mark_replicated(folder: &Path) {
     }
 }
 
-/// Whether the shard has had a replica page.
-pub(super) fn is_replicated(folder: &Path) -> bool {
-    folder.join(REPLICATED).exists()
-}
-
 /// Refuses a folder that had a replica page. The caller has found no valid one.
 pub(super) fn check_never_replicated(folder: &Path) -> Result<(), DiskError> {
-    if !is_replicated(folder) {
+    if !folder.join(REPLICATED).exists() {
         return Ok(());
     }
     let remedy = format!(

@@ -16,7 +16,7 @@ pub(super) const REPLICATED: &str = "replicated";
 
 /// Returns the name of the marker of a log that begins at `base`. Releases that do not move it remove
 /// every file that ends in `.new`, so it is not stale after a rollback. It does not begin like its
-/// segment, so that whoever removes that by a pattern leaves it.
+/// segment, so that an operator who removes that by a pattern leaves it.
 pub(super) fn start_name(base: u64) -> String {
     format!("start-{base:020}.new")
 }

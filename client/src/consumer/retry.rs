@@ -262,7 +262,7 @@ fn append_copy(
     error: &str,
 ) -> Result<(), MessageError> {
     let queue = record.queue();
-    // The offset of another message would mislead whoever looks for the original.
+    // The offset of another message would mislead an operator who looks for the original.
     let offset = if record.body() == message.body { record.offset() } else { wire::NO_OFFSET };
     let origin = Some(Origin { topic: &queue.topic, queue: queue.id, offset });
     let id = message.id.unwrap_or_else(|| record.message_id());

@@ -83,7 +83,7 @@ fn a_failover_to_a_corrupt_replica_loses_no_delayed_message_and_no_topic() {
 }
 
 #[test]
-fn a_replica_that_lost_its_page_or_first_segment_does_not_start() {
+fn a_replica_that_lost_its_page_or_all_segments_does_not_start() {
     let folder = tempfile::tempdir().unwrap();
     let mut set = replica_set(folder.path(), "sync_master");
     let client = set.runtime().block_on(set.connect());
@@ -105,9 +105,8 @@ fn a_replica_that_lost_its_page_or_first_segment_does_not_start() {
         std::fs::remove_file(shard.join("replica")).unwrap();
         is_refused("the replica page is missing or corrupt");
         damage::copy(&kept, &shard);
-        // As `rm 00000000000000000000.*` does.
         for file in std::fs::read_dir(&shard).unwrap().map(Result::unwrap) {
-            if file.file_name().to_string_lossy().starts_with(&format!("{:020}.", 0)) {
+            if file.file_name().to_string_lossy().starts_with('0') {
                 std::fs::remove_file(file.path()).unwrap();
             }
         }
@@ -119,6 +118,37 @@ fn a_replica_that_lost_its_page_or_first_segment_does_not_start() {
     }
     set.runtime().block_on(client.shutdown(PATIENCE)).unwrap();
     end_with_equal_logs(set);
+}
+
+#[test]
+fn a_replica_that_lost_its_first_segment_leads_with_all_messages() {
+    const MESSAGES: u64 = 2000;
+    // The slave is promoted before it can have repaired much; the master starts without the segment.
+    for replica in [1, 0] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut set = replica_set(folder.path(), "sync_master");
+        let client = set.runtime().block_on(set.connect());
+        set.runtime().block_on(async {
+            create_topic(&client).await;
+            send(&client, (0..MESSAGES).map(|n| Message::new(TOPIC, body(n, 1500)))).await;
+        });
+        set.stop(replica);
+        let segments =
+            (0..2).map(|shard| damage::files(&set.options[replica].data_dir, shard, ".log"));
+        damage::remove_with_index(&segments.max_by_key(Vec::len).unwrap()[0].0);
+        set.start(replica);
+        set.runtime().block_on(async {
+            in_sync(&client).await;
+            if replica == 1 {
+                client.admin().demote(SET).await.unwrap();
+                client.admin().promote(SET, Some(1), false).await.unwrap();
+                in_sync(&client).await;
+            }
+        });
+        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() as u64 == MESSAGES);
+        set.runtime().block_on(client.shutdown(PATIENCE)).unwrap();
+        end_with_equal_logs(set);
+    }
 }
 
 #[test]

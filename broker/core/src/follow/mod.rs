@@ -74,6 +74,8 @@ struct Heard {
     at_us: u64,
     end: LogPosition,
     watermark: LogPosition,
+    /// Where its log begins.
+    first: Option<LogPosition>,
 }
 
 /// One shard of a slave: it replicates its master's log, and serves reads from it.

@@ -4,6 +4,7 @@
 
 use crate::follow::{Follower, Link};
 use crate::log::epochs::Epochs;
+use crate::position::LogPosition;
 use crate::replicate::view::View;
 use crate::seam::{Action, Memory, Outbox};
 
@@ -51,6 +52,12 @@ impl<M: Memory> Follower<M> {
         self.catch_up_to.is_some_and(|end| end <= self.writes.flushed())
     }
 
+    /// Whether the master keeps segments that are gone here.
+    fn lacks_oldest(&self) -> bool {
+        let own = self.segments.front().map(|segment| LogPosition(segment.base));
+        self.heard.first.zip(own).is_some_and(|(its, own)| its < own)
+    }
+
     /// When [`View::lacks_master`] begins to hold, unless it does already.
     pub(super) fn master_missed_us(&self) -> Option<u64> {
         let at_us = self.served_us + 2_000 * self.config.replication.beat_ms;
@@ -72,7 +79,7 @@ impl<M: Memory> Follower<M> {
             promised: page.promised,
             is_quiet: self.promises.durable == page.promised && self.writes.is_empty(),
             has_crashed: self.has_crashed,
-            is_damaged: self.readers.is_damaged(),
+            is_damaged: self.readers.is_damaged() || self.lacks_oldest(),
             replica_id: page.replica_id,
             acknowledged_us: self.acknowledged_us,
             ..View::default()

@@ -178,7 +178,8 @@ impl<M: Memory> Follower<M> {
         // A new master does not know it yet.
         let (end, watermark) =
             (LogPosition(answer.end()), LogPosition(answer.watermark()).max(self.heard.watermark));
-        self.heard = Heard { end, watermark, ..self.heard };
+        let first = Some(LogPosition(answer.first()));
+        self.heard = Heard { end, watermark, first, ..self.heard };
         self.served_us = self.now.mono_us;
         self.readers.hear_end(end);
         let has_gone = self.segments.front().is_some_and(|first| first.base < answer.first());

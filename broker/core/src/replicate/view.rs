@@ -31,7 +31,7 @@ pub struct View {
     pub is_quiet: bool,
     /// The replica led when it ended, and may lack what was not durable.
     pub has_crashed: bool,
-    /// A slave knows of corruption in its log that is not repaired.
+    /// A slave knows of corruption in its log that is not repaired, or lacks its master's oldest segments.
     pub is_damaged: bool,
     /// A master that may not answer: no slave has acknowledged anything for long.
     pub lacks_lease: bool,
