@@ -2,9 +2,9 @@
 
 use crate::amqp;
 use crate::config::Config;
-use crate::mirror::records;
 use crate::mqtt::{Asked, Limits as MqttLimits, Numbers, Refusal, Session, Welcome};
-use crate::remoting::frame::{self, Limits};
+use crate::rocketmq::codec::frame::{self, Limits};
+use crate::rocketmq::mirror::records;
 use bytes::{Bytes, BytesMut};
 
 /// Reads all frames.
@@ -22,7 +22,7 @@ pub fn read_messages(bytes: &[u8]) {
 
 /// Reads a message of a client with gRPC.
 pub fn read_grpc(bytes: &[u8]) {
-    crate::grpc::decode(bytes);
+    crate::rocketmq::grpc::decode(bytes);
 }
 
 /// Serves a client of MQTT that sends these bytes: everything that it asks for succeeds, or is refused

@@ -2,9 +2,11 @@
 //!
 //! Invariant: every task belongs to the running gateway, and ends with it.
 
+use crate::amqp::{self, Amqp};
+use crate::base::{Base, metrics};
 use crate::config::Config;
-use crate::gateway::{Gateway, Listening, Port};
-use crate::{amqp, connection, grpc, metrics, mqtt, register, sharing};
+use crate::mqtt::{self, Mqtt};
+use crate::rocketmq::{Listening, RocketMq, grpc, register, remoting};
 use anyhow::{Context, ensure};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -29,6 +31,29 @@ const CHECKPOINT_MIN: Duration = Duration::from_millis(100);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// Who connects to a port.
+#[derive(Debug, Clone)]
+enum Port {
+    /// Remoting clients that ask this broker, or what name servers know.
+    Remoting(Option<Arc<str>>),
+    Grpc,
+    Mqtt {
+        needs_tls: bool,
+    },
+    Amqp {
+        needs_tls: bool,
+    },
+}
+
+/// The state of each protocol, and what they share.
+#[derive(Clone)]
+struct Protocols {
+    base: Arc<Base>,
+    rocketmq: Arc<RocketMq>,
+    mqtt: Arc<Mqtt>,
+    amqp: Arc<Amqp>,
+}
+
 /// A gateway that runs. It stops when this is dropped.
 pub struct Running {
     address: SocketAddr,
@@ -37,7 +62,7 @@ pub struct Running {
     amqp_address: Option<SocketAddr>,
     tls_addresses: [Option<SocketAddr>; 2],
     http_address: Option<SocketAddr>,
-    gateway: Arc<Gateway>,
+    protocols: Protocols,
     tasks: JoinSet<()>,
 }
 
@@ -81,14 +106,14 @@ impl Running {
     /// Closes all connections. Messages that clients sent before are stored.
     pub fn stop(mut self) -> BoxFuture<'static, ringmq::Result<()>> {
         Box::pin(async move {
-            let Gateway { mqtt, amqp, config, stopping, .. } = &*self.gateway;
-            stopping.send_replace(true);
+            let Protocols { base, mqtt, amqp, .. } = &self.protocols;
+            base.stopping.send_replace(true);
             tokio::join!(
-                mqtt.close(config.mqtt_drain_time, FAREWELL_LIMIT),
+                mqtt.close(base.config.mqtt_drain_time, FAREWELL_LIMIT),
                 amqp.close(FAREWELL_LIMIT)
             );
             self.tasks.shutdown().await;
-            self.gateway.close(CLOSE_LIMIT).await
+            base.close(CLOSE_LIMIT).await
         })
     }
 }
@@ -125,17 +150,22 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             })?),
             None => None,
         };
-        let (open, opened) = mpsc::unbounded_channel();
-        let gateway = Gateway::connect(config, open.clone()).await?;
-        // The receiver is below.
-        let _ = open.send((listener, Port::Names));
+        let base = Base::connect(config).await?;
+        let (open, of_brokers) = mpsc::unbounded_channel();
+        let protocols = Protocols {
+            mqtt: Arc::new(Mqtt::new(Arc::clone(&base))?),
+            amqp: Arc::new(Amqp::new(Arc::clone(&base))),
+            rocketmq: RocketMq::open(Arc::clone(&base), open).await?,
+            base: Arc::clone(&base),
+        };
+        let mut listeners = vec![(listener, Port::Remoting(None))];
         let Config { grpc_port, mqtt_port, amqp_port, mqtt_tls_port, amqp_tls_port, .. } =
-            gateway.config;
+            base.config;
         if amqp_port.is_some() {
             // Before clients see a part of what was decided.
-            finish_transactions(&gateway).await;
+            finish_transactions(&protocols.amqp).await;
         }
-        let has_certificate = !gateway.config.tls_certificate.is_empty();
+        let has_certificate = !base.config.tls_certificate.is_empty();
         let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
         let mut addresses = [None; 5];
         let ports = [
@@ -151,7 +181,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             match listen_on(at).await {
                 Ok((listener, address)) => {
                     *found = Some(address);
-                    let _ = open.send((listener, port));
+                    listeners.push((listener, port));
                 }
                 // The others do not need it.
                 Err(error) => {
@@ -161,22 +191,19 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         }
         let [grpc_address, mqtt_address, amqp_address, tls_addresses @ ..] = addresses;
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept_all(Arc::clone(&gateway), opened));
-        tasks.spawn(look_after(Arc::clone(&gateway)));
-        tasks.spawn(Arc::clone(&gateway).keep_ports());
-        tasks.spawn(sharing::keep(Arc::clone(&gateway)));
+        tasks.spawn(accept_all(protocols.clone(), listeners, of_brokers));
+        tasks.spawn(look_after(protocols.clone()));
+        protocols.rocketmq.spawn(&mut tasks);
         if mqtt_port.is_some() {
-            tasks.spawn(mqtt::watch_gateways(Arc::clone(&gateway)));
-            tasks.spawn(mqtt::look_after(Arc::clone(&gateway)));
+            tasks.spawn(mqtt::watch_gateways(Arc::clone(&protocols.mqtt)));
+            tasks.spawn(mqtt::look_after(Arc::clone(&protocols.mqtt)));
         }
-        let holding = Arc::clone(&gateway);
-        tasks.spawn(async move { holding.held.look_after(&holding).await });
-        if gateway.config.register {
-            let gateway = Arc::clone(&gateway);
+        if base.config.register {
+            let base = Arc::clone(&base);
             tasks.spawn(async move {
                 tokio::select! {
-                    () = register::keep(Arc::clone(&gateway), address) => {}
-                    () = gateway.stops() => {}
+                    () = register::keep(Arc::clone(&base), address) => {}
+                    () = base.stops() => {}
                 }
             });
         }
@@ -184,8 +211,8 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         if let Some((listener, _)) = http {
             tasks.spawn(metrics::serve(
                 listener,
-                Arc::clone(&gateway.figures),
-                gateway.stopping.subscribe(),
+                Arc::clone(&base.figures),
+                base.stopping.subscribe(),
             ));
         }
         Ok(Running {
@@ -195,7 +222,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             amqp_address,
             tls_addresses,
             http_address,
-            gateway,
+            protocols,
             tasks,
         })
     })
@@ -207,28 +234,36 @@ async fn listen_on(at: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)>
     Ok((listener, address))
 }
 
-async fn accept_all(gateway: Arc<Gateway>, mut opened: mpsc::UnboundedReceiver<Listening>) {
-    let room = Arc::new(Semaphore::new(gateway.config.connections_max));
+async fn accept_all(
+    protocols: Protocols,
+    fixed: Vec<(TcpListener, Port)>,
+    mut of_brokers: mpsc::UnboundedReceiver<Listening>,
+) {
+    let room = Arc::new(Semaphore::new(protocols.base.config.connections_max));
     let mut listeners = JoinSet::new();
-    while let Some(listening) = opened.recv().await {
-        listeners.spawn(accept(Arc::clone(&gateway), listening, Arc::clone(&room)));
+    let mut listen = |listener, port| {
+        listeners.spawn(accept(protocols.clone(), listener, port, Arc::clone(&room)));
+    };
+    fixed.into_iter().for_each(|(listener, port)| listen(listener, port));
+    while let Some((listener, broker)) = of_brokers.recv().await {
+        listen(listener, Port::Remoting(Some(broker)));
     }
 }
 
-async fn accept(gateway: Arc<Gateway>, (listener, port): Listening, room: Arc<Semaphore>) {
+async fn accept(protocols: Protocols, listener: TcpListener, port: Port, room: Arc<Semaphore>) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
-            () = gateway.stops() => break,
+            () = protocols.base.stops() => break,
         };
         match (accepted, Arc::clone(&room).try_acquire_owned()) {
             (Ok((stream, _)), Ok(place)) => {
-                connections.spawn(serve(Arc::clone(&gateway), stream, port.clone(), place));
+                connections.spawn(serve(protocols.clone(), stream, port.clone(), place));
             }
             (Ok((_, peer)), Err(_)) => {
-                let max = gateway.config.connections_max;
+                let max = protocols.base.config.connections_max;
                 tracing::warn!(%peer, max, "a connection is refused: connections_max is reached");
             }
             (Err(error), _) => {
@@ -243,16 +278,21 @@ async fn accept(gateway: Arc<Gateway>, (listener, port): Listening, room: Arc<Se
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve(gateway: Arc<Gateway>, stream: TcpStream, port: Port, _place: OwnedSemaphorePermit) {
+async fn serve(protocols: Protocols, stream: TcpStream, port: Port, _place: OwnedSemaphorePermit) {
     let peer = stream.peer_addr().ok().map(tracing::field::display);
-    let _counted = gateway.figures.count(&port);
+    let Protocols { base, rocketmq, mqtt, amqp } = protocols;
+    let _counted = base.figures.count(match port {
+        Port::Remoting(_) => |figures| &figures.remoting,
+        Port::Grpc => |figures| &figures.grpc,
+        Port::Mqtt { .. } => |figures| &figures.mqtt,
+        Port::Amqp { .. } => |figures| &figures.amqp,
+    });
     // Boxed, or a silent device would take as much memory as the largest protocol needs.
     let served = match port {
-        Port::Names => connection::serve(gateway, stream, None).boxed(),
-        Port::Broker(broker) => connection::serve(gateway, stream, Some(broker)).boxed(),
-        Port::Grpc => grpc::serve(gateway, stream).boxed(),
-        Port::Mqtt { needs_tls } => mqtt::serve(gateway, stream, needs_tls).boxed(),
-        Port::Amqp { needs_tls } => amqp::serve(gateway, stream, needs_tls).boxed(),
+        Port::Remoting(broker) => remoting::serve(rocketmq, stream, broker).boxed(),
+        Port::Grpc => grpc::serve(rocketmq, stream).boxed(),
+        Port::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls).boxed(),
+        Port::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls).boxed(),
     };
     match served.await {
         Ok(()) => tracing::debug!(peer, "connection closed"),
@@ -261,8 +301,8 @@ async fn serve(gateway: Arc<Gateway>, stream: TcpStream, port: Port, _place: Own
 }
 
 /// Finishes transactions of JMS clients whose gateway died.
-async fn finish_transactions(gateway: &Arc<Gateway>) {
-    match tokio::time::timeout(FINISH_LIMIT, amqp::take_over(gateway)).await {
+async fn finish_transactions(amqp: &Arc<Amqp>) {
+    match tokio::time::timeout(FINISH_LIMIT, amqp::take_over(amqp)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "transactions are finished later"),
         Err(_) => {
@@ -271,29 +311,16 @@ async fn finish_transactions(gateway: &Arc<Gateway>) {
     }
 }
 
-async fn look_after(gateway: Arc<Gateway>) {
+async fn look_after(Protocols { base, rocketmq, mqtt, amqp }: Protocols) {
     loop {
         tokio::time::sleep(LOOK).await;
-        gateway.clients.expire();
-        gateway.locks.expire();
-        gateway.senders.expire();
-        gateway.agents.expire(gateway.config.client_expiry).await;
-        gateway.forget_queues();
-        gateway.receivers.expire(gateway.config.client_expiry);
-        if let Err(error) = gateway.pairs.refresh(&gateway.admin).await {
-            tracing::debug!(%error, "the KV config of RocketMQ's tools could not be refreshed");
-        }
-        if let Err(error) = gateway.clients.look_elsewhere().await {
-            tracing::debug!(%error, "consumers at other gateways are not known");
-        }
-        if let Err(error) = mqtt::recheck(&gateway).await {
+        base.agents.expire(base.config.client_expiry).await;
+        rocketmq.look_after().await;
+        if let Err(error) = mqtt::recheck(&mqtt).await {
             tracing::debug!(%error, "the permissions of MQTT clients could not be refreshed");
         }
-        if gateway.config.amqp_port.is_some() {
-            finish_transactions(&gateway).await;
-        }
-        if let Err(refusal) = gateway.transactions.take_over(&gateway).await {
-            tracing::debug!(error = refusal.remark, "cannot poll for transaction check-backs");
+        if base.config.amqp_port.is_some() {
+            finish_transactions(&amqp).await;
         }
     }
 }

@@ -1,20 +1,19 @@
 //! The I/O of one client: its bytes, and what its connection asks of the cluster.
 
+use super::Amqp;
 use super::coordinator::Request;
 use super::feeder::Fed;
-use super::hub::Claim;
 use super::link::LinkId;
 use super::links::{self, Owner, Place, Resource};
+use super::outcome::State;
 use super::peer::{Asked, Limits, Peer, Terminals};
 use super::refusal::{Condition, Refusal};
 use super::session::{Answer, Incoming};
-use super::state::State;
+use super::state::Claim;
 use super::transactions::{self, Transactions};
-use crate::gateway::Gateway;
-use crate::listing::Listed;
-use crate::mqtt::Identity;
-use crate::sockets::{self, SMALL_BYTES, read, write};
-use crate::tls;
+use crate::base::listing::Listed;
+use crate::base::socket::{self, SMALL_BYTES, read, write};
+use crate::base::users::Identity;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
@@ -34,16 +33,11 @@ use tokio::sync::{mpsc, watch};
 const FED_MAX: usize = 64;
 
 /// Serves a connection until it ends. `needs_tls`: its port takes no others.
-pub(crate) async fn serve(
-    gateway: Arc<Gateway>,
-    stream: TcpStream,
-    needs_tls: bool,
-) -> io::Result<()> {
-    let (address, limit) = (stream.peer_addr()?.ip(), gateway.config.amqp_connect_timeout);
-    let Some(first) = sockets::first(&stream, limit).await? else { return Ok(()) };
-    let tls = (first == tls::FIRST || needs_tls).then_some(&gateway.tls);
-    let stream = sockets::accept(tls, stream, limit).await?;
-    run(gateway, address, stream).await
+pub(crate) async fn serve(amqp: Arc<Amqp>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
+    let (address, limit) = (stream.peer_addr()?.ip(), amqp.config.amqp_connect_timeout);
+    let opened = socket::open(&amqp.tls, (stream, needs_tls), limit).await?;
+    let Some(stream) = opened else { return Ok(()) };
+    run(amqp, address, stream).await
 }
 
 /// An answer of the cluster.
@@ -82,7 +76,7 @@ enum Destination {
 
 /// See the module.
 struct Client {
-    gateway: Arc<Gateway>,
+    amqp: Arc<Amqp>,
     address: IpAddr,
     peer: Peer,
     identity: Option<Identity>,
@@ -104,13 +98,13 @@ struct Client {
     stopping: watch::Receiver<bool>,
 }
 
-async fn run(gateway: Arc<Gateway>, address: IpAddr, stream: sockets::Stream) -> io::Result<()> {
+async fn run(amqp: Arc<Amqp>, address: IpAddr, stream: socket::Stream) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (out, fed) = mpsc::channel(FED_MAX);
     let mut client = Client {
-        peer: Peer::new(Limits::of(&gateway.config)),
-        stopping: gateway.amqp.stopping(),
-        gateway,
+        peer: Peer::new(Limits::of(&amqp.config)),
+        stopping: amqp.stopping(),
+        amqp,
         address,
         identity: None,
         owner: None,
@@ -147,8 +141,8 @@ impl Client {
         let (mut heard, mut taken, mut said) = (Instant::now(), Instant::now(), Instant::now());
         loop {
             self.go_on(&mut input);
-            let Client { gateway, peer, answers, taking, fed, stopping, .. } = self;
-            let (config, is_over) = (&gateway.config, peer.is_over());
+            let Client { amqp, peer, answers, taking, fed, stopping, .. } = self;
+            let (config, is_over) = (&amqp.config, peer.is_over());
             let has_output = !peer.output().is_empty() || !is_flushed;
             if is_over && !has_output {
                 return Ok(());
@@ -190,10 +184,11 @@ impl Client {
                     if bytes == 0 {
                         return Ok(());
                     }
-                    room = sockets::room(bytes, room);
+                    room = socket::room(bytes, room);
                     heard = Instant::now();
                 }
                 Event::Written(written) => {
+                    // What a client sent counts only once it is settled, so nothing more is read.
                     is_flushed = written?;
                     (taken, said) = (Instant::now(), Instant::now());
                 }
@@ -232,27 +227,27 @@ impl Client {
             self.feed(fed);
         }
         self.peer.pump();
-        self.gateway.figures.amqp_out.fetch_add(self.peer.take_sent(), Relaxed);
+        self.amqp.figures.amqp_out.fetch_add(self.peer.take_sent(), Relaxed);
         self.store_next();
         self.end_next();
     }
 
     fn ask(&mut self, asked: Asked) {
-        let gateway = Arc::clone(&self.gateway);
+        let amqp = Arc::clone(&self.amqp);
         match asked {
             Asked::Admit(credentials) => {
-                let admitting = admit(gateway, self.address, credentials);
+                let admitting = admit(amqp, self.address, credentials);
                 self.answers.push(admitting.map(Answered::Admitted).boxed());
             }
             Asked::Open(open) => {
                 let Some(identity) = self.identity.clone() else { return };
                 let claimed = match open.is_sole {
-                    true => gateway.amqp.claim(&identity.user, &open.container).map(Some),
+                    true => amqp.claim(&identity.user, &open.container).map(Some),
                     false => Ok(None),
                 };
                 if claimed.is_ok() {
                     let protocol = ("amqp", "1.0");
-                    self.listed = gateway.listing.add(&open.container, self.address, protocol);
+                    self.listed = amqp.listing.add(&open.container, self.address, protocol);
                 }
                 let (container, temporaries) = (open.container.into(), Arc::default());
                 self.owner = Some(Owner { identity, container, temporaries });
@@ -260,7 +255,7 @@ impl Client {
             }
             Asked::Attach(id, attach) => {
                 let Some(owner) = self.owner.clone() else { return };
-                let attaching = links::attach(gateway, owner, id, *attach, self.out.clone());
+                let attaching = links::attach(amqp, owner, id, *attach, self.out.clone());
                 let attaching = attaching.map(move |attached| Answered::Attached(id, attached));
                 self.answers.push(attaching.boxed());
             }
@@ -343,14 +338,14 @@ impl Client {
                     continue;
                 }
             };
-            let limit = self.gateway.config.mqtt_send_timeout;
-            let agent = if is_own { &self.gateway.own } else { &owner.identity.agent };
+            let limit = self.amqp.config.mqtt_send_timeout;
+            let agent = if is_own { &self.amqp.own } else { &owner.identity.agent };
             let agent = Arc::clone(agent);
             if let Some(transaction) = incoming.transaction.clone() {
                 match self.transactions.begin(&transaction) {
                     Ok(number) => {
-                        let gateway = Arc::clone(&self.gateway);
-                        let storing = transactions::store(gateway, agent, transaction, message);
+                        let amqp = Arc::clone(&self.amqp);
+                        let storing = transactions::store(amqp, agent, transaction, message);
                         let begun =
                             storing.map(move |it| Answered::Begun(id, incoming, number, it));
                         self.answers.push(begun.boxed());
@@ -384,7 +379,7 @@ impl Client {
 
     /// Answers a request to begin or end a transaction.
     fn coordinate(&mut self, id: LinkId, incoming: Incoming) {
-        let most = self.gateway.config.amqp_sessions_max;
+        let most = self.amqp.config.amqp_sessions_max;
         let answer = Request::read(incoming.payload.clone()).map_err(Refusal::from);
         let answer = answer.and_then(|request| match request {
             Request::Declare => Ok(Err(self.transactions.declare(most)?)),
@@ -395,14 +390,14 @@ impl Client {
             Ok(Err(declared)) => return self.answer(id, &incoming, State::Declared(declared)),
             Err(refusal) => return self.answer(id, &incoming, State::Rejected(Some(refusal))),
         };
-        let gateway = Arc::clone(&self.gateway);
+        let amqp = Arc::clone(&self.amqp);
         let ending = async move {
             let ended = match ended.await {
                 Ok(work) if fails => {
                     work.roll_back().await;
                     Ok(())
                 }
-                Ok(work) => work.commit(&gateway, &of).await,
+                Ok(work) => work.commit(&amqp, &of).await,
                 Err(_) => Err(Refusal::new(Condition::Rollback, "the transaction has ended")),
             };
             Answered::Ended(id, incoming, ended)
@@ -417,7 +412,7 @@ impl Client {
     }
 
     fn stored(&mut self, id: LinkId, incoming: Incoming, stored: Result<State, Refusal>) {
-        let figures = &self.gateway.figures;
+        let figures = &self.amqp.figures;
         let state = match stored {
             Ok(state) => {
                 figures.amqp_in.fetch_add(1, Relaxed);
@@ -521,7 +516,7 @@ async fn stops(stopping: &mut watch::Receiver<bool>) -> bool {
 }
 
 async fn admit(
-    gateway: Arc<Gateway>,
+    amqp: Arc<Amqp>,
     address: IpAddr,
     credentials: Option<(String, Bytes)>,
 ) -> Result<Identity, Refusal> {
@@ -529,6 +524,6 @@ async fn admit(
         Some((user, password)) => (Some(&**user), Some(&**password)),
         None => (None, None),
     };
-    let admitted = gateway.mqtt.logins.admit(&gateway, address, user, password).await;
-    admitted.map_err(|refusal| Refusal::new(Condition::Unauthorized, refusal.text))
+    let admitted = amqp.passwords.admit(&amqp, address, user, password).await;
+    admitted.map_err(|rejected| Refusal::new(Condition::Unauthorized, rejected.to_string()))
 }

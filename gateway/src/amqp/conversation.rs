@@ -2,12 +2,12 @@
 
 use super::codec;
 use super::messages::{self, Origin};
+use super::outcome::State;
 use super::outgoing::Outgoing;
 use super::peer::{Asked, Limits, Peer, Terminals};
 use super::refusal::{Condition, Refusal};
 use super::sections::Sections;
 use super::session::Answer;
-use super::state::State;
 use super::terminus::{Target, Terminus};
 use super::value::{Value, ValueExt};
 use crate::config::Config;

@@ -7,10 +7,10 @@
 //!   may be on its way to another consumer: the decision stays for a while, and gateways leave that message out;
 //! - committing a part again does no harm, so several gateways may finish the same transaction.
 
+use super::Amqp;
 use super::outgoing::Receipt;
 use super::refusal::{Condition, Refusal};
-use crate::gateway::Gateway;
-use crate::tables::{Found, Table};
+use crate::base::compacted::{Found, Table};
 use futures_util::StreamExt;
 use futures_util::stream;
 use ringmq::{ErrorKind, ReceiptHandle, Result, StoredMessageId, Transaction};
@@ -63,21 +63,21 @@ impl Decision {
     }
 
     /// Decides that a transaction is committed, and commits all of it.
-    pub(super) async fn carry_out(&self, gateway: &Gateway) -> Result<(), Refusal> {
+    pub(super) async fn carry_out(&self, amqp: &Amqp) -> Result<(), Refusal> {
         // A single part needs no decision: it is committed, or not.
         if self.parts() <= 1 {
-            return self.apply(gateway).await.map_err(in_doubt);
+            return self.apply(amqp).await.map_err(in_doubt);
         }
         let body = serde_json::to_vec(self).map_err(|error| {
             Refusal::new(Condition::Internal, format!("the decision cannot be written: {error}"))
         })?;
         let begun = Instant::now();
-        let (decisions, id) = (&gateway.amqp.decisions, &self.id);
-        let table = decisions.table(gateway).await?;
+        let (decisions, id) = (&amqp.decisions, &self.id);
+        let table = decisions.table(amqp).await?;
         let free = decisions.free_keys().pop();
         let key = free.unwrap_or_else(|| id.clone());
         table.put(&key, body).await.map_err(in_doubt)?;
-        if let Err(error) = self.apply(gateway).await {
+        if let Err(error) = self.apply(amqp).await {
             // It is decided, and somebody finishes it.
             tracing::warn!(%error, transaction = id, "a committed transaction will be applied \
                 later");
@@ -95,19 +95,19 @@ impl Decision {
     }
 
     /// Commits all parts.
-    async fn apply(&self, gateway: &Gateway) -> Result<()> {
+    async fn apply(&self, amqp: &Amqp) -> Result<()> {
         // A queue gets them in the order in which they are committed, and a shard has whole queues.
         let mut shards: BTreeMap<(Arc<str>, u16), Vec<StoredMessageId>> = BTreeMap::new();
         for id in &self.messages {
             let id: StoredMessageId = id.parse()?;
             shards.entry((Arc::clone(&id.broker), id.shard)).or_default().push(id);
         }
-        let messages = shards.into_values().map(|ids| self.commit(gateway, ids));
+        let messages = shards.into_values().map(|ids| self.commit(amqp, ids));
         let mut messages = stream::iter(messages).buffer_unordered(AT_A_TIME);
         while let Some(committed) = messages.next().await {
             committed?;
         }
-        let receipts = self.receipts.clone().into_iter().map(|it| acknowledge(gateway, it));
+        let receipts = self.receipts.clone().into_iter().map(|it| acknowledge(amqp, it));
         let mut receipts = stream::iter(receipts).buffer_unordered(AT_A_TIME);
         while let Some(acknowledged) = receipts.next().await {
             acknowledged?;
@@ -115,11 +115,11 @@ impl Decision {
         Ok(())
     }
 
-    async fn commit(&self, gateway: &Gateway, ids: Vec<StoredMessageId>) -> Result<()> {
+    async fn commit(&self, amqp: &Amqp, ids: Vec<StoredMessageId>) -> Result<()> {
         for id in ids {
             match self.own.get(&id.to_string()) {
                 Some(own) => drop(own.commit().await?),
-                None => drop(gateway.admin.commit_transaction(&id).await?),
+                None => drop(amqp.admin.commit_transaction(&id).await?),
             }
         }
         Ok(())
@@ -148,9 +148,9 @@ fn without_nonce(handle: &str) -> &str {
     handle.rsplit_once('/').map_or(handle, |(place, _)| place)
 }
 
-async fn acknowledge(gateway: &Gateway, (group, handle): (String, String)) -> Result<()> {
+async fn acknowledge(amqp: &Amqp, (group, handle): (String, String)) -> Result<()> {
     let handle: ReceiptHandle = handle.parse()?;
-    match gateway.group(&gateway.own, &group).ack(&handle).await {
+    match amqp.group(&amqp.own, &group).ack(&handle).await {
         // It was acknowledged before.
         Err(error) if error.kind() == ErrorKind::BadReceipt => Ok(()),
         acknowledged => acknowledged,
@@ -181,26 +181,26 @@ impl Decisions {
     }
 
     /// Opens the table. Creates it if nobody has committed anything yet.
-    async fn table(&self, gateway: &Gateway) -> Result<&Arc<Table>> {
-        let limit = gateway.config.mqtt_send_timeout;
-        self.table.get_or_try_init(|| Table::open(&gateway.client, TOPIC, limit)).await
+    async fn table(&self, amqp: &Amqp) -> Result<&Arc<Table>> {
+        let limit = amqp.config.mqtt_send_timeout;
+        self.table.get_or_try_init(|| Table::open(&amqp.client, TOPIC, limit)).await
     }
 
     /// The table, if there is one.
-    async fn existing(&self, gateway: &Gateway) -> Result<Option<&Arc<Table>>> {
+    async fn existing(&self, amqp: &Amqp) -> Result<Option<&Arc<Table>>> {
         if !self.table.initialized() {
-            match gateway.admin.route(TOPIC).await {
+            match amqp.admin.route(TOPIC).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 route => drop(route?),
             }
         }
-        self.table(gateway).await.map(Some)
+        self.table(amqp).await.map(Some)
     }
 
     /// Finishes what gateways that died have decided.
-    pub(crate) async fn look(&self, gateway: &Gateway) -> Result<()> {
+    pub(crate) async fn look(&self, amqp: &Amqp) -> Result<()> {
         let mut known = self.known.lock().await;
-        let Some(table) = self.existing(gateway).await? else {
+        let Some(table) = self.existing(amqp).await? else {
             known.get_or_insert_default();
             return Ok(());
         };
@@ -223,7 +223,7 @@ impl Decisions {
                 None => {}
             }
             tracing::info!(transaction = id, "finishing a transaction of another gateway");
-            let state = match decision.apply(gateway).await {
+            let state = match decision.apply(amqp).await {
                 Ok(()) => Known::Done,
                 Err(error) => {
                     // Without the decision, the parts that are left would be rolled back.
@@ -252,8 +252,8 @@ impl Decisions {
     }
 
     /// Whether a transaction was committed.
-    pub(super) async fn has(&self, gateway: &Gateway, id: &str) -> Result<bool> {
-        let Some(table) = self.existing(gateway).await? else { return Ok(false) };
+    pub(super) async fn has(&self, amqp: &Amqp, id: &str) -> Result<bool> {
+        let Some(table) = self.existing(amqp).await? else { return Ok(false) };
         table.refresh().await?;
         Ok(open(table).any(|(_, decision)| decision.id == id))
     }

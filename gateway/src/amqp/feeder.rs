@@ -4,13 +4,13 @@
 //! - a client that is slow to settle does not take a queue from the others: it gets a few messages at a time;
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
-use super::held::{Held, Taken};
 use super::link::LinkId;
 use super::messages;
 use super::outgoing::Outgoing;
 use super::peer::Demand;
-use super::taps::Tap;
-use crate::sockets::now_ms;
+use super::sources::Tap;
+use super::unsettled::{Held, Taken};
+use crate::base::socket::now_ms;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

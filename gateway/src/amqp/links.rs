@@ -1,7 +1,7 @@
 //! What links lead to in the cluster.
 
+use super::Amqp;
 use super::feeder::{Fed, Feeder};
-use super::held::{self, Held, INVISIBLE};
 use super::link::LinkId;
 use super::messages::{self, Origin};
 use super::peer::{Demand, Terminals};
@@ -9,13 +9,15 @@ use super::performative::Attach;
 use super::refusal::{Condition, Refusal};
 use super::sections::Sections;
 use super::session::Incoming;
+use super::sources::Tap;
 use super::subscriptions::{self, Subscribed};
-use super::taps::Tap;
 use super::temporary::{self, TOPIC, Temporaries, Temporary};
 use super::terminus::{Kind, Target, Terminus, with_address};
-use crate::gateway::{Gateway, NAME};
-use crate::mqtt::Identity;
-use crate::sockets::now_ms;
+use super::unsettled::{self, Held};
+use crate::base::NAME;
+use crate::base::invisible::INVISIBLE;
+use crate::base::socket::now_ms;
+use crate::base::users::Identity;
 use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumer};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
@@ -54,7 +56,7 @@ pub(super) enum Resource {
     Inlet(Option<Place>),
     Outlet(Box<Outlet>),
     /// A subscription that the client wants to end.
-    Unwanted(Arc<Gateway>, String),
+    Unwanted(Arc<Amqp>, String),
     /// The client begins and ends transactions.
     Coordinator,
     /// A temporary destination, which ends with the link.
@@ -65,7 +67,7 @@ pub(super) enum Resource {
 pub(super) struct Outlet {
     demand: watch::Sender<Demand>,
     task: JoinHandle<()>,
-    subscribed: Option<(Arc<Gateway>, Subscribed)>,
+    subscribed: Option<(Arc<Amqp>, Subscribed)>,
     /// The group, the topic and the filter, for operators.
     shown: Option<(String, String, Filter)>,
 }
@@ -96,15 +98,13 @@ impl Resource {
                 // A task that was ended from outside has nothing to tidy up.
                 let _ = task.await;
                 match subscribed {
-                    Some((gateway, of)) if of.is_volatile && of.is_last() => {
-                        subscriptions::end_volatile(&gateway, &of.group).await
+                    Some((amqp, of)) if of.is_volatile && of.is_last() => {
+                        subscriptions::end_volatile(&amqp, &of.group).await
                     }
                     _ => Ok(()),
                 }
             }
-            Resource::Unwanted(gateway, group) if is_closed => {
-                subscriptions::end(&gateway, &group).await
-            }
+            Resource::Unwanted(amqp, group) if is_closed => subscriptions::end(&amqp, &group).await,
             Resource::Unwanted(..) => Ok(()),
             Resource::Temporary(all, address) => {
                 all.remove(&address);
@@ -116,7 +116,7 @@ impl Resource {
 
 /// Finds what a client wants.
 pub(super) async fn attach(
-    gateway: Arc<Gateway>,
+    amqp: Arc<Amqp>,
     owner: Owner,
     id: LinkId,
     attach: Attach,
@@ -129,11 +129,11 @@ pub(super) async fn attach(
     if attach.is_receiver {
         let Some(source) = attach.source.as_deref().map(Terminus::source) else {
             // This is how a client ends a subscription.
-            let (group, source) = subscriptions::find(&gateway, &owner, &attach.name).await?;
+            let (group, source) = subscriptions::find(&amqp, &owner, &attach.name).await?;
             let terminals = Terminals { source, ..terminals(Vec::new()) };
-            return Ok((terminals, Resource::Unwanted(gateway, group)));
+            return Ok((terminals, Resource::Unwanted(amqp, group)));
         };
-        let outlet = consume(&gateway, &owner, &attach.name, &source).await?;
+        let outlet = consume(&amqp, &owner, &attach.name, &source).await?;
         let Found { tap, held, subscribed } = outlet;
         let (demand, demanded) = watch::channel(Demand::default());
         let feeder = Feeder { id, tap, held, demand: demanded, out, has_polled: false, dry: None };
@@ -145,13 +145,13 @@ pub(super) async fn attach(
             (None, _) => (None, String::new()),
         };
         let shown = topic.map(|topic| (group, topic, subscriptions::filter(&owner, &source)));
-        let subscribed = subscribed.map(|subscribed| (gateway, subscribed));
+        let subscribed = subscribed.map(|subscribed| (amqp, subscribed));
         let outlet = Outlet { demand, task, subscribed, shown };
         return Ok((terminals(Vec::new()), Resource::Outlet(Box::new(outlet))));
     }
     match attach.target.as_deref().map(Target::of) {
         Some(Target::Place(target)) if target.is_dynamic => {
-            let temporary = Temporary::new(&gateway, target.kind).await?;
+            let temporary = Temporary::new(&amqp, target.kind).await?;
             owner.temporaries.add(&temporary);
             let address = temporary.address.clone();
             let target = with_address(attach.target.clone(), &address);
@@ -161,7 +161,7 @@ pub(super) async fn attach(
         Some(Target::Place(target)) => {
             let place = target.address.as_deref().map(Place::of).transpose()?;
             if let Some(Place::Topic(topic)) = &place {
-                find_topic(&gateway, &owner, topic).await?;
+                find_topic(&amqp, &owner, topic).await?;
             }
             Ok((terminals(vec!["DELAYED_DELIVERY"]), Resource::Inlet(place)))
         }
@@ -175,8 +175,8 @@ fn unsupported(what: &str) -> Refusal {
 }
 
 /// Finds a topic. Creates it if the brokers want that.
-async fn find_topic(gateway: &Gateway, owner: &Owner, topic: &str) -> Result<(), Refusal> {
-    let limit = gateway.config.mqtt_send_timeout;
+async fn find_topic(amqp: &Amqp, owner: &Owner, topic: &str) -> Result<(), Refusal> {
+    let limit = amqp.config.mqtt_send_timeout;
     let producer = owner.identity.agent.patient(limit).await?;
     match producer.queues(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -196,48 +196,48 @@ struct Found {
 }
 
 async fn consume(
-    gateway: &Arc<Gateway>,
+    amqp: &Arc<Amqp>,
     owner: &Owner,
     link: &str,
     source: &Terminus,
 ) -> Result<Found, Refusal> {
     let agent = &owner.identity.agent;
-    let most = gateway.config.amqp_unsettled_max;
+    let most = amqp.config.amqp_unsettled_max;
     match source.kind {
         Kind::Queue => {
             let (topic, group) = source.queue()?;
             let filter = subscriptions::filter(owner, source);
             filter.check()?;
-            find_topic(gateway, owner, &topic).await?;
+            find_topic(amqp, owner, &topic).await?;
             // Also for those who only look: the group begins with the first message.
             let consumer = pop(owner, &topic, &group, filter.clone(), ConsumeFrom::First).await?;
             if source.is_copy {
                 Tap::Pop(consumer).close().await;
-                let tap = Tap::browse(gateway, agent, &topic, &group, filter);
-                let held = Held::new(held::Owner::Client(mpsc::unbounded_channel().0), most);
+                let tap = Tap::browse(amqp, agent, &topic, &group, filter);
+                let held = Held::new(unsettled::Owner::Client(mpsc::unbounded_channel().0), most);
                 return Ok(Found { tap, held, subscribed: None });
             }
             Ok(Found {
-                held: popped(gateway, owner, &topic, &group),
+                held: popped(amqp, owner, &topic, &group),
                 tap: Tap::Pop(consumer),
                 subscribed: None,
             })
         }
         Kind::Topic => {
             let topic = source.topic()?;
-            find_topic(gateway, owner, &topic).await?;
+            find_topic(amqp, owner, &topic).await?;
             let filter = subscriptions::filter(owner, source);
             filter.check()?;
             if !source.is_lasting && !source.is_shared {
                 let (back, returned) = mpsc::unbounded_channel();
                 let tap = Tap::read(agent, &topic, filter, returned).await?;
-                let held = Held::new(held::Owner::Client(back), most);
+                let held = Held::new(unsettled::Owner::Client(back), most);
                 return Ok(Found { tap, held, subscribed: None });
             }
-            let subscribed = subscriptions::subscribe(gateway, owner, link, source).await?;
+            let subscribed = subscriptions::subscribe(amqp, owner, link, source).await?;
             let group = &subscribed.group;
             let consumer = pop(owner, &topic, group, filter, ConsumeFrom::Last).await?;
-            let held = popped(gateway, owner, &topic, group);
+            let held = popped(amqp, owner, &topic, group);
             Ok(Found { tap: Tap::Pop(consumer), held, subscribed: Some(subscribed) })
         }
         Kind::TemporaryQueue | Kind::TemporaryTopic => {
@@ -248,23 +248,23 @@ async fn consume(
             filter.check()?;
             let (back, returned) = mpsc::unbounded_channel();
             let is_copy = source.is_copy && source.kind == Kind::TemporaryQueue;
-            let tap = Tap::read_temporary(gateway, temporary, is_copy, filter, returned).await?;
+            let tap = Tap::read_temporary(amqp, temporary, is_copy, filter, returned).await?;
             // What a browser gives back was never taken.
             let back = if is_copy { mpsc::unbounded_channel().0 } else { back };
-            let held = Held::new(held::Owner::Client(back), most);
+            let held = Held::new(unsettled::Owner::Client(back), most);
             Ok(Found { tap, held, subscribed: None })
         }
     }
 }
 
-fn popped(gateway: &Arc<Gateway>, owner: &Owner, topic: &str, group: &str) -> Arc<Held> {
-    let owner = held::Owner::Group {
-        gateway: Arc::clone(gateway),
-        group: gateway.group(&owner.identity.agent, group),
+fn popped(amqp: &Arc<Amqp>, owner: &Owner, topic: &str, group: &str) -> Arc<Held> {
+    let owner = unsettled::Owner::Group {
+        amqp: Arc::clone(amqp),
+        group: amqp.group(&owner.identity.agent, group),
         name: group.into(),
         topic: topic.into(),
     };
-    Held::new(owner, gateway.config.amqp_unsettled_max)
+    Held::new(owner, amqp.config.amqp_unsettled_max)
 }
 
 /// Consumes for a group. What a selector leaves out stays in a queue for others, and not in a subscription: its

@@ -4,20 +4,20 @@
 //! |---|---|
 //! | `frame.rs` | where frames begin and end |
 //! | `codec.rs`, `guard.rs` | bytes and values: the guard checks, `serde_amqp` translates |
-//! | `value.rs`, `performative.rs`, `state.rs` | what the gateway needs of the crates' types |
+//! | `value.rs`, `performative.rs`, `outcome.rs` | what the gateway needs of the crates' types |
 //! | `peer.rs`, `session.rs`, `link.rs` | one client as a state machine, without I/O |
 //! | `client.rs` | its sockets, and what it asks of the cluster |
 //! | `terminus.rs`, `links.rs` | names of queues and topics, and what they lead to |
 //! | `sections.rs`, `properties.rs`, `messages.rs` | messages in both directions |
 //! | `subscriptions.rs`, `temporary.rs` | subscriptions that have a name; temporary queues and topics |
-//! | `taps.rs`, `feeder.rs`, `held.rs`, `outgoing.rs` | messages for a client, and what becomes of them |
+//! | `sources.rs`, `feeder.rs`, `unsettled.rs`, `outgoing.rs` | messages for a client, and what becomes of them |
 //! | `coordinator.rs`, `transactions.rs`, `decisions.rs` | transactions, and how they ended |
-//! | `hub.rs` | what all connections share |
+//! | `state.rs` | what all connections share |
 //! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
 //!
 //! `docs/clients/jms.md` says what works.
 //!
-//! A link leads to a topic, or to a source (`taps.rs`) from which a feeder takes as many messages
+//! A link leads to a topic, or to a source (`sources.rs`) from which a feeder takes as many messages
 //! as the client has credit for. Queues and named subscriptions are consumer groups that pop. The
 //! messages of a client stay invisible to others for as long as it is connected. A transaction is
 //! committed by one record, which any gateway can carry out.
@@ -30,11 +30,10 @@ mod decisions;
 mod feeder;
 mod frame;
 mod guard;
-mod held;
-mod hub;
 mod link;
 mod links;
 mod messages;
+mod outcome;
 mod outgoing;
 mod peer;
 mod performative;
@@ -42,17 +41,18 @@ mod properties;
 mod refusal;
 mod sections;
 mod session;
+mod sources;
 mod state;
 mod subscriptions;
-mod taps;
 mod temporary;
 mod terminus;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod unsettled;
 mod value;
 
 pub(crate) use client::serve;
 pub(crate) use conversation::{converse, recode};
-pub(crate) use hub::Hub;
+pub(crate) use state::Amqp;
 pub(crate) use transactions::take_over;

@@ -1,6 +1,6 @@
 //! Messages on their way to a client, and what becomes of them.
 
-use super::state::State;
+use super::outcome::State;
 use bytes::Bytes;
 use ringmq::ReceiptHandle;
 use std::sync::Arc;

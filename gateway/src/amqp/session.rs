@@ -6,11 +6,11 @@
 
 use super::frame;
 use super::link::{Inlet, Link, LinkId, Partial, Payload, Stage, Way};
+use super::outcome::State;
 use super::outgoing::{Ending, Outgoing};
 use super::peer::{Asked, Common, Terminals, symbols};
 use super::performative::Attach;
 use super::refusal::{Condition, Refusal};
-use super::state::State;
 use bytes::Bytes;
 use fe2o3_amqp_types::definitions::{Handle, ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::performatives::{self, Begin, Detach, Disposition, Flow, Transfer};

@@ -1,104 +1,85 @@
-//! States of deliveries: what became of a message.
+//! What the connections of AMQP clients share: which ids are taken, who consumes which subscription, and that
+//! the gateway stops.
 
-use super::refusal::Refusal;
-use bytes::Bytes;
-use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Modified, Outcome, Rejected, Released};
-use fe2o3_amqp_types::transaction::{Declared, TransactionalState};
+use super::decisions::Decisions;
+use super::refusal::{Condition, Refusal};
+use super::subscriptions::Consumers;
+use crate::base::Base;
+use std::collections::HashSet;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
-/// What became of a message, as one peer tells the other.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum State {
-    /// Nothing yet.
-    Open,
-    Accepted,
-    /// The message is bad. The reason is only for clients: the gateway does not read theirs.
-    Rejected(Option<Refusal>),
-    /// The peer did not look at the message.
-    Released,
-    Modified {
-        failed: bool,
-        undeliverable: bool,
-    },
-    /// A transaction has begun, and this is its id.
-    Declared(Bytes),
-    /// This becomes true with a transaction.
-    Transactional(Bytes, Box<State>),
+/// How often it is looked whether all clients have left.
+const CLOSING_STEP: Duration = Duration::from_millis(10);
+
+/// A user and the id of its client: users cannot take each other's ids.
+type Client = (Arc<str>, Arc<str>);
+
+/// See the module.
+pub(crate) struct Amqp {
+    base: Arc<Base>,
+    clients: Arc<Mutex<HashSet<Client>>>,
+    /// Consumers of subscriptions that have a name.
+    pub(super) consumers: Arc<Consumers>,
+    pub(crate) decisions: Decisions,
+    /// Each connection has a receiver, so it shows when all have ended.
+    closing: watch::Sender<bool>,
 }
 
-impl State {
-    /// What a frame says.
-    pub(super) fn of(state: Option<DeliveryState>) -> State {
-        match state {
-            None | Some(DeliveryState::Received(_)) => State::Open,
-            Some(DeliveryState::Accepted(_)) => State::Accepted,
-            Some(DeliveryState::Rejected(_)) => State::Rejected(None),
-            Some(DeliveryState::Released(_)) => State::Released,
-            Some(DeliveryState::Modified(modified)) => State::Modified {
-                failed: modified.delivery_failed == Some(true),
-                undeliverable: modified.undeliverable_here == Some(true),
-            },
-            Some(DeliveryState::Declared(it)) => State::Declared(it.txn_id.into_vec().into()),
-            Some(DeliveryState::TransactionalState(it)) => {
-                let inside = State::of(it.outcome.map(DeliveryState::from));
-                State::Transactional(it.txn_id.into_vec().into(), Box::new(inside))
-            }
-        }
-    }
+/// The id of a client, until this is dropped.
+pub(super) struct Claim {
+    clients: Arc<Mutex<HashSet<Client>>>,
+    client: Client,
+}
 
-    /// The state for a frame.
-    pub(super) fn written(&self) -> Option<DeliveryState> {
-        let State::Transactional(id, state) = self else {
-            return self.outcome().map(DeliveryState::from);
-        };
-        let state = TransactionalState { txn_id: id.to_vec().into(), outcome: state.outcome() };
-        Some(DeliveryState::TransactionalState(state))
-    }
-
-    fn outcome(&self) -> Option<Outcome> {
-        Some(match self {
-            State::Open | State::Transactional(..) => return None,
-            State::Accepted => Outcome::Accepted(Accepted {}),
-            State::Rejected(refusal) => {
-                Outcome::Rejected(Rejected { error: refusal.as_ref().map(Refusal::error) })
-            }
-            State::Released => Outcome::Released(Released {}),
-            State::Modified { failed, undeliverable } => Outcome::Modified(Modified {
-                delivery_failed: Some(*failed),
-                undeliverable_here: Some(*undeliverable),
-                message_annotations: None,
-            }),
-            State::Declared(id) => Outcome::Declared(Declared { txn_id: id.to_vec().into() }),
-        })
-    }
-
-    /// The transaction to which it belongs, and what it is afterwards.
-    pub(super) fn split(self) -> (Option<Bytes>, State) {
-        match self {
-            State::Transactional(id, state) => (Some(id), *state),
-            state => (None, state),
-        }
+impl Drop for Claim {
+    fn drop(&mut self) {
+        lock(&self.clients).remove(&self.client);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::amqp::codec;
-    use crate::amqp::value::{Value, ValueExt};
+fn lock(clients: &Mutex<HashSet<Client>>) -> MutexGuard<'_, HashSet<Client>> {
+    clients.lock().expect("nothing panics with it locked")
+}
 
-    #[test]
-    fn states_are_read_as_they_are_written() {
-        let modified = State::Modified { failed: true, undeliverable: false };
-        let id = Bytes::from_static(b"tx");
-        let transactional = State::Transactional(id, Box::new(State::Accepted));
-        for state in [State::Open, State::Rejected(None), State::Released, modified, transactional]
-        {
-            let mut bytes = bytes::BytesMut::new();
-            codec::put(&mut bytes, &state.written());
-            assert_eq!(codec::read(&bytes).map(State::of), Ok(state));
+impl Deref for Amqp {
+    type Target = Base;
+
+    fn deref(&self) -> &Base {
+        &self.base
+    }
+}
+
+impl Amqp {
+    pub(crate) fn new(base: Arc<Base>) -> Amqp {
+        let (clients, consumers, decisions) = Default::default();
+        Amqp { base, clients, consumers, decisions, closing: watch::Sender::new(false) }
+    }
+
+    /// Takes an id for a client, which must be the only one that has it.
+    pub(super) fn claim(&self, user: &Arc<str>, id: &str) -> Result<Claim, Refusal> {
+        let client = (Arc::clone(user), Arc::from(id));
+        if !lock(&self.clients).insert(client.clone()) {
+            let text = format!("another connection has the client id {id}");
+            let refusal = Refusal::new(Condition::InvalidField, text);
+            return Err(Refusal { field: Some("container-id"), ..refusal });
         }
-        let within = |state| Value::composite(0x34, vec![Value::Binary(vec![1].into()), state]);
-        assert!(within(Value::Null).typed::<DeliveryState>().is_ok());
-        assert!(within(within(Value::Null)).typed::<DeliveryState>().is_err());
+        Ok(Claim { clients: Arc::clone(&self.clients), client })
+    }
+
+    /// Changes when the gateway stops.
+    pub(super) fn stopping(&self) -> watch::Receiver<bool> {
+        self.closing.subscribe()
+    }
+
+    /// Ends all connections, and waits until the clients know.
+    pub(crate) async fn close(&self, limit: Duration) {
+        self.closing.send_replace(true);
+        let begun = Instant::now();
+        while self.closing.receiver_count() > 0 && begun.elapsed() < limit {
+            tokio::time::sleep(CLOSING_STEP).await;
+        }
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! The group's note says what the subscription is about, so that every gateway knows it.
 
+use super::Amqp;
 use super::links::Owner;
 use super::refusal::{Condition, Refusal};
 use super::terminus::{Terminus, group_of};
 use super::value::{Value, ValueExt};
-use crate::expressions::{ID, renamed};
-use crate::gateway::Gateway;
+use crate::base::expressions::{ID, renamed};
 use ringmq::{ConnectedClient, ErrorKind, Filter, GroupSpec};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -89,14 +89,14 @@ fn note(owner: &Owner, link: &str, source: &Terminus) -> String {
 
 /// Begins to consume a subscription. Creates it if it is new, or about something else than before.
 pub(super) async fn subscribe(
-    gateway: &Gateway,
+    amqp: &Amqp,
     owner: &Owner,
     link: &str,
     source: &Terminus,
 ) -> Result<Subscribed, Refusal> {
     let (group, is_volatile) = named(owner, link)?;
-    may_consume(gateway, owner, &group).await?;
-    let consumers = Arc::clone(&gateway.amqp.consumers);
+    may_consume(amqp, owner, &group).await?;
+    let consumers = Arc::clone(&amqp.consumers);
     let others = {
         let mut all = consumers.lock();
         let count = all.entry(group.clone()).or_default();
@@ -109,31 +109,31 @@ pub(super) async fn subscribe(
         return Err(Refusal::new(Condition::NotAllowed, text));
     }
     let (group, note) = (&subscribed.group, note(owner, link, source));
-    match stored_note(gateway, group).await? {
+    match stored_note(amqp, group).await? {
         Some(stored) if stored == note => return Ok(subscribed),
         Some(_) if others > 0 => {
             let text = "the subscription has consumers, with another topic or selector";
             return Err(Refusal::new(Condition::NotAllowed, text));
         }
-        Some(_) => gateway.admin.delete_group(group).await?,
+        Some(_) => amqp.admin.delete_group(group).await?,
         None => {}
     }
-    gateway.admin.create_group(GroupSpec::new(&**group).note(note)).await?;
+    amqp.admin.create_group(GroupSpec::new(&**group).note(note)).await?;
     Ok(subscribed)
 }
 
-async fn stored_note(gateway: &Gateway, group: &str) -> Result<Option<String>, Refusal> {
-    let mut found = gateway.admin.group_settings(group).await?;
+async fn stored_note(amqp: &Amqp, group: &str) -> Result<Option<String>, Refusal> {
+    let mut found = amqp.admin.group_settings(group).await?;
     Ok(found.remove(group).map(|settings| settings.note))
 }
 
 /// Brokers check the consumer, and the gateway itself creates and deletes groups.
-async fn may_consume(gateway: &Gateway, owner: &Owner, group: &str) -> Result<(), Refusal> {
+async fn may_consume(amqp: &Amqp, owner: &Owner, group: &str) -> Result<(), Refusal> {
     let identity = &owner.identity;
     if identity.user.is_empty() {
         return Ok(());
     }
-    let users = gateway.admin.users(&identity.user).await?;
+    let users = amqp.admin.users(&identity.user).await?;
     let user = users.iter().find(|user| *user.name == *identity.user);
     if user.is_some_and(|user| user.may_consume(group, identity.address)) {
         return Ok(());
@@ -148,17 +148,17 @@ async fn may_consume(gateway: &Gateway, owner: &Owner, group: &str) -> Result<()
 
 /// Finds a subscription that a client wants to end. Returns its group, and its source.
 pub(super) async fn find(
-    gateway: &Gateway,
+    amqp: &Amqp,
     owner: &Owner,
     link: &str,
 ) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), Refusal> {
     let (group, _) = named(owner, link)?;
-    may_consume(gateway, owner, &group).await?;
-    if gateway.amqp.consumers.count(&group) > 0 {
+    may_consume(amqp, owner, &group).await?;
+    if amqp.consumers.count(&group) > 0 {
         let text = "the subscription has a consumer: close it first";
         return Err(Refusal::new(Condition::NotAllowed, text));
     }
-    let note = stored_note(gateway, &group).await?.ok_or_else(|| {
+    let note = stored_note(amqp, &group).await?.ok_or_else(|| {
         Refusal::new(Condition::NotFound, format!("there is no subscription {link}"))
     })?;
     let note: serde_json::Value = serde_json::from_str(&note).unwrap_or_default();
@@ -176,18 +176,18 @@ pub(super) async fn find(
 }
 
 /// Ends a subscription without a consumer here, unless it has some at other gateways.
-pub(super) async fn end_volatile(gateway: &Gateway, group: &str) -> Result<(), Refusal> {
-    let clients = gateway.admin.clients().await?;
+pub(super) async fn end_volatile(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
+    let clients = amqp.admin.clients().await?;
     let is_elsewhere = |client: &ConnectedClient| {
-        let own = Some(gateway.client.id());
+        let own = Some(amqp.client.id());
         client.id.as_deref() != own && client.through.as_deref() != own && client.belongs_to(group)
     };
-    if clients.iter().any(is_elsewhere) { Ok(()) } else { end(gateway, group).await }
+    if clients.iter().any(is_elsewhere) { Ok(()) } else { end(amqp, group).await }
 }
 
 /// Ends a subscription.
-pub(super) async fn end(gateway: &Gateway, group: &str) -> Result<(), Refusal> {
-    match gateway.admin.delete_group(group).await {
+pub(super) async fn end(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
+    match amqp.admin.delete_group(group).await {
         // Another consumer ended it.
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         ended => Ok(ended?),

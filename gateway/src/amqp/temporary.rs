@@ -3,9 +3,9 @@
 //! Programs often make one for each request, so they have no topic of their own: each is a tag in a topic that
 //! all gateways share. A queue remembers where it begins, and what its consumers took.
 
+use super::Amqp;
 use super::refusal::{Condition, Refusal};
 use super::terminus::Kind;
-use crate::gateway::Gateway;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq::{ErrorKind, MessageType, Queue, TopicSpec};
 use ringmq_schema::names::AMQP_REPLY_TOPIC;
@@ -32,13 +32,13 @@ pub(super) struct Temporary {
 
 impl Temporary {
     /// Makes one.
-    pub(super) async fn new(gateway: &Gateway, kind: Kind) -> Result<Arc<Temporary>, Refusal> {
+    pub(super) async fn new(amqp: &Amqp, kind: Kind) -> Result<Arc<Temporary>, Refusal> {
         let mut random = [0; 16];
         let filled = SystemRandom::new().fill(&mut random);
         let no_random = |_| Refusal::new(Condition::Internal, "the host has no random numbers");
         filled.map_err(no_random)?;
         let address = format!("{TOPIC}/{:032x}", u128::from_be_bytes(random));
-        let begin = ends(gateway).await?;
+        let begin = ends(amqp).await?;
         Ok(Arc::new(Temporary { address, kind, begin, taken: Mutex::default() }))
     }
 
@@ -63,14 +63,14 @@ impl Temporary {
 }
 
 /// Where the queues of the topic end. Creates the topic if it is missing.
-async fn ends(gateway: &Gateway) -> Result<Vec<(Queue, u64)>, Refusal> {
-    let stats = match gateway.admin.topic_stats(TOPIC).await {
+async fn ends(amqp: &Amqp) -> Result<Vec<(Queue, u64)>, Refusal> {
+    let stats = match amqp.admin.topic_stats(TOPIC).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             // Answers may be delayed, or belong to a transaction.
             let spec = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Unspecified);
-            match gateway.admin.create_topic(spec).await {
+            match amqp.admin.create_topic(spec).await {
                 Err(error) if error.kind() != ErrorKind::Exists => return Err(error.into()),
-                _ => gateway.admin.topic_stats(TOPIC).await?,
+                _ => amqp.admin.topic_stats(TOPIC).await?,
             }
         }
         stats => stats?,

@@ -8,11 +8,11 @@
 //! - a transaction that is older than its limit is rolled back. Only then do brokers ask for it, so no other
 //!   gateway decides before this one.
 
+use super::Amqp;
 use super::decisions::Decision;
 use super::outgoing::{Done, Ending, Receipt};
 use super::refusal::{Condition, Refusal};
-use crate::agents::Agent;
-use crate::gateway::Gateway;
+use crate::base::users::Agent;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -140,7 +140,7 @@ impl Transactions {
 
 impl Work {
     /// Commits everything, or nothing.
-    pub(super) async fn commit(mut self, gateway: &Gateway, id: &Bytes) -> Result<(), Refusal> {
+    pub(super) async fn commit(mut self, amqp: &Amqp, id: &Bytes) -> Result<(), Refusal> {
         if let Some(refusal) = self.failed.take() {
             self.roll_back().await;
             let text = format!("a message of the transaction is missing: {}", refusal.text);
@@ -151,9 +151,9 @@ impl Work {
         let promised = promised.await;
         let is_whole = promised.iter().all(Result::is_ok);
         let receipts: Vec<Receipt> = promised.into_iter().flatten().flatten().collect();
-        let limit = gateway.config.amqp_transaction_timeout;
+        let limit = amqp.config.amqp_transaction_timeout;
         if !is_whole || self.begun.is_some_and(|begun| begun.elapsed() > limit) {
-            release(gateway, receipts).await;
+            release(amqp, receipts).await;
             self.roll_back().await;
             let text = match is_whole {
                 true => format!("the transaction took longer than {limit:?}"),
@@ -163,7 +163,7 @@ impl Work {
             };
             return Err(Refusal::new(Condition::Rollback, text));
         }
-        Decision::new(name(id), self.stored.into_values(), &receipts).carry_out(gateway).await
+        Decision::new(name(id), self.stored.into_values(), &receipts).carry_out(amqp).await
     }
 
     /// Nobody gets the messages that were sent, and others get those that were consumed.
@@ -196,9 +196,9 @@ async fn promised(ending: Ending, done: Option<Done>) -> Result<Option<Receipt>,
 }
 
 /// Lets groups have messages of a transaction that is not committed.
-async fn release(gateway: &Gateway, receipts: Vec<Receipt>) {
+async fn release(amqp: &Amqp, receipts: Vec<Receipt>) {
     let released = receipts.iter().map(|Receipt { group, handle }| async {
-        gateway.group(&gateway.own, group).hide(handle, Duration::ZERO).await
+        amqp.group(&amqp.own, group).hide(handle, Duration::ZERO).await
     });
     for error in join_all(released).await.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, "a message will be redelivered after its invisible time");
@@ -212,26 +212,26 @@ fn name(id: &Bytes) -> String {
 
 /// Stores a message that nobody sees before its transaction is committed.
 pub(super) async fn store(
-    gateway: Arc<Gateway>,
+    amqp: Arc<Amqp>,
     agent: Arc<Agent>,
     id: Bytes,
     message: Message,
 ) -> Result<Transaction, Refusal> {
-    let after = gateway.config.amqp_transaction_timeout + SLACK;
+    let after = amqp.config.amqp_transaction_timeout + SLACK;
     let message = message.property(ID, name(&id)).check_after(after);
-    Ok(producer(&gateway, &agent).await?.begin(message).await?)
+    Ok(producer(&amqp, &agent).await?.begin(message).await?)
 }
 
 /// The producer that begins transactions with the rights of a user.
-async fn producer<'a>(gateway: &Arc<Gateway>, agent: &'a Agent) -> ringmq::Result<&'a Producer> {
-    let weak = Arc::downgrade(gateway);
+async fn producer<'a>(amqp: &Arc<Amqp>, agent: &'a Agent) -> ringmq::Result<&'a Producer> {
+    let weak = Arc::downgrade(amqp);
     let check = move |record: Record| {
-        let gateway = weak.upgrade();
+        let amqp = weak.upgrade();
         async move {
-            let (Some(gateway), Some(id)) = (gateway, record.property(ID)) else {
+            let (Some(amqp), Some(id)) = (amqp, record.property(ID)) else {
                 return Resolution::Unknown;
             };
-            match gateway.amqp.decisions.has(&gateway, id).await {
+            match amqp.decisions.has(&amqp, id).await {
                 Ok(true) => Resolution::Commit,
                 // Whoever began it cannot commit it any more.
                 Ok(false) => Resolution::Rollback,
@@ -239,18 +239,18 @@ async fn producer<'a>(gateway: &Arc<Gateway>, agent: &'a Agent) -> ringmq::Resul
             }
         }
     };
-    let limit = gateway.config.mqtt_send_timeout;
+    let limit = amqp.config.mqtt_send_timeout;
     let build = || agent.client.producer(GROUP).timeout(limit).transactional(check).build();
     agent.transactional.get_or_try_init(build).await
 }
 
 /// Finishes transactions of gateways that died: those that are decided at once, and the others when brokers
 /// ask for them.
-pub(crate) async fn take_over(gateway: &Arc<Gateway>) -> ringmq::Result<()> {
-    gateway.amqp.decisions.look(gateway).await?;
-    let open = gateway.admin.open_transactions(100).await?;
+pub(crate) async fn take_over(amqp: &Arc<Amqp>) -> ringmq::Result<()> {
+    amqp.decisions.look(amqp).await?;
+    let open = amqp.admin.open_transactions(100).await?;
     if open.iter().any(|open| open.producer_group == GROUP) {
-        producer(gateway, &gateway.own).await?;
+        producer(amqp, &amqp.own).await?;
     }
     Ok(())
 }

@@ -2,14 +2,14 @@
 //!
 //! Invariant: a client that gives up meanwhile leaves nothing behind.
 
-use super::logins::Identity;
+use super::Mqtt;
+use super::client_ids::Presence;
 use super::mailbox::Mailbox;
 use super::packet::{Connect, Reason, Refusal};
-use super::presence::Presence;
 use super::sessions::{Opened, Sessions, longest, unique};
 use super::wire::Welcome;
-use crate::gateway::Gateway;
-use crate::listing::Listed;
+use crate::base::listing::Listed;
+use crate::base::users::Identity;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -26,7 +26,7 @@ pub(crate) struct Admitted {
 
 /// A client that may still give up.
 struct Guest {
-    gateway: Arc<Gateway>,
+    mqtt: Arc<Mqtt>,
     identity: Identity,
     mailbox: Arc<Mailbox>,
     presence: Arc<Presence>,
@@ -38,46 +38,46 @@ impl Drop for Guest {
         if self.is_served {
             return;
         }
-        self.gateway.mqtt.leave(&self.identity.user, &self.mailbox);
+        self.mqtt.leave(&self.identity.user, &self.mailbox);
         // Without a runtime, the process ends.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(Arc::clone(&self.presence).leave(Arc::clone(&self.gateway), None));
+            runtime.spawn(Arc::clone(&self.presence).leave(Arc::clone(&self.mqtt), None));
         }
     }
 }
 
 /// Finds out who a client is, and what it is called. An earlier connection with the same id ends.
 pub(crate) async fn admit(
-    gateway: Arc<Gateway>,
+    mqtt: Arc<Mqtt>,
     address: IpAddr,
     mut connect: Box<Connect>,
 ) -> Result<Admitted, Refusal> {
     let (user, password) = (connect.user.as_deref(), connect.password.as_deref());
-    let identity = gateway.mqtt.logins.admit(&gateway, address, user, password).await?;
+    let identity = mqtt.passwords.admit(&mqtt, address, user, password).await?;
     let assigned = match &*connect.client {
         "" => Some(format!("ringmq-{}", unique()?)),
         _ => None,
     };
-    if gateway.is_stopping() {
+    if mqtt.is_stopping() {
         return Err(Refusal::new(
             Reason::Unavailable,
             "the gateway is shutting down: connect to another one",
         ));
     }
     // A will waits no longer than its session.
-    let delay = connect.will_delay.min(connect.expiry).min(longest(&gateway.config));
+    let delay = connect.will_delay.min(connect.expiry).min(longest(&mqtt.config));
     let will = connect.will.take().map(|will| (will, delay));
     let client = assigned.as_ref().unwrap_or(&connect.client);
-    let mailbox = gateway.mqtt.join(&identity.user, client, address, connect.receive_max);
-    let presence = gateway.mqtt.presences.join(&identity, &mailbox, will);
-    let mut guest = Guest { gateway, identity, mailbox, presence, is_served: false };
-    let Guest { gateway, identity, mailbox, presence, .. } = &guest;
+    let mailbox = mqtt.join(&identity.user, client, address, connect.receive_max);
+    let presence = mqtt.presences.join(&identity, &mailbox, will);
+    let mut guest = Guest { mqtt, identity, mailbox, presence, is_served: false };
+    let Guest { mqtt, identity, mailbox, presence, .. } = &guest;
     // Together, because each may wait for a gateway that died.
-    let opening = Sessions::open(gateway, identity, mailbox, &connect);
-    let (opened, ()) = tokio::join!(opening, presence.claim(gateway, connect.is_clean));
+    let opening = Sessions::open(mqtt, identity, mailbox, &connect);
+    let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.is_clean));
     let opened = opened?;
     let version = if connect.is_told { "5" } else { "3.1.1" };
-    let listed = gateway.listing.add(client, address, ("mqtt", version));
+    let listed = mqtt.listing.add(client, address, ("mqtt", version));
     let (identity, mailbox, presence) =
         (identity.clone(), Arc::clone(mailbox), Arc::clone(presence));
     let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };

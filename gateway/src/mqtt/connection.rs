@@ -1,22 +1,21 @@
 //! The I/O of one client: its bytes, and what its session asks of the cluster.
 
+use super::Mqtt;
 use super::admission::{Admitted, admit};
-use super::hub::Hub;
+use super::client_ids::Presence;
 use super::keeper::Keeper;
-use super::logins::{self, Identity};
 use super::mailbox::{Mailbox, Waiting};
 use super::packet::{Reason, Refusal, Wanted};
-use super::presence::Presence;
+use super::permissions;
 use super::publishing::{self, Storing};
 use super::retained;
 use super::session::{Asked, Limits, Session, Step};
 use super::sessions;
 use super::shared;
 use super::wire::{Outgoing, TooLarge};
-use crate::gateway::Gateway;
-use crate::listing::Listed;
-use crate::sockets::{self, INPUT_BYTES, SMALL_BYTES, now_ms, read, write};
-use crate::tls;
+use crate::base::listing::Listed;
+use crate::base::socket::{self, INPUT_BYTES, SMALL_BYTES, now_ms, read, write};
+use crate::base::users::Identity;
 use bytes::BytesMut;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
@@ -37,16 +36,11 @@ const LAST_WORDS: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Serves a connection until it ends. `needs_tls`: its port takes no others.
-pub(crate) async fn serve(
-    gateway: Arc<Gateway>,
-    stream: TcpStream,
-    needs_tls: bool,
-) -> io::Result<()> {
-    let (address, limit) = (stream.peer_addr()?.ip(), gateway.config.mqtt_connect_timeout);
-    let Some(first) = sockets::first(&stream, limit).await? else { return Ok(()) };
-    let tls = (first == tls::FIRST || needs_tls).then_some(&gateway.tls);
-    let stream = sockets::accept(tls, stream, limit).await?;
-    run(gateway, address, stream).await
+pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
+    let (address, limit) = (stream.peer_addr()?.ip(), mqtt.config.mqtt_connect_timeout);
+    let opened = socket::open(&mqtt.tls, (stream, needs_tls), limit).await?;
+    let Some(stream) = opened else { return Ok(()) };
+    run(mqtt, address, stream).await
 }
 
 /// What became of a record of the session, and the step that waits for it.
@@ -77,7 +71,7 @@ enum Event {
 
 /// See the module.
 struct Client {
-    gateway: Arc<Gateway>,
+    mqtt: Arc<Mqtt>,
     address: IpAddr,
     session: Session,
     /// What is decided at the moment. The next packet is read afterwards.
@@ -93,11 +87,11 @@ struct Client {
     listed: Option<Box<Listed>>,
 }
 
-async fn run(gateway: Arc<Gateway>, address: IpAddr, stream: sockets::Stream) -> io::Result<()> {
+async fn run(mqtt: Arc<Mqtt>, address: IpAddr, stream: socket::Stream) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let limits = Limits::of(&gateway.config);
+    let limits = Limits::of(&mqtt.config);
     let mut client = Client {
-        gateway,
+        mqtt,
         address,
         session: Session::new(limits),
         asking: None,
@@ -150,9 +144,8 @@ impl Client {
             if is_deaf {
                 self.session.output().clear();
             }
-            let Client { gateway, session, asking, storing, noting, catching_up, joined, .. } =
-                self;
-            let (config, is_over) = (&gateway.config, session.is_over());
+            let Client { mqtt, session, asking, storing, noting, catching_up, joined, .. } = self;
+            let (config, is_over) = (&mqtt.config, session.is_over());
             let has_output = !is_deaf && (!session.output().is_empty() || !is_flushed);
             // What the client sent before it left counts. One that gave up waiting is not let in any more: it
             // may have a newer connection by then.
@@ -195,13 +188,14 @@ impl Client {
                     // A connection that broke has ended, too.
                     let bytes = read.unwrap_or(0);
                     has_ended = bytes == 0;
-                    room = sockets::room(bytes, room);
+                    room = socket::room(bytes, room);
                     heard = Instant::now();
                 }
                 Event::Written(Ok(was_flushed)) => {
                     is_flushed = was_flushed;
                     taken = Instant::now();
                 }
+                // A device may publish and close at once: what it sent still counts.
                 Event::Written(Err(_)) => is_deaf = true,
                 Event::Answered(answered) => {
                     self.asking = None;
@@ -252,9 +246,9 @@ impl Client {
         if self.catching_up.is_none()
             && let Some((queue, offset)) = mailbox.behind()
         {
-            let (gateway, mailbox) = (Arc::clone(&self.gateway), Arc::clone(mailbox));
+            let (mqtt, mailbox) = (Arc::clone(&self.mqtt), Arc::clone(mailbox));
             let reading = async move {
-                if let Err(error) = Hub::catch_up(&gateway, &mailbox, &queue, offset).await {
+                if let Err(error) = Mqtt::catch_up(&mqtt, &mailbox, &queue, offset).await {
                     tracing::debug!(%error, "the log cannot be read for an MQTT client");
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -265,9 +259,9 @@ impl Client {
 
     /// Sends messages that wait, as far as the client takes them.
     fn send(&mut self) {
-        let Client { gateway, session, joined, keeper, .. } = self;
+        let Client { mqtt, session, joined, keeper, .. } = self;
         let Some((_, mailbox)) = joined else { return };
-        let figures = &gateway.mqtt.figures;
+        let figures = &mqtt.figures;
         let must_save = Cell::new(false);
         while session.has_room() {
             let is_free = |waiting: &Waiting| {
@@ -304,16 +298,16 @@ impl Client {
     /// Makes the session durable. Then the client hears of this step.
     fn save(&mut self, step: Option<Step>) {
         let Some(keeper) = self.keeper.clone() else { return };
-        let gateway = Arc::clone(&self.gateway);
-        let saving = async move { (step, keeper.save(&gateway.mqtt).await) };
+        let mqtt = Arc::clone(&self.mqtt);
+        let saving = async move { (step, keeper.save(&mqtt).await) };
         self.noting.push_back(saving.boxed());
     }
 
     fn ask(&mut self, asked: Asked) {
-        let gateway = Arc::clone(&self.gateway);
+        let mqtt = Arc::clone(&self.mqtt);
         match asked {
             Asked::Admit(connect) => {
-                let admitting = admit(gateway, self.address, connect);
+                let admitting = admit(mqtt, self.address, connect);
                 let admitting =
                     admitting.map(|admitted| Answered::Admitted(admitted.map(Box::new)));
                 self.asking = Some(admitting.boxed());
@@ -324,7 +318,7 @@ impl Client {
                 let identity = identity.clone();
                 let taking = async move {
                     let client = mailbox.client();
-                    let taken = publishing::take(&gateway, &identity, client, keeper, publish);
+                    let taken = publishing::take(&mqtt, &identity, client, keeper, publish);
                     Answered::Taken(number, taken.await)
                 };
                 self.asking = Some(taking.boxed());
@@ -332,18 +326,17 @@ impl Client {
             Asked::Subscribe(filters) => {
                 let Some((identity, mailbox)) = self.joined.clone() else { return };
                 let keeper = self.keeper.clone();
-                let subscribing = subscribe(gateway, identity, mailbox, keeper, filters);
+                let subscribing = subscribe(mqtt, identity, mailbox, keeper, filters);
                 self.asking = Some(subscribing.map(Answered::Subscribed).boxed());
             }
             Asked::Unsubscribe(filters) => {
                 let Some((_, mailbox)) = &self.joined else { return };
-                let had = gateway.mqtt.unsubscribe(mailbox, &filters);
+                let had = mqtt.unsubscribe(mailbox, &filters);
                 self.list();
                 let Some(keeper) = self.keeper.clone() else {
                     return self.session.unsubscribed(&had);
                 };
-                let saving =
-                    async move { Answered::Unsubscribed(had, keeper.save(&gateway.mqtt).await) };
+                let saving = async move { Answered::Unsubscribed(had, keeper.save(&mqtt).await) };
                 self.asking = Some(saving.boxed());
             }
             Asked::Note(step) => {
@@ -387,12 +380,12 @@ impl Client {
     /// Shows operators what the client subscribes to.
     fn list(&mut self) {
         if let (Some(listed), Some((_, mailbox))) = (&mut self.listed, &self.joined) {
-            listed.show(|info| self.gateway.mqtt.describe(mailbox, info));
+            listed.show(|info| self.mqtt.describe(mailbox, info));
         }
     }
 
     fn stored(&mut self, number: u64, stored: Result<(), Refusal>) {
-        let figures = &self.gateway.mqtt.figures;
+        let figures = &self.mqtt.figures;
         match &stored {
             Ok(()) => figures.mqtt_in.fetch_add(1, Relaxed),
             Err(refusal) => {
@@ -408,13 +401,12 @@ impl Client {
         // Nobody would finish them, and they hold locks of the session.
         (self.asking, self.catching_up, self.noting) = Default::default();
         let Some((identity, mailbox)) = self.joined.take() else { return };
-        let (gateway, keeper) = (Arc::clone(&self.gateway), self.keeper.take());
-        let hub = &gateway.mqtt;
+        let (mqtt, keeper) = (Arc::clone(&self.mqtt), self.keeper.take());
         if let Some(keeper) = &keeper {
-            let longest = sessions::longest(&gateway.config);
-            keeper.stop(hub, self.session.expiry().map(|expiry| expiry.min(longest)));
+            let longest = sessions::longest(&mqtt.config);
+            keeper.stop(&mqtt, self.session.expiry().map(|expiry| expiry.min(longest)));
         }
-        hub.leave(&identity.user, &mailbox);
+        mqtt.leave(&identity.user, &mailbox);
         // Clients with quality of service 0 do not wait until their messages are stored.
         while let Some((number, stored)) = self.storing.next().await {
             self.stored(number, stored);
@@ -423,16 +415,16 @@ impl Client {
         if let Some(presence) = self.presence {
             // A will may wait for days, and holds no place of a connection meanwhile.
             let delay = self.session.will_delay().map(delay);
-            tokio::spawn(presence.leave(Arc::clone(&gateway), delay));
+            tokio::spawn(presence.leave(Arc::clone(&mqtt), delay));
         }
         if let Some(keeper) = &keeper {
-            hub.sessions.leave(hub, keeper).await;
+            mqtt.sessions.leave(&mqtt, keeper).await;
         }
     }
 }
 
 async fn subscribe(
-    gateway: Arc<Gateway>,
+    mqtt: Arc<Mqtt>,
     identity: Identity,
     mailbox: Arc<Mailbox>,
     keeper: Option<Arc<Keeper>>,
@@ -442,11 +434,11 @@ async fn subscribe(
     for wanted in filters {
         let subscribed = async {
             let wanted = wanted?;
-            logins::check_filter(&gateway, &identity, &wanted.filter).await?;
+            permissions::check_filter(&mqtt, &identity, &wanted.filter).await?;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
-            let qos = Hub::subscribe(&gateway, &mailbox, wanted.clone()).await?;
+            let qos = Mqtt::subscribe(&mqtt, &mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {
-                kept.finish(&gateway, Wanted { qos, ..wanted }).await;
+                kept.finish(&mqtt, Wanted { qos, ..wanted }).await;
             }
             Ok(qos)
         };
@@ -457,7 +449,7 @@ async fn subscribe(
         results.push(subscribed);
     }
     if let Some(keeper) = keeper
-        && let Err(refusal) = keeper.save(&gateway.mqtt).await
+        && let Err(refusal) = keeper.save(&mqtt).await
     {
         // A connection with less than the client was told must not go on.
         mailbox.end(refusal.clone());

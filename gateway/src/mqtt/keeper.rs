@@ -7,15 +7,15 @@
 //!   the session is;
 //! - whoever lost the session writes nothing, unless the next holder waits for it.
 
-use super::hub::Hub;
+use super::Mqtt;
 use super::mailbox::Mailbox;
-use super::once::{self, Once};
 use super::packet::{Reason, Refusal, Wanted};
+use super::qos2::{self, Once};
 use super::record::{Places, Stored};
 use super::session::Step;
 use super::shared::{self, Done};
-use crate::sockets::now_ms;
-use crate::tables::Table;
+use crate::base::compacted::Table;
+use crate::base::socket::now_ms;
 use ringmq::MessageId;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -134,7 +134,7 @@ impl Keeper {
     }
 
     /// Where the client is.
-    pub(crate) fn places(&self, hub: &Hub) -> Places {
+    pub(crate) fn places(&self, mqtt: &Mqtt) -> Places {
         let earlier = {
             let state = self.state();
             if let Some((_, places)) = &state.still {
@@ -142,26 +142,26 @@ impl Keeper {
             }
             state.earlier.clone()
         };
-        earlier.map_or_else(|| hub.places(&self.mailbox), |earlier| earlier.places(hub))
+        earlier.map_or_else(|| mqtt.places(&self.mailbox), |earlier| earlier.places(mqtt))
     }
 
     /// Where the client is, for a checkpoint. `None`: the places leave out a message whose packet id is not
     /// durable yet, and the next gateway would neither send nor release that message.
-    pub(crate) fn durable_places(&self, hub: &Hub) -> Option<Places> {
+    pub(crate) fn durable_places(&self, mqtt: &Mqtt) -> Option<Places> {
         let earlier = self.state().earlier.clone();
         if let Some(earlier) = earlier {
-            return earlier.durable_places(hub);
+            return earlier.durable_places(mqtt);
         }
         let received = self.received();
-        (received.0 == received.1).then(|| self.places(hub))
+        (received.0 == received.1).then(|| self.places(mqtt))
     }
 
     /// The next record. Makes it part of the count of records.
-    pub(crate) fn record(&self, hub: &Hub, is_connected: bool) -> Stored {
+    pub(crate) fn record(&self, mqtt: &Mqtt, is_connected: bool) -> Stored {
         let received = self.received();
         // Begun before the places are looked up: a later checkpoint is newer.
-        let checkpoint = hub.sessions.checkpoint();
-        let places = self.places(hub);
+        let checkpoint = mqtt.sessions.checkpoint();
+        let places = self.places(mqtt);
         let mut state = self.state();
         let subscriptions = match &state.still {
             Some((subscriptions, _)) => subscriptions.clone(),
@@ -195,7 +195,7 @@ impl Keeper {
     }
 
     /// Makes the session durable as it is now.
-    pub(crate) async fn save(&self, hub: &Hub) -> Result<(), Refusal> {
+    pub(crate) async fn save(&self, mqtt: &Mqtt) -> Result<(), Refusal> {
         let wanted = self.wanted.fetch_add(1, Relaxed) + 1;
         let mut saved = self.saved.lock().await;
         if *saved >= wanted {
@@ -205,7 +205,7 @@ impl Keeper {
             return Err(Refusal::new(Reason::TakenOver, "another gateway has the session"));
         }
         let begun = self.wanted.load(Relaxed);
-        self.write(&self.record(hub, true)).await?;
+        self.write(&self.record(mqtt, true)).await?;
         *saved = begun;
         Ok(())
     }
@@ -234,7 +234,7 @@ impl Keeper {
     pub(crate) fn candidates(&self, id: u16) -> Vec<(u64, MessageId)> {
         let state = self.state();
         let numbers = state.once.candidates(id).into_iter();
-        numbers.map(|number| (number, once::message_id(&state.name, id, number))).collect()
+        numbers.map(|number| (number, qos2::message_id(&state.name, id, number))).collect()
     }
 
     /// A message that came on an earlier connection is stored, with this number.
@@ -246,7 +246,7 @@ impl Keeper {
     pub(crate) fn message_id(&self, id: u16, is_repeat: bool) -> MessageId {
         let mut state = self.state();
         let number = state.once.take(id, is_repeat);
-        once::message_id(&state.name, id, number)
+        qos2::message_id(&state.name, id, number)
     }
 
     /// Another connection has the session. Returns whether that is news.
@@ -257,8 +257,8 @@ impl Keeper {
     }
 
     /// The client has gone. From now on, the session stays where it is.
-    pub(crate) fn stop(&self, hub: &Hub, expiry: Option<u32>) {
-        let (places, subscriptions) = (self.places(hub), self.mailbox.subscriptions());
+    pub(crate) fn stop(&self, mqtt: &Mqtt, expiry: Option<u32>) {
+        let (places, subscriptions) = (self.places(mqtt), self.mailbox.subscriptions());
         let mut state = self.state();
         state.still.get_or_insert((subscriptions, places));
         if let Some(expiry) = expiry {
@@ -280,7 +280,7 @@ impl Keeper {
 
     /// Hands the session over to whoever wants it. Returns whether that is done. `is_followed`: another
     /// connection at this gateway does.
-    pub(crate) async fn leave(&self, hub: &Hub, is_followed: bool) -> bool {
+    pub(crate) async fn leave(&self, mqtt: &Mqtt, is_followed: bool) -> bool {
         // No other record may be on its way.
         let _saved = self.saved.lock().await;
         let lost = {
@@ -288,7 +288,7 @@ impl Keeper {
             state.has_left = true;
             state.lost
         };
-        let stored = self.record(hub, false);
+        let stored = self.record(mqtt, false);
         self.handed.send_replace(Some(stored.clone()));
         if is_followed || lost == Some(Lost::Gone) {
             return true;

@@ -12,7 +12,7 @@ use super::names;
 use super::packet::{Reason, Refusal, Wanted};
 use super::record::{self, Place, Places};
 use super::shared::{self, Done, Feeder};
-use crate::metrics::Figures;
+use crate::base::metrics::Figures;
 use ringmq::Queue;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;

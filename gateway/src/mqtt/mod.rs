@@ -6,12 +6,12 @@
 //! | `session.rs` | one client as a state machine, without I/O |
 //! | `connection.rs` | its sockets, and what it asks of the cluster |
 //! | `names.rs`, `rules.rs` | names of topics and filters, and which RingMQ topic they belong to |
-//! | `admission.rs`, `logins.rs` | who a client is, and which session it has |
+//! | `admission.rs`, `permissions.rs` | which session a client has, and what it may do |
 //! | `sessions.rs`, `keeper.rs`, `record.rs` | sessions that outlive the connection, and the gateway |
-//! | `presence/` | which connection has a client id, among all gateways, and wills |
-//! | `once.rs` | quality of service 2 over several connections |
+//! | `client_ids/` | which connection has a client id, among all gateways, and wills |
+//! | `qos2.rs` | quality of service 2 over several connections |
 //! | `messages.rs`, `publishing.rs` | messages in both directions, and how they are stored |
-//! | `hub.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
+//! | `state.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
 //! | `shared.rs` | subscriptions that several clients share |
 //! | `retained.rs` | messages that are kept for later subscribers |
 //!
@@ -24,17 +24,16 @@
 //! unique among all gateways, and they publish the wills of a gateway that died.
 
 mod admission;
+mod client_ids;
 mod connection;
-mod hub;
 mod keeper;
-mod logins;
 mod mailbox;
 mod messages;
 mod names;
-mod once;
 mod packet;
-mod presence;
+mod permissions;
 mod publishing;
+mod qos2;
 mod readers;
 mod record;
 mod retained;
@@ -42,15 +41,16 @@ mod rules;
 mod session;
 mod sessions;
 mod shared;
+mod state;
 #[cfg(test)]
 mod tests;
 mod wire;
 
+pub(crate) use client_ids::watch_gateways;
 pub(crate) use connection::serve;
-pub(crate) use hub::Hub;
-pub(crate) use logins::{Identity, recheck};
 pub(crate) use packet::Refusal;
-pub(crate) use presence::watch_gateways;
+pub(crate) use permissions::recheck;
 pub(crate) use session::{Asked, Limits, Numbers, Session};
 pub(crate) use sessions::look_after;
+pub(crate) use state::Mqtt;
 pub(crate) use wire::Welcome;

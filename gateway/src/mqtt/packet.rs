@@ -1,5 +1,6 @@
 //! Packets as the gateway sees them: the same for versions 3.1.1 and 5.
 
+use crate::base::passwords::Rejected;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -29,6 +30,18 @@ pub(crate) enum Reason {
 pub(crate) struct Refusal {
     pub(crate) reason: Reason,
     pub(crate) text: String,
+}
+
+impl From<Rejected> for Refusal {
+    fn from(rejected: Rejected) -> Refusal {
+        let reason = match rejected {
+            Rejected::Anonymous => Reason::NotAuthorized,
+            Rejected::Wrong => Reason::BadPassword,
+            Rejected::Throttled => Reason::Busy,
+            Rejected::Cluster(_) => Reason::Unavailable,
+        };
+        Refusal::new(reason, rejected.to_string())
+    }
 }
 
 impl Refusal {

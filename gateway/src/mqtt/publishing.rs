@@ -1,12 +1,12 @@
 //! Stores what clients publish.
 
+use super::Mqtt;
 use super::keeper::Keeper;
-use super::logins::Identity;
 use super::messages;
 use super::packet::{Publish, Reason, Refusal};
 use super::retained;
-use crate::gateway::Gateway;
-use crate::sockets::now_ms;
+use crate::base::socket::now_ms;
+use crate::base::users::Identity;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use ringmq::{ErrorKind, Message};
 use std::sync::Arc;
@@ -32,9 +32,9 @@ fn refused(error: ringmq::Error) -> Refusal {
 }
 
 /// The message for the cluster.
-fn message(gateway: &Gateway, client: &str, publish: Publish) -> Result<Message, Refusal> {
+fn message(mqtt: &Mqtt, client: &str, publish: Publish) -> Result<Message, Refusal> {
     let name = publish.name.clone();
-    let place = gateway.mqtt.rules.place(&name).ok_or_else(|| {
+    let place = mqtt.rules.place(&name).ok_or_else(|| {
         let text = format!("no mapping from MQTT topic {name} to a topic: see mqtt_topics");
         Refusal::new(Reason::BadName, text)
     })?;
@@ -44,7 +44,7 @@ fn message(gateway: &Gateway, client: &str, publish: Publish) -> Result<Message,
 /// Gives a message to the producer, and keeps it if its publisher wants that. The order of these
 /// calls is that of the messages.
 pub(crate) async fn take(
-    gateway: &Gateway,
+    mqtt: &Mqtt,
     identity: &Identity,
     client: &str,
     keeper: Option<Arc<Keeper>>,
@@ -52,11 +52,11 @@ pub(crate) async fn take(
 ) -> Result<Storing, Refusal> {
     let once = keeper.zip(publish.id.filter(|_| publish.qos > 1));
     let is_repeat = publish.is_repeat;
-    let keeping = retained::check(gateway, identity, client, &publish).await?;
-    let mut message = message(gateway, client, publish)?;
+    let keeping = retained::check(mqtt, identity, client, &publish).await?;
+    let mut message = message(mqtt, client, publish)?;
     let mut was_stored = false;
     if let Some((keeper, id)) = &once {
-        was_stored = is_repeat && is_stored(gateway, keeper, message.topic(), *id).await?;
+        was_stored = is_repeat && is_stored(mqtt, keeper, message.topic(), *id).await?;
         if !was_stored {
             message = message.id(keeper.message_id(*id, is_repeat).to_string());
         }
@@ -67,15 +67,15 @@ pub(crate) async fn take(
     if let Some(keeping) = keeping {
         keeping.keep().await.map_err(refused)?;
     }
-    let producer = identity.agent.patient(gateway.config.mqtt_send_timeout).await;
+    let producer = identity.agent.patient(mqtt.config.mqtt_send_timeout).await;
     let stored = producer.map_err(refused)?.enqueue(message).await.map_err(refused)?;
     Ok(stored.map(|stored| stored.map(drop).map_err(refused)).boxed())
 }
 
 /// Publishes the will of a client.
-pub(crate) async fn will(gateway: &Gateway, identity: &Identity, client: &str, will: Publish) {
-    let published = async { take(gateway, identity, client, None, will).await?.await }.await;
-    let figures = &gateway.figures;
+pub(crate) async fn will(mqtt: &Mqtt, identity: &Identity, client: &str, will: Publish) {
+    let published = async { take(mqtt, identity, client, None, will).await?.await }.await;
+    let figures = &mqtt.figures;
     let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
     count.fetch_add(1, Relaxed);
     if let Err(refusal) = published {
@@ -85,22 +85,17 @@ pub(crate) async fn will(gateway: &Gateway, identity: &Identity, client: &str, w
 
 /// Whether a message with quality of service 2, which its client sends again, was stored on an
 /// earlier connection. Waits while the broker is away that may have it.
-async fn is_stored(
-    gateway: &Gateway,
-    keeper: &Keeper,
-    topic: &str,
-    id: u16,
-) -> Result<bool, Refusal> {
+async fn is_stored(mqtt: &Mqtt, keeper: &Keeper, topic: &str, id: u16) -> Result<bool, Refusal> {
     let begun = Instant::now();
     let mut candidates = keeper.candidates(id).into_iter().peekable();
     while let Some((number, message)) = candidates.peek() {
-        match gateway.admin.message(Some(topic), *message).await {
+        match mqtt.admin.message(Some(topic), *message).await {
             Ok(_) => {
                 keeper.found(id, *number);
                 return Ok(true);
             }
             Err(error) if error.kind() == ErrorKind::NotFound => drop(candidates.next()),
-            Err(error) if begun.elapsed() > gateway.config.mqtt_send_timeout => {
+            Err(error) if begun.elapsed() > mqtt.config.mqtt_send_timeout => {
                 return Err(refused(error));
             }
             Err(_) => tokio::time::sleep(PAUSE).await,

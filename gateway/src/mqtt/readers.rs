@@ -4,7 +4,8 @@
 //! Invariant: a subscription is acknowledged when its readers know where the topic's queues end. So the
 //! client misses nothing that was acknowledged to a publisher afterwards.
 
-use crate::gateway::{Gateway, NAME};
+use super::Mqtt;
+use crate::base::NAME;
 use ringmq::{ConsumeFrom, ErrorKind, Filter, PullConsumer, Queue, Result};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -45,13 +46,9 @@ impl Reader {
     }
 
     /// Starts reading, if it does not yet.
-    pub(crate) async fn start(
-        self: &Arc<Self>,
-        gateway: &Arc<Gateway>,
-        topic: &Arc<str>,
-    ) -> Result<()> {
+    pub(crate) async fn start(self: &Arc<Self>, mqtt: &Arc<Mqtt>, topic: &Arc<str>) -> Result<()> {
         let starting = || async {
-            let consumer = match begin(gateway, topic).await {
+            let consumer = match begin(mqtt, topic).await {
                 Ok(consumer) => Some(consumer),
                 // Whoever creates it sends the first message.
                 Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -60,8 +57,8 @@ impl Reader {
             if let Some(consumer) = &consumer {
                 self.next().extend(consumer.positions());
             }
-            let (gateway, reader) = (Arc::downgrade(gateway), Arc::downgrade(self));
-            let task = tokio::spawn(read(gateway, reader, Arc::clone(topic), consumer));
+            let (mqtt, reader) = (Arc::downgrade(mqtt), Arc::downgrade(self));
+            let task = tokio::spawn(read(mqtt, reader, Arc::clone(topic), consumer));
             Ok(task.abort_handle())
         };
         self.task.get_or_try_init(starting).await.map(drop)
@@ -69,20 +66,20 @@ impl Reader {
 }
 
 /// Begins at the end of a topic. Creates the topic if the brokers want that.
-async fn begin(gateway: &Gateway, topic: &Arc<str>) -> Result<PullConsumer> {
-    gateway.client.producer(NAME).topic(&**topic).build().await?;
-    open(gateway, topic, ConsumeFrom::Last).await
+async fn begin(mqtt: &Mqtt, topic: &Arc<str>) -> Result<PullConsumer> {
+    mqtt.client.producer(NAME).topic(&**topic).build().await?;
+    open(mqtt, topic, ConsumeFrom::Last).await
 }
 
-async fn open(gateway: &Gateway, topic: &Arc<str>, from: ConsumeFrom) -> Result<PullConsumer> {
-    let consumer = gateway.client.pull_consumer("").assign_topic(Arc::clone(topic), Filter::all());
+async fn open(mqtt: &Mqtt, topic: &Arc<str>, from: ConsumeFrom) -> Result<PullConsumer> {
+    let consumer = mqtt.client.pull_consumer("").assign_topic(Arc::clone(topic), Filter::all());
     let consumer = consumer.max_waiting(WAITING_MAX).max_waiting_bytes(WAITING_BYTES);
     consumer.from(from).build().await
 }
 
 /// Hands messages to clients for as long as the reader exists.
 async fn read(
-    gateway: Weak<Gateway>,
+    mqtt: Weak<Mqtt>,
     reader: Weak<Reader>,
     topic: Arc<str>,
     mut consumer: Option<PullConsumer>,
@@ -90,15 +87,15 @@ async fn read(
     loop {
         let Some(open_consumer) = &mut consumer else {
             tokio::time::sleep(PAUSE).await;
-            let Some(gateway) = gateway.upgrade() else { return };
+            let Some(mqtt) = mqtt.upgrade() else { return };
             // The topic is new, and nobody has seen its messages.
-            consumer = open(&gateway, &topic, ConsumeFrom::First).await.ok();
+            consumer = open(&mqtt, &topic, ConsumeFrom::First).await.ok();
             continue;
         };
         let polled = open_consumer.poll(POLL).await;
-        let (Some(gateway), Some(reader)) = (gateway.upgrade(), reader.upgrade()) else { return };
+        let (Some(mqtt), Some(reader)) = (mqtt.upgrade(), reader.upgrade()) else { return };
         match polled {
-            Ok(records) => gateway.mqtt.deliver(&reader, &records),
+            Ok(records) => mqtt.deliver(&reader, &records),
             Err(error) => {
                 tracing::warn!(%error, %topic, "messages for MQTT clients cannot be read");
                 tokio::time::sleep(PAUSE).await;

@@ -8,8 +8,8 @@
 //! - unknown fields are ignored and missing ones have defaults, so that gateways of several versions work
 //!   side by side.
 
-use super::once::Once;
 use super::packet::Wanted;
+use super::qos2::Once;
 use ringmq::Queue;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,17 +7,18 @@
 //! - a client that subscribes gets every message that was acknowledged before, at whichever gateway;
 //! - it gets no kept message after a newer one of the same name.
 
-use super::logins::{self, Identity};
+use super::Mqtt;
 use super::mailbox::Mailbox;
 use super::messages::{self, Delivery};
 use super::names;
 use super::packet::{Publish, Reason, Refusal, Retained, Wanted};
+use super::permissions;
 use super::rules::Place;
 use super::shared::{self, Done, Feeder};
+use crate::base::compacted::{Found, Table, Value};
+use crate::base::socket::now_ms;
+use crate::base::users::Identity;
 use crate::config::Config;
-use crate::gateway::Gateway;
-use crate::sockets::now_ms;
-use crate::tables::{Found, Table, Value};
 use ringmq::{Message, Record, Result};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::VecDeque;
@@ -62,8 +63,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    async fn table(&self, gateway: &Gateway) -> Result<&Arc<Table<Kept>>> {
-        let open = || Table::open(&gateway.client, TOPIC, gateway.config.mqtt_send_timeout);
+    async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table<Kept>>> {
+        let open = || Table::open(&mqtt.client, TOPIC, mqtt.config.mqtt_send_timeout);
         self.table.get_or_try_init(open).await
     }
 }
@@ -84,17 +85,17 @@ impl Keeping {
 
 /// Checks whether a message may be kept. `None`: it need not be.
 pub(crate) async fn check(
-    gateway: &Gateway,
+    mqtt: &Mqtt,
     identity: &Identity,
     client: &str,
     publish: &Publish,
 ) -> Result<Option<Keeping>, Refusal> {
-    let config = &gateway.config;
+    let config = &mqtt.config;
     if !publish.retain || config.mqtt_forget_retained {
         return Ok(None);
     }
-    logins::check_name(gateway, identity, &publish.name).await?;
-    let table = gateway.mqtt.retained.table(gateway).await;
+    permissions::check_name(mqtt, identity, &publish.name).await?;
+    let table = mqtt.retained.table(mqtt).await;
     let unavailable = |error: ringmq::Error| Refusal::new(Reason::Unspecified, error.to_string());
     let table = Arc::clone(table.map_err(unavailable)?);
     check_room(config, &table, publish)?;
@@ -159,14 +160,14 @@ impl Subscribing {
 
     /// The client has subscribed: sends it the kept messages for as long as it has the subscription. Returns
     /// when the first ones are chosen, so that a message which is published afterwards comes only once.
-    pub(crate) async fn finish(self, gateway: &Arc<Gateway>, wanted: Wanted) {
+    pub(crate) async fn finish(self, mqtt: &Arc<Mqtt>, wanted: Wanted) {
         let Some(mailbox) = self.mailbox.upgrade() else { return };
-        let (gateway, filter) = (Arc::clone(gateway), wanted.filter.clone());
+        let (mqtt, filter) = (Arc::clone(mqtt), wanted.filter.clone());
         mailbox.owe_kept(&filter, true, false);
         let (choosing, chosen) = oneshot::channel::<()>();
         let task = tokio::spawn(async move {
             let mut choosing = Some(choosing);
-            while let Err(error) = self.send(&gateway, &wanted, &mut choosing).await {
+            while let Err(error) = self.send(&mqtt, &wanted, &mut choosing).await {
                 if choosing.take().is_some() {
                     tracing::warn!(%error, "retained messages will be sent to a client later");
                 }
@@ -180,13 +181,13 @@ impl Subscribing {
     /// `choosing` is dropped when the first messages are chosen.
     async fn send(
         &self,
-        gateway: &Gateway,
+        mqtt: &Mqtt,
         wanted: &Wanted,
         choosing: &mut Option<oneshot::Sender<()>>,
     ) -> Result<()> {
-        let table = gateway.mqtt.retained.table(gateway).await?;
+        let table = mqtt.retained.table(mqtt).await?;
         table.refresh().await?;
-        let (filter, room) = (&*wanted.filter, gateway.config.mqtt_waiting_bytes_max);
+        let (filter, room) = (&*wanted.filter, mqtt.config.mqtt_waiting_bytes_max);
         let (mut held, mut held_bytes) = (VecDeque::new(), 0);
         let mut after = None;
         loop {
@@ -200,7 +201,7 @@ impl Subscribing {
                 *choosing = None;
             }
             for found in page {
-                let Some(delivery) = whole(gateway, table, found).await? else { continue };
+                let Some(delivery) = whole(mqtt, table, found).await? else { continue };
                 while held.len() >= HELD_MAX || held_bytes > room {
                     let Some((bytes, taken)) = held.pop_front() else { break };
                     if !is_taken(taken).await {
@@ -239,7 +240,7 @@ async fn is_taken(taken: oneshot::Receiver<()>) -> bool {
 
 /// The message with its body. `None`: it was deleted meanwhile.
 async fn whole(
-    gateway: &Gateway,
+    mqtt: &Mqtt,
     table: &Table<Kept>,
     found: Found<Kept>,
 ) -> Result<Option<Arc<Delivery>>> {
@@ -248,7 +249,7 @@ async fn whole(
         if value.has_body {
             return Ok(Some(value.delivery));
         }
-        let pulled = gateway.admin.pull(&position.queue, position.offset, 1).await?;
+        let pulled = mqtt.admin.pull(&position.queue, position.offset, 1).await?;
         let record = pulled.records.iter().find(|record| record.offset() == position.offset);
         if let Some(record) = record {
             return Ok(Some(Arc::new(Delivery::read(record, (*key).to_owned()))));

@@ -7,17 +7,17 @@
 //! - a client is let in when its session is claimed durably, and is where the earlier connection left it. If
 //!   that does not answer, the session is where the last checkpoint says, and messages may come twice.
 
-use super::hub::Hub;
+use super::Mqtt;
 use super::keeper::{Keeper, Lost};
-use super::logins::{self, Identity};
 use super::mailbox::Mailbox;
 use super::packet::{Connect, Reason, Refusal};
+use super::permissions;
 use super::record::{self, Checkpoint, Places, Stored};
 use super::session::Numbers;
+use crate::base::compacted::{Change, Found, Table};
+use crate::base::socket::now_ms;
+use crate::base::users::Identity;
 use crate::config::Config;
-use crate::gateway::Gateway;
-use crate::sockets::now_ms;
-use crate::tables::{Change, Found, Table};
 use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq_schema::names::MQTT_SESSION_TOPIC;
@@ -115,9 +115,9 @@ impl Sessions {
         self.held().is_empty()
     }
 
-    async fn table(&self, gateway: &Gateway) -> Result<&Arc<Table>, Refusal> {
-        let limit = gateway.config.mqtt_send_timeout;
-        let open = || Table::open(&gateway.client, MQTT_SESSION_TOPIC, limit);
+    async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table>, Refusal> {
+        let limit = mqtt.config.mqtt_send_timeout;
+        let open = || Table::open(&mqtt.client, MQTT_SESSION_TOPIC, limit);
         let table = self.table.get_or_try_init(open).await.map_err(unavailable)?;
         self.opened.notify_one();
         Ok(table)
@@ -125,15 +125,15 @@ impl Sessions {
 
     /// The table with everything that is durable: a claim repeats what it knows of the session, and would
     /// replace the real one by an older one. Waits while the table's broker is away.
-    async fn current_table(&self, gateway: &Gateway) -> Result<&Arc<Table>, Refusal> {
+    async fn current_table(&self, mqtt: &Mqtt) -> Result<&Arc<Table>, Refusal> {
         let begun = Instant::now();
         loop {
             let refreshed = async {
-                let table = self.table(gateway).await?;
+                let table = self.table(mqtt).await?;
                 table.refresh().await.map(|()| table).map_err(unavailable)
             };
             match refreshed.await {
-                Err(_) if begun.elapsed() < gateway.config.mqtt_send_timeout => sleep(PAUSE).await,
+                Err(_) if begun.elapsed() < mqtt.config.mqtt_send_timeout => sleep(PAUSE).await,
                 ended => return ended,
             }
         }
@@ -148,34 +148,34 @@ impl Sessions {
     }
 
     /// The client has gone.
-    pub(crate) async fn leave(&self, hub: &Hub, keeper: &Arc<Keeper>) {
+    pub(crate) async fn leave(&self, mqtt: &Mqtt, keeper: &Arc<Keeper>) {
         let current = self.held().get(&keeper.key).cloned();
         let is_followed = current.is_some_and(|current| !Arc::ptr_eq(&current, keeper));
-        if keeper.leave(hub, is_followed).await {
+        if keeper.leave(mqtt, is_followed).await {
             self.forget(keeper);
         }
     }
 
     /// Begins or continues the session of a client, and ends that of an earlier connection.
     pub(crate) async fn open(
-        gateway: &Arc<Gateway>,
+        mqtt: &Arc<Mqtt>,
         identity: &Identity,
         mailbox: &Arc<Mailbox>,
         connect: &Connect,
     ) -> Result<Opened, Refusal> {
-        let sessions = &gateway.mqtt.sessions;
+        let sessions = &mqtt.sessions;
         let key: Arc<str> = record::key(&identity.user, mailbox.client()).into();
-        let expiry = connect.expiry.min(longest(&gateway.config));
+        let expiry = connect.expiry.min(longest(&mqtt.config));
         if expiry == 0 && connect.is_clean {
             sessions.end(&key).await?;
             return Ok(Opened::default());
         }
-        let table = Arc::clone(sessions.current_table(gateway).await?);
+        let table = Arc::clone(sessions.current_table(mqtt).await?);
         let holder = format!("{}/{}", sessions.gateway, sessions.next.fetch_add(1, Relaxed));
         let keeper = Arc::new(Keeper::new(Arc::clone(&key), holder, table, Arc::clone(mailbox)));
         let earlier = sessions.held().insert(key, Arc::clone(&keeper));
         // It may be given up at any point.
-        let mut opening = Opening { gateway, keeper: Some(Arc::clone(&keeper)) };
+        let mut opening = Opening { mqtt, keeper: Some(Arc::clone(&keeper)) };
         let handed = match earlier {
             Some(earlier) => {
                 keeper.follow(Arc::clone(&earlier));
@@ -183,8 +183,8 @@ impl Sessions {
             }
             None => None,
         };
-        let found = claim(gateway, &keeper, handed, connect.is_clean, expiry).await?;
-        let opened = resume(gateway, identity, &keeper, found, expiry).await?;
+        let found = claim(mqtt, &keeper, handed, connect.is_clean, expiry).await?;
+        let opened = resume(mqtt, identity, &keeper, found, expiry).await?;
         opening.keeper = None;
         Ok(opened)
     }
@@ -207,7 +207,7 @@ impl Sessions {
 
 /// A session that is not open yet.
 struct Opening<'a> {
-    gateway: &'a Arc<Gateway>,
+    mqtt: &'a Arc<Mqtt>,
     keeper: Option<Arc<Keeper>>,
 }
 
@@ -215,12 +215,12 @@ impl Drop for Opening<'_> {
     fn drop(&mut self) {
         let Some(keeper) = self.keeper.take() else { return };
         if !keeper.give_up() {
-            return self.gateway.mqtt.sessions.forget(&keeper);
+            return self.mqtt.sessions.forget(&keeper);
         }
         // It may be claimed. Without a runtime, the process ends.
         let Ok(runtime) = Handle::try_current() else { return };
-        let gateway = Arc::clone(self.gateway);
-        runtime.spawn(async move { gateway.mqtt.sessions.leave(&gateway.mqtt, &keeper).await });
+        let mqtt = Arc::clone(self.mqtt);
+        runtime.spawn(async move { mqtt.sessions.leave(&mqtt, &keeper).await });
     }
 }
 
@@ -252,13 +252,13 @@ fn go_on(table: &Table, key: &str, stored: &mut Stored) -> u64 {
 
 /// Says to all gateways that this connection has the session. Returns what the earlier one left.
 async fn claim(
-    gateway: &Gateway,
+    mqtt: &Mqtt,
     keeper: &Keeper,
     handed: Option<Stored>,
     is_new: bool,
     expiry: u32,
 ) -> Result<Left, Refusal> {
-    let (hub, table, key) = (&gateway.mqtt, &keeper.table, &keeper.key);
+    let (table, key) = (&keeper.table, &keeper.key);
     let mut changes = table.changes();
     let read = |value: Option<Bytes>| value.as_ref().and_then(Stored::read);
     let was_handed = handed.is_some();
@@ -269,9 +269,9 @@ async fn claim(
     let fresh = || Ok::<_, Refusal>(Stored { name: unique()?, ..Stored::default() });
     keeper.begin(&known.clone().map_or_else(fresh, Ok)?, expiry);
     let is_elsewhere =
-        |stored: &&Stored| stored.is_connected && stored.gateway() != hub.sessions.gateway;
+        |stored: &&Stored| stored.is_connected && stored.gateway() != mqtt.sessions.gateway;
     let after = known.as_ref().filter(is_elsewhere).map(|stored| stored.holder.clone());
-    keeper.write(&Stored { after: after.clone(), ..keeper.record(hub, true) }).await?;
+    keeper.write(&Stored { after: after.clone(), ..keeper.record(mqtt, true) }).await?;
     let newest = read(table.get(key));
     if newest.is_some_and(|newest| newest.is_connected && newest.holder != keeper.holder) {
         // The client was even quicker.
@@ -333,7 +333,7 @@ fn next(changes: &mut Receiver<Change>) -> Option<Change> {
 
 /// Continues a session that was claimed.
 async fn resume(
-    gateway: &Arc<Gateway>,
+    mqtt: &Arc<Mqtt>,
     identity: &Identity,
     keeper: &Arc<Keeper>,
     found: Left,
@@ -355,7 +355,7 @@ async fn resume(
     let Stored { subscriptions, places, at_ms, .. } = stored;
     let mut allowed = Vec::new();
     for wanted in subscriptions {
-        match logins::check_filter(gateway, identity, &wanted.filter).await {
+        match permissions::check_filter(mqtt, identity, &wanted.filter).await {
             Ok(()) => allowed.push(wanted),
             Err(refusal) if refusal.reason == Reason::NotAuthorized => {
                 tracing::info!(client = keeper.mailbox.client(), %refusal, "an MQTT subscription ends");
@@ -364,22 +364,22 @@ async fn resume(
         }
     }
     let since = UNIX_EPOCH + Duration::from_millis(at_ms);
-    Hub::resume(gateway, &keeper.mailbox, allowed, places, is_unsure, since).await?;
+    Mqtt::resume(mqtt, &keeper.mailbox, allowed, places, is_unsure, since).await?;
     keeper.run();
-    keeper.save(&gateway.mqtt).await?;
+    keeper.save(&mqtt).await?;
     if is_present {
-        gateway.figures.mqtt_resumed.fetch_add(1, Relaxed);
+        mqtt.figures.mqtt_resumed.fetch_add(1, Relaxed);
     }
     let numbers = Numbers { incoming, releasing };
     Ok(Opened { keeper: Some(Arc::clone(keeper)), is_present, expiry, numbers })
 }
 
 /// Follows what other gateways say of sessions, and writes where those are whose clients are here.
-pub(crate) async fn look_after(gateway: Arc<Gateway>) {
-    let (sessions, interval) = (&gateway.mqtt.sessions, gateway.config.mqtt_checkpoint_interval);
+pub(crate) async fn look_after(mqtt: Arc<Mqtt>) {
+    let (sessions, interval) = (&mqtt.sessions, mqtt.config.mqtt_checkpoint_interval);
     // The first client that needs the table creates it, perhaps at another gateway.
     let exists = async {
-        while gateway.admin.route(MQTT_SESSION_TOPIC).await.is_err() {
+        while mqtt.admin.route(MQTT_SESSION_TOPIC).await.is_err() {
             sleep(interval).await;
         }
     };
@@ -388,42 +388,42 @@ pub(crate) async fn look_after(gateway: Arc<Gateway>) {
         () = sessions.opened.notified() => {}
     }
     let table = loop {
-        match sessions.table(&gateway).await {
+        match sessions.table(&mqtt).await {
             Ok(table) => break table,
             Err(refusal) => tracing::warn!(%refusal, "MQTT sessions are not known"),
         }
         sleep(interval).await;
     };
     let (mut changes, mut due) = (table.changes(), Instant::now());
-    follow_all(&gateway, table);
+    follow_all(&mqtt, table);
     let (mut read, mut looked) = (BTreeMap::new(), None);
     loop {
         tokio::select! {
             change = changes.recv() => match change {
-                Ok(change) => follow(&gateway, &change.key, change.position.offset, change.value),
-                Err(RecvError::Lagged(_)) => follow_all(&gateway, table),
+                Ok(change) => follow(&mqtt, &change.key, change.position.offset, change.value),
+                Err(RecvError::Lagged(_)) => follow_all(&mqtt, table),
                 Err(RecvError::Closed) => return,
             },
             () = sleep_until(due) => {
                 due = Instant::now() + interval;
-                write_checkpoint(&gateway, table, &mut read);
-                looked = forget(&gateway, table, looked);
+                write_checkpoint(&mqtt, table, &mut read);
+                looked = forget(&mqtt, table, looked);
             }
         }
     }
 }
 
 /// Looks at all sessions here: records of them may have been missed.
-fn follow_all(gateway: &Arc<Gateway>, table: &Table) {
-    let held: Vec<_> = gateway.mqtt.sessions.held().keys().cloned().collect();
+fn follow_all(mqtt: &Arc<Mqtt>, table: &Table) {
+    let held: Vec<_> = mqtt.sessions.held().keys().cloned().collect();
     for found in held.iter().filter_map(|key| table.find(key)) {
-        follow(gateway, &found.key, found.position.offset, Some(found.value));
+        follow(mqtt, &found.key, found.position.offset, Some(found.value));
     }
 }
 
 /// A record of a session is new. `offset`: its own.
-fn follow(gateway: &Arc<Gateway>, key: &Arc<str>, offset: u64, value: Option<Bytes>) {
-    let Some(keeper) = gateway.mqtt.sessions.held().get(key).cloned() else { return };
+fn follow(mqtt: &Arc<Mqtt>, key: &Arc<str>, offset: u64, value: Option<Bytes>) {
+    let Some(keeper) = mqtt.sessions.held().get(key).cloned() else { return };
     if !keeper.is_after(offset) {
         return;
     }
@@ -438,9 +438,9 @@ fn follow(gateway: &Arc<Gateway>, key: &Arc<str>, offset: u64, value: Option<Byt
         Some(_) if !keeper.is_open() => return,
         Some(_) => {
             // The earlier connection was late.
-            let gateway = Arc::clone(gateway);
+            let mqtt = Arc::clone(mqtt);
             tokio::spawn(async move {
-                if let Err(refusal) = keeper.save(&gateway.mqtt).await {
+                if let Err(refusal) = keeper.save(&mqtt).await {
                     keeper.mailbox.end(refusal);
                 }
             });
@@ -451,40 +451,40 @@ fn follow(gateway: &Arc<Gateway>, key: &Arc<str>, offset: u64, value: Option<Byt
 }
 
 /// Writes where the sessions are. `read`: where the readers were the last time. Nobody waits for it.
-fn write_checkpoint(gateway: &Arc<Gateway>, table: &Arc<Table>, read: &mut BTreeMap<String, u64>) {
-    let (hub, sessions) = (&gateway.mqtt, &gateway.mqtt.sessions);
+fn write_checkpoint(mqtt: &Arc<Mqtt>, table: &Arc<Table>, read: &mut BTreeMap<String, u64>) {
+    let sessions = &mqtt.sessions;
     let number = sessions.checkpoint.fetch_add(1, Relaxed) + 1;
-    let next = std::mem::replace(read, hub.read());
+    let next = std::mem::replace(read, mqtt.read());
     let held: Vec<_> = sessions.held().values().cloned().collect();
     if held.is_empty() {
         return;
     }
     let mut checkpoint = Checkpoint { number, at_ms: now_ms(), next, ..Checkpoint::default() };
     for keeper in &held {
-        match keeper.durable_places(hub) {
+        match keeper.durable_places(mqtt) {
             Some(places) => checkpoint.add(&keeper.key, places),
             None => _ = checkpoint.unsure.insert(keeper.key.to_string()),
         }
     }
-    let (gateway, table) = (Arc::clone(gateway), Arc::clone(table));
+    let (mqtt, table) = (Arc::clone(mqtt), Arc::clone(table));
     tokio::spawn(async move {
-        let sessions = &gateway.mqtt.sessions;
+        let sessions = &mqtt.sessions;
         let bytes = serde_json::to_vec(&checkpoint).unwrap_or_default();
         if let Err(error) = table.put(&record::gateway_key(&sessions.gateway), bytes).await {
             tracing::warn!(%error, "MQTT session checkpoints cannot be stored");
         }
         // Those that could not be handed over before.
         for keeper in held.into_iter().filter(|keeper| keeper.has_left()) {
-            sessions.leave(&gateway.mqtt, &keeper).await;
+            sessions.leave(&mqtt, &keeper).await;
         }
     });
 }
 
 /// Deletes what ended long ago, in steps. Returns the last key that was looked at.
-fn forget(gateway: &Arc<Gateway>, table: &Arc<Table>, after: Option<Arc<str>>) -> Option<Arc<str>> {
+fn forget(mqtt: &Arc<Mqtt>, table: &Arc<Table>, after: Option<Arc<str>>) -> Option<Arc<str>> {
     let (entries, last) = table.page("", after.as_deref(), LOOK_MAX, |_| true);
     let now_ms = now_ms().saturating_sub(FORGET.as_millis() as u64);
-    let most = gateway.config.mqtt_session_expiry_max.as_millis() as u64;
+    let most = mqtt.config.mqtt_session_expiry_max.as_millis() as u64;
     let read = |bytes: &Bytes| serde_json::from_slice::<Checkpoint>(bytes).ok();
     let seen = |gateway: &str| {
         let bytes = table.get(&record::gateway_key(gateway));

@@ -7,13 +7,15 @@
 //! - it stays with its client for as long as that is connected. Then others get it;
 //! - it never becomes a dead letter: that its client left says nothing about the message.
 
+use super::Mqtt;
 use super::mailbox::{Mailbox, Waiting};
 use super::messages::Delivery;
 use super::names;
 use super::packet::{Reason, Refusal, Wanted};
 use super::rules::Rules;
-use crate::gateway::{Gateway, NAME};
-use crate::metrics::Figures;
+use crate::base::NAME;
+use crate::base::invisible::{INVISIBLE, until_settled};
+use crate::base::metrics::Figures;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
 use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Received, SimpleConsumer};
@@ -26,10 +28,6 @@ use tokio::task::AbortHandle;
 
 /// Begins the filters of shared subscriptions.
 const PREFIX: &str = "$share/";
-/// Others get a message of a gateway that died after this time.
-const INVISIBLE: Duration = Duration::from_secs(30);
-/// How often that time begins anew.
-const EXTEND: Duration = Duration::from_secs(10);
 /// Longest wait for messages.
 const POLL: Duration = Duration::from_secs(30);
 /// Pause after a failure.
@@ -114,7 +112,7 @@ impl Drop for Closing {
 
 /// Begins to take messages for a client.
 pub(crate) async fn subscribe(
-    gateway: &Arc<Gateway>,
+    mqtt: &Arc<Mqtt>,
     mailbox: &Arc<Mailbox>,
     wanted: &Wanted,
 ) -> Result<Feeder, Refusal> {
@@ -122,27 +120,27 @@ pub(crate) async fn subscribe(
     let (name, filter) = parts(&wanted.filter).unwrap_or_default();
     let group = group(name, filter);
     let spec = GroupSpec::new(&*group).max_attempts(u16::MAX);
-    match gateway.admin.create_group(spec).await {
+    match mqtt.admin.create_group(spec).await {
         Err(error) if error.kind() != ErrorKind::Exists => return Err(refused(error)),
         _ => {}
     }
-    let rules = &gateway.mqtt.rules;
+    let rules = &mqtt.rules;
     let selected = selected(rules, filter);
-    let mut consumer = gateway.client.simple_consumer(&*group).invisible_for(INVISIBLE);
+    let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE);
     for topic in rules.topics(filter) {
         // Creates the topic if the brokers want that.
-        match gateway.client.producer(NAME).topic(&*topic).build().await {
+        match mqtt.client.producer(NAME).topic(&*topic).build().await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(refused(error)),
             Ok(_) => consumer = consumer.subscribe(&*topic, selected.clone()),
         }
     }
     let consumer = Closing(consumer.from(ConsumeFrom::Last).build().await.map_err(refused)?);
-    let (gateway, mailbox) = (Arc::downgrade(gateway), Arc::downgrade(mailbox));
-    Ok(Feeder(tokio::spawn(feed(gateway, mailbox, consumer, wanted.clone())).abort_handle()))
+    let (mqtt, mailbox) = (Arc::downgrade(mqtt), Arc::downgrade(mailbox));
+    Ok(Feeder(tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone())).abort_handle()))
 }
 
-async fn feed(gateway: Weak<Gateway>, mailbox: Weak<Mailbox>, consumer: Closing, wanted: Wanted) {
+async fn feed(mqtt: Weak<Mqtt>, mailbox: Weak<Mailbox>, consumer: Closing, wanted: Wanted) {
     let takes = mailbox.upgrade().map_or(1, |mailbox| mailbox.room.unacknowledged);
     let room = Arc::new(Semaphore::new(takes.clamp(1, HELD_MAX)));
     loop {
@@ -159,10 +157,10 @@ async fn feed(gateway: Weak<Gateway>, mailbox: Weak<Mailbox>, consumer: Closing,
                 continue;
             }
         };
-        let (Some(gateway), Some(mailbox)) = (gateway.upgrade(), mailbox.upgrade()) else { return };
+        let (Some(mqtt), Some(mailbox)) = (mqtt.upgrade(), mailbox.upgrade()) else { return };
         let mut unwanted = Vec::new();
         for one in received {
-            let name = gateway.mqtt.name(one.record());
+            let name = mqtt.name(one.record());
             let Some(name) = name.filter(|name| names::matches(plain(&wanted.filter), name)) else {
                 unwanted.push(one.ack());
                 continue;
@@ -187,20 +185,10 @@ async fn feed(gateway: Weak<Gateway>, mailbox: Weak<Mailbox>, consumer: Closing,
 }
 
 /// Keeps a message with its client, until that has it or leaves.
-async fn keep(mut message: Received, mut consumed: oneshot::Receiver<()>) {
-    let ended = loop {
-        tokio::select! {
-            ended = &mut consumed => break ended,
-            () = tokio::time::sleep(EXTEND) => {
-                if let Err(error) = message.extend(INVISIBLE).await {
-                    tracing::debug!(%error, "a message may also be delivered to another client");
-                }
-            }
-        }
-    };
-    let done = match ended {
-        Ok(()) => message.ack().await,
-        Err(_) => message.give_back().await,
+async fn keep(mut message: Received, consumed: oneshot::Receiver<()>) {
+    let done = match until_settled(&mut message, consumed).await {
+        Some(()) => message.ack().await,
+        None => message.give_back().await,
     };
     if let Err(error) = done {
         tracing::debug!(%error, "a message of a shared subscription will be redelivered");

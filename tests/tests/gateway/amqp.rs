@@ -4,7 +4,7 @@
 
 use super::gateway_site;
 use ringmq::{ConsumeFrom, Filter, Message};
-use ringmq_gateway::tables::Table;
+use ringmq_gateway::compacted::Table;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
 use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, text};
 use ringmq_tests::remoting::gateway;

@@ -92,7 +92,7 @@ fn circle(imports: &Imports, start: &str) -> Option<String> {
 #[test]
 fn no_import_leads_in_a_circle_from_folder_to_folder() {
     let mut circles = Vec::new();
-    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src"] {
+    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src", "gateway/src"] {
         let imports = imports(crate_folder);
         let count: usize = imports.values().map(BTreeMap::len).sum();
         assert!(count > 10, "{crate_folder} has {count} imports");
@@ -100,4 +100,14 @@ fn no_import_leads_in_a_circle_from_folder_to_folder() {
         circles.extend(found.map(|circle| format!("{crate_folder}: {circle}")));
     }
     assert!(circles.is_empty(), "imports in a circle:\n{}", circles.join("\n"));
+}
+
+#[test]
+fn the_protocols_of_the_gateway_know_only_their_base() {
+    let imports = imports("gateway/src");
+    for module in ["base", "rocketmq", "mqtt", "amqp"] {
+        let is_other = |(other, _): &(&String, &String)| !["base", "config"].contains(&&other[..]);
+        let others: Vec<_> = imports[module].iter().filter(is_other).collect();
+        assert!(others.is_empty(), "{module} imports {others:?}");
+    }
 }

@@ -1,0 +1,242 @@
+//! Messages that are with a client. They stay hidden from others for as long as it is connected, because JMS
+//! knows no time in which a message must be processed.
+//!
+//! Invariant: a message is not hidden again once its client has said what became of it.
+
+use super::Amqp;
+use super::messages::expires_ms;
+use super::outgoing::{Done, Ending, Receipt};
+use crate::base::invisible::until_settled;
+use crate::base::socket::now_ms;
+use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+
+/// A message that belongs to a transaction stays hidden for this long while that is committed. If the gateway
+/// dies meanwhile, another one has this time to finish.
+const COMMITTING: Duration = Duration::from_secs(60);
+/// A client gives messages back together, and each has a task of its own: all of them are there after this time.
+const TOGETHER: Duration = Duration::from_millis(2);
+/// What the last error of a dead letter says.
+const ERROR: &str = "a JMS client gave it up";
+
+/// A message for a client.
+pub(super) enum Taken {
+    /// It belongs to a group.
+    Popped(Box<Received>),
+    /// It belongs to nobody. With earlier attempts of the same client.
+    Read(Record, u32),
+}
+
+impl Taken {
+    pub(super) fn record(&self) -> &Record {
+        match self {
+            Taken::Popped(received) => received.record(),
+            Taken::Read(record, _) => record,
+        }
+    }
+
+    /// How often it was delivered before.
+    pub(super) fn attempts(&self) -> u32 {
+        match self {
+            Taken::Popped(received) => received.record().delivery_attempt().saturating_sub(1),
+            Taken::Read(_, attempts) => *attempts,
+        }
+    }
+}
+
+/// To whom messages go back.
+pub(super) enum Owner {
+    /// To a group that consumes this topic.
+    Group { amqp: Arc<Amqp>, group: GroupAccess, name: Arc<str>, topic: Arc<str> },
+    /// To the same client, which reads without a group.
+    Client(mpsc::UnboundedSender<(Record, u32)>),
+}
+
+/// Messages to give back, by queue and offset, and whether they count as an attempt.
+type Unwanted = BTreeMap<(Arc<str>, u32, u64), (ReceiptHandle, bool)>;
+
+/// Messages of one link that its client has not settled.
+pub(super) struct Held {
+    owner: Owner,
+    most: u32,
+    places: Arc<Semaphore>,
+    /// The client has settled one.
+    settled: Notify,
+    /// Those to give back, by queue and offset.
+    unwanted: Mutex<Unwanted>,
+    /// Locked while one is given back.
+    returning: tokio::sync::Mutex<()>,
+}
+
+impl Held {
+    pub(super) fn new(owner: Owner, most: usize) -> Arc<Held> {
+        let most = most.clamp(1, u32::MAX as usize / 8);
+        let places = Arc::new(Semaphore::new(most));
+        let (settled, unwanted, returning) = Default::default();
+        Arc::new(Held { owner, most: most as u32, places, settled, unwanted, returning })
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.most as usize - self.places.available_permits()
+    }
+
+    /// Messages that the client may still get. Waits for at least one.
+    pub(super) async fn room(&self) -> usize {
+        // The semaphore is never closed.
+        drop(self.places.acquire().await);
+        self.places.available_permits()
+    }
+
+    /// Whether the client may get no more.
+    pub(super) fn is_full(&self) -> bool {
+        self.places.available_permits() == 0
+    }
+
+    /// Takes out the messages that a committed transaction has consumed.
+    pub(super) fn take_consumed(&self, messages: &mut Vec<Taken>) -> Vec<Taken> {
+        let Owner::Group { amqp, name, .. } = &self.owner else { return Vec::new() };
+        let handle = |message: &Taken| match message {
+            Taken::Popped(received) if message.attempts() > 0 => Some(received.handle()),
+            _ => None,
+        };
+        let again: Vec<_> = messages.iter().filter_map(handle).collect();
+        let consumed = amqp.decisions.consumed(name, &again);
+        let is_consumed = |one: &mut Taken| handle(one).is_some_and(|it| consumed.contains(&it));
+        messages.extract_if(.., is_consumed).collect()
+    }
+
+    /// Waits until the client settles a message.
+    pub(super) async fn settled(&self) {
+        self.settled.notified().await;
+    }
+
+    /// Waits until others can have every message that the client has not settled.
+    pub(super) async fn returned(&self) {
+        drop(self.places.acquire_many(self.most).await);
+    }
+
+    /// Keeps a message for the client until it says what became of it.
+    pub(super) async fn keep(self: &Arc<Held>, message: Taken) -> Done {
+        let place = Arc::clone(&self.places).acquire_owned().await;
+        let (done, ended) = oneshot::channel();
+        let held = Arc::clone(self);
+        match message {
+            Taken::Popped(received) => {
+                // The message itself would keep many others in memory.
+                let handle = received.handle();
+                tokio::spawn(async move {
+                    if let Err(error) = held.wait(handle, ended).await {
+                        tracing::debug!(%error, "a message will be redelivered after its invisible \
+                            time");
+                    }
+                    drop(place);
+                });
+            }
+            Taken::Read(record, attempts) => {
+                tokio::spawn(async move {
+                    let ending = ended.await.unwrap_or(Ending::Released);
+                    held.settled.notify_one();
+                    held.give_back(record, attempts, ending);
+                    drop(place);
+                });
+            }
+        }
+        done
+    }
+
+    /// Gives a message that belongs to nobody back to the client, if it wants that.
+    fn give_back(&self, record: Record, attempts: u32, ending: Ending) {
+        let attempts = match ending {
+            Ending::Accepted | Ending::Buried => return,
+            // A gateway that dies takes the client with it, and all that only the client has.
+            Ending::Promised(promise) => return drop(promise.send(None)),
+            Ending::Released => attempts,
+            Ending::Failed | Ending::Undone(_) => attempts + 1,
+        };
+        if let Owner::Client(client) = &self.owner {
+            // The client may have left.
+            let _ = client.send((record, attempts));
+        }
+    }
+
+    /// Lets the group have a message again. The group gets messages in the order in which they are given back,
+    /// so this is the order of their queue.
+    async fn return_to(
+        &self,
+        group: &GroupAccess,
+        handle: &ReceiptHandle,
+        is_attempt: bool,
+    ) -> Result<()> {
+        let (queue, offset) = handle.place();
+        let place = (Arc::clone(handle.broker()), queue, offset);
+        self.unwanted().insert(place.clone(), (handle.clone(), is_attempt));
+        tokio::time::sleep(TOGETHER).await;
+        let _turn = self.returning.lock().await;
+        while self.unwanted().contains_key(&place) {
+            let first = self.unwanted().pop_first();
+            match first {
+                Some((_, (first, true))) => drop(group.hide(&first, Duration::ZERO).await?),
+                Some((_, (first, false))) => group.give_back(&first).await?,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn unwanted(&self) -> MutexGuard<'_, Unwanted> {
+        self.unwanted.lock().expect("nothing panics with it locked")
+    }
+
+    async fn wait(
+        &self,
+        mut handle: ReceiptHandle,
+        ended: oneshot::Receiver<Ending>,
+    ) -> Result<()> {
+        let Owner::Group { amqp, group, name, topic } = &self.owner else { return Ok(()) };
+        let ending = until_settled(&mut (group, &mut handle), ended).await;
+        let ending = ending.unwrap_or(Ending::Released);
+        self.settled.notify_one();
+        match ending {
+            Ending::Accepted => group.ack(&handle).await,
+            Ending::Released => self.return_to(group, &handle, false).await,
+            Ending::Failed => self.return_to(group, &handle, true).await,
+            Ending::Undone(done) => {
+                let returned = self.return_to(group, &handle, true).await;
+                // The connection may have ended.
+                let _ = done.send(());
+                returned
+            }
+            Ending::Buried => bury(amqp, group, topic, &handle).await,
+            Ending::Promised(promise) => {
+                let handle = group.hide(&handle, COMMITTING).await?;
+                let receipt = Receipt { group: Arc::clone(name), handle };
+                // Whoever commits waits for all of them.
+                let _ = promise.send(Some(receipt));
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Makes a dead letter of a message. A gateway that is killed in between leaves a copy with the group.
+async fn bury(
+    amqp: &Amqp,
+    group: &GroupAccess,
+    topic: &Arc<str>,
+    handle: &ReceiptHandle,
+) -> Result<()> {
+    let (queue, offset) = handle.place();
+    let queue = Queue::new(&**topic, Arc::clone(handle.broker()), queue);
+    let found = amqp.admin.pull(&queue, offset, 1).await?;
+    let record = found.records.first().filter(|record| record.offset() == offset);
+    // What nobody wants any more is no dead letter.
+    if let Some(record) = record
+        && expires_ms(record).is_none_or(|at| at > now_ms())
+    {
+        group.return_message(record, None, true, ERROR).await?;
+    }
+    group.ack(handle).await
+}

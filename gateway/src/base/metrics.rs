@@ -1,0 +1,209 @@
+//! Figures of a gateway, and the listener for metrics and health checks.
+
+use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::get;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use ringmq_service::Bounded;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+/// What is counted since the gateway started.
+#[derive(Debug, Default)]
+pub(crate) struct Figures {
+    /// Open connections, of each protocol.
+    pub(crate) remoting: AtomicU64,
+    pub(crate) grpc: AtomicU64,
+    pub(crate) mqtt: AtomicU64,
+    pub(crate) amqp: AtomicU64,
+    /// Messages of MQTT clients that were stored.
+    pub(crate) mqtt_in: AtomicU64,
+    /// And those that were not.
+    pub(crate) mqtt_refused: AtomicU64,
+    /// Messages sent to MQTT clients.
+    pub(crate) mqtt_out: AtomicU64,
+    /// Messages that a client did not get.
+    pub(crate) mqtt_dropped: AtomicU64,
+    /// Messages that have no name for MQTT clients.
+    pub(crate) mqtt_unnamed: AtomicU64,
+    /// Sessions of MQTT clients that continued on a new connection.
+    pub(crate) mqtt_resumed: AtomicU64,
+    /// Messages of AMQP clients that were stored.
+    pub(crate) amqp_in: AtomicU64,
+    /// And those that were not.
+    pub(crate) amqp_refused: AtomicU64,
+    /// Messages sent to AMQP clients.
+    pub(crate) amqp_out: AtomicU64,
+}
+
+/// Counts a connection for as long as it exists.
+pub(crate) struct Counted(Arc<Figures>, fn(&Figures) -> &AtomicU64);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        (self.1)(&self.0).fetch_sub(1, Relaxed);
+    }
+}
+
+impl Figures {
+    /// Counts a connection in one of the gauges.
+    pub(crate) fn count(self: &Arc<Self>, of: fn(&Figures) -> &AtomicU64) -> Counted {
+        of(self).fetch_add(1, Relaxed);
+        Counted(Arc::clone(self), of)
+    }
+}
+
+/// Numbers, with the protocol that each is about.
+type Values = Vec<(Option<&'static str>, u64)>;
+
+/// A metric of gateways.
+pub struct Metric {
+    /// Its name, without the ending of counters.
+    pub name: &'static str,
+    /// What it is.
+    pub help: &'static str,
+    /// Whether it only grows.
+    pub is_counter: bool,
+    /// The value of a counter, or those of a gauge for each protocol.
+    values: fn(&Figures) -> Values,
+}
+
+impl fmt::Debug for Metric {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// All metrics of gateways.
+pub const METRICS: &[Metric] = &[
+    Metric {
+        name: "ringmq_gateway_connections",
+        help: "Open client connections; the protocol label is remoting, grpc, mqtt or amqp.",
+        is_counter: false,
+        values: |figures| {
+            let Figures { remoting, grpc, mqtt, amqp, .. } = figures;
+            let all = [("remoting", remoting), ("grpc", grpc), ("mqtt", mqtt), ("amqp", amqp)];
+            all.map(|(protocol, count)| (Some(protocol), count.load(Relaxed))).to_vec()
+        },
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_in",
+        help: "Messages from MQTT clients that were stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_in.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_refused",
+        help: "Messages from MQTT clients that were rejected or could not be stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_refused.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_out",
+        help: "Messages sent to MQTT clients.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_out.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_dropped",
+        help: "Messages not delivered to an MQTT client: expired, too large for the client, or QoS \
+               0 while the client was lagging.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_dropped.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_unnamed",
+        help: "Messages not visible to MQTT clients because their tag does not match mqtt_topics.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_unnamed.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_sessions_resumed",
+        help: "MQTT sessions resumed on a new connection.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_resumed.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_amqp_messages_in",
+        help: "Messages from AMQP clients that were stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.amqp_in.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_amqp_messages_refused",
+        help: "Messages from AMQP clients that were rejected or could not be stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.amqp_refused.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_amqp_messages_out",
+        help: "Messages sent to AMQP clients.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.amqp_out.load(Relaxed))],
+    },
+];
+
+#[derive(Debug)]
+struct All(Arc<Figures>);
+
+impl Collector for All {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        for Metric { name, help, is_counter, values } in METRICS {
+            let kind = if *is_counter { MetricType::Counter } else { MetricType::Gauge };
+            let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
+            for (protocol, value) in values(&self.0) {
+                let Some(protocol) = protocol else {
+                    ConstCounter::new(value).encode(metric)?;
+                    break;
+                };
+                let labels = [("protocol", protocol)];
+                ConstGauge::new(value as i64).encode(metric.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn scrape(figures: &Arc<Figures>) -> String {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(All(Arc::clone(figures))));
+    let mut text = String::new();
+    // Writing to a String does not fail.
+    let _ = encode(&mut text, &registry);
+    text
+}
+
+/// Serves `/metrics`, `/healthz` and `/readyz` until the task is ended.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    figures: Arc<Figures>,
+    stopping: watch::Receiver<bool>,
+) {
+    let ready = async move || {
+        let stops = *stopping.borrow();
+        if stops {
+            (StatusCode::SERVICE_UNAVAILABLE, "stopping\n")
+        } else {
+            (StatusCode::OK, "ready\n")
+        }
+    };
+    let metrics =
+        async move |headers: HeaderMap| ringmq_service::respond(&headers, scrape(&figures));
+    let router = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(ready));
+    if let Err(error) = axum::serve(Bounded::new(listener, None), router).await {
+        tracing::error!(%error, "metrics and health are no longer served");
+    }
+}

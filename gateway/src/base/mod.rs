@@ -1,0 +1,25 @@
+//! What every protocol builds on. It knows none of them.
+//!
+//! | | |
+//! |---|---|
+//! | `cluster.rs` | the client of the cluster, and the signal to stop |
+//! | `users.rs`, `passwords.rs` | who a client is, and how its requests get to brokers with the rights of that user |
+//! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
+//! | `compacted.rs` | what must outlive a gateway, as compacted topics that all gateways read |
+//! | `invisible.rs`, `corrupt.rs` | messages that are with a client, and those that cannot be read |
+//! | `expressions.rs` | names in the SQL expressions of other systems |
+//! | `listing.rs`, `metrics.rs` | what operators see: clients, metrics and health |
+
+mod cluster;
+pub mod compacted;
+pub(crate) mod corrupt;
+pub(crate) mod expressions;
+pub(crate) mod invisible;
+pub(crate) mod listing;
+pub(crate) mod metrics;
+pub(crate) mod passwords;
+pub(crate) mod socket;
+pub(crate) mod tls;
+pub(crate) mod users;
+
+pub(crate) use cluster::{Base, NAME};

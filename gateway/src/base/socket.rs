@@ -1,0 +1,109 @@
+//! Reading and writing on connections of clients that are silent most of the time.
+
+use super::tls;
+use bytes::BytesMut;
+use socket2::{SockRef, TcpKeepalive};
+use std::io;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+/// Bytes that are read before what is in them is looked at.
+pub(crate) const INPUT_BYTES: usize = 64 << 10;
+/// Bytes for which there is room while a client is silent.
+pub(crate) const SMALL_BYTES: usize = 512;
+/// The system asks a silent client after this time whether it is there. Clients may want no other way.
+const TCP_KEEP_ALIVE: Duration = Duration::from_secs(60);
+
+/// A connection with or without TLS. With one type for both, each protocol is compiled once, and a plain
+/// connection has no space for TLS.
+pub(crate) type Stream = Box<dyn Duplex>;
+
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// What a client does, which must not take longer than this.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    done: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let silent = || io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle timeout");
+    timeout(limit, done).await.unwrap_or_else(|_| Err(silent()))
+}
+
+/// Does the TLS handshake within `limit`, if the connection has TLS.
+pub(crate) async fn accept(
+    tls: Option<&TlsAcceptor>,
+    stream: TcpStream,
+    limit: Duration,
+) -> io::Result<Stream> {
+    Ok(match tls {
+        Some(tls) => Box::new(within(limit, tls.accept(stream)).await?),
+        None => Box::new(stream),
+    })
+}
+
+/// Waits for the first byte of a client, and does the TLS handshake if that begins one or the port
+/// `needs_tls`. `None`: the client has left.
+pub(crate) async fn open(
+    acceptor: &TlsAcceptor,
+    (stream, needs_tls): (TcpStream, bool),
+    limit: Duration,
+) -> io::Result<Option<Stream>> {
+    stream.set_nodelay(true)?;
+    let keep_alive = TcpKeepalive::new().with_time(TCP_KEEP_ALIVE);
+    SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
+    let mut first = [0];
+    if within(limit, stream.peek(&mut first)).await? == 0 {
+        return Ok(None);
+    }
+    let tls = (first[0] == tls::FIRST || needs_tls).then_some(acceptor);
+    accept(tls, stream, limit).await.map(Some)
+}
+
+/// Reads some bytes. A buffer that became large does not stay so: most clients are silent most of the time.
+pub(crate) async fn read(
+    reader: &mut (impl AsyncRead + Unpin),
+    input: &mut BytesMut,
+    room: usize,
+) -> io::Result<usize> {
+    if input.is_empty() && input.capacity() > room {
+        *input = BytesMut::new();
+    }
+    input.reserve(room);
+    reader.read_buf(input).await
+}
+
+/// Writes, or flushes if there is nothing to write. Returns whether it flushed.
+pub(crate) async fn write(
+    writer: &mut (impl AsyncWrite + Unpin),
+    output: &mut BytesMut,
+) -> io::Result<bool> {
+    if output.is_empty() {
+        // Encrypted bytes may wait for others.
+        *output = BytesMut::new();
+        return writer.flush().await.map(|()| true);
+    }
+    match writer.write_buf(output).await? {
+        0 => Err(io::ErrorKind::WriteZero.into()),
+        _ => Ok(false),
+    }
+}
+
+/// Room for the next bytes, after this many came.
+pub(crate) fn room(bytes: usize, before: usize) -> usize {
+    match bytes {
+        all if all >= before => (4 * before).min(INPUT_BYTES),
+        few if few < before / 8 => (before / 2).max(SMALL_BYTES),
+        _ => before,
+    }
+}
+
+/// Milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,117 @@
+//! Clients of the cluster, each of which acts for one user: brokers give its requests the rights of
+//! that user, and of no one else.
+//!
+//! Invariant: what a client asks goes out through the agent of its user. The gateway's own agent does
+//! only what the gateway itself needs.
+
+use super::{Base, NAME};
+use crate::config::Config;
+use ringmq::{Admin, Client, GroupAccess, Producer, Result};
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
+
+/// See the module.
+pub(crate) struct Agent {
+    /// The user and its address; empty for the gateway itself.
+    pub(crate) name: Arc<str>,
+    pub(crate) client: Client,
+    pub(crate) admin: Admin,
+    pub(crate) producer: Producer,
+    /// Waits for longer, and stores each message once.
+    patient: OnceCell<Producer>,
+    /// Begins transactions of AMQP clients.
+    pub(crate) transactional: OnceCell<Producer>,
+    groups: Mutex<HashMap<Arc<str>, GroupAccess>>,
+}
+
+impl Agent {
+    pub(crate) async fn new(name: &str, client: Client, config: &Config) -> Result<Arc<Agent>> {
+        let producer = client.producer(NAME).timeout(config.send_timeout).accept_weaker(true);
+        let (producer, admin) = (producer.build().await?, client.admin());
+        let (patient, transactional, groups) = Default::default();
+        let name = name.into();
+        Ok(Arc::new(Agent { name, client, admin, producer, patient, transactional, groups }))
+    }
+
+    /// The producer for clients that do not send again by themselves. It has this limit from its first use
+    /// on.
+    pub(crate) async fn patient(&self, limit: Duration) -> Result<&Producer> {
+        let build = || self.client.producer(NAME).timeout(limit).idempotent(true).build();
+        self.patient.get_or_try_init(build).await
+    }
+
+    /// Reads and commits for a group. Names come from clients: if there are `max`, all are forgotten.
+    pub(super) fn group(&self, name: &str, max: usize) -> GroupAccess {
+        let mut groups = self.groups();
+        if let Some(known) = groups.get(name) {
+            return known.clone();
+        }
+        if groups.len() >= max {
+            groups.clear();
+        }
+        let access = self.client.group_access(name);
+        groups.insert(name.into(), access.clone());
+        access
+    }
+
+    fn groups(&self) -> MutexGuard<'_, HashMap<Arc<str>, GroupAccess>> {
+        self.groups.lock().expect("nothing panics with it locked")
+    }
+}
+
+/// The agents of users, by name and address, and when each was last used.
+#[derive(Default)]
+pub(crate) struct Agents(tokio::sync::Mutex<ByUser>);
+
+type ByUser = HashMap<(Arc<str>, IpAddr), (Arc<Agent>, Instant)>;
+
+impl Agents {
+    /// The agent of a user whose client is at this address.
+    pub(crate) async fn get(
+        &self,
+        own: &Client,
+        user: &str,
+        address: IpAddr,
+        config: &Config,
+    ) -> Result<Arc<Agent>> {
+        let mut all = self.0.lock().await;
+        let key = (Arc::from(user), address);
+        if let Some((agent, used)) = all.get_mut(&key) {
+            *used = Instant::now();
+            return Ok(Arc::clone(agent));
+        }
+        let name = format!("{user}@{address}");
+        let agent = Agent::new(&name, own.acting_for(user, address), config).await?;
+        all.insert(key, (Arc::clone(&agent), Instant::now()));
+        Ok(agent)
+    }
+
+    /// Forgets those that nobody has used for this long.
+    pub(crate) async fn expire(&self, after: Duration) {
+        let is_used = |agent: &Arc<Agent>| Arc::strong_count(agent) > 1;
+        self.0.lock().await.retain(|_, (agent, used)| is_used(agent) || used.elapsed() < after);
+    }
+}
+
+/// A client that was let in.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    pub(crate) agent: Arc<Agent>,
+    /// Empty: the gateway asks nobody who he is.
+    pub(crate) user: Arc<str>,
+    pub(crate) address: IpAddr,
+}
+
+impl Identity {
+    /// Returns the identity of an authenticated user. An empty name stands for the gateway itself.
+    pub(crate) async fn of(base: &Base, user: &str, address: IpAddr) -> Result<Identity> {
+        let agent = match user {
+            "" => Arc::clone(&base.own),
+            user => base.agents.get(&base.client, user, address, &base.config).await?,
+        };
+        Ok(Identity { agent, user: user.into(), address })
+    }
+}

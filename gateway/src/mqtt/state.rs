@@ -1,0 +1,405 @@
+//! What the connections of MQTT clients share: who is connected, who subscribes to what, and the readers.
+
+use super::client_ids::Presences;
+use super::mailbox::{Mailbox, Room};
+use super::messages::Delivery;
+use super::names::Tree;
+use super::packet::{Reason, Refusal, Wanted};
+use super::readers::Reader;
+use super::record::{Place, Places};
+use super::retained::{Store, Subscribing};
+use super::rules::{NAME, Rules};
+use super::sessions::{Sessions, unique};
+use super::shared;
+use crate::base::Base;
+use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::Semaphore;
+
+/// How often it is looked whether all clients have left.
+const CLOSING_STEP: Duration = Duration::from_millis(10);
+
+/// A gateway that stops ends connections in steps of this length, and of at least this many clients.
+const DRAIN_STEP: (Duration, usize) = (Duration::from_millis(100), 100);
+
+/// A user and the id of its client: users cannot end each other's connections.
+type Client = (Arc<str>, String);
+/// By RingMQ topic, with the number of subscriptions that need each.
+type Readers = HashMap<Arc<str>, (Arc<Reader>, usize)>;
+
+/// See the module.
+pub(crate) struct Mqtt {
+    base: Arc<Base>,
+    pub(crate) rules: Rules,
+    pub(crate) retained: Store,
+    pub(crate) sessions: Sessions,
+    pub(crate) presences: Presences,
+    /// Clients that catch up at a time.
+    pub(crate) catching_up: Semaphore,
+    room: Room,
+    next: AtomicU64,
+    clients: Mutex<HashMap<Client, Arc<Mailbox>>>,
+    filters: RwLock<Tree<Arc<Mailbox>>>,
+    readers: Mutex<Readers>,
+}
+
+impl Deref for Mqtt {
+    type Target = Base;
+
+    fn deref(&self) -> &Base {
+        &self.base
+    }
+}
+
+impl Mqtt {
+    pub(crate) fn new(base: Arc<Base>) -> anyhow::Result<Mqtt> {
+        let config = &base.config;
+        let rules = Rules::read(&config.mqtt_topics);
+        let id = unique().map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
+        Ok(Mqtt {
+            rules: rules.map_err(|error| anyhow::anyhow!("mqtt_topics: {error}"))?,
+            retained: Store::default(),
+            sessions: Sessions::new(id.clone()),
+            presences: Presences::new(id),
+            catching_up: Semaphore::new(config.mqtt_catching_up_max),
+            room: Room {
+                messages: config.mqtt_waiting_max,
+                bytes: config.mqtt_waiting_bytes_max,
+                subscriptions: config.mqtt_subscriptions_max,
+                unacknowledged: config.mqtt_unacknowledged_max,
+            },
+            next: AtomicU64::new(0),
+            clients: Mutex::default(),
+            filters: RwLock::default(),
+            readers: Mutex::default(),
+            base,
+        })
+    }
+
+    fn clients(&self) -> MutexGuard<'_, HashMap<Client, Arc<Mailbox>>> {
+        self.clients.lock().expect("nothing panics with it locked")
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Readers> {
+        self.readers.lock().expect("nothing panics with it locked")
+    }
+
+    /// A client has connected. An earlier connection with the same id ends.
+    pub(crate) fn join(
+        &self,
+        user: &Arc<str>,
+        client: &str,
+        address: IpAddr,
+        receive_max: Option<u16>,
+    ) -> Arc<Mailbox> {
+        let number = self.next.fetch_add(1, Relaxed);
+        let unacknowledged = self.room.unacknowledged.min(receive_max.unwrap_or(u16::MAX).into());
+        let room = Room { unacknowledged, ..self.room };
+        let mailbox = Arc::new(Mailbox::new(number, client, address, room));
+        let key = (Arc::clone(user), client.to_owned());
+        if let Some(earlier) = self.clients().insert(key, Arc::clone(&mailbox)) {
+            let text = "another connection has the same client id";
+            earlier.end(Refusal::new(Reason::TakenOver, text));
+        }
+        mailbox
+    }
+
+    /// A connection has ended.
+    pub(crate) fn leave(&self, user: &Arc<str>, mailbox: &Mailbox) {
+        self.unsubscribe(mailbox, &mailbox.filters());
+        let key = (Arc::clone(user), mailbox.client().to_owned());
+        let mut clients = self.clients();
+        if clients.get(&key).is_some_and(|current| current.number == mailbox.number) {
+            clients.remove(&key);
+        }
+    }
+
+    /// Ends the connections of clients for which there is a reason.
+    pub(crate) fn end_if(&self, reason: impl Fn(&str, &Mailbox) -> Option<Refusal>) {
+        for ((user, _), mailbox) in &*self.clients() {
+            if let Some(refusal) = reason(user, mailbox) {
+                mailbox.end(refusal);
+            }
+        }
+    }
+
+    /// Ends all connections within `spread`, so that their clients do not all connect elsewhere at once. Then
+    /// waits until the clients know.
+    pub(crate) async fn close(&self, spread: Duration, limit: Duration) {
+        let refusal = Refusal::new(Reason::ShuttingDown, "the gateway is shutting down");
+        let all: Vec<_> = self.clients().values().cloned().collect();
+        let (pause, least) = DRAIN_STEP;
+        let steps = (spread.div_duration_f64(pause) as usize).max(1);
+        for (number, step) in all.chunks(all.len().div_ceil(steps).max(least)).enumerate() {
+            if number > 0 {
+                tokio::time::sleep(pause).await;
+            }
+            step.iter().for_each(|mailbox| mailbox.end(refusal.clone()));
+        }
+        self.end_if(|_, _| Some(refusal.clone()));
+        let begun = Instant::now();
+        let is_done = || {
+            let has_left = self.clients().is_empty();
+            has_left && self.sessions.are_handed_over() && self.presences.are_settled()
+        };
+        while !is_done() && begun.elapsed() < limit {
+            tokio::time::sleep(CLOSING_STEP).await;
+        }
+    }
+
+    /// Users with connected clients.
+    pub(crate) fn users(&self) -> Vec<Arc<str>> {
+        let mut users: Vec<_> = self.clients().keys().map(|(user, _)| Arc::clone(user)).collect();
+        users.sort();
+        users.dedup();
+        users
+    }
+
+    /// Adds a subscription, once its messages are read.
+    pub(crate) async fn subscribe(
+        mqtt: &Arc<Mqtt>,
+        mailbox: &Arc<Mailbox>,
+        wanted: Wanted,
+    ) -> Result<u8, Refusal> {
+        let filter = wanted.filter.clone();
+        // Another client may get a shared message, and would not know the packet id.
+        let qos = wanted.qos.min(if shared::parts(&filter).is_some() { 1 } else { 2 });
+        let topics = mqtt.rules.topics(shared::plain(&filter));
+        if topics.is_empty() {
+            let text =
+                format!("no mapping from MQTT topic filter {filter} to a topic: see mqtt_topics");
+            return Err(Refusal::new(Reason::NotAuthorized, text));
+        }
+        let had = mailbox.filters().contains(&filter);
+        let wanted = Wanted { qos, ..wanted };
+        mailbox.subscribe(wanted.clone())?;
+        if shared::parts(&filter).is_some() {
+            let feeder = shared::subscribe(mqtt, mailbox, &wanted).await;
+            if feeder.is_err() {
+                mailbox.unsubscribe(&filter);
+            }
+            mailbox.feed(&filter, feeder?);
+            return Ok(qos);
+        }
+        if had {
+            return Ok(qos);
+        }
+        let readers = mqtt.use_readers(topics);
+        mqtt.filters_mut(|filters| filters.insert(&filter, mailbox.number, Arc::clone(mailbox)));
+        for (topic, reader) in readers {
+            if let Err(error) = reader.start(mqtt, &topic).await {
+                mqtt.unsubscribe(mailbox, std::slice::from_ref(&filter));
+                return Err(Refusal::new(Reason::Unspecified, error.to_string()));
+            }
+        }
+        Ok(qos)
+    }
+
+    /// Counts one more user of the readers of these topics.
+    fn use_readers(&self, topics: Vec<Arc<str>>) -> Vec<(Arc<str>, Arc<Reader>)> {
+        let mut readers = self.readers();
+        let mut used = |topic: Arc<str>| {
+            let (reader, users) = readers.entry(Arc::clone(&topic)).or_default();
+            *users += 1;
+            (topic, Arc::clone(reader))
+        };
+        topics.into_iter().map(&mut used).collect()
+    }
+
+    /// Counts one user less.
+    fn leave_readers(&self, topics: &[Arc<str>]) {
+        let mut readers = self.readers();
+        for topic in topics {
+            let Some((_, users)) = readers.get_mut(topic) else { continue };
+            *users -= 1;
+            if *users == 0 {
+                readers.remove(topic);
+            }
+        }
+    }
+
+    /// The topics that a client reads, but for shared subscriptions.
+    fn topics(&self, filters: &[String]) -> Vec<Arc<str>> {
+        let own = filters.iter().filter(|filter| shared::parts(filter).is_none());
+        let mut topics: Vec<_> = own.flat_map(|filter| self.rules.topics(filter)).collect();
+        topics.sort();
+        topics.dedup();
+        topics
+    }
+
+    /// Adds the subscriptions of a client to what operators see of it.
+    pub(crate) fn describe(&self, mailbox: &Mailbox, mut info: ClientInfo) -> ClientInfo {
+        for filter in mailbox.filters() {
+            let (group, shown) = match shared::parts(&filter) {
+                Some((name, plain)) => {
+                    (shared::group(name, plain), shared::selected(&self.rules, plain))
+                }
+                None => (String::new(), Filter::tag(&filter)),
+            };
+            for topic in self.rules.topics(shared::plain(&filter)) {
+                info = info.subscribe(&group, &*topic, &shown);
+            }
+        }
+        info
+    }
+
+    /// Where a client is in all queues that it reads.
+    pub(crate) fn places(&self, mailbox: &Mailbox) -> Places {
+        let mut places = Places::new();
+        for topic in self.topics(&mailbox.filters()) {
+            let reader = self.readers().get(&topic).map(|(reader, _)| Arc::clone(reader));
+            if let Some(reader) = reader {
+                places.extend(mailbox.places(&topic, &reader.next()));
+            }
+        }
+        places
+    }
+
+    /// Where all shared readers are.
+    pub(crate) fn read(&self) -> BTreeMap<String, u64> {
+        let readers: Vec<_> =
+            self.readers().values().map(|(reader, _)| Arc::clone(reader)).collect();
+        let mut read = BTreeMap::new();
+        for reader in readers {
+            read.extend(reader.next().iter().map(|(queue, next)| (queue.to_string(), *next)));
+        }
+        read
+    }
+
+    /// Continues subscriptions of an earlier connection at these places. `is_unsure`: later messages may have
+    /// been sent, too. `since`: for queues without a place.
+    pub(crate) async fn resume(
+        mqtt: &Arc<Mqtt>,
+        mailbox: &Arc<Mailbox>,
+        subscriptions: Vec<Wanted>,
+        mut places: Places,
+        is_unsure: bool,
+        since: SystemTime,
+    ) -> Result<(), Refusal> {
+        let unavailable =
+            |error: ringmq::Error| Refusal::new(Reason::Unavailable, error.to_string());
+        let filters: Vec<_> = subscriptions.iter().map(|wanted| wanted.filter.clone()).collect();
+        let topics = mqtt.topics(&filters);
+        let readers = mqtt.use_readers(topics.clone());
+        let resumed = async {
+            for (topic, reader) in &readers {
+                reader.start(mqtt, topic).await.map_err(unavailable)?;
+                let queues: Vec<Queue> = reader.next().keys().cloned().collect();
+                for queue in queues {
+                    // The topic has got it since.
+                    if let Entry::Vacant(place) = places.entry(queue.to_string()) {
+                        let found = mqtt.admin.find_offset(&queue, SeekTo::Time(since)).await;
+                        let next = found.map_err(unavailable)?;
+                        place.insert(Place { next, ..Place::default() });
+                    }
+                }
+            }
+            mailbox.resume(&places, is_unsure);
+            for wanted in subscriptions {
+                let kept = wanted.is_owed_kept.then(|| Subscribing::new(mailbox));
+                Mqtt::subscribe(mqtt, mailbox, wanted.clone()).await?;
+                if let Some(kept) = kept {
+                    kept.finish(mqtt, wanted).await;
+                }
+            }
+            readers.iter().for_each(|(_, reader)| mailbox.join(&reader.next()));
+            Ok(())
+        };
+        let resumed = resumed.await;
+        mqtt.leave_readers(&topics);
+        resumed
+    }
+
+    fn filters_mut(&self, change: impl FnOnce(&mut Tree<Arc<Mailbox>>)) {
+        change(&mut self.filters.write().expect("nothing panics with it locked"));
+    }
+
+    /// Ends subscriptions. Returns for each filter whether there was one.
+    pub(crate) fn unsubscribe(&self, mailbox: &Mailbox, filters: &[String]) -> Vec<bool> {
+        let end = |filter: &String| {
+            let had = mailbox.unsubscribe(filter);
+            if had && shared::parts(filter).is_none() {
+                self.filters_mut(|filters| filters.remove(filter, mailbox.number));
+                self.leave_readers(&self.rules.topics(filter));
+            }
+            had
+        };
+        filters.iter().map(end).collect()
+    }
+
+    /// The name of a message for clients of MQTT.
+    pub(crate) fn name(&self, record: &Record) -> Option<String> {
+        self.rules.name(record.topic(), record.tag(), record.property(NAME))
+    }
+
+    /// Hands messages to the clients that subscribe to them.
+    pub(crate) fn deliver(&self, reader: &Reader, records: &[Record]) {
+        let mut next = reader.next();
+        for record in records {
+            match next.get_mut(record.queue()) {
+                Some(next) => *next = record.offset() + 1,
+                None => drop(next.insert(record.queue().clone(), record.offset() + 1)),
+            }
+            let Some(name) = self.name(record) else {
+                self.figures.mqtt_unnamed.fetch_add(1, Relaxed);
+                continue;
+            };
+            let mut found = BTreeMap::new();
+            let filters = self.filters.read().expect("nothing panics with it locked");
+            filters.find(&name, &mut |number, mailbox| {
+                found.insert(number, mailbox);
+            });
+            if found.is_empty() {
+                continue;
+            }
+            let delivery = Arc::new(Delivery::read(record, name));
+            found.values().for_each(|mailbox| mailbox.offer(&delivery, &self.figures));
+        }
+    }
+
+    /// Reads the log for a client that was too slow for the shared reader.
+    pub(crate) async fn catch_up(
+        mqtt: &Mqtt,
+        mailbox: &Mailbox,
+        queue: &Queue,
+        offset: u64,
+    ) -> ringmq::Result<()> {
+        /// Messages of one answer.
+        const MOST: usize = 256;
+        // The semaphore is never closed.
+        let _place = mqtt.catching_up.acquire().await;
+        let (records, next_offset, dropped) = match mqtt.admin.pull(queue, offset, MOST).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                mailbox.give_up(queue);
+                return Ok(());
+            }
+            Err(error) => {
+                let next = crate::base::corrupt::skip(queue, error)?;
+                (Vec::new(), next, next - offset)
+            }
+            Ok(pulled) => {
+                (pulled.records, pulled.next_offset, pulled.min_offset.saturating_sub(offset))
+            }
+        };
+        mqtt.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
+        let named = |record: &Record| Some(Arc::new(Delivery::read(record, mqtt.name(record)?)));
+        let read: Vec<_> = records.iter().filter_map(named).collect();
+        let reader = mqtt.readers().get(&queue.topic).map(|(reader, _)| Arc::clone(reader));
+        let Some(reader) = reader else {
+            // The client has no subscription to the topic any more.
+            mailbox.give_up(queue);
+            return Ok(());
+        };
+        let next = reader.next();
+        let shared = next.get(queue).copied().unwrap_or(0);
+        mailbox.catch_up(queue, read, next_offset, shared);
+        Ok(())
+    }
+}

@@ -1,0 +1,464 @@
+//! RocketMQ's clients that are connected, and the groups that they form.
+//!
+//! A client says what it produces and consumes: in heartbeats on a connection to each broker, or in
+//! its settings with gRPC. It is gone when all its connections are closed, when it takes leave, or
+//! when it says nothing for `client_expiry`. The others of its groups are told, so that they share
+//! out the queues anew. Clients with gRPC share out nothing: each gets single messages.
+//!
+//! Ids are not unique: two applications, even of two users, may have the same. So what a client says
+//! counts for its connection, and an id has what all its connections said.
+//!
+//! Members of a group may be at several gateways. Each gateway registers its clients at the brokers,
+//! and asks them for those of the others.
+
+use crate::rocketmq::codec::codes::request::NOTIFY_CONSUMER_IDS_CHANGED;
+use crate::rocketmq::codec::fields::Fields;
+use crate::rocketmq::grpc::Stream;
+use crate::rocketmq::remoting::connection::Link;
+use crate::rocketmq::signatures::Sender;
+use ringmq::{Client, ClientInfo, Filter, RegisteredClient, Result};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// What a client consumes in a group: the filter of each topic, and when it was chosen.
+pub(crate) type Subscriptions = BTreeMap<String, (Filter, i64)>;
+
+/// What a client said in its last heartbeat.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Said {
+    pub(crate) producers: BTreeSet<String>,
+    pub(crate) consumers: BTreeMap<String, Subscriptions>,
+    pub(crate) ways: BTreeMap<String, Way>,
+}
+
+impl Said {
+    /// Adds what another connection said. The later subscription to a topic counts.
+    fn add(&mut self, other: &Said) {
+        self.producers.extend(other.producers.iter().cloned());
+        self.ways.extend(other.ways.iter().map(|(group, way)| (group.clone(), way.clone())));
+        for (group, subscriptions) in &other.consumers {
+            let own = self.consumers.entry(group.clone()).or_default();
+            for (topic, subscription) in subscriptions {
+                if own.get(topic).is_none_or(|(_, version)| *version <= subscription.1) {
+                    own.insert(topic.clone(), subscription.clone());
+                }
+            }
+        }
+    }
+}
+
+/// How a client consumes in a group, in RocketMQ's words.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Way {
+    pub(crate) consume_type: String,
+    pub(crate) message_model: String,
+    pub(crate) consume_from: String,
+}
+
+impl Default for Way {
+    fn default() -> Way {
+        Way {
+            consume_type: "CONSUME_PASSIVELY".to_owned(),
+            message_model: "CLUSTERING".to_owned(),
+            consume_from: "CONSUME_FROM_LAST_OFFSET".to_owned(),
+        }
+    }
+}
+
+/// A way to a client.
+#[derive(Debug, Clone)]
+pub(crate) enum Line {
+    /// A connection of the remoting protocol.
+    Remoting(Arc<Link>),
+    /// What the gateway says to a client with gRPC.
+    Grpc(Arc<Stream>),
+}
+
+impl Line {
+    fn is_closed(&self) -> bool {
+        match self {
+            Line::Remoting(link) => link.is_closed(),
+            Line::Grpc(stream) => stream.is_closed(),
+        }
+    }
+
+    fn is(&self, other: &Line) -> bool {
+        match (self, other) {
+            (Line::Remoting(one), Line::Remoting(other)) => Arc::ptr_eq(one, other),
+            (Line::Grpc(one), Line::Grpc(other)) => Arc::ptr_eq(one, other),
+            _ => false,
+        }
+    }
+
+    fn remoting(&self) -> Option<&Arc<Link>> {
+        match self {
+            Line::Remoting(link) => Some(link).filter(|link| !link.is_closed()),
+            Line::Grpc(_) => None,
+        }
+    }
+}
+
+/// The id that a client names, and who signed its request.
+pub(crate) type Named<'a> = (&'a str, &'a Sender);
+
+/// One connection of a client.
+struct Connected {
+    line: Line,
+    sender: Sender,
+    seen: Instant,
+    said: Said,
+}
+
+/// The connections that name one id.
+struct Known {
+    connections: Vec<Connected>,
+    /// What all of them said.
+    said: Said,
+    language: String,
+    /// Its protocol and release.
+    version: String,
+    /// Shows the client to operators of the cluster.
+    registered: Option<RegisteredClient>,
+}
+
+impl Known {
+    /// The connections of this user.
+    fn of<'a>(&'a mut self, sender: &'a Sender) -> impl Iterator<Item = &'a mut Connected> {
+        self.connections.iter_mut().filter(|one| one.sender.is_same_user(sender))
+    }
+
+    /// The remoting connections that consume for a group.
+    fn links<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a Arc<Link>> {
+        let members = self.connections.iter().filter(|one| one.said.consumers.contains_key(group));
+        members.filter_map(|one| one.line.remoting())
+    }
+}
+
+/// Ids of consumers, by their group.
+type Members = BTreeMap<String, BTreeSet<String>>;
+
+/// Begins the version with which gateways register their clients of the remoting protocol.
+pub(crate) const REMOTING: &str = "remoting ";
+
+/// The message model of consumers that each read all queues.
+pub(crate) const BROADCASTING: &str = "BROADCASTING";
+/// The way of consumers that choose by themselves what they read.
+pub(crate) const PULL_CONSUMER: &str = "CONSUME_ACTIVELY";
+
+/// See the module.
+pub(crate) struct Clients {
+    client: Client,
+    expiry: Duration,
+    /// Most clients.
+    max: usize,
+    known: Mutex<HashMap<String, Known>>,
+    /// Consumers at other gateways.
+    elsewhere: Mutex<Members>,
+    /// Groups in which something changed that brokers are not told yet.
+    changed: Mutex<BTreeSet<String>>,
+    has_changed: Notify,
+}
+
+impl Clients {
+    pub(crate) fn new(client: Client, expiry: Duration, max: usize) -> Clients {
+        let (known, elsewhere, changed, has_changed) = Default::default();
+        Clients { client, expiry, max, known, elsewhere, changed, has_changed }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Known>> {
+        self.known.lock().expect("nothing panics with it locked")
+    }
+
+    /// Takes a heartbeat. Fails if there are too many clients.
+    pub(crate) fn heard(
+        &self,
+        (id, sender): Named<'_>,
+        line: &Line,
+        mut said: Said,
+        (language, version): (&str, String),
+    ) -> Result<(), String> {
+        let mut all = self.lock();
+        if all.len() >= self.max && !all.contains_key(id) {
+            return Err(format!("the gateway has {} clients, which is the limit", self.max));
+        }
+        let known = all.entry(id.to_owned()).or_insert_with(|| Known {
+            connections: Vec::new(),
+            said: Said::default(),
+            language: language.to_lowercase(),
+            version,
+            registered: None,
+        });
+        if let Line::Grpc(_) = line {
+            // Settings name only the topics that a producer knew when it started.
+            let streams = known.of(sender).filter(|one| matches!(one.line, Line::Grpc(_)));
+            said.producers.extend(streams.flat_map(|one| one.said.producers.iter().cloned()));
+        }
+        known.connections.retain(|other| !other.line.is_closed() && !other.line.is(line));
+        let (line, sender) = (line.clone(), sender.clone());
+        known.connections.push(Connected { line, sender, seen: Instant::now(), said });
+        self.update(&mut all, id);
+        Ok(())
+    }
+
+    /// Acts on a change of the connections with this id. Returns the groups in which it shows.
+    fn update(&self, all: &mut HashMap<String, Known>, id: &str) -> BTreeSet<String> {
+        let Some(known) = all.get_mut(id) else { return BTreeSet::new() };
+        let mut said = Said::default();
+        known.connections.iter().for_each(|one| said.add(&one.said));
+        let changed = changed_groups(&known.said, &said);
+        if known.connections.is_empty() {
+            all.remove(id);
+        } else if known.said != said {
+            known.said = said;
+            self.register(id, known);
+        }
+        self.notify(all, &changed);
+        changed
+    }
+
+    /// Tells the brokers what a client does.
+    fn register(&self, id: &str, known: &mut Known) {
+        let mut info = ClientInfo::new(id).language(&known.language);
+        info = info.version(&known.version);
+        for group in &known.said.producers {
+            info = info.producer_group(group);
+        }
+        for (group, subscriptions) in &known.said.consumers {
+            for (topic, (filter, _)) in subscriptions {
+                info = info.subscribe(group, topic, filter);
+            }
+        }
+        match self.client.register(info) {
+            Ok(registered) => known.registered = Some(registered),
+            Err(error) => tracing::debug!(%error, id, "a client is not shown to operators"),
+        }
+    }
+
+    /// A client is still there.
+    pub(crate) fn touch(&self, (id, sender): Named<'_>) {
+        if let Some(known) = self.lock().get_mut(id) {
+            known.of(sender).for_each(|one| one.seen = Instant::now());
+        }
+    }
+
+    /// A client begins transactions for a group.
+    pub(crate) fn produces(&self, (id, sender): Named<'_>, group: &str) {
+        let mut all = self.lock();
+        let Some(known) = all.get_mut(id) else { return };
+        let mut is_new = false;
+        known.of(sender).for_each(|one| is_new |= one.said.producers.insert(group.to_owned()));
+        if is_new {
+            self.update(&mut all, id);
+        }
+    }
+
+    /// A client takes leave altogether. Returns the groups for which it consumed.
+    pub(crate) fn gone(&self, (id, sender): Named<'_>) -> BTreeSet<String> {
+        let mut all = self.lock();
+        if let Some(known) = all.get_mut(id) {
+            known.connections.retain(|one| !one.sender.is_same_user(sender));
+        }
+        self.update(&mut all, id)
+    }
+
+    /// A client takes leave as a producer or consumer of a group. That counts for all its
+    /// connections: it says nothing more at the port of an offline broker.
+    pub(crate) fn left(
+        &self,
+        (id, sender): Named<'_>,
+        producer: Option<&str>,
+        consumer: Option<&str>,
+    ) {
+        let mut all = self.lock();
+        let Some(known) = all.get_mut(id) else { return };
+        for Connected { said, .. } in known.of(sender) {
+            producer.map(|group| said.producers.remove(group));
+            consumer.map(|group| (said.consumers.remove(group), said.ways.remove(group)));
+        }
+        known.connections.retain(|one| one.said != Said::default());
+        self.update(&mut all, id);
+    }
+
+    /// A connection was closed.
+    pub(crate) fn disconnected(&self, line: &Line) {
+        self.keep(|one| !one.line.is(line));
+    }
+
+    /// Forgets connections that say nothing any more.
+    pub(crate) fn expire(&self) {
+        self.keep(|one| one.seen.elapsed() < self.expiry);
+    }
+
+    fn keep(&self, stays: impl Fn(&Connected) -> bool) {
+        let mut all = self.lock();
+        let mut changed = Vec::new();
+        for (id, known) in all.iter_mut() {
+            if known.connections.extract_if(.., |one| !stays(one)).count() > 0 {
+                changed.push(id.clone());
+            }
+        }
+        for id in changed {
+            self.update(&mut all, &id);
+        }
+    }
+
+    /// Ids of the clients that share out the queues of a group, sorted.
+    pub(crate) fn consumers(&self, group: &str) -> Vec<String> {
+        let all = self.lock();
+        let members = all.iter().filter(|(_, known)| known.links(group).next().is_some());
+        let mut ids: BTreeSet<String> = members.map(|(id, _)| id.clone()).collect();
+        ids.extend(self.elsewhere().get(group).into_iter().flatten().cloned());
+        ids.into_iter().collect()
+    }
+
+    /// Ids of the clients among whom brokers divide the queues of a group, if some are here. Those at other
+    /// gateways are among them: older gateways do not tell brokers.
+    pub(crate) fn sharers(&self, group: &str) -> BTreeSet<String> {
+        let shares = |known: &Known| {
+            let way = known.said.ways.get(group);
+            let is_broadcasting = way.is_some_and(|way| way.message_model == BROADCASTING);
+            !is_broadcasting && known.links(group).next().is_some()
+        };
+        let all = self.lock();
+        let here = all.iter().filter(|(_, known)| shares(known)).map(|(id, _)| id.clone());
+        let mut ids: BTreeSet<String> = here.collect();
+        drop(all);
+        if !ids.is_empty() {
+            ids.extend(self.elsewhere().get(group).into_iter().flatten().cloned());
+        }
+        ids
+    }
+
+    /// Groups whose queues clients here share out.
+    pub(crate) fn groups(&self) -> BTreeSet<String> {
+        let all = self.lock();
+        let connections = all.values().flat_map(|known| &known.connections);
+        let remoting = connections.filter(|one| one.line.remoting().is_some());
+        remoting.flat_map(|one| one.said.consumers.keys().cloned()).collect()
+    }
+
+    fn notify(&self, all: &HashMap<String, Known>, groups: &BTreeSet<String>) {
+        groups.iter().for_each(|group| tell(all, group));
+        if !groups.is_empty() {
+            self.changed().extend(groups.iter().cloned());
+            self.has_changed.notify_one();
+        }
+    }
+
+    /// Tells the consumers of a group to share out its queues anew.
+    pub(crate) fn tell(&self, group: &str) {
+        tell(&self.lock(), group);
+    }
+
+    fn changed(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.changed.lock().expect("nothing panics with it locked")
+    }
+
+    /// Something changed in a group that brokers have to know.
+    pub(crate) fn mark(&self, group: &str) {
+        self.changed().insert(group.to_owned());
+        self.has_changed.notify_one();
+    }
+
+    /// Waits until something changed in groups that brokers have to know, and returns these.
+    pub(crate) async fn changed_groups(&self) -> BTreeSet<String> {
+        loop {
+            let changed = std::mem::take(&mut *self.changed());
+            if !changed.is_empty() {
+                return changed;
+            }
+            self.has_changed.notified().await;
+        }
+    }
+
+    fn elsewhere(&self) -> MutexGuard<'_, Members> {
+        self.elsewhere.lock().expect("nothing panics with it locked")
+    }
+
+    /// Asks the brokers for consumers at other gateways. If there are others than before, those of
+    /// the same groups here are told.
+    pub(crate) async fn look_elsewhere(&self) -> Result<()> {
+        let mut found = Members::new();
+        for client in self.client.admin().clients().await? {
+            let is_through = |own: &str| client.through.as_deref() == Some(own);
+            let is_gateways = client.version.as_deref().is_some_and(|v| v.starts_with(REMOTING));
+            let Some(id) = client.id.filter(|_| is_gateways) else { continue };
+            if is_through(self.client.id()) {
+                continue;
+            }
+            for group in client.subscriptions.into_iter().filter_map(|of| of.group) {
+                found.entry(group).or_default().insert(id.clone());
+            }
+        }
+        let before = std::mem::replace(&mut *self.elsewhere(), found.clone());
+        let groups = before.keys().chain(found.keys());
+        let changed = groups.filter(|group| before.get(*group) != found.get(*group)).cloned();
+        self.notify(&self.lock(), &changed.collect());
+        Ok(())
+    }
+
+    /// Whether a client consumes for a group.
+    pub(crate) fn has_group(&self, group: &str) -> bool {
+        self.lock().values().any(|known| known.said.consumers.contains_key(group))
+    }
+
+    /// The newest subscription of a group to a topic.
+    pub(crate) fn filter(&self, group: &str, topic: &str) -> Option<Filter> {
+        let all = self.lock();
+        let consumers =
+            all.values().filter_map(|known| known.said.consumers.get(group)?.get(topic));
+        consumers.max_by_key(|(_, version)| *version).map(|(filter, _)| filter.clone())
+    }
+
+    /// How the clients of a group consume, as far as one of them said so here.
+    pub(crate) fn way(&self, group: &str) -> Option<Way> {
+        self.lock().values().find_map(|known| known.said.ways.get(group)).cloned()
+    }
+
+    /// The topics to which clients of a group subscribe.
+    pub(crate) fn topics(&self, group: &str) -> BTreeSet<String> {
+        let all = self.lock();
+        let subscribed = all.values().filter_map(|known| known.said.consumers.get(group));
+        subscribed.flat_map(|topics| topics.keys().cloned()).collect()
+    }
+
+    /// Whether the client with this id is connected.
+    pub(crate) fn has(&self, id: &str) -> bool {
+        self.lock().contains_key(id)
+    }
+
+    /// A remoting connection to the client with this id.
+    pub(crate) fn link(&self, id: &str) -> Option<Arc<Link>> {
+        self.lock().get(id)?.connections.iter().find_map(|one| one.line.remoting()).cloned()
+    }
+
+    /// The connections that claim to produce for a group, with their users. Nobody has checked that.
+    pub(crate) fn producers(&self, group: &str) -> Vec<(Line, Sender)> {
+        let all = self.lock();
+        let connections = all.values().flat_map(|known| &known.connections);
+        let claims = |one: &&Connected| one.said.producers.contains(group) && !one.line.is_closed();
+        connections.filter(claims).map(|one| (one.line.clone(), one.sender.clone())).collect()
+    }
+}
+
+/// Groups in which a client begins or ends to consume, or consumes something else.
+fn changed_groups(before: &Said, after: &Said) -> BTreeSet<String> {
+    let groups = before.consumers.keys().chain(after.consumers.keys());
+    let is_changed = |group: &&String| before.consumers.get(*group) != after.consumers.get(*group);
+    groups.filter(is_changed).cloned().collect()
+}
+
+/// Tells the consumers of a group to share out its queues anew.
+fn tell(all: &HashMap<String, Known>, group: &str) {
+    for known in all.values() {
+        if let Some(link) = known.links(group).next() {
+            link.notify(
+                NOTIFY_CONSUMER_IDS_CHANGED,
+                Fields::default().with("consumerGroup", group),
+                &[],
+            );
+        }
+    }
+}

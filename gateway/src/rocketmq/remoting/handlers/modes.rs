@@ -1,0 +1,127 @@
+//! How groups get the messages of a topic, for clients that leave the choice to the server
+//! (`clientRebalance=false`): POP, which shares single messages, or PULL, which shares queues.
+//! `mqadmin setConsumeMode` sets it. Otherwise it is POP.
+
+use super::{Answered, Call, Refusal};
+use ringmq_schema::names::RETRY_PREFIX;
+use ringmq_schema::placement::averagely;
+use serde::{Deserialize, Serialize};
+
+/// Where the modes are among the pairs.
+const NAMESPACE: &str = "MESSAGE_REQUEST_MODE";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+enum Way {
+    Pull,
+    #[default]
+    Pop,
+}
+
+/// See the module.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Mode {
+    mode: Way,
+    /// With POP: a client also asks the queues of this many others. 0: all queues.
+    #[serde(default)]
+    pop_share_queue_num: i32,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Wanted {
+    topic: String,
+    consumer_group: String,
+    #[serde(flatten)]
+    mode: Mode,
+}
+
+/// No topic or group has this character in its name.
+fn key(topic: &str, group: &str) -> String {
+    format!("{topic}@{group}")
+}
+
+pub(super) async fn set(call: &Call) -> Answered {
+    let Wanted { topic, consumer_group, mode } = call.json()?;
+    call.check_group(&consumer_group)?;
+    if topic.starts_with(RETRY_PREFIX) {
+        return Err(Refusal::invalid("retry topics have no mode of their own"));
+    }
+    let value = serde_json::to_string(&mode).expect("it has a word and a number");
+    let admins = (&call.rocketmq.admin, &call.agent().admin);
+    let pair = [NAMESPACE, &key(&topic, &consumer_group), &value];
+    call.rocketmq.pairs.put(admins, pair).await?;
+    Ok(Default::default())
+}
+
+impl Mode {
+    /// The mode of a group in a topic.
+    pub(super) fn of(call: &Call, topic: &str, group: &str) -> Mode {
+        let known = call.rocketmq.pairs.get(NAMESPACE, &key(topic, group));
+        known.and_then(|value| serde_json::from_str(&value).ok()).unwrap_or_default()
+    }
+
+    /// Whether members share queues, and not messages.
+    pub(super) fn is_pull(self) -> bool {
+        self.mode == Way::Pull
+    }
+
+    /// The word for it.
+    pub(super) fn name(self) -> &'static str {
+        if self.is_pull() { "PULL" } else { "POP" }
+    }
+
+    /// Which of `queues` are for the member at this place, of this many. `None`: messages of any queue.
+    pub(super) fn share<Q: Clone>(
+        self,
+        queues: &[Q],
+        member: usize,
+        members: usize,
+    ) -> Option<Vec<Q>> {
+        let others = usize::try_from(self.pop_share_queue_num).unwrap_or(0);
+        if self.is_pull() {
+            return Some(part(queues, member, members).to_vec());
+        }
+        if others == 0 || others + 1 >= members {
+            return None;
+        }
+        if members > queues.len() {
+            // Each member has one, which it shares with others.
+            return Some(queues.get(member % queues.len().max(1)).cloned().into_iter().collect());
+        }
+        let asked = (member..=member + others).map(|at| part(queues, at % members, members));
+        Some(asked.collect::<Vec<_>>().concat())
+    }
+}
+
+fn part<Q>(queues: &[Q], member: usize, members: usize) -> &[Q] {
+    &queues[averagely(queues.len(), members, member)]
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+    use super::*;
+
+    #[test]
+    fn members_share_queues_as_clients_of_rocketmq_do() {
+        let mode = |text: &str| serde_json::from_str::<Mode>(text).unwrap();
+        let queues = [0, 1, 2, 3, 4];
+        let all = |mode: Mode, members| {
+            (0..members).map(|member| mode.share(&queues, member, members)).collect::<Vec<_>>()
+        };
+        let pull = mode(r#"{"mode":"PULL","popShareQueueNum":0}"#);
+        assert_eq!(all(pull, 2), [Some(vec![0, 1, 2]), Some(vec![3, 4])]);
+        assert_eq!(all(pull, 6)[4..], [Some(vec![4]), Some(vec![])]);
+        assert_eq!(pull.share::<u8>(&[], 0, 1), Some(vec![]));
+        let pop = mode(r#"{"mode":"POP","popShareQueueNum":1}"#);
+        assert_eq!(all(pop, 2), [None, None], "the two share everything");
+        let shared = [vec![0, 1, 2, 3], vec![2, 3, 4], vec![4, 0, 1]];
+        assert_eq!(all(pop, 3), shared.map(Some));
+        assert_eq!(all(pop, 6)[5], Some(vec![0]));
+        assert_eq!(all(Mode::default(), 3), [None, None, None]);
+        assert_eq!(all(mode(r#"{"mode":"POP","popShareQueueNum":-1}"#), 1), [None]);
+    }
+}

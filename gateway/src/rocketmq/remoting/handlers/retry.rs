@@ -1,0 +1,85 @@
+//! Messages that a consumer could not process.
+//!
+//! RingMQ's brokers keep them in the same topics as RocketMQ does: `%RETRY%group`, and `%DLQ%group`
+//! for dead letters. Nobody else writes there.
+
+use super::send::Header;
+use super::{Answer, Answered, Call, Refusal};
+use crate::rocketmq::codec::codes::answer;
+use crate::rocketmq::codec::fields::Fields;
+use crate::rocketmq::codec::properties as names;
+use crate::rocketmq::codec::stored::offset_id;
+use ringmq::MessageId;
+use ringmq_schema::limits::DELAY_LEVELS_MS;
+use ringmq_schema::names::RETRY_PREFIX;
+use std::time::Duration;
+
+/// What the message's last error says.
+const ERROR: &str = "a RocketMQ client returned it";
+/// Properties that describe a delivery, and not the message.
+const OF_DELIVERY: [&str; 9] = [
+    names::DELAY,
+    names::RETRY_TOPIC,
+    names::ORIGIN_MESSAGE_ID,
+    names::CLUSTER,
+    "RECONSUME_TIME",
+    "MAX_RECONSUME_TIMES",
+    "CONSUME_START_TIME",
+    "MIN_OFFSET",
+    "MAX_OFFSET",
+];
+
+/// Delivers a message again, after a pause.
+pub(super) async fn later(call: &Call) -> Answered {
+    let (fields, rocketmq) = (&call.header.fields, &call.rocketmq);
+    let group = fields.text("group")?;
+    let id = call.stored_id(fields.number("offset")?).await?;
+    call.check_group(group)?;
+    // The message has a number and no topic here. It is returned with the rights of the sender.
+    let record = rocketmq.admin.message(None, id).await?;
+    let level: i32 = fields.number_or("delayLevel", 0)?;
+    let max: i32 = fields.number_or("maxReconsumeTimes", -1)?;
+    let consumed_again = record.delivery_attempt().saturating_sub(1) as i32;
+    let is_dead = level < 0 || max >= 0 && consumed_again >= max;
+    call.group(group).return_message(&record, pause(level), is_dead, ERROR).await?;
+    Ok(Answer::default())
+}
+
+/// The pause of a delay level. Level 0 leaves it to the group's settings.
+fn pause(level: i32) -> Option<Duration> {
+    let level = usize::try_from(level).unwrap_or(0).min(DELAY_LEVELS_MS.len());
+    level.checked_sub(1).map(|at| Duration::from_millis(DELAY_LEVELS_MS[at]))
+}
+
+/// A client sends a message to its retry topic by itself: returning it failed before, or an orderly
+/// consumer gives it up. That copy is stored: several messages may have its id.
+pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
+    let topic = header.topic()?;
+    let group = topic.strip_prefix(RETRY_PREFIX).unwrap_or(topic);
+    let property = |name| names::get(header.properties(), name);
+    // A client may give its copy another id.
+    let id = property(names::ORIGIN_MESSAGE_ID).or_else(|| property(names::UNIQ_KEY));
+    let (Some(origin), Some(id)) = (property(names::RETRY_TOPIC), id) else {
+        let text = format!("only messages that were consumed before can be sent to {topic}");
+        return Err(Refusal::new(answer::MESSAGE_ILLEGAL, text));
+    };
+    call.check_group(group)?;
+    // Orderly consumers leave out the namespace, which the group has too.
+    let namespace = group.split_inclusive('%').next().filter(|namespace| namespace.ends_with('%'));
+    let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
+    let origin = format!("{}{origin}", missing.unwrap_or_default());
+    let record = call.rocketmq.admin.message(Some(&origin), MessageId::of(id)).await?;
+    let own = names::read(header.properties()).filter(|(key, _)| !OF_DELIVERY.contains(key));
+    let add = |message, (key, value)| names::add(message, key, value);
+    let message = own.fold(header.single(call, record.queue())?, add);
+    let (attempts, max) = header.attempts()?;
+    // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less.
+    let is_dead = attempts > max || !call.rocketmq.locks.of(group).is_empty();
+    let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
+    let copy = (&message, u32::try_from(attempts).unwrap_or(0));
+    call.group(group).return_copy(&record, copy, pause(level), is_dead, ERROR).await?;
+    let place = call.place(record.broker()).await?;
+    let id = offset_id(place.host, record.stored_id().number(place.shards));
+    let fields = Fields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
+    Ok(fields.into())
+}

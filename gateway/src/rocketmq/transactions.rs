@@ -1,0 +1,129 @@
+//! Transactions of RocketMQ's producers.
+//!
+//! Brokers ask for transactions that nobody ended. The gateway passes the question on to a client
+//! that produces for the group, and the client ends the transaction as it does otherwise. Producers
+//! with gRPC have no groups: the topic stands for one, as with RocketMQ. Nothing is kept here: after a
+//! restart, the gateway asks the brokers which groups have open transactions.
+//!
+//! Invariant: a question has the message, so it goes only to a user that may publish for the group
+//! and to the topic.
+
+use crate::base::users::Agent;
+use crate::rocketmq::RocketMq;
+use crate::rocketmq::clients::Line;
+use crate::rocketmq::codec::codes::answer;
+use crate::rocketmq::codec::codes::request::CHECK_TRANSACTION_STATE;
+use crate::rocketmq::codec::fields::Fields;
+use crate::rocketmq::codec::refusal::Refusal;
+use crate::rocketmq::codec::stored::{self, Place, offset_id};
+use crate::rocketmq::remoting::connection::Link;
+use ringmq::{Producer, Record, Resolution};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+
+/// Open transactions that are looked at for their groups.
+const LOOKED_AT: usize = 1_000;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Transactions {
+    producers: tokio::sync::Mutex<Producers>,
+}
+
+/// By agent and group.
+type Producers = HashMap<(Arc<str>, Arc<str>), Producer>;
+
+impl Transactions {
+    /// The producer that begins transactions for a group, and answers for them.
+    pub(crate) async fn producer(
+        &self,
+        rocketmq: &Arc<RocketMq>,
+        agent: &Agent,
+        group: &str,
+    ) -> Result<Producer, Refusal> {
+        let mut producers = self.producers.lock().await;
+        let group: Arc<str> = group.into();
+        let key = (Arc::clone(&agent.name), Arc::clone(&group));
+        if let Some(producer) = producers.get(&key) {
+            return Ok(producer.clone());
+        }
+        let max = rocketmq.config.transaction_groups_max;
+        if producers.len() >= max {
+            producers.retain(|(_, group), _| has_producer(rocketmq, group));
+        }
+        if producers.len() >= max {
+            let text = format!("producers of {max} groups have transactions, which is the limit");
+            return Err(Refusal::new(answer::SYSTEM_BUSY, text));
+        }
+        let (asked, weak) = (Arc::clone(&group), Arc::downgrade(rocketmq));
+        let producer = agent.client.producer(&*group).timeout(rocketmq.config.send_timeout);
+        let producer = producer.transactional(move |record| {
+            let (rocketmq, group) = (Weak::upgrade(&weak), Arc::clone(&asked));
+            async move {
+                if let Some(rocketmq) = rocketmq {
+                    pass_on(&rocketmq, &group, &record).await;
+                }
+                // The client ends it with a request of its own.
+                Resolution::Unknown
+            }
+        });
+        let producer = producer.build().await?;
+        producers.insert(key, producer.clone());
+        Ok(producer)
+    }
+
+    /// Answers for transactions that were begun before the gateway started, or at another one.
+    /// Leaves the questions for groups without a client here to other gateways.
+    pub(crate) async fn take_over(&self, rocketmq: &Arc<RocketMq>) -> Result<(), Refusal> {
+        self.producers.lock().await.retain(|(_, group), _| has_producer(rocketmq, group));
+        for open in rocketmq.admin.open_transactions(LOOKED_AT).await? {
+            if resolver(rocketmq, &open.producer_group, &open.queue.topic).await.is_some() {
+                self.producer(rocketmq, &rocketmq.own, &open.producer_group).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_producer(rocketmq: &RocketMq, group: &str) -> bool {
+    rocketmq.clients.producers(group).iter().any(|(_, sender)| sender.may_resolve(group, None))
+}
+
+/// A client that may be asked for a transaction of this group and topic.
+async fn resolver(rocketmq: &RocketMq, group: &str, topic: &str) -> Option<Line> {
+    for (line, sender) in rocketmq.clients.producers(group) {
+        let sender = rocketmq.senders.renewed(rocketmq, &sender).await;
+        if sender.is_some_and(|sender| sender.may_resolve(group, Some(topic))) {
+            return Some(line);
+        }
+    }
+    None
+}
+
+async fn pass_on(rocketmq: &RocketMq, group: &str, record: &Record) {
+    match resolver(rocketmq, group, record.topic()).await {
+        Some(Line::Remoting(link)) => ask(rocketmq, &link, record).await,
+        Some(Line::Grpc(stream)) => stream.ask_for_transaction(record),
+        None => {}
+    }
+}
+
+async fn ask(rocketmq: &RocketMq, link: &Link, record: &Record) {
+    let Ok(Some(reached)) = rocketmq.broker(record.broker()).await else { return };
+    let host = SocketAddr::new(link.host, reached.port);
+    let number = record.stored_id().number(reached.shards);
+    let id = record.id();
+    let fields = Fields::default()
+        .with("topic", record.topic())
+        .with("tranStateTableOffset", 0)
+        .with("commitLogOffset", number)
+        .with("msgId", &id)
+        .with("transactionId", &id)
+        .with("offsetMsgId", offset_id(host, number))
+        .with("bname", record.broker());
+    let mut body = Vec::new();
+    let place = Place { host, shards: reached.shards, cluster: reached.cluster };
+    stored::append(&mut body, record, &place);
+    link.notify(CHECK_TRANSACTION_STATE, fields, &body);
+}
