@@ -132,7 +132,8 @@ impl Engine {
         corked: &mut Vec<Arc<Connection>>,
         errands: &mut Errands,
     ) {
-        for lane in 0..state.lanes.len() {
+        for at in 0..state.watched.len() {
+            let lane = state.watched[at];
             let Some(until) = state.lanes[lane].blocked_until else { continue };
             if until > now {
                 errands.next = Some(errands.next.map_or(until, |next| next.min(until)));

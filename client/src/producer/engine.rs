@@ -311,11 +311,13 @@ impl Engine {
         if state.epoch == epoch {
             return;
         }
-        state.epoch = epoch;
-        let topics: Vec<Arc<str>> = state.topics.keys().cloned().collect();
-        for topic in topics {
-            if let Some(route) = self.routes.known_or_empty(&topic) {
-                state.take_route(&topic, route);
+        let before = std::mem::replace(&mut state.epoch, epoch);
+        if state.topics.is_empty() {
+            return;
+        }
+        for route in self.routes.changed_since(before) {
+            if state.topics.contains_key(&route.topic) {
+                state.take_route(&Arc::clone(&route.topic), route);
             }
         }
     }
@@ -329,6 +331,7 @@ impl Engine {
         now: Instant,
         mut corked: Option<&mut Vec<Arc<Connection>>>,
     ) {
+        state.watch(lane);
         while state.lanes[lane].has_room(now) && !state.lanes[lane].sealed.is_empty() {
             // Without a target, the driver moves the lane's batches. The topic may have been deleted
             // while a connection was opened.

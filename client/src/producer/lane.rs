@@ -179,6 +179,8 @@ pub(super) struct Lane {
     pub(super) blocked_until: Option<Instant>,
     /// The lane is on the list of those with open batches to send.
     pub(super) listed: bool,
+    /// The lane is on the list of those that the driver looks at.
+    pub(super) watched: bool,
     /// Names this lane to the broker if the producer is idempotent.
     producer_id: u64,
     /// Number of the next batch.
@@ -198,6 +200,7 @@ impl Lane {
             in_flight: 0,
             blocked_until: None,
             listed: false,
+            watched: false,
             producer_id: new_producer_id(),
             next_number: 0,
         }
@@ -253,6 +256,12 @@ impl Lane {
     /// Whether messages collect in an open batch.
     pub(super) fn is_gathering(&self) -> bool {
         self.open.iter().any(Option::is_some)
+    }
+
+    /// Whether it has no message, and waits for nothing.
+    pub(super) fn is_idle(&self) -> bool {
+        let has_messages = self.is_gathering() || !self.sealed.is_empty() || self.in_flight > 0;
+        !has_messages && !self.listed && self.blocked_until.is_none() && self.connecting.is_none()
     }
 
     /// When the first message of the open batches was taken.

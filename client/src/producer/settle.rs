@@ -133,7 +133,8 @@ impl Engine {
             let text = "the broker did not respond before the deadline; the message may be stored";
             end(state, lane, batch, Error::new(ErrorKind::Unknown, "send", text));
         }
-        for lane in 0..state.lanes.len() {
+        state.forget_idle();
+        for lane in state.watched.clone() {
             self.move_away(state, lane, now);
             // The route may have its queue again, or its connection may have ended with no batch on
             // its way.
@@ -193,10 +194,11 @@ impl Engine {
                 overdue.push(*id);
             }
         }
-        let State { lanes, faults, .. } = &mut *state;
+        let State { lanes, watched, faults, .. } = &mut *state;
         let is_late = |lane: &&Lane| lane.connecting.is_some_and(|since| now - since >= LATE);
         // After the late answers, because a broker that accepts no connection is worse.
-        lanes.iter().filter(is_late).for_each(|lane| faults.failed(&lane.queue.broker, now));
+        let watched = watched.iter().map(|lane| &lanes[*lane]);
+        watched.filter(is_late).for_each(|lane| faults.failed(&lane.queue.broker, now));
         for id in overdue {
             let Some(lane) = state.in_flight.get(&id).map(|flying| flying.lane) else { continue };
             if state.better_lane(lane, now).is_none() {

@@ -46,6 +46,9 @@ pub(super) struct State {
     /// Looked up for each message. There are few, and a tree finds them faster than a hash map.
     pub(super) topics: BTreeMap<Arc<str>, Topic>,
     pub(super) lanes: Vec<Lane>,
+    /// At least all lanes that are not idle. The driver looks only at these: a gateway's producer has
+    /// lanes for thousands of topics.
+    pub(super) watched: Vec<usize>,
     pub(super) in_flight: HashMap<u64, InFlight>,
     pub(super) batches: u64,
     pub(super) faults: Faults,
@@ -82,6 +85,7 @@ impl State {
         State {
             topics: BTreeMap::new(),
             lanes: Vec::new(),
+            watched: Vec::new(),
             in_flight: HashMap::new(),
             batches: 0,
             faults: Faults::new(avoids_slow),
@@ -195,7 +199,25 @@ impl State {
     pub(super) fn list(&mut self, lane: usize) {
         if !std::mem::replace(&mut self.lanes[lane].listed, true) {
             self.to_flush.push(lane);
+            self.watch(lane);
         }
+    }
+
+    /// Has the driver look at the lane until it is idle.
+    pub(super) fn watch(&mut self, lane: usize) {
+        if !std::mem::replace(&mut self.lanes[lane].watched, true) {
+            self.watched.push(lane);
+        }
+    }
+
+    /// Stops watching lanes that are idle.
+    pub(super) fn forget_idle(&mut self) {
+        let State { lanes, watched, .. } = self;
+        watched.retain(|lane| {
+            lanes[*lane].watched = !lanes[*lane].is_idle();
+            lanes[*lane].watched
+        });
+        debug_assert!(lanes.iter().all(|lane| lane.watched || lane.is_idle()));
     }
 
     /// Keeps the buffer of an ended batch for another.
@@ -217,7 +239,7 @@ impl State {
         let idle = |lane: &Lane| !lane.is_gathering() && lane.sealed.is_empty();
         self.arriving == 0
             && self.in_flight.is_empty()
-            && self.lanes.iter().all(idle)
+            && self.watched.iter().all(|lane| idle(&self.lanes[*lane]))
             && !(self.closed && self.lanes.iter().any(Lane::is_writing_one_way))
     }
 }

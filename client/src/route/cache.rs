@@ -111,6 +111,11 @@ impl Routes {
         *self.epoch.borrow()
     }
 
+    /// Returns the routes that changed after this epoch.
+    pub(crate) fn changed_since(&self, epoch: u64) -> Vec<Arc<TopicRoute>> {
+        self.table().changed_since(epoch)
+    }
+
     /// Notifies of changes of routes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.epoch.subscribe()
@@ -663,9 +668,10 @@ impl Routes {
             // It answered before, and will not say when this ends.
             known.forget(server.number, Instant::now());
         }
+        let change = known.last_change();
         drop(known);
         if has_changed {
-            self.epoch.send_modify(|epoch| *epoch += 1);
+            self.epoch.send_modify(|epoch| *epoch = change.max(*epoch));
         }
     }
 

@@ -12,7 +12,7 @@
 
 use super::{BrokerRoute, TopicRoute};
 use ringmq_schema::layout::Layout;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,12 +23,16 @@ const KEPT: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct Table {
     topics: HashMap<Arc<str>, Topic>,
+    /// The topics by the number of their last change.
+    changed: BTreeMap<u64, Arc<str>>,
 }
 
 #[derive(Debug)]
 struct Topic {
     places: Vec<Place>,
     route: Arc<TopicRoute>,
+    /// Its key in `Table::changed`.
+    change: u64,
 }
 
 /// A broker that has the topic.
@@ -75,13 +79,30 @@ impl Table {
     /// Merges what a name server said. Returns whether the route changed.
     pub(super) fn hear(&mut self, said: Said<'_>, now: Instant) -> bool {
         let name = &said.route.topic;
-        let is_new = !self.topics.contains_key(name);
+        let (is_new, change) = (!self.topics.contains_key(name), self.last_change() + 1);
         let topic = self.topics.entry(Arc::clone(name)).or_insert_with(|| Topic {
             places: Vec::new(),
             route: Arc::new(TopicRoute::unknown(Arc::clone(name))),
+            change,
         });
         topic.hear(said, now);
-        topic.remake(said.route.version) || is_new
+        let is_changed = topic.remake(said.route.version) || is_new;
+        if is_changed {
+            self.changed.remove(&std::mem::replace(&mut topic.change, change));
+            self.changed.insert(change, Arc::clone(name));
+        }
+        is_changed
+    }
+
+    /// The number of the newest change. It begins with 1, so that 0 is before any state.
+    pub(super) fn last_change(&self) -> u64 {
+        self.changed.last_key_value().map_or(1, |(change, _)| *change)
+    }
+
+    /// The routes that changed after the change with this number.
+    pub(super) fn changed_since(&self, change: u64) -> Vec<Arc<TopicRoute>> {
+        let topics = self.changed.range(change + 1..);
+        topics.filter_map(|(_, topic)| self.get(topic).cloned()).collect()
     }
 
     /// Forgets what a name server said. It has left, or its connection ended long ago and others are
@@ -260,6 +281,24 @@ mod tests {
         heard.hear(1, &[("a", 1)], &[], false);
         assert_eq!(heard.hear(0, &[], &[], true).0, list(&["a:1"]), "the other has not heard yet");
         assert_eq!(heard.hear(1, &[], &[], true), (vec![], vec![]));
+    }
+
+    #[test]
+    fn only_routes_that_changed_are_listed_as_changed() {
+        let mut table = Table::default();
+        let mut hear = |topic: &str, instance| {
+            let (before, unknown) = (table.last_change(), TopicRoute::unknown(topic.into()));
+            let route = &TopicRoute { brokers: vec![broker("a", instance)], ..unknown };
+            table.hear(Said { by: 0, route, is_news: true }, Instant::now());
+            let names = |since| table.changed_since(since).iter().map(|r| &*r.topic).collect();
+            let names: [String; 2] = [names(before), names(0)];
+            names
+        };
+        assert_eq!(hear("s", 1), ["s", "s"]);
+        assert_eq!(hear("t", 1), ["t", "st"]);
+        assert_eq!(hear("s", 1), ["", "st"]);
+        assert_eq!(hear("s", 2), ["s", "ts"]);
+        assert_eq!(hear("s", 3), ["s", "ts"]);
     }
 
     #[test]
