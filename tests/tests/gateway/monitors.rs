@@ -239,9 +239,9 @@ fn check_figures(answer: &Answer) {
     let words: Vec<&str> = text("commitLogDirCapacity").split(' ').collect();
     assert!(number(words[2]) >= number(words[6]), "{words:?}");
     assert_eq!((words[3], words[7]), ("B,", "B."));
-    for part in text("putMessageDistributeTime").split_whitespace() {
-        number(part.split_once(':').unwrap().1);
-    }
+    // The exporter needs all 13 buckets, or none.
+    let buckets = text("putMessageDistributeTime");
+    assert!(buckets == "null" || buckets.split_whitespace().count() == 13, "{buckets}");
     assert!(!text("runtime").is_empty() && !text("brokerVersionDesc").is_empty());
     // One way to write it for each delay level: "done,all".
     let table = body["table"].as_object().unwrap();

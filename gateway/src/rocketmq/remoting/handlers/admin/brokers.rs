@@ -141,7 +141,8 @@ fn table(before: &Totals, now: &Totals, between: Duration) -> BTreeMap<&'static 
     put("commitLogDiskRatio", ratio.clone());
     put("consumeQueueDiskRatio", ratio);
     put("commitLogDirCapacity", format!("Total : {disk} B, Free : {free} B."));
-    put("putMessageDistributeTime", "[<=0ms]:0 ".to_owned());
+    // RocketMQ says this until it has measured. With some buckets only, the exporter fails.
+    put("putMessageDistributeTime", "null".to_owned());
     table
 }
 
@@ -223,8 +224,6 @@ pub(super) async fn slaves(call: &Call) -> Answered {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)] // A failure here is the test's.
-
     use super::*;
 
     #[test]
@@ -258,9 +257,6 @@ mod tests {
         // The exporter cuts it at blanks.
         let words: Vec<&str> = table["commitLogDirCapacity"].split(' ').collect();
         assert_eq!((words[2], words[6]), ("8000", "6000"));
-        for part in table["putMessageDistributeTime"].split_whitespace() {
-            part.split_once(':').unwrap().1.parse::<u32>().unwrap();
-        }
     }
 
     #[test]
