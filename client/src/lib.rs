@@ -172,6 +172,8 @@ pub use producer::{Delivery, Producer, ProducerBuilder, SendReceipt, SendStatus}
 pub use record::{Origin, Record};
 pub use registration::{ClientInfo, RegisteredClient};
 pub use request::Reply;
+#[doc(hidden)]
+pub use request::gateway;
 pub use ringmq_schema::error::Status;
 pub use route::{BrokerRoute, Queue, TopicRoute};
 pub use timer::RecallHandle;

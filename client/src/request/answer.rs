@@ -91,7 +91,7 @@ impl Record {
 
     /// Like [`Record::reply`], with tag, keys, properties and flag. The topic of `message` does not count, nor do its
     /// queue, message group and delivery time.
-    pub async fn reply_with(&self, mut message: Message) -> Result<()> {
+    pub async fn reply_with(&self, message: Message) -> Result<()> {
         let Some(address) = self.reply_address() else {
             let text = "the message is not a request: its producer does not expect a reply";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
@@ -100,21 +100,30 @@ impl Record {
             let text = "the record was not received by a consumer";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
-        let Some((broker, shard, name)) = parse(&address.inbox) else {
-            let text = format!("{:?} is not a reply inbox", address.inbox);
-            return Err(Error::protocol(REPLY, text).on(self.topic()));
-        };
-        Compression::default().apply(&mut message);
-        (message.deliver_ms, message.group) = (0, None);
-        message.reply = Some(Arc::new(address.clone()));
-        let id = uuid::Uuid::now_v7().into_bytes();
-        let mut run = Vec::new();
-        let built = message.with_spec(id, unix_ms(SystemTime::now()), Flush::Default, |spec| {
-            RecordBuilder::new().append(&mut run, 0, 0, spec)
-        });
-        built.map_err(|error| Error::invalid(REPLY, error).on(self.topic()))?;
-        send(asker, &Key::broker(&broker.into(), shard, Purpose::Produce), name, &run.into()).await
+        reply_to(&asker, (&address, self.topic()), message).await
     }
+}
+
+/// Sends the reply to a request of this topic.
+pub(super) async fn reply_to(
+    asker: &Asker,
+    (address, topic): (&ReplyAddress, &str),
+    mut message: Message,
+) -> Result<()> {
+    let Some((broker, shard, name)) = parse(&address.inbox) else {
+        let text = format!("{:?} is not a reply inbox", address.inbox);
+        return Err(Error::protocol(REPLY, text).on(topic));
+    };
+    Compression::default().apply(&mut message);
+    (message.deliver_ms, message.group) = (0, None);
+    message.reply = Some(Arc::new(address.clone()));
+    let id = uuid::Uuid::now_v7().into_bytes();
+    let mut run = Vec::new();
+    let built = message.with_spec(id, unix_ms(SystemTime::now()), Flush::Default, |spec| {
+        RecordBuilder::new().append(&mut run, 0, 0, spec)
+    });
+    built.map_err(|error| Error::invalid(REPLY, error).on(topic))?;
+    send(asker, &Key::broker(&broker.into(), shard, Purpose::Produce), name, &run.into()).await
 }
 
 /// Sends a reply until the broker has it, within the limit of a request. A requester drops what comes twice.
@@ -141,7 +150,7 @@ async fn send(asker: &Asker, key: &Key, inbox: &str, run: &Bytes) -> Result<()> 
 }
 
 /// Broker, shard and name of an inbox.
-fn parse(inbox: &str) -> Option<(&str, u16, &str)> {
+pub(super) fn parse(inbox: &str) -> Option<(&str, u16, &str)> {
     let (place, name) = inbox.rsplit_once('/')?;
     let (broker, shard) = place.rsplit_once('/')?;
     Some((broker, shard.parse().ok()?, name))

@@ -46,8 +46,6 @@ pub(super) struct Inbox {
 #[derive(Default)]
 struct Waiting {
     requests: HashMap<String, oneshot::Sender<Reply>>,
-    /// Number of the last request.
-    last: u64,
     /// When the last request began or ended.
     used: Option<Instant>,
 }
@@ -75,10 +73,10 @@ impl Inbox {
         if matches!(*self.phase.borrow(), Phase::Ended) {
             return None;
         }
-        waiting.last += 1;
         waiting.used = Some(Instant::now());
         let (sender, reply) = oneshot::channel();
-        let correlation = waiting.last.to_string();
+        // Random, so that the consumer of one request cannot reply to others.
+        let correlation = uuid::Uuid::new_v4().simple().to_string();
         waiting.requests.insert(correlation.clone(), sender);
         drop(waiting);
         Some(Awaited { inbox: Arc::clone(self), correlation, reply })

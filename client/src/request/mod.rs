@@ -8,6 +8,7 @@
 //! - a reply for which no request waits is dropped and counted.
 
 mod answer;
+pub mod gateway;
 mod inbox;
 
 pub use answer::Reply;

@@ -21,6 +21,7 @@ pub(crate) const RETRY_TOPIC: &str = "RETRY_TOPIC";
 pub(crate) const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
 pub(crate) const CHECK_AFTER: &str = "CHECK_IMMUNITY_TIME_IN_SECONDS";
 pub(crate) const REPLY_TO: &str = "REPLY_TO_CLIENT";
+pub(crate) const TTL: &str = "TTL";
 pub(crate) const CLUSTER: &str = "CLUSTER";
 pub(crate) const TRANSACTION: &str = "TRAN_MSG";
 pub(crate) const PRODUCER_GROUP: &str = "PGROUP";
@@ -28,7 +29,7 @@ pub(crate) const RECEIPT: &str = "POP_CK";
 pub(crate) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
 
 /// Names without a constant that RocketMQ keeps for itself, too.
-const OTHERS: [&str; 23] = [
+const OTHERS: [&str; 22] = [
     "REAL_TOPIC",
     "REAL_QID",
     "RECONSUME_TIME",
@@ -40,7 +41,6 @@ const OTHERS: [&str; 23] = [
     "MIN_OFFSET",
     "MAX_OFFSET",
     "CORRELATION_ID",
-    "TTL",
     "MSG_TYPE",
     "ARRIVE_TIME",
     "PUSH_REPLY_TIME",
@@ -84,6 +84,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
         ORIGIN_MESSAGE_ID,
         CHECK_AFTER,
         REPLY_TO,
+        TTL,
         CLUSTER,
         TRANSACTION,
         PRODUCER_GROUP,
@@ -114,4 +115,11 @@ pub(crate) fn write(out: &mut Vec<u8>, key: &str, value: &str) {
             out.extend_from_slice(part.as_bytes());
         }
     }
+}
+
+/// Returns the properties with another value for one of them.
+pub(crate) fn replaced(text: &str, name: &str, value: &str) -> String {
+    let entry =
+        |(key, own)| format!("{key}{KEY_END}{}{VALUE_END}", if key == name { value } else { own });
+    read(text).map(entry).collect()
 }

@@ -112,10 +112,26 @@ impl Link {
     pub(crate) fn is_closed(&self) -> bool {
         self.out.is_closed()
     }
+
+    /// Waits until the connection is gone.
+    pub(crate) async fn closed(&self) {
+        self.out.closed().await;
+    }
+
+    /// Counts a request, unless `max` are running.
+    pub(crate) fn admit(self: &Arc<Self>, max: usize) -> Result<Running, Refusal> {
+        let count = self.running.fetch_add(1, Relaxed);
+        let running = Running(Arc::clone(self));
+        if count < max {
+            return Ok(running);
+        }
+        let text = format!("the connection has {max} requests in flight, which is the limit");
+        Err(Refusal::new(answer::SYSTEM_BUSY, text))
+    }
 }
 
 /// Counts a running request.
-struct Running(Arc<Link>);
+pub(crate) struct Running(Arc<Link>);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -277,14 +293,11 @@ async fn sender_of(
 
 /// Answers a request. What only some requests need is in boxes: this is copied for each task.
 async fn answer_one(rocketmq: Arc<RocketMq>, link: Arc<Link>, frame: Frame) {
-    let max = rocketmq.config.requests_max;
-    let count = link.running.fetch_add(1, Relaxed);
-    let _running = Running(Arc::clone(&link));
+    let running = link.admit(rocketmq.config.requests_max);
     let Frame { header, body } = frame;
     let asked = header.without_fields();
-    let answer = if count >= max {
-        let text = format!("the connection has {max} requests in flight, which is the limit");
-        Answer::from(Refusal::new(answer::SYSTEM_BUSY, text))
+    let answer = if let Err(refusal) = &running {
+        Answer::from(refusal.clone())
     } else {
         match sender_of(&rocketmq, &link, &header, &body).await {
             Ok(sender) => {

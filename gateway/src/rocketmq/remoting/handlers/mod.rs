@@ -145,9 +145,7 @@ impl Call {
             }
             code::SEND_MESSAGE | code::SEND_MESSAGE_V2 => send::message(self).boxed(),
             code::SEND_BATCH_MESSAGE => send::batch(self).boxed(),
-            code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => {
-                ready(reply::pass_on(self)).boxed()
-            }
+            code::SEND_REPLY_MESSAGE | code::SEND_REPLY_MESSAGE_V2 => reply::pass_on(self).boxed(),
             code::RECALL_MESSAGE => send::take_back(self).boxed(),
             code::END_TRANSACTION => send::end_transaction(self).boxed(),
             code::PULL_MESSAGE | code::LITE_PULL_MESSAGE => pull::messages(self).boxed(),

@@ -1,17 +1,28 @@
 //! Replies to requests. They are not stored: the producer that waits for one gets it on its own
-//! connection.
+//! connection, which may be at another gateway.
+//!
+//! So the gateway that takes a request waits at a broker for its reply. It appends that address to the
+//! client id in `REPLY_TO_CLIENT`, which repliers copy.
 
 use super::send::Header;
 use super::{Answered, Call, Refusal};
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::codes::request::PUSH_REPLY_MESSAGE;
-use crate::rocketmq::codec::fields::Fields;
+use crate::rocketmq::codec::fields::{Fields, Text};
 use crate::rocketmq::codec::properties as names;
 use crate::rocketmq::codec::stored::unix_ms;
-use std::time::SystemTime;
+use crate::rocketmq::remoting::connection::Running;
+use ringmq::gateway::{ReplySlot, send_reply};
+use ringmq::{ErrorKind, Message};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::time::timeout;
+
+/// Between the client id and the address.
+const VIA: &str = "|ringmq|";
 
 /// Fields of a send, by their short and long names. The waiting producer reads the long ones.
-const FIELDS: [(&str, &str); 11] = [
+const FIELDS: [(&str, &str); 10] = [
     ("a", "producerGroup"),
     ("b", "topic"),
     ("c", "defaultTopic"),
@@ -20,32 +31,95 @@ const FIELDS: [(&str, &str); 11] = [
     ("f", "sysFlag"),
     ("g", "bornTimestamp"),
     ("h", "flag"),
-    ("i", "properties"),
     ("j", "reconsumeTimes"),
     ("k", "unitMode"),
 ];
 
+/// The place at which the reply to a request is awaited.
+pub(super) struct Expected {
+    /// Those of the request, with the address.
+    pub(super) properties: String,
+    slot: ReplySlot,
+    limit: Duration,
+    /// A request is in flight until its reply.
+    running: Running,
+}
+
+/// The client id and the timeout of a request. One that a consumer forwards has its address already.
+pub(super) fn request_of(properties: &str) -> Option<(&str, Duration)> {
+    let id = names::get(properties, names::REPLY_TO).filter(|id| !id.contains(VIA))?;
+    Some((id, Duration::from_millis(names::get(properties, names::TTL)?.parse().ok()?)))
+}
+
+impl Expected {
+    pub(super) async fn open(
+        call: &Call,
+        header: &Header<'_>,
+        (id, limit): (&str, Duration),
+    ) -> Result<Expected, Refusal> {
+        let config = &call.rocketmq.config;
+        let running = call.link.admit(config.requests_max)?;
+        let slot =
+            ReplySlot::open(&call.agent().client, header.topic()?, config.send_timeout).await?;
+        let reply_to = format!("{id}{VIA}{}", slot.address());
+        let properties = names::replaced(header.properties(), names::REPLY_TO, &reply_to);
+        Ok(Expected { properties, slot, limit, running })
+    }
+
+    /// Hands the reply to the client, if it comes in time.
+    pub(super) fn wait(self, call: &Call) {
+        let Expected { mut slot, limit, running, .. } = self;
+        let (link, agent) = (Arc::clone(&call.link), Arc::clone(&call.sender.agent));
+        tokio::spawn(async move {
+            // The inbox ends with its agent.
+            let _kept = (agent, running);
+            let reply = tokio::select! {
+                reply = timeout(limit, slot.reply()) => reply,
+                () = link.closed() => return,
+            };
+            let Ok(Ok(reply)) = reply else { return };
+            let add = |fields: Fields, (name, value)| fields.with(name, value);
+            let fields = reply.properties().into_iter().fold(Fields::default(), add);
+            link.notify(PUSH_REPLY_MESSAGE, fields, reply.body());
+        });
+    }
+}
+
 /// Passes a reply on to the producer that waits for it.
-pub(super) fn pass_on(call: &Call) -> Answered {
+pub(super) async fn pass_on(call: &Call) -> Answered {
     let header = Header::of(call);
     let waiting = names::get(header.properties(), names::REPLY_TO);
     let waiting =
         waiting.ok_or_else(|| Refusal::invalid("the reply does not name a waiting client"))?;
-    let Some(link) = call.rocketmq.clients.link(waiting) else {
-        let text = format!("the client {waiting} that waits for the reply is not connected");
-        return Err(Refusal::new(answer::SYSTEM_ERROR, text));
-    };
+    let (id, address) = waiting.split_once(VIA).map_or((waiting, None), |(id, at)| (id, Some(at)));
     let host = std::net::SocketAddr::new(call.link.host, 0);
     let mut fields = Fields::default()
         .with("bornHost", call.link.peer)
         .with("storeHost", host)
-        .with("storeTimestamp", unix_ms(SystemTime::now()));
+        .with("storeTimestamp", unix_ms(SystemTime::now()))
+        .with("properties", names::replaced(header.properties(), names::REPLY_TO, id));
     for (short, long) in FIELDS {
         if let Some(value) = call.header.fields.get(header.name(short, long)) {
             fields = fields.with(long, value);
         }
     }
-    link.notify(PUSH_REPLY_MESSAGE, fields, &call.body);
+    let gone = || {
+        let text = format!("the client {id} that waits for the reply is not connected");
+        Refusal::new(answer::SYSTEM_ERROR, text)
+    };
+    if let Some(address) = address {
+        let add =
+            |message: Message, (name, value): &(Text, Text)| message.property(&**name, &**value);
+        let message = fields.0.iter().fold(Message::new(header.topic()?, call.body.clone()), add);
+        match send_reply(&call.agent().client, address, message).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(gone()),
+            sent => sent?,
+        }
+    } else {
+        // The request came through a gateway of 0.2.0.
+        let link = call.rocketmq.clients.link(id).ok_or_else(gone)?;
+        link.notify(PUSH_REPLY_MESSAGE, fields, &call.body);
+    }
     let sent = Fields::default().with("msgId", "0".repeat(32));
     Ok(sent.with("queueId", 0).with("queueOffset", 0).into())
 }

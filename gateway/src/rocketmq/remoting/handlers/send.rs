@@ -1,6 +1,7 @@
 //! Messages from producers.
 
 use super::offsets::may_be_absent;
+use super::reply::{self, Expected};
 use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, retry};
 use crate::rocketmq::codec::codes::{answer, request};
@@ -155,7 +156,17 @@ pub(super) async fn message(call: &Call) -> Answered {
     }
     let queue = header.queue(call).await?;
     check_broker(call, &queue).await?;
-    let message = with_properties(header.single(call, &queue)?, header.properties());
+    let message = header.single(call, &queue)?;
+    let message = match reply::request_of(header.properties()) {
+        Some(request) => {
+            let expected = Box::pin(Expected::open(call, &header, request)).await?;
+            let message = with_properties(message, &expected.properties);
+            // Also if the send fails: the request may be stored.
+            expected.wait(call);
+            message
+        }
+        None => with_properties(message, header.properties()),
+    };
     if header.flags()? & TRANSACTION == HALF {
         return Box::pin(half(call, &header, message)).await;
     }

@@ -1,0 +1,68 @@
+//! Request and reply for gateways, whose clients carry the reply address themselves.
+//!
+//! This is internal to RingMQ and may change in any release.
+
+use super::answer::{parse, reply_to};
+use super::inbox::Awaited;
+use super::{REQUEST, Reply, ReplyAddress};
+use crate::boxed::BoxFuture;
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::Message;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+/// The place for one reply, in an inbox at a broker. Dropping it ends the waiting.
+pub struct ReplySlot(Awaited);
+
+impl fmt::Debug for ReplySlot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplySlot").finish_non_exhaustive()
+    }
+}
+
+impl ReplySlot {
+    /// Opens it at a broker that has the topic of the request, within `limit`.
+    pub fn open<'a>(
+        client: &'a Client,
+        topic: &'a str,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<ReplySlot>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + limit;
+            let opening = client.inner.inboxes().open(topic, deadline);
+            let opened = tokio::time::timeout_at(deadline.into(), opening).await;
+            let text = "no broker of the topic took an inbox for the reply in time";
+            let late = |_| Err(Error::new(ErrorKind::Timeout, REQUEST, text).on(topic));
+            opened.unwrap_or_else(late).map(ReplySlot)
+        })
+    }
+
+    /// What [`send_reply`] needs to reach it.
+    pub fn address(&self) -> String {
+        let ReplyAddress { inbox, correlation } = self.0.address();
+        format!("{inbox}/{correlation}")
+    }
+
+    /// Waits for the reply.
+    pub fn reply(&mut self) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(self.0.reply())
+    }
+}
+
+/// Sends a reply to the [`ReplySlot`] with this address, which may be in another process.
+pub fn send_reply<'a>(
+    client: &'a Client,
+    address: &'a str,
+    message: Message,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let (inbox, correlation) = address.rsplit_once('/').unwrap_or((address, ""));
+        let (admin, topic) = (client.admin(), message.topic().to_owned());
+        let asker = admin.asker();
+        if parse(inbox).is_some_and(|(broker, ..)| !asker.pool.knows(broker)) {
+            admin.masters("find a broker").await?;
+        }
+        reply_to(&asker, (&ReplyAddress::of(inbox, correlation), &topic), message).await
+    })
+}
