@@ -34,6 +34,10 @@ pub(crate) struct Said {
 }
 
 impl Said {
+    fn subscription(&self, group: &str, topic: &str) -> Option<&(Filter, i64)> {
+        self.consumers.get(group)?.get(topic)
+    }
+
     /// Adds what another connection said. The later subscription to a topic counts.
     fn add(&mut self, other: &Said) {
         self.producers.extend(other.producers.iter().cloned());
@@ -84,12 +88,16 @@ impl Line {
         }
     }
 
-    fn is(&self, other: &Line) -> bool {
-        match (self, other) {
-            (Line::Remoting(one), Line::Remoting(other)) => Arc::ptr_eq(one, other),
-            (Line::Grpc(one), Line::Grpc(other)) => Arc::ptr_eq(one, other),
-            _ => false,
+    /// Tells it from every other line that exists.
+    fn key(&self) -> usize {
+        match self {
+            Line::Remoting(link) => Arc::as_ptr(link).addr(),
+            Line::Grpc(stream) => Arc::as_ptr(stream).addr(),
         }
+    }
+
+    fn is(&self, other: &Line) -> bool {
+        self.key() == other.key()
     }
 
     fn remoting(&self) -> Option<&Arc<Link>> {
@@ -136,8 +144,49 @@ impl Known {
     }
 }
 
-/// Ids of consumers, by their group.
+/// Ids of clients, by their group.
 type Members = BTreeMap<String, BTreeSet<String>>;
+
+/// All clients, and indexes, so that no request looks at all of them.
+#[derive(Default)]
+struct Table {
+    by_id: HashMap<String, Known>,
+    consumers: Members,
+    producers: Members,
+    /// At least the ids that each line has named.
+    by_line: HashMap<usize, BTreeSet<String>>,
+}
+
+impl Table {
+    fn members<'a>(
+        &'a self,
+        index: &'a Members,
+        group: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a Known)> + use<'a> {
+        index.get(group).into_iter().flatten().filter_map(|id| self.by_id.get_key_value(id))
+    }
+
+    /// The clients that consume for a group, sorted by id.
+    fn consumers(&self, group: &str) -> impl Iterator<Item = (&String, &Known)> + use<'_> {
+        self.members(&self.consumers, group)
+    }
+}
+
+/// Takes a client out of some groups, and puts it into others.
+fn regroup<'a>(
+    index: &mut Members,
+    id: &str,
+    [before, after]: [impl Iterator<Item = &'a String>; 2],
+) {
+    for group in before {
+        if index.get_mut(group).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
+            index.remove(group);
+        }
+    }
+    for group in after {
+        index.entry(group.clone()).or_default().insert(id.to_owned());
+    }
+}
 
 /// Begins the version with which gateways register their clients of the remoting protocol.
 pub(crate) const REMOTING: &str = "remoting ";
@@ -153,7 +202,7 @@ pub(crate) struct Clients {
     expiry: Duration,
     /// Most clients.
     max: usize,
-    known: Mutex<HashMap<String, Known>>,
+    known: Mutex<Table>,
     /// Consumers at other gateways.
     elsewhere: Mutex<Members>,
     /// Groups in which something changed that brokers are not told yet.
@@ -167,7 +216,7 @@ impl Clients {
         Clients { client, expiry, max, known, elsewhere, changed, has_changed }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Known>> {
+    fn lock(&self) -> MutexGuard<'_, Table> {
         self.known.lock().expect("nothing panics with it locked")
     }
 
@@ -180,10 +229,11 @@ impl Clients {
         (language, version): (&str, String),
     ) -> Result<(), String> {
         let mut all = self.lock();
-        if all.len() >= self.max && !all.contains_key(id) {
+        if all.by_id.len() >= self.max && !all.by_id.contains_key(id) {
             return Err(format!("the gateway has {} clients, which is the limit", self.max));
         }
-        let known = all.entry(id.to_owned()).or_insert_with(|| Known {
+        all.by_line.entry(line.key()).or_default().insert(id.to_owned());
+        let known = all.by_id.entry(id.to_owned()).or_insert_with(|| Known {
             connections: Vec::new(),
             said: Said::default(),
             language: language.to_lowercase(),
@@ -203,13 +253,17 @@ impl Clients {
     }
 
     /// Acts on a change of the connections with this id. Returns the groups in which it shows.
-    fn update(&self, all: &mut HashMap<String, Known>, id: &str) -> BTreeSet<String> {
-        let Some(known) = all.get_mut(id) else { return BTreeSet::new() };
+    fn update(&self, all: &mut Table, id: &str) -> BTreeSet<String> {
+        let Some(known) = all.by_id.get_mut(id) else { return BTreeSet::new() };
         let mut said = Said::default();
         known.connections.iter().for_each(|one| said.add(&one.said));
         let changed = changed_groups(&known.said, &said);
+        if known.said != said {
+            regroup(&mut all.consumers, id, [&known.said, &said].map(|of| of.consumers.keys()));
+            regroup(&mut all.producers, id, [&known.said, &said].map(|of| of.producers.iter()));
+        }
         if known.connections.is_empty() {
-            all.remove(id);
+            all.by_id.remove(id);
         } else if known.said != said {
             known.said = said;
             self.register(id, known);
@@ -238,7 +292,7 @@ impl Clients {
 
     /// A client is still there.
     pub(crate) fn touch(&self, (id, sender): Named<'_>) {
-        if let Some(known) = self.lock().get_mut(id) {
+        if let Some(known) = self.lock().by_id.get_mut(id) {
             known.of(sender).for_each(|one| one.seen = Instant::now());
         }
     }
@@ -246,7 +300,7 @@ impl Clients {
     /// A client begins transactions for a group.
     pub(crate) fn produces(&self, (id, sender): Named<'_>, group: &str) {
         let mut all = self.lock();
-        let Some(known) = all.get_mut(id) else { return };
+        let Some(known) = all.by_id.get_mut(id) else { return };
         let mut is_new = false;
         known.of(sender).for_each(|one| is_new |= one.said.producers.insert(group.to_owned()));
         if is_new {
@@ -257,7 +311,7 @@ impl Clients {
     /// A client takes leave altogether. Returns the groups for which it consumed.
     pub(crate) fn gone(&self, (id, sender): Named<'_>) -> BTreeSet<String> {
         let mut all = self.lock();
-        if let Some(known) = all.get_mut(id) {
+        if let Some(known) = all.by_id.get_mut(id) {
             known.connections.retain(|one| !one.sender.is_same_user(sender));
         }
         self.update(&mut all, id)
@@ -272,7 +326,7 @@ impl Clients {
         consumer: Option<&str>,
     ) {
         let mut all = self.lock();
-        let Some(known) = all.get_mut(id) else { return };
+        let Some(known) = all.by_id.get_mut(id) else { return };
         for Connected { said, .. } in known.of(sender) {
             producer.map(|group| said.producers.remove(group));
             consumer.map(|group| (said.consumers.remove(group), said.ways.remove(group)));
@@ -283,31 +337,38 @@ impl Clients {
 
     /// A connection was closed.
     pub(crate) fn disconnected(&self, line: &Line) {
-        self.keep(|one| !one.line.is(line));
+        let mut all = self.lock();
+        let ids = all.by_line.remove(&line.key()).unwrap_or_default();
+        self.keep(&mut all, ids, |one| !one.line.is(line));
     }
 
     /// Forgets connections that say nothing any more.
     pub(crate) fn expire(&self) {
-        self.keep(|one| one.seen.elapsed() < self.expiry);
+        let stays = |one: &Connected| one.seen.elapsed() < self.expiry;
+        let all = &mut *self.lock();
+        let expired = all.by_id.iter().filter(|(_, known)| !known.connections.iter().all(stays));
+        let ids = expired.map(|(id, _)| id.clone()).collect();
+        self.keep(all, ids, stays);
+        all.by_line.retain(|line, ids| {
+            let has_line = |known: &Known| known.connections.iter().any(|c| c.line.key() == *line);
+            ids.retain(|id| all.by_id.get(id).is_some_and(has_line));
+            !ids.is_empty()
+        });
     }
 
-    fn keep(&self, stays: impl Fn(&Connected) -> bool) {
-        let mut all = self.lock();
-        let mut changed = Vec::new();
-        for (id, known) in all.iter_mut() {
-            if known.connections.extract_if(.., |one| !stays(one)).count() > 0 {
-                changed.push(id.clone());
+    fn keep(&self, all: &mut Table, ids: BTreeSet<String>, stays: impl Fn(&Connected) -> bool) {
+        for id in ids {
+            if let Some(known) = all.by_id.get_mut(&id) {
+                known.connections.retain(&stays);
+                self.update(all, &id);
             }
-        }
-        for id in changed {
-            self.update(&mut all, &id);
         }
     }
 
     /// Ids of the clients that share out the queues of a group, sorted.
     pub(crate) fn consumers(&self, group: &str) -> Vec<String> {
         let all = self.lock();
-        let members = all.iter().filter(|(_, known)| known.links(group).next().is_some());
+        let members = all.consumers(group).filter(|(_, known)| known.links(group).next().is_some());
         let mut ids: BTreeSet<String> = members.map(|(id, _)| id.clone()).collect();
         ids.extend(self.elsewhere().get(group).into_iter().flatten().cloned());
         ids.into_iter().collect()
@@ -322,7 +383,8 @@ impl Clients {
             !is_broadcasting && known.links(group).next().is_some()
         };
         let all = self.lock();
-        let here = all.iter().filter(|(_, known)| shares(known)).map(|(id, _)| id.clone());
+        let here =
+            all.consumers(group).filter(|(_, known)| shares(known)).map(|(id, _)| id.clone());
         let mut ids: BTreeSet<String> = here.collect();
         drop(all);
         if !ids.is_empty() {
@@ -334,12 +396,12 @@ impl Clients {
     /// Groups whose queues clients here share out.
     pub(crate) fn groups(&self) -> BTreeSet<String> {
         let all = self.lock();
-        let connections = all.values().flat_map(|known| &known.connections);
+        let connections = all.by_id.values().flat_map(|known| &known.connections);
         let remoting = connections.filter(|one| one.line.remoting().is_some());
         remoting.flat_map(|one| one.said.consumers.keys().cloned()).collect()
     }
 
-    fn notify(&self, all: &HashMap<String, Known>, groups: &BTreeSet<String>) {
+    fn notify(&self, all: &Table, groups: &BTreeSet<String>) {
         groups.iter().for_each(|group| tell(all, group));
         if !groups.is_empty() {
             self.changed().extend(groups.iter().cloned());
@@ -401,43 +463,55 @@ impl Clients {
 
     /// Whether a client consumes for a group.
     pub(crate) fn has_group(&self, group: &str) -> bool {
-        self.lock().values().any(|known| known.said.consumers.contains_key(group))
+        self.lock().consumers.contains_key(group)
     }
 
-    /// The newest subscription of a group to a topic.
-    pub(crate) fn filter(&self, group: &str, topic: &str) -> Option<Filter> {
+    /// The filter for a pull, with its version: that of the pull's own connection if it has at least
+    /// `version`, and otherwise the newest of the group.
+    pub(crate) fn filter(
+        &self,
+        line: &Line,
+        (group, topic): (&str, &str),
+        version: i64,
+    ) -> Option<(Filter, i64)> {
         let all = self.lock();
-        let consumers =
-            all.values().filter_map(|known| known.said.consumers.get(group)?.get(topic));
-        consumers.max_by_key(|(_, version)| *version).map(|(filter, _)| filter.clone())
+        let ids = all.by_line.get(&line.key()).into_iter().flatten();
+        let connections = ids.filter_map(|id| all.by_id.get(id)).flat_map(|of| &of.connections);
+        let own = connections.filter(|one| one.line.is(line)).map(|one| &one.said);
+        let mut own = own.filter_map(|said| said.subscription(group, topic));
+        let others = all.consumers(group).filter_map(|(_, of)| of.said.subscription(group, topic));
+        let found = own.find(|(_, own)| *own >= version);
+        found.or_else(|| others.max_by_key(|(_, version)| *version)).cloned()
     }
 
     /// How the clients of a group consume, as far as one of them said so here.
     pub(crate) fn way(&self, group: &str) -> Option<Way> {
-        self.lock().values().find_map(|known| known.said.ways.get(group)).cloned()
+        self.lock().consumers(group).find_map(|(_, known)| known.said.ways.get(group)).cloned()
     }
 
     /// The topics to which clients of a group subscribe.
     pub(crate) fn topics(&self, group: &str) -> BTreeSet<String> {
         let all = self.lock();
-        let subscribed = all.values().filter_map(|known| known.said.consumers.get(group));
+        let subscribed =
+            all.consumers(group).filter_map(|(_, known)| known.said.consumers.get(group));
         subscribed.flat_map(|topics| topics.keys().cloned()).collect()
     }
 
     /// Whether the client with this id is connected.
     pub(crate) fn has(&self, id: &str) -> bool {
-        self.lock().contains_key(id)
+        self.lock().by_id.contains_key(id)
     }
 
     /// A remoting connection to the client with this id.
     pub(crate) fn link(&self, id: &str) -> Option<Arc<Link>> {
-        self.lock().get(id)?.connections.iter().find_map(|one| one.line.remoting()).cloned()
+        self.lock().by_id.get(id)?.connections.iter().find_map(|one| one.line.remoting()).cloned()
     }
 
     /// The connections that claim to produce for a group, with their users. Nobody has checked that.
     pub(crate) fn producers(&self, group: &str) -> Vec<(Line, Sender)> {
         let all = self.lock();
-        let connections = all.values().flat_map(|known| &known.connections);
+        let members = all.members(&all.producers, group);
+        let connections = members.flat_map(|(_, known)| &known.connections);
         let claims = |one: &&Connected| one.said.producers.contains(group) && !one.line.is_closed();
         connections.filter(claims).map(|one| (one.line.clone(), one.sender.clone())).collect()
     }
@@ -451,8 +525,8 @@ fn changed_groups(before: &Said, after: &Said) -> BTreeSet<String> {
 }
 
 /// Tells the consumers of a group to share out its queues anew.
-fn tell(all: &HashMap<String, Known>, group: &str) {
-    for known in all.values() {
+fn tell(all: &Table, group: &str) {
+    for (_, known) in all.consumers(group) {
         if let Some(link) = known.links(group).next() {
             link.notify(
                 NOTIFY_CONSUMER_IDS_CHANGED,

@@ -20,6 +20,8 @@ pub(crate) struct Wanted {
     pub(crate) filter: Filter,
     /// How long messages are hidden from others.
     pub(crate) invisible: Duration,
+    /// A new group begins with the first message, however old the topic is.
+    pub(crate) from_first: bool,
 }
 
 /// Why a client cannot receive.
@@ -57,7 +59,7 @@ impl Receivers {
         agent: &Agent,
         wanted: &Wanted,
     ) -> std::result::Result<SimpleConsumer, NoReceiver> {
-        let Wanted { group, topic, filter, invisible } = wanted;
+        let Wanted { group, topic, filter, invisible, .. } = wanted;
         filter.check()?;
         let who = Arc::clone(&agent.name);
         let key = (who, group.clone(), topic.clone(), filter.expression(), *invisible);
@@ -98,9 +100,9 @@ impl Receivers {
 }
 
 async fn build(rocketmq: &RocketMq, agent: &Agent, wanted: &Wanted) -> Result<SimpleConsumer> {
-    let Wanted { group, topic, filter, invisible } = wanted;
-    let from =
-        if is_young(rocketmq, topic).await? { ConsumeFrom::First } else { ConsumeFrom::Last };
+    let Wanted { group, topic, filter, invisible, from_first } = wanted;
+    let is_first = *from_first || is_young(rocketmq, topic).await?;
+    let from = if is_first { ConsumeFrom::First } else { ConsumeFrom::Last };
     let consumer = agent.client.simple_consumer(group).subscribe(topic, filter.clone());
     consumer.invisible_for(*invisible).from(from).build().await
 }

@@ -5,7 +5,7 @@ use super::gateway_site;
 use super::remoting::{beat, connect, pull, topic};
 use ringmq::{Message, TopicSpec};
 use ringmq_tests::elections::free_address;
-use ringmq_tests::remoting::{Answer, Remoting, stored};
+use ringmq_tests::remoting::{Answer, Remoting, gateway, stored};
 use ringmq_tests::server::Process;
 use ringmq_tests::site::{Site, read_topic, wait_for_topic};
 use ringmq_tests::wait::eventually;
@@ -13,16 +13,22 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 
+const PULL: i64 = 11;
 const QUERY: i64 = 12;
+const OFFSET_AT: i64 = 29;
 const BEAT: i64 = 34;
 const CONSUMERS: i64 = 38;
 const LOCK: i64 = 41;
 const PUT_PAIR: i64 = 100;
 const ROUTE: i64 = 105;
 const SEND: i64 = 310;
+const REPLY: i64 = 325;
+const PUSH_REPLY: i64 = 326;
 const POP: i64 = 200_050;
 const ACK: i64 = 200_051;
+const BUSY: i64 = 2;
 const NOT_AVAILABLE: i64 = 14;
+const NOT_LATEST: i64 = 25;
 /// The longest frame that clients take.
 const FRAME_BYTES: usize = 16 << 20;
 
@@ -266,5 +272,96 @@ fn the_name_of_the_cluster_has_a_route_to_its_brokers() {
     let route = connect(&site).call(ROUTE, &[("topic", "default")], b"");
     assert_eq!(route.json()["brokerDatas"][0]["brokerName"], "broker-a");
     assert_eq!(connect(&site).call(ROUTE, &[("topic", "other")], b"").code, 17);
+    site.end();
+}
+
+#[test]
+fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
+    let site = gateway_site(&["--requests-max=3"]);
+    let other = gateway(&site.namesrv(), &[]);
+    let mut requesters = [topic(&site, "t", 1), connect(&site).of_topic("t")];
+    let request = |from: &mut Remoting, number: &str| {
+        let own = [("REPLY_TO_CLIENT", "host@1"), ("CORRELATION_ID", number), ("TTL", "600000")];
+        send(from, "t", &[("i", &properties(&own))], b"question").code
+    };
+    assert_eq!([request(&mut requesters[0], "0"), request(&mut requesters[1], "1")], [0, 0]);
+    let mut replier = Remoting::connect(other.address()).of_topic("t");
+    replier.call(BEAT, &[], &beat("c", "g", "t"));
+    let mut asked = Vec::new();
+    eventually("both are stored", || {
+        asked = stored(&pull(&mut replier, "t", 0, 0, 0).body);
+        asked.len() == 2
+    });
+    for question in asked.iter().rev() {
+        let own =
+            ["REPLY_TO_CLIENT", "CORRELATION_ID"].map(|key| (key, &*question.properties[key]));
+        let fields = [("b", "default_REPLY_TOPIC"), ("f", "0"), ("i", &*properties(&own))];
+        let replied = replier.call(REPLY, &fields, own[1].1.as_bytes());
+        assert_eq!(replied.code, 0, "{replied:?}");
+    }
+    for (requester, number) in requesters.iter_mut().zip(["0", "1"]) {
+        let (_, reply) = requester.read().unwrap();
+        assert_eq!((reply.code, &*reply.body), (PUSH_REPLY, number.as_bytes()));
+        let restored = properties(&[("REPLY_TO_CLIENT", "host@1"), ("CORRELATION_ID", number)]);
+        assert_eq!(reply.fields["properties"], restored);
+    }
+    let is_limited = (0..3).any(|_| request(&mut requesters[0], "unanswered") == BUSY);
+    assert!(is_limited, "requests count until their reply");
+    assert_eq!(other.terminate(), Some(0));
+    site.end();
+}
+
+#[test]
+fn a_pull_has_the_filter_of_its_own_client_and_never_an_older_one() {
+    let site = gateway_site(&[]);
+    let mut consumers = [topic(&site, "t", 1), connect(&site).of_topic("t")];
+    for tag in ["a", "b"] {
+        let sent =
+            send(&mut consumers[0], "t", &[("i", &properties(&[("TAGS", tag)]))], tag.as_bytes());
+        assert_eq!(sent.code, 0);
+    }
+    let subscribe = |to: &mut Remoting, id: &str, tags: &str, version: u64| {
+        let subscription = json!({ "topic": "t", "subString": tags, "subVersion": version });
+        let group = json!({ "groupName": "g", "subscriptionDataSet": [subscription] });
+        let beat = json!({ "clientID": id, "consumerDataSet": [group] });
+        assert_eq!(to.call(BEAT, &[], beat.to_string().as_bytes()).code, 0);
+    };
+    let pull = |from: &mut Remoting, version: &str| {
+        let place = [("topic", "t"), ("queueId", "0"), ("queueOffset", "0")];
+        let fields = [&place[..], &[("consumerGroup", "g"), ("subVersion", version)]].concat();
+        let answer = from.call(PULL, &fields, b"");
+        (answer.code, stored(&answer.body).into_iter().flat_map(|one| one.body).collect::<Vec<_>>())
+    };
+    subscribe(&mut consumers[0], "old", "a", 1);
+    assert_eq!(pull(&mut consumers[0], "2"), (NOT_LATEST, vec![]));
+    subscribe(&mut consumers[0], "old", "a || b", 2);
+    subscribe(&mut consumers[1], "new", "b", 3);
+    eventually("each gets its own", || pull(&mut consumers[0], "2") == (0, b"ab".to_vec()));
+    assert_eq!(pull(&mut consumers[1], "3"), (0, b"b".to_vec()));
+    site.end();
+}
+
+#[test]
+fn the_start_of_a_pop_and_the_boundary_of_a_time_are_honoured() {
+    let site = gateway_site(&["--young-queue-messages=0"]);
+    let mut broker = topic(&site, "t", 1);
+    for body in [b"one", b"two"] {
+        assert_eq!(send(&mut broker, "t", &[], body).code, 0);
+    }
+    let mut at = |timestamp: &str, boundary: &str| {
+        let place = [("topic", "t"), ("queueId", "0")];
+        let fields = [place, [("timestamp", timestamp), ("boundaryType", boundary)]].concat();
+        broker.call(OFFSET_AT, &fields, b"").number("offset")
+    };
+    eventually("both are visible", || at("9999999999999", "LOWER") == 2);
+    assert_eq!([at("9999999999999", "UPPER"), at("1", "UPPER"), at("1", "LOWER")], [1, 0, 0]);
+    for (group, mode, wait_ms, has_old) in
+        [("last", "1", "0", false), ("first", "0", "20000", true)]
+    {
+        let fields = [("consumerGroup", group), ("topic", "t"), ("initMode", mode)];
+        let limits = [("maxMsgNums", "32"), ("invisibleTime", "600000"), ("pollTime", wait_ms)];
+        let popped = broker.call(POP, &[fields, limits].concat(), b"");
+        assert_eq!(!popped.body.is_empty(), has_old, "{popped:?}");
+    }
     site.end();
 }

@@ -112,6 +112,7 @@ pub(crate) mod answer {
     pub(crate) const QUERY_NOT_FOUND: i32 = 22;
     pub(crate) const SUBSCRIPTION_PARSE_FAILED: i32 = 23;
     pub(crate) const SUBSCRIPTION_NOT_EXIST: i32 = 24;
+    pub(crate) const SUBSCRIPTION_NOT_LATEST: i32 = 25;
     pub(crate) const GROUP_NOT_EXIST: i32 = 26;
     pub(crate) const INVALID_PARAMETER: i32 = 29;
     pub(crate) const CONSUMER_NOT_ONLINE: i32 = 206;

@@ -104,6 +104,7 @@ async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending,
         topic: name(Some(&topic), Code::IllegalTopic)?,
         filter: filter(request.filter_expression.as_ref()),
         invisible,
+        from_first: false,
     };
     let left = call.limit.map_or(Duration::MAX, |limit| limit.saturating_sub(MARGIN));
     let asked = request.long_polling_timeout.map_or(Duration::MAX, |time| duration(&time));

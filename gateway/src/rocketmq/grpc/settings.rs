@@ -102,6 +102,9 @@ async fn listen(call: Call, mut commands: Streaming<TelemetryCommand>, stream: A
                         let status = match code {
                             Code::TooManyRequests => tonic::Status::resource_exhausted(text),
                             Code::Forbidden => tonic::Status::permission_denied(text),
+                            Code::InternalServerError | Code::RequestTimeout => {
+                                tonic::Status::unavailable(text)
+                            }
                             _ => tonic::Status::invalid_argument(text),
                         };
                         // The client may take nothing any more.
@@ -150,7 +153,7 @@ async fn heard(call: &Call, line: &Line, mut settings: Settings) -> Result<Setti
             }
             if is_push {
                 let topics: Vec<&String> = subscriptions.keys().collect();
-                complete(subscription, is_fifo(call, &topics).await);
+                complete(subscription, is_fifo(call, &topics).await?);
                 settings.backoff_policy = Some(pauses(call, &group).await?);
             }
         }
@@ -169,15 +172,23 @@ fn complete(subscription: &mut Subscription, is_fifo: bool) {
 }
 
 /// Whether the messages of a topic are consumed in the order of their groups.
-async fn is_fifo(call: &Call, topics: &[&String]) -> bool {
+async fn is_fifo(call: &Call, topics: &[&String]) -> Result<bool, Refusal> {
     for topic in topics {
-        // A topic that cannot be asked for is no reason to keep the client out.
-        let Ok(route) = call.agent().admin.route(topic).await else { continue };
-        if route.brokers.iter().any(|broker| broker.message_type == MessageType::Fifo.0) {
-            return true;
+        let route = match call.agent().admin.route(topic).await {
+            Ok(route) => route,
+            // The client gets no message of such a topic.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => {
+                continue;
+            }
+            // Told that it is not FIFO, the client would process a message group in parallel.
+            Err(error) => return Err(error.into()),
+        };
+        let mut brokers = route.brokers.iter().chain(&route.away);
+        if brokers.any(|broker| broker.message_type == MessageType::Fifo.0) {
+            return Ok(true);
         }
     }
-    false
+    Ok(false)
 }
 
 /// Pauses of a producer. Clients take no others than growing ones.

@@ -50,8 +50,14 @@ pub(super) async fn last(call: &Call) -> Answered {
 
 pub(super) async fn at_time(call: &Call) -> Answered {
     let ms: i64 = call.header.fields.number("timestamp")?;
-    let time = UNIX_EPOCH + Duration::from_millis(ms.max(0) as u64);
-    offset(find(call, SeekTo::Time(time)).await?)
+    let from = |ms: i64| SeekTo::Time(UNIX_EPOCH + Duration::from_millis(ms.max(0) as u64));
+    let boundary = call.header.fields.get("boundaryType").unwrap_or_default();
+    if !boundary.eq_ignore_ascii_case("upper") {
+        return offset(find(call, from(ms)).await?);
+    }
+    // The last message that is not later. RocketMQ says 0 if there is none.
+    let later = find(call, from(ms.saturating_add(1))).await?;
+    offset(if later > find(call, SeekTo::First).await? { later - 1 } else { 0 })
 }
 
 pub(super) async fn first_stored_at(call: &Call) -> Answered {

@@ -22,6 +22,8 @@ use std::time::{Duration, SystemTime};
 const ANY_QUEUE: i64 = -1;
 /// A message is from its own topic, and not from one for retries.
 const OWN_TOPIC: u8 = 0;
+/// The `initMode` of a consumer with `CONSUME_FROM_FIRST_OFFSET`.
+const FROM_FIRST: &str = "0";
 /// How many of the words have a meaning for clients.
 const WORDS: usize = 8;
 
@@ -84,6 +86,7 @@ pub(super) async fn messages(call: &Call) -> Answered {
         topic: fields.text("topic")?.to_owned(),
         filter: filter(fields.get("expType"), fields.get("exp").unwrap_or("*")),
         invisible: Duration::from_millis(invisible_ms),
+        from_first: fields.get("initMode") == Some(FROM_FIRST),
     };
     call.link.until_taken(rocketmq.config.answer_bytes_max).await;
     let consumer = rocketmq.receivers.get(rocketmq, call.agent(), &wanted).await?;

@@ -3,11 +3,12 @@
 use super::offsets::{may_be_absent, queue_of};
 use super::{Answer, Answered, Call, Refusal};
 use crate::base::corrupt;
-use crate::rocketmq::clients::BROADCASTING;
+use crate::rocketmq::clients::{BROADCASTING, Line};
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::filters::filter;
 use ringmq::{ErrorKind, Filter, Pulled, Queue, Record};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -118,11 +119,20 @@ fn wanted(call: &Call, group: &str, queue: &Queue, flags: u32) -> Result<Filter,
     {
         return Ok(filter(fields.get("expressionType"), expression));
     }
-    let known = call.rocketmq.clients.filter(group, &queue.topic);
-    known.ok_or_else(|| {
-        let text = format!("no consumer of group {group} has subscribed to topic {}", queue.topic);
-        Refusal::new(answer::SUBSCRIPTION_NOT_EXIST, text)
-    })
+    let (line, topic) = (Line::Remoting(Arc::clone(&call.link)), &*queue.topic);
+    let version = fields.number_or("subVersion", 0)?;
+    match call.rocketmq.clients.filter(&line, (group, topic), version) {
+        Some((filter, known)) if known >= version => Ok(filter),
+        // The old filter would skip messages that the consumer wants.
+        Some(_) => {
+            let text = "the consumer's subscription is newer than its last heartbeat";
+            Err(Refusal::new(answer::SUBSCRIPTION_NOT_LATEST, text))
+        }
+        None => {
+            let text = format!("no consumer of group {group} has subscribed to topic {topic}");
+            Err(Refusal::new(answer::SUBSCRIPTION_NOT_EXIST, text))
+        }
+    }
 }
 
 /// Clients need all of these fields, whatever the code is.
