@@ -33,6 +33,8 @@ const FAULTS: &[(u64, &str)] = &[
     (32544, "the disk made a hole again of what a repair had written into one"),
     (32602, "a flipped bit in the version of a first unit was taken for a newer format"),
     (36335, "the judge missed the copy on a disk that was replaced a moment ago"),
+    (43059, "a slave served readers from a hole whose record it had lost with its last segment"),
+    (45647, "the judge took a segment that the master had deleted for a common one"),
 ];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;

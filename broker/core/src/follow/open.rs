@@ -37,6 +37,7 @@ impl<M: Memory> Follower<M> {
         let end = LogPosition(end);
         // All of it was synced, and from here on every unit is the master's.
         let has_led = std::mem::replace(&mut page.page.leads, false);
+        let has_lost_end = page.page.durable.max(page.page.watermark) > end;
         page.page.durable = end;
         // A watermark beyond the end stays: it tells elections that this disk has lost messages.
         let page_watermark = page.page.watermark.min(end);
@@ -50,6 +51,9 @@ impl<M: Memory> Follower<M> {
         let until = if has_led { end } else { page_watermark };
         let mut readers = Readers::open(config.clone(), memory, files, (&page.page, until), now)?;
         readers.await_hole(LogPosition(last_hole));
+        if has_lost_end {
+            readers.await_master();
+        }
         let figures = Figures { torn_bytes, cut_bytes, ..Figures::default() };
         Ok(Follower {
             config,

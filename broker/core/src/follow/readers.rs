@@ -178,6 +178,11 @@ impl<M: Memory> Readers<M> {
         }
     }
 
+    /// Serves nothing before it has caught up: the records of holes may be lost with the end of the log.
+    pub(crate) fn await_master(&mut self) {
+        self.gaps = Gaps::Unexplained;
+    }
+
     /// The log of the master ends here.
     pub(crate) fn hear_end(&mut self, end: LogPosition) {
         if self.gaps == Gaps::Unexplained {

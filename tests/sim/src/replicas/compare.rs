@@ -191,6 +191,10 @@ impl World {
         }
         let (Ok(common) | Err(Difference { common, .. })) =
             differ(before, &self.brokers[master].disk, u64::MAX, &self.judge);
+        // What the master has deleted cannot be compared.
+        if self.brokers[master].disk.segments().first().is_some_and(|first| common <= first.base) {
+            return Ok(());
+        }
         let figures = self.brokers[slave].core.as_ref().map(|core| core.figures());
         match figures.filter(|figures| figures.cut_bytes > 0 && figures.flushed < common) {
             None => Ok(()),
