@@ -7,7 +7,7 @@ use ringmq_tests::consume::consume;
 use ringmq_tests::damage;
 use ringmq_tests::server::{PATIENCE, Process};
 use ringmq_tests::site::{read_topic, send_all};
-use ringmq_tests::wait::until_ok;
+use ringmq_tests::wait::{eventually, until_ok};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -121,9 +121,8 @@ fn a_replica_that_lost_its_page_or_all_segments_does_not_start() {
 }
 
 #[test]
-fn a_replica_that_lost_its_first_segment_leads_with_all_messages() {
+fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
     const MESSAGES: u64 = 2000;
-    // The slave is promoted before it can have repaired much; the master starts without the segment.
     for replica in [1, 0] {
         let folder = tempfile::tempdir().unwrap();
         let mut set = replica_set(folder.path(), "sync_master");
@@ -135,17 +134,13 @@ fn a_replica_that_lost_its_first_segment_leads_with_all_messages() {
         set.stop(replica);
         let segments =
             (0..2).map(|shard| damage::files(&set.options[replica].data_dir, shard, ".log"));
-        damage::remove_with_index(&segments.max_by_key(Vec::len).unwrap()[0].0);
+        let (first, used) = segments.max_by_key(Vec::len).unwrap().remove(0);
+        let content = || std::fs::read(&first).unwrap()[..used as usize].to_vec();
+        let before = content();
+        damage::remove_with_index(&first);
         set.start(replica);
-        set.runtime().block_on(async {
-            in_sync(&client).await;
-            if replica == 1 {
-                client.admin().demote(SET).await.unwrap();
-                client.admin().promote(SET, Some(1), false).await.unwrap();
-                in_sync(&client).await;
-            }
-        });
         consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() as u64 == MESSAGES);
+        eventually("the segment is back", || content() == before);
         set.runtime().block_on(client.shutdown(PATIENCE)).unwrap();
         end_with_equal_logs(set);
     }
