@@ -6,6 +6,8 @@
 //!
 //! Invariants:
 //! - a marker appears after its file and goes before it, so a crash never leaves a false one;
+//! - a replica's markers are about as new as its page, so a cleanup by age does not take them along
+//!   with old segments;
 //! - a folder without markers is accepted, and gets them. So a marker that cannot be made is no error.
 
 use super::names::{REPLICA_PAGE, REPLICATED, base_of, failed, start_base_of, start_name};
@@ -14,6 +16,10 @@ use ringmq_core::DiskError;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+/// Markers that are older than this get the time of the next write of the page.
+const FRESH: Duration = Duration::from_secs(60);
 
 /// Returns the positions that files of one kind are named after.
 pub(super) fn bases(folder: &Path, base_of: fn(&str) -> Option<u64>) -> io::Result<Vec<u64>> {
@@ -63,10 +69,19 @@ pub(super) fn move_start(folder: &Path, from: u64, to: u64) -> io::Result<()> {
 /// Records that the shard has a valid replica page.
 pub(super) fn mark_replicated(folder: &Path) {
     let marker = folder.join(REPLICATED);
-    if !marker.exists()
-        && let Err(error) = File::create(&marker)
-    {
-        tracing::warn!("cannot make {}: {error}", marker.display());
+    let modified = fs::metadata(&marker).and_then(|found| found.modified());
+    if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < FRESH)) {
+        return;
+    }
+    let now = SystemTime::now();
+    let mark = || {
+        File::create(&marker)?.set_modified(now)?;
+        let Some(base) = start(folder)? else { return Ok(()) };
+        File::open(folder.join(start_name(base)))?.set_modified(now)
+    };
+    // Retention may have just moved the start.
+    if let Err(error) = mark().or_else(|_| mark()) {
+        tracing::warn!("cannot write the markers in {}: {error}", folder.display());
     }
 }
 
@@ -87,6 +102,18 @@ pub(super) fn check_never_replicated(folder: &Path) -> Result<(), DiskError> {
 mod tests {
     use super::*;
     use crate::disk::names::file_name;
+
+    #[test]
+    fn markers_do_not_age_while_the_page_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let markers = [REPLICATED, &start_name(0)].map(|name| dir.path().join(name));
+        let week_ago = SystemTime::now() - Duration::from_secs(7 * 86_400);
+        markers.iter().for_each(|path| File::create(path).unwrap().set_modified(week_ago).unwrap());
+        mark_replicated(dir.path());
+        for path in markers {
+            assert!(fs::metadata(path).unwrap().modified().unwrap() > week_ago + FRESH);
+        }
+    }
 
     #[test]
     fn the_start_follows_the_first_segment() {
