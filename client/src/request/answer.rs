@@ -100,7 +100,7 @@ impl Record {
             let text = "the record was not received by a consumer";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
-        reply_to(&asker, (&address, self.topic()), message).await
+        reply_to(asker, (&address, self.topic()), message).await
     }
 }
 

@@ -366,7 +366,7 @@ async fn resume(
     let since = UNIX_EPOCH + Duration::from_millis(at_ms);
     Mqtt::resume(mqtt, &keeper.mailbox, allowed, places, is_unsure, since).await?;
     keeper.run();
-    keeper.save(&mqtt).await?;
+    keeper.save(mqtt).await?;
     if is_present {
         mqtt.figures.mqtt_resumed.fetch_add(1, Relaxed);
     }
