@@ -46,9 +46,12 @@ pub(super) struct Expected {
 }
 
 /// The client id and the timeout of a request. One that a consumer forwards has its address already.
-pub(super) fn request_of(properties: &str) -> Option<(&str, Duration)> {
+pub(super) fn request_of<'a>(properties: &'a str, language: &str) -> Option<(&'a str, Duration)> {
     let id = names::get(properties, names::REPLY_TO).filter(|id| !id.contains(VIA))?;
-    Some((id, Duration::from_millis(names::get(properties, names::TTL)?.parse().ok()?)))
+    let ttl: u64 = names::get(properties, names::TTL)?.parse().ok()?;
+    // The client for Go counts whole seconds, and rounds down.
+    let ms = if language == "GO" { ttl.saturating_add(1).saturating_mul(1000) } else { ttl };
+    Some((id, Duration::from_millis(ms)))
 }
 
 impl Expected {

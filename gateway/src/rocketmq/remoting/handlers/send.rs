@@ -157,7 +157,7 @@ pub(super) async fn message(call: &Call) -> Answered {
     let queue = header.queue(call).await?;
     check_broker(call, &queue).await?;
     let message = header.single(call, &queue)?;
-    let message = match reply::request_of(header.properties()) {
+    let message = match reply::request_of(header.properties(), &call.header.language) {
         Some(request) => {
             let expected = Box::pin(Expected::open(call, &header, request)).await?;
             let message = with_properties(message, &expected.properties);
