@@ -59,6 +59,16 @@ pub fn remove_with_index(path: &Path) {
     }
 }
 
+/// Removes the marker that says where the log of this file's shard begins.
+pub fn remove_start_marker(beside: &Path) {
+    let entries = fs::read_dir(beside.parent().expect("it is in a shard")).expect("it is a shard");
+    for entry in entries.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("start-") {
+            fs::remove_file(entry.path()).expect("it is a file");
+        }
+    }
+}
+
 /// Cuts a file off.
 pub fn shorten(path: &Path, bytes: u64) {
     open(path).set_len(bytes).expect("it can be written");

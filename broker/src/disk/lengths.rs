@@ -125,12 +125,12 @@ fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskErr
         );
         Err(failed(format!("open {}", folder.join(file_name(base)).display()), remedy))
     };
-    let by_removing = |file: String| match is_replica(folder) {
+    let by = |step: String| match is_replica(folder) {
         true => format!(
-            ". Only if no replica has the segment, remove {file} to start without its messages: \
-             as the master, this replica would make the others delete them too"
+            ". Only if no replica has the segment, {step} to start without its messages: as the \
+             master, this replica would make the others delete them too"
         ),
-        false => format!(". To start without its messages, remove {file}"),
+        false => format!(". To start without its messages, {step}"),
     };
     let end = |segment: &SegmentFile| segment.base + segment.bytes;
     if let Some(pair) = segments.windows(2).find(|pair| end(&pair[0]) < pair[1].base) {
@@ -139,14 +139,19 @@ fn check_complete(folder: &Path, segments: &[SegmentFile]) -> Result<(), DiskErr
     let list = |error| failed(format!("list {}", folder.display()), error);
     let is_lost = |start: &u64| segments.first().is_none_or(|first| first.base > *start);
     if let Some(start) = markers::start(folder).map_err(list)?.filter(is_lost) {
-        return missing(start, by_removing(start_name(start)));
+        // A replica has a copy of the marker, so removing it is not enough.
+        let step = match segments.first().filter(|_| is_replica(folder)) {
+            Some(first) => format!("create the empty file {}", start_name(first.base)),
+            None => format!("remove {}", start_name(start)),
+        };
+        return missing(start, by(step));
     }
     let Some((first, last)) = segments.first().zip(segments.last()) else { return Ok(()) };
     for base in markers::bases(folder, index_base_of).map_err(list)? {
         let is_outside = base < first.base || base == end(last);
         let bytes = is_outside.then(|| indexed_bytes(folder, base)).flatten();
         if bytes.is_some_and(|bytes| base > first.base || base + bytes == first.base) {
-            return missing(base, by_removing(index_name(base)));
+            return missing(base, by(format!("remove {}", index_name(base))));
         }
     }
     Ok(())

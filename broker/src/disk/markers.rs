@@ -6,20 +6,24 @@
 //!
 //! Invariants:
 //! - a marker appears after its file and goes before it, so a crash never leaves a false one;
-//! - a replica's markers are about as new as its page, so a cleanup by age does not take them along
-//!   with old segments;
+//! - a replica keeps a copy of the log's start behind its page, because a cleanup may take the marker
+//!   along with old segments. The copy counts only beside the page that it was written with: releases
+//!   that do not move it write another page;
 //! - a folder without markers is accepted, and gets them. So a marker that cannot be made is no error.
 
 use super::names::{REPLICA_PAGE, REPLICATED, base_of, failed, start_base_of, start_name};
 use super::removal::remove;
-use ringmq_core::DiskError;
+use ringmq_core::replicate::page::Page;
+use ringmq_core::{BLOCK_BYTES, DiskError};
+use ringmq_schema::checksum::crc32;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 
-/// Markers that are older than this get the time of the next write of the page.
-const FRESH: Duration = Duration::from_secs(60);
+/// Where the copy of the start is in the file of the replica page: `u64 position, u32 CRC-32 of it and
+/// of the page's counter`.
+const COPY_AT: usize = 2 * BLOCK_BYTES;
 
 /// Returns the positions that files of one kind are named after.
 pub(super) fn bases(folder: &Path, base_of: fn(&str) -> Option<u64>) -> io::Result<Vec<u64>> {
@@ -32,23 +36,74 @@ pub(super) fn bases(folder: &Path, base_of: fn(&str) -> Option<u64>) -> io::Resu
 
 /// Returns a position at which the log begins at the latest, if that is known.
 pub(super) fn start(folder: &Path) -> io::Result<Option<u64>> {
+    let copy = || {
+        // A log without segments begins where its master says.
+        bases(folder, base_of).ok()?.first()?;
+        let file = fs::read(folder.join(REPLICA_PAGE)).ok()?;
+        let copy = file.get(COPY_AT..)?;
+        let base = u64::from_le_bytes(*copy.first_chunk()?);
+        (copy == copy_of(base, &file)?).then_some(base)
+    };
+    Ok(marked_start(folder)?.or_else(copy))
+}
+
+fn marked_start(folder: &Path) -> io::Result<Option<u64>> {
     Ok(bases(folder, start_base_of)?.into_iter().max())
 }
 
-/// Forgets where the log begins.
-pub(super) fn clear_start(folder: &Path) -> io::Result<()> {
+/// Returns the newest valid page in the bytes of its file, with its counter.
+pub(super) fn newest_page(file: &[u8]) -> Option<(Page, u64)> {
+    file.chunks(BLOCK_BYTES).filter_map(Page::read).max_by_key(|(_, counter)| *counter)
+}
+
+fn copy_of(base: u64, file: &[u8]) -> Option<Vec<u8>> {
+    let (base, counter) = (base.to_le_bytes(), newest_page(file)?.1.to_le_bytes());
+    Some([&base[..], &crc32(&[base, counter].concat()).to_le_bytes()].concat())
+}
+
+/// Writes the copy of the start into the file of the page, which the caller has locked.
+pub(super) fn write_copy(folder: &Path, page: &File, start: Option<u64>) -> io::Result<()> {
+    let file = fs::read(folder.join(REPLICA_PAGE))?;
+    match start.and_then(|base| copy_of(base, &file)) {
+        Some(copy) => page.write_all_at(&copy, COPY_AT as u64),
+        None if file.len() > COPY_AT => page.set_len(COPY_AT as u64),
+        None => Ok(()),
+    }
+}
+
+/// Makes a replica's copy of the start equal to the marker.
+fn update_copy(folder: &Path) -> io::Result<()> {
+    let page = match File::options().write(true).open(folder.join(REPLICA_PAGE)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        page => page?,
+    };
+    page.lock()?;
+    let start = marked_start(folder)?;
+    write_copy(folder, &page, start)?;
+    // Otherwise the marker decides.
+    if start.is_none() { page.sync_data() } else { Ok(()) }
+}
+
+fn remove_start_markers(folder: &Path) -> io::Result<()> {
     let starts = bases(folder, start_base_of)?;
     starts.into_iter().try_for_each(|base| remove(&folder.join(start_name(base))))
 }
 
+/// Forgets where the log begins.
+pub(super) fn clear_start(folder: &Path) -> io::Result<()> {
+    remove_start_markers(folder)?;
+    update_copy(folder)
+}
+
 /// Records that the log begins with the first segment in the folder.
 pub(super) fn mark_start(folder: &Path) {
-    let mark = || match bases(folder, base_of)?.into_iter().min() {
-        Some(first) if start(folder)? != Some(first) => {
-            clear_start(folder)?;
-            File::create(folder.join(start_name(first))).map(drop)
+    let mark = || {
+        let Some(first) = bases(folder, base_of)?.into_iter().min() else { return Ok(()) };
+        if bases(folder, start_base_of)? != [first] {
+            remove_start_markers(folder)?;
+            File::create(folder.join(start_name(first)))?;
         }
-        _ => Ok(()),
+        update_copy(folder)
     };
     if let Err(error) = mark() {
         tracing::warn!("cannot mark the first segment in {}: {error}", folder.display());
@@ -59,29 +114,21 @@ pub(super) fn mark_start(folder: &Path) {
 pub(super) fn move_start(folder: &Path, from: u64, to: u64) -> io::Result<()> {
     let next = folder.join(start_name(to));
     if fs::rename(folder.join(start_name(from)), &next).is_err() {
-        clear_start(folder)?;
-        // On a full disk the segment has to go all the same.
+        remove_start_markers(folder)?;
         let _ = File::create(next);
     }
+    // On a full disk the segment has to go all the same.
+    let _ = update_copy(folder);
     Ok(())
 }
 
 /// Records that the shard has a valid replica page.
 pub(super) fn mark_replicated(folder: &Path) {
     let marker = folder.join(REPLICATED);
-    let modified = fs::metadata(&marker).and_then(|found| found.modified());
-    if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < FRESH)) {
-        return;
-    }
-    let now = SystemTime::now();
-    let mark = || {
-        File::create(&marker)?.set_modified(now)?;
-        let Some(base) = start(folder)? else { return Ok(()) };
-        File::open(folder.join(start_name(base)))?.set_modified(now)
-    };
-    // Retention may have just moved the start.
-    if let Err(error) = mark().or_else(|_| mark()) {
-        tracing::warn!("cannot write the markers in {}: {error}", folder.display());
+    if !marker.exists()
+        && let Err(error) = File::create(&marker)
+    {
+        tracing::warn!("cannot create {}: {error}", marker.display());
     }
 }
 
@@ -102,17 +149,29 @@ pub(super) fn check_never_replicated(folder: &Path) -> Result<(), DiskError> {
 mod tests {
     use super::*;
     use crate::disk::names::file_name;
+    use crate::disk::recovery::write_replica_page;
 
     #[test]
-    fn markers_do_not_age_while_the_page_is_written() {
+    fn a_replica_knows_its_start_without_the_marker_until_an_older_release_writes_its_page() {
         let dir = tempfile::tempdir().unwrap();
-        let markers = [REPLICATED, &start_name(0)].map(|name| dir.path().join(name));
-        let week_ago = SystemTime::now() - Duration::from_secs(7 * 86_400);
-        markers.iter().for_each(|path| File::create(path).unwrap().set_modified(week_ago).unwrap());
-        mark_replicated(dir.path());
-        for path in markers {
-            assert!(fs::metadata(path).unwrap().modified().unwrap() > week_ago + FRESH);
-        }
+        let folder = dir.path();
+        let page = |counter: u64| Page::default().write(counter);
+        let write = |counter| write_replica_page(folder, counter % 2, &page(counter)).unwrap();
+        write(1);
+        File::create(folder.join(file_name(4096))).unwrap();
+        mark_start(folder);
+        move_start(folder, 4096, 8192).unwrap();
+        remove_start_markers(folder).unwrap();
+        assert_eq!(start(folder).unwrap(), Some(8192));
+        write(2);
+        assert_eq!(start(folder).unwrap(), Some(8192));
+        let file = File::options().write(true).open(folder.join(REPLICA_PAGE)).unwrap();
+        file.write_all_at(&page(3), BLOCK_BYTES as u64).unwrap();
+        assert_eq!(start(folder).unwrap(), None);
+        mark_start(folder);
+        clear_start(folder).unwrap();
+        write(4);
+        assert_eq!(start(folder).unwrap(), None);
     }
 
     #[test]

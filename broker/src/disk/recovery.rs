@@ -130,9 +130,7 @@ impl RecoveryFiles {
 
 /// Returns the replica page of a shard; `None`: the shard was never copied.
 pub(crate) fn last_page(folder: &Path) -> Option<Page> {
-    let page = fs::read(folder.join(REPLICA_PAGE)).ok()?;
-    let blocks = page.chunks(BLOCK_BYTES).filter_map(Page::read);
-    blocks.max_by_key(|(_, counter)| *counter).map(|(page, _)| page)
+    markers::newest_page(&fs::read(folder.join(REPLICA_PAGE)).ok()?).map(|(page, _)| page)
 }
 
 /// Writes a block of the replica page. When this returns, the block is durable, and the file's name
@@ -142,7 +140,12 @@ pub(crate) fn write_replica_page(folder: &Path, block: u64, bytes: &[u8]) -> Res
     let write = || -> std::io::Result<()> {
         let is_new = !path.exists();
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
+        // Retention moves the start from another thread.
+        file.lock()?;
+        let start = markers::start(folder)?;
         file.write_all_at(bytes, block * bytes.len() as u64)?;
+        // On a full disk the page has to be written all the same.
+        let _ = markers::write_copy(folder, &file, start);
         file.sync_data()?;
         if is_new {
             File::open(folder)?.sync_all()?;

@@ -181,6 +181,10 @@ fn spoil(set: &mut ReplicaSet, replica: Server, how: Damage, backup: &Path) {
     } else if random.percent(20) {
         eprintln!("[test] {} is removed, with its index", files[0].0.display());
         damage::remove_with_index(&files[0].0);
+        if suffix == ".log" && random.percent(50) {
+            eprintln!("[test] so is the marker of the log's start");
+            damage::remove_start_marker(&files[0].0);
+        }
     } else {
         let byte = if random.percent(70) { byte / 4096 * 4096 } else { byte };
         eprintln!("[test] {} is cut from {bytes} to {byte} bytes", path.display());

@@ -123,7 +123,7 @@ fn a_replica_that_lost_its_page_or_all_segments_does_not_start() {
 #[test]
 fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
     const MESSAGES: u64 = 2000;
-    for replica in [1, 0] {
+    for (replica, loses_marker) in [(1, false), (1, true), (0, true)] {
         let folder = tempfile::tempdir().unwrap();
         let mut set = replica_set(folder.path(), "sync_master");
         let client = set.runtime().block_on(set.connect());
@@ -138,9 +138,22 @@ fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
         let content = || std::fs::read(&first).unwrap()[..used as usize].to_vec();
         let before = content();
         damage::remove_with_index(&first);
+        if loses_marker {
+            damage::remove_start_marker(&first);
+        }
         set.start(replica);
-        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() as u64 == MESSAGES);
         eventually("the segment is back", || content() == before);
+        if replica == 1 {
+            // It restarts itself after such a repair, at a moment that the test does not know.
+            set.stop(replica);
+            set.start(replica);
+            set.runtime().block_on(async {
+                in_sync(&client).await;
+                client.admin().demote(SET).await.unwrap();
+                client.admin().promote(SET, Some(1), true).await.unwrap();
+            });
+        }
+        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() as u64 == MESSAGES);
         set.runtime().block_on(client.shutdown(PATIENCE)).unwrap();
         end_with_equal_logs(set);
     }
