@@ -374,6 +374,11 @@ impl Line {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_KEEP_UNWANTED != 0
     }
 
+    /// Whether the broker holds the locks and resets of gateways' consumers.
+    pub(crate) fn has_gateway_state(&self) -> bool {
+        self.features.load(Ordering::Relaxed) & frame::FEATURE_GATEWAY_STATE != 0
+    }
+
     /// Whether the broker has compacted topics. They have no feature of their own, and came in the
     /// same release as this one.
     pub(crate) fn has_compacted_topics(&self) -> bool {

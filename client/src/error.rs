@@ -267,7 +267,7 @@ fn kind_of(status: Status) -> ErrorKind {
             ErrorKind::StoredWeaker
         }
         S::OffsetOutOfRange => ErrorKind::OutOfRange,
-        S::Fenced | S::UnknownMember => ErrorKind::Fenced,
+        S::Fenced | S::WasReset | S::UnknownMember => ErrorKind::Fenced,
         S::SubscriptionMismatch => ErrorKind::SubscriptionMismatch,
         S::Corrupt => ErrorKind::Corrupt,
         S::Unsupported | S::UnknownOpcode | S::VersionMismatch => ErrorKind::Unsupported,

@@ -125,6 +125,8 @@ mod connection;
 mod consumer;
 mod error;
 mod filter;
+#[doc(hidden)]
+pub mod gateway;
 mod identity;
 mod message;
 mod name_servers;
@@ -172,8 +174,6 @@ pub use producer::{Delivery, Producer, ProducerBuilder, SendReceipt, SendStatus}
 pub use record::{Origin, Record};
 pub use registration::{ClientInfo, RegisteredClient};
 pub use request::Reply;
-#[doc(hidden)]
-pub use request::gateway;
 pub use ringmq_schema::error::Status;
 pub use route::{BrokerRoute, Queue, TopicRoute};
 pub use timer::RecallHandle;

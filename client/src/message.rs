@@ -98,6 +98,8 @@ pub struct Message {
     pub(crate) born_host: Option<String>,
     /// Where the reply to it goes, or it is a reply and goes there itself.
     pub(crate) reply: Option<Arc<ReplyAddress>>,
+    /// It has the higher limits of keys and properties that messages from RocketMQ's clients have.
+    pub(crate) lenient: bool,
 }
 
 impl Message {
@@ -125,6 +127,7 @@ impl Message {
             born_ms: None,
             born_host: None,
             reply: None,
+            lenient: false,
         }
     }
 
@@ -142,6 +145,8 @@ impl Message {
             flag: record.flag(),
             id: Some(record.message_id()),
             born_ms: Some(unix_ms(record.born_at())),
+            lenient: record.keys().len() > limits::KEYS_MAX
+                || record.properties().len() > limits::PROPERTIES_MAX,
             ..Message::new(topic, record.body_bytes())
         }
     }
@@ -304,6 +309,7 @@ impl Message {
             flush: flush.code(),
             half_of: self.half_of.as_deref(),
             reply: self.reply.as_deref().map(ReplyAddress::spec),
+            lenient: self.lenient,
             ..MessageSpec::default()
         })
     }

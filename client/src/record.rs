@@ -38,6 +38,8 @@ pub struct Record {
     origin_topic: Range<u32>,
     attempt: u32,
     wants_reply: bool,
+    /// Of a half message in a check-back: how often the broker has asked.
+    pub(crate) checks: u8,
     /// To reply with; only in requests that a consumer received.
     asker: Option<Arc<Asker>>,
 }
@@ -79,6 +81,7 @@ impl Record {
                 origin_topic,
                 attempt,
                 wants_reply,
+                checks: 0,
                 asker: None,
             }),
             Err(why) => Err((why, bytes)),
@@ -300,6 +303,8 @@ impl Record {
             born_ms: self.header().born_ms.get(),
             message_id: self.header().message_id,
             reply: reply.as_ref().map(ReplyAddress::spec),
+            // A broker has accepted it.
+            lenient: true,
             ..MessageSpec::default()
         })
     }

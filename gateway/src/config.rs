@@ -72,6 +72,8 @@ pub struct Config {
     pub answer_bytes_max: usize,
     /// Most bytes of messages in one response, after decompression. One message always fits.
     pub response_bytes_max: usize,
+    /// Bytes of a gRPC request that a client sends before they are read.
+    pub grpc_window_bytes: usize,
     /// Most groups whose numbers are remembered.
     pub groups_max: usize,
     /// Most clients that say what they consume and produce.
@@ -191,6 +193,7 @@ impl Default for Config {
             request_bytes_max: 64 << 20,
             answer_bytes_max: 32 << 20,
             response_bytes_max: 8 << 20,
+            grpc_window_bytes: 64 << 10,
             groups_max: 100_000,
             clients_max: 100_000,
             transaction_groups_max: 1_000,
@@ -308,6 +311,8 @@ keys! {
                               messages are fetched for that connection";
     response_bytes_max: Bytes, "Maximum uncompressed size of the messages in one response to a \
                                 remoting client; a single message always fits";
+    grpc_window_bytes: Bytes, "HTTP/2 window of a gRPC request. Raise it for large messages over a long \
+                               round trip; a connection can buffer up to 1 024 windows";
     groups_max: usize, "Maximum number of consumer groups whose IDs are cached";
     clients_max: usize, "Maximum number of RocketMQ clients registered as producers or consumers";
     transaction_groups_max: usize, "Maximum number of producer groups that use transactions";

@@ -17,8 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-/// How often expired clients and locks are looked for, consumers at other gateways, and transactions
-/// without a gateway.
+/// How often expired clients and locks are looked for, and transactions without a gateway.
 const LOOK: Duration = Duration::from_secs(5);
 /// How long the last messages may take when the gateway stops.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -294,7 +293,7 @@ async fn serve(protocols: Protocols, stream: TcpStream, port: Port, _place: Owne
         Port::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls).boxed(),
         Port::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls).boxed(),
     };
-    match served.await {
+    match base.figures.stalls.watch(served).await {
         Ok(()) => tracing::debug!(peer, "connection closed"),
         Err(error) => tracing::info!(peer, %error, "connection closed"),
     }

@@ -176,6 +176,8 @@ pub struct MessageSpec<'a> {
     pub half_of: Option<&'a str>,
     /// Where its producer waits for a reply, and which one this is or belongs to.
     pub reply: Option<ReplyTo<'a>>,
+    /// It may have [`limits::LENIENT_COUNT_MAX`] keys, and as many properties.
+    pub lenient: bool,
 }
 
 impl MessageSpec<'_> {
@@ -223,12 +225,13 @@ pub enum MessageError {
     /// The properties exceed [`limits::PROPERTIES_BYTES_MAX`] or [`limits::PROPERTIES_MAX`].
     #[error(
         "the message has {count} properties with {bytes} bytes; at most {max} with {max_bytes} bytes are allowed",
-        max = limits::PROPERTIES_MAX,
         max_bytes = limits::PROPERTIES_BYTES_MAX
     )]
     Properties {
         /// Their number.
         count: usize,
+        /// The limit of that number.
+        max: usize,
         /// Bytes of keys and values.
         bytes: usize,
     },
@@ -236,12 +239,13 @@ pub enum MessageError {
     /// together.
     #[error(
         "the message has {keys} keys, and its tag, keys, group and host have {bytes} bytes; at most {max} keys and {max_bytes} bytes are allowed",
-        max = limits::KEYS_MAX,
         max_bytes = limits::RECORD_OVERHEAD_BYTES_MAX / 2
     )]
     Keys {
         /// Number of keys.
         keys: usize,
+        /// The limit of that number.
+        max: usize,
         /// Their bytes, together.
         bytes: usize,
     },
@@ -279,7 +283,7 @@ impl RecordBuilder {
         self.payload(out, spec);
         let payload = &out[start + record::HEADER_BYTES..];
         let mut header = RecordHeader::new(Kind::Message, payload.len());
-        header.prefix.key_count = spec.keys.len() as u8;
+        header.prefix.key_count = spec.keys.len().min(u8::MAX.into()) as u8;
         header.payload_checksum = crc32(payload).into();
         header.topic = topic.into();
         header.queue = queue.into();
@@ -427,16 +431,19 @@ pub fn check(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
     }
     let bytes: usize = spec.properties.iter().map(|(k, v)| k.len() + v.len()).sum();
     let count = spec.properties.len();
-    if bytes > limits::PROPERTIES_BYTES_MAX || count > limits::PROPERTIES_MAX {
-        return Err(MessageError::Properties { count, bytes });
+    let most = |usual| if spec.lenient { limits::LENIENT_COUNT_MAX } else { usual };
+    let max = most(limits::PROPERTIES_MAX);
+    if bytes > limits::PROPERTIES_BYTES_MAX || count > max {
+        return Err(MessageError::Properties { count, max, bytes });
     }
     debug_assert!(spec.last_error.is_none_or(|e| e.len() <= limits::LAST_ERROR_BYTES_MAX));
     let (inbox, correlation) = spec.reply.map(|r| (r.inbox, r.correlation)).unzip();
     let texts = [spec.tag, spec.group, spec.born_host, inbox, correlation];
     let labels = texts.iter().flatten().map(|t| t.len()).sum::<usize>()
         + spec.keys.iter().map(|k| k.len()).sum::<usize>();
-    if spec.keys.len() > limits::KEYS_MAX || labels > limits::RECORD_OVERHEAD_BYTES_MAX / 2 {
-        return Err(MessageError::Keys { keys: spec.keys.len(), bytes: labels });
+    let max = most(limits::KEYS_MAX);
+    if spec.keys.len() > max || labels > limits::RECORD_OVERHEAD_BYTES_MAX / 2 {
+        return Err(MessageError::Keys { keys: spec.keys.len(), max, bytes: labels });
     }
     Ok(bytes)
 }

@@ -142,6 +142,8 @@ status! {
     ReadFailed = 86, Here;
     /// The broker does not know the member, which must join first.
     UnknownMember = 87, AfterRefresh;
+    /// The group was reset in this queue, and the consumer has not continued there yet.
+    WasReset = 88, Never;
     // 90..
     /// Nothing has that id.
     NotFound = 90, Never;

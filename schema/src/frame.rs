@@ -44,6 +44,10 @@ pub const FEATURE_END_POPS: u64 = 32;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server supports fixed
 /// topics.
 pub const FEATURE_FIXED_TOPICS: u64 = 1 << 8;
+/// Feature in `HelloAnswer`: the broker holds the state of gateways' consumers. It knows
+/// [`Opcode::LockQueues`], and `follows_resets`, `rewinds`, `keeps_receipt`, `unplaced`, `own_limit`,
+/// `lenient` and `any_type` in requests.
+pub const FEATURE_GATEWAY_STATE: u64 = 1 << 9;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

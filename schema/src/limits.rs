@@ -15,6 +15,9 @@ pub const PROPERTIES_BYTES_MAX: usize = 32_767;
 pub const PROPERTIES_MAX: usize = 128;
 /// Highest number of keys of a message.
 pub const KEYS_MAX: usize = 32;
+/// Highest number of keys, and of properties, of a message from a RocketMQ client. RocketMQ limits only
+/// their bytes.
+pub const LENIENT_COUNT_MAX: usize = 1_024;
 /// Bytes of a record beside body and properties: header, tag, keys, group, and the overhead of
 /// flatbuffers.
 pub const RECORD_OVERHEAD_BYTES_MAX: usize = 32 << 10;
@@ -44,6 +47,9 @@ pub const LIST_TRANSACTIONS_MAX: usize = 1_000;
 pub const POP_RECORDS_MAX: usize = 32;
 /// Highest number of receipts in one `Ack` or `ChangeInvisible`.
 pub const RECEIPTS_MAX: usize = 4_096;
+/// How long a lock from before a broker's start holds without a renewal, ms. RocketMQ's clients trust a
+/// lock for 30 s.
+pub const LOCK_AFTER_START_MS: u64 = 60_000;
 /// Highest number of inboxes in one `AwaitReplies`.
 pub const INBOXES_MAX: usize = 1_024;
 /// Longest name of an inbox, in bytes.

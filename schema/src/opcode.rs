@@ -234,6 +234,10 @@ opcodes! {
     // route.fbs
     /// `RegisterGateway` → empty: the name server passes clients of RocketMQ on to the sender.
     RegisterGateway = 71, Peer, NameServer, true;
+    // consume.fbs
+    /// `LockQueues` → `LockQueuesAnswer`: locks queues for an orderly consumer of a gateway. Shard:
+    /// `placement::shard_of_group`.
+    LockQueues = 73, Subscribe, Shard, true;
     // replicate.fbs
     /// `ReplicateFetch` → `ReplicateFetchAnswer` + write units: a slave copies its master's log.
     ReplicateFetch = 80, Peer, Shard, true;

@@ -33,6 +33,21 @@ pub fn queue_on_shard(topic: u32, shard: u16, shards: u16) -> u32 {
     (u32::from(shard) + u32::from(shards) - u32::from(start)) % u32::from(shards)
 }
 
+/// The bits that tell the holder of a lock from a member: "LOCK", and the version and variant of a
+/// UUID of version 8.
+const HOLDER: u128 = 0x4c4f_434b_0000_8000_8000_0000_0000_0000;
+const HOLDER_MASK: u128 = 0xffff_ffff_0000_f000_c000_0000_0000_0000;
+
+/// Returns the id under which a consumer locks queues, from a hash of what identifies it.
+pub fn holder(hash: u128) -> u128 {
+    hash & !HOLDER_MASK | HOLDER
+}
+
+/// Whether the owner of a queue holds a lock, and is no member of the group.
+pub fn is_holder(owner: u128) -> bool {
+    owner & HOLDER_MASK == HOLDER
+}
+
 /// Returns the shard that manages a group's members on each broker: `hash(group name) mod shards`.
 pub fn shard_of_group(group: &str, shards: u16) -> u16 {
     debug_assert!(shards > 0);

@@ -23,7 +23,13 @@ use zerocopy::{Immutable, IntoBytes, Unaligned};
 #[error("an offset in the FlatBuffers table is out of bounds")]
 pub struct BadTable;
 
-/// Reads the table of a `Produce` request.
+/// Reads one of the flags of a `Produce` request, such as [`Produce::VT_LENIENT`].
+pub fn has_produce_flag(table: &[u8], flag: VOffsetT) -> bool {
+    Numbers::of(table).is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
+}
+
+/// Reads the table of a `Produce` request without its flags, which matter only to one that would be
+/// refused.
 pub fn read_produce(table: &[u8]) -> Result<ProduceArgs, BadTable> {
     let numbers = Numbers::of(table).ok_or(BadTable)?;
     let u32_of = |field| Ok(numbers.field(field)?.map_or(0, u32::from_le_bytes));
@@ -33,6 +39,8 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs, BadTable> {
         records: u32_of(Produce::VT_RECORDS)?,
         flush: numbers.field(Produce::VT_FLUSH)?.map_or(Flush::Default, |[flush]| Flush(flush)),
         timeout_ms: u32_of(Produce::VT_TIMEOUT_MS)?,
+        lenient: false,
+        any_type: false,
     })
 }
 
@@ -152,6 +160,7 @@ mod tests {
                 records: number(is(2), 3),
                 flush: if is(3) { Flush::Async } else { Flush::Default },
                 timeout_ms: number(is(4), 10_000),
+                ..Default::default()
             };
             let table = request(&args);
             assert_eq!(read_produce(&table).as_ref().map(told), Ok(told(&args)));

@@ -136,6 +136,8 @@ fn limits_stand_in_the_page() {
         ("PROPERTIES_BYTES_MAX", limits::PROPERTIES_BYTES_MAX),
         ("PROPERTIES_MAX", limits::PROPERTIES_MAX),
         ("KEYS_MAX", limits::KEYS_MAX),
+        ("LENIENT_COUNT_MAX", limits::LENIENT_COUNT_MAX),
+        ("LOCK_AFTER_START_MS", limits::LOCK_AFTER_START_MS as usize),
         ("RECORD_OVERHEAD_BYTES_MAX", limits::RECORD_OVERHEAD_BYTES_MAX),
         ("RECORD_BYTES_MAX", limits::RECORD_BYTES_MAX),
         ("BATCH_BYTES_MAX", limits::BATCH_BYTES_MAX),

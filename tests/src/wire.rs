@@ -221,7 +221,14 @@ impl Wire {
         flush: Flush,
     ) -> Result<u64> {
         self.send(Opcode::Produce, shard, run, |fbb| {
-            let args = ProduceArgs { topic, queue, records, flush, timeout_ms: 3000 };
+            let args = ProduceArgs {
+                topic,
+                queue,
+                records,
+                flush,
+                timeout_ms: 3000,
+                ..Default::default()
+            };
             Produce::create(fbb, &args)
         })
     }

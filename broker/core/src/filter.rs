@@ -17,7 +17,7 @@ use crate::seam::Block;
 use ringmq_filter::{Error, Expression, KEYS, Properties, TAGS, evaluate};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{ForwardsUOffset, Vector};
-use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_BYTES_MAX, PROPERTIES_MAX};
+use ringmq_schema::limits::{LENIENT_COUNT_MAX, PROPERTIES_BYTES_MAX};
 use ringmq_schema::message::{Message, Property};
 use ringmq_schema::record;
 use std::cell::{Cell, OnceCell};
@@ -109,7 +109,7 @@ impl Sql {
         }
         let Ok(message) = found.message() else { return strange };
         let properties = message.properties();
-        if properties.is_some_and(|properties| properties.len() > PROPERTIES_MAX) {
+        if properties.is_some_and(|properties| properties.len() > LENIENT_COUNT_MAX) {
             return strange;
         }
         let message = Seen { message, properties, keys: OnceCell::new(), work: Cell::new(0) };
@@ -135,7 +135,7 @@ impl Seen<'_> {
     #[cold]
     fn keys(&self) -> &str {
         self.keys.get_or_init(|| {
-            let keys = self.message.keys().into_iter().flatten().take(KEYS_MAX);
+            let keys = self.message.keys().into_iter().flatten().take(LENIENT_COUNT_MAX);
             keys.filter(|key| key.len() <= PROPERTIES_BYTES_MAX).collect::<Vec<_>>().join(" ")
         })
     }
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn a_message_beyond_the_limits_goes_to_the_consumer() {
         use ringmq_schema::message::{MessageArgs, PropertyArgs};
-        for (count, bytes) in [(1, PROPERTIES_BYTES_MAX + 1), (PROPERTIES_MAX + 1, 1)] {
+        for (count, bytes) in [(1, PROPERTIES_BYTES_MAX + 1), (LENIENT_COUNT_MAX + 1, 1)] {
             let mut fbb = ringmq_schema::flatbuffers::FlatBufferBuilder::new();
             let value = "x".repeat(bytes);
             let properties: Vec<_> = (0..count)

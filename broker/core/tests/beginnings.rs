@@ -243,7 +243,10 @@ fn a_group_that_committed_somewhere_in_a_topic_has_begun_there() {
     let shard = shard_of_queue(topic, 0, SHARDS);
     broker.call(shard, Opcode::CommitOffsets, |fbb| {
         let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 10, 0, 0, 0)]));
-        CommitOffsets::create(fbb, &CommitOffsetsArgs { group, member: None, entries })
+        CommitOffsets::create(
+            fbb,
+            &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
+        )
     });
     broker.topic("orders", 4, Opcode::AlterTopic);
     (1..4).for_each(|queue| broker.send(topic, queue, 5));

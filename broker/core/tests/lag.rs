@@ -324,7 +324,8 @@ fn commit(desk: &mut Desk, group: u32, topic: u32, (offset, generation): (u64, u
     let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
         let entry = CommitEntry::new(topic, 0, offset, generation, 0, 0);
         let entries = Some(fbb.create_vector(&[entry]));
-        let args = CommitOffsetsArgs { group, member: Some(&MEMBER), entries };
+        let args =
+            CommitOffsetsArgs { group, member: Some(&MEMBER), entries, ..Default::default() };
         CommitOffsets::create(fbb, &args)
     });
     assert_eq!(answer.status, Status::Ok);

@@ -68,7 +68,10 @@ fn groups_and_topics_are_listed_in_pages() {
     let commit = |desk: &mut Desk, group: u32, entries: &[CommitEntry]| {
         let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(entries));
-            CommitOffsets::create(fbb, &CommitOffsetsArgs { group, member: None, entries })
+            CommitOffsets::create(
+                fbb,
+                &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
+            )
         });
         assert_eq!(answer.status, Status::Ok);
     };

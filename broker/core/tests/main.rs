@@ -20,6 +20,7 @@ mod late;
 mod latest;
 mod lists;
 mod live;
+mod locks;
 mod lookups;
 mod offline;
 mod pop;

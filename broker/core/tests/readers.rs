@@ -173,7 +173,10 @@ fn a_slave_knows_offsets_and_lag_and_takes_no_commits() {
     let group = create_group(&mut master, &mut slave);
     let commit = |fbb: &mut FlatBufferBuilder<'static>| {
         let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 40, 0, 0, 0)]));
-        CommitOffsets::create(fbb, &CommitOffsetsArgs { group, member: None, entries })
+        CommitOffsets::create(
+            fbb,
+            &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
+        )
     };
     let sent = master.send(Opcode::CommitOffsets, &[], commit);
     master.handle(Input::TurnEnd);

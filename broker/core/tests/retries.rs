@@ -153,6 +153,7 @@ impl World {
             attempts,
             delay_ms: 0,
             dead_letter: false,
+            ..Default::default()
         }
     }
 
@@ -420,7 +421,10 @@ fn a_group_whose_consumption_is_switched_off_gets_nothing_and_can_commit() {
     let answer = world.desk.call(Opcode::CommitOffsets, &[], |fbb| {
         let member = MemberId::new(MEMBER.0, MEMBER.1);
         let entries = Some(fbb.create_vector(&[entry]));
-        CommitOffsets::create(fbb, &CommitOffsetsArgs { group, member: Some(&member), entries })
+        CommitOffsets::create(
+            fbb,
+            &CommitOffsetsArgs { group, member: Some(&member), entries, ..Default::default() },
+        )
     });
     let committed = read_table::<CommitOffsetsAnswer<'_>>(&answer.table).unwrap();
     assert_eq!(committed.entries().unwrap().get(0).status(), Status::Ok.code());

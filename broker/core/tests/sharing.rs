@@ -51,7 +51,7 @@ fn read(answer: Answer) -> (u64, Vec<String>, u32, u64) {
 }
 
 /// The member's queues of the topic after a heartbeat that holds these. Returns the version, too.
-fn beat(desk: &mut Desk, (version, held): (u64, &[u32]), topic: u32) -> (u64, Vec<u32>) {
+pub(crate) fn beat(desk: &mut Desk, (version, held): (u64, &[u32]), topic: u32) -> (u64, Vec<u32>) {
     let sent = desk.send(Opcode::GroupHeartbeat, &[], |fbb| {
         let name = Some(fbb.create_string("orders"));
         let one =

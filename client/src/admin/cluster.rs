@@ -58,6 +58,14 @@ impl Admin {
         })
     }
 
+    /// Learns where a broker is, if this client has asked for none of its topics.
+    pub(crate) async fn meet(&self, broker: &str) -> Result<()> {
+        if !self.asker().pool.knows(broker) {
+            self.masters("find a broker").await?;
+        }
+        Ok(())
+    }
+
     /// The masters that the name servers know. Waits for the first one, because a cluster that
     /// starts has none yet.
     pub(crate) fn masters(

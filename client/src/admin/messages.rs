@@ -18,14 +18,14 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::record;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 /// Default for the number of records of a query.
 const MOST: usize = 32;
 
 /// Query for messages with a key.
 ///
-/// Only the first four keys of a message are indexed.
+/// Brokers of 0.2.0 index only the first four keys of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct KeyQuery {
@@ -278,13 +278,7 @@ impl Admin {
     /// Returns at most `max` messages of a queue from `offset` on, without waiting. No group is
     /// affected.
     pub async fn pull(&self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled> {
-        let (filter, wait) = (&Filter::all(), Duration::ZERO);
-        self.asker()
-            .pull(
-                &self.routes(),
-                Pull { queue, filter, offset, max, group: 0, wait, unowned: false },
-            )
-            .await
+        self.asker().pull(&self.routes(), Pull::new(queue, &Filter::all(), offset, max)).await
     }
 
     /// Returns the offset of a position in a queue.

@@ -2,9 +2,7 @@
 
 use super::macros::waiting;
 use super::runtime::Runtime;
-use crate::{
-    BrokerStatus, Companions, Filter, Message, Pulled, Queue, ReceiptHandle, Record, Sharers,
-};
+use crate::{BrokerStatus, Companions, Filter, Pulled, Queue, ReceiptHandle, Record, Sharers};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,10 +19,6 @@ waiting! { GroupAccess {
     fn commit(self: &Self, queue: &Queue, offset: u64) -> Result<()>;
     fn return_message(
         self: &Self, record: &Record, pause: Option<Duration>, dead_letter: bool, error: &str
-    ) -> Result<bool>;
-    fn return_copy(
-        self: &Self, record: &Record, copy: (&Message, u32), pause: Option<Duration>,
-        dead_letter: bool, error: &str
     ) -> Result<bool>;
     fn pull_unowned(
         self: &Self, queue: &Queue, filter: &Filter, offset: u64, max: usize, wait: Duration

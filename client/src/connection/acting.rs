@@ -133,6 +133,11 @@ impl Connection {
         self.line.ends_pops()
     }
 
+    /// Whether the broker holds the locks and resets of gateways' consumers.
+    pub(crate) fn has_gateway_state(&self) -> bool {
+        self.line.has_gateway_state()
+    }
+
     /// Whether the broker can leave messages to other filters of a group.
     pub(crate) fn keeps_unwanted(&self) -> bool {
         self.line.keeps_unwanted()

@@ -8,19 +8,19 @@
 use super::explicit::{Pull, Pulled};
 use super::feed::Place;
 use super::offsets::Asker;
-use super::retry::{Returning, return_record};
+use super::retry::{Content, Returning, return_record};
 use super::simple::{ReceiptHandle, Receipts, check_time};
 use crate::client::Client;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::message::Message;
 use crate::record::Record;
 use crate::retry::Patience;
 use crate::route::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::retry::RetryLaterArgs;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl GroupAccess {
         max: usize,
         wait: Duration,
     ) -> Result<Pulled> {
-        self.pull_as(Pull { queue, filter, offset, max, group: 0, wait, unowned: false }).await
+        self.pull_as(Pull { wait, ..Pull::new(queue, filter, offset, max) }).await
     }
 
     /// Like [`GroupAccess::pull`], but fails with [`ErrorKind::Fenced`](crate::ErrorKind::Fenced) while a
@@ -75,10 +75,10 @@ impl GroupAccess {
         max: usize,
         wait: Duration,
     ) -> Result<Pulled> {
-        self.pull_as(Pull { queue, filter, offset, max, group: 0, wait, unowned: true }).await
+        self.pull_as(Pull { wait, unowned: true, ..Pull::new(queue, filter, offset, max) }).await
     }
 
-    async fn pull_as(&self, pull: Pull<'_>) -> Result<Pulled> {
+    pub(super) async fn pull_as(&self, pull: Pull<'_>) -> Result<Pulled> {
         let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
         let queue = pull.queue;
         let mut known = self.number(&asker, &queue.broker).await?;
@@ -115,12 +115,22 @@ impl GroupAccess {
     /// Commits an offset: the next one that the group consumes. As always, a commit below the
     /// committed offset changes nothing.
     pub async fn commit(&self, queue: &Queue, offset: u64) -> Result<()> {
+        self.commit_as(queue, offset, None).await
+    }
+
+    /// Commits for nobody, or for a consumer of a gateway: its holder, and whether it may go back.
+    pub(super) async fn commit_as(
+        &self,
+        queue: &Queue,
+        offset: u64,
+        by: Option<(wire::MemberId, bool)>,
+    ) -> Result<()> {
         let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
         let (place, topic) = asker.place_of(&routes, queue).await?;
         let entry = wire::CommitEntry::new(topic, queue.id, offset, 0, 0, 0);
         let mut known = self.number(&asker, &queue.broker).await?;
         loop {
-            let committed = commit(&asker, &place, known.id, entry).await;
+            let committed = commit(&asker, &place, known.id, entry, by).await;
             if !self.is_outdated(&committed, &known) {
                 return committed.map_err(|error| error.on(queue.to_string()));
             }
@@ -138,35 +148,20 @@ impl GroupAccess {
         dead_letter: bool,
         error: &str,
     ) -> Result<bool> {
-        self.send_back(Returning { record, copy: None, group: 0, pause, dead_letter, error }).await
+        let args = &RetryLaterArgs { dead_letter, ..RetryLaterArgs::default() };
+        self.send_back(Returning { content: Content::Record(record), pause, error, args }).await
     }
 
-    /// Like [`GroupAccess::return_message`], for a consumer that has only the content of a message.
-    /// `copy` is that content and the number of its deliveries so far. `record` is a message of the
-    /// same topic, such as one with the same id: its shard stores the copy.
-    pub async fn return_copy(
-        &self,
-        record: &Record,
-        copy: (&Message, u32),
-        pause: Option<Duration>,
-        dead_letter: bool,
-        error: &str,
-    ) -> Result<bool> {
-        let copy = Some(copy);
-        self.send_back(Returning { record, copy, group: 0, pause, dead_letter, error }).await
-    }
-
-    async fn send_back(&self, returning: Returning<'_>) -> Result<bool> {
+    pub(super) async fn send_back(&self, returning: Returning<'_>) -> Result<bool> {
         let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
-        let record = returning.record;
-        let mut known = self.number(&asker, &record.queue().broker).await?;
+        let queue = returning.content.queue();
+        let mut known = self.number(&asker, &queue.broker).await?;
         loop {
-            let returning = Returning { group: known.id, ..returning };
-            let returned = return_record(&asker, &routes, returning).await;
+            let returned = return_record(&asker, &routes, known.id, returning).await;
             if !self.is_outdated(&returned, &known) {
-                return returned.map_err(|error| error.on(record.queue().to_string()));
+                return returned.map_err(|error| error.on(queue.to_string()));
             }
-            known = self.number(&asker, &record.queue().broker).await?;
+            known = self.number(&asker, &queue.broker).await?;
         }
     }
 
@@ -189,13 +184,24 @@ impl GroupAccess {
     /// Hides a received message from the group for this long, from the time of the call: up to 12
     /// h. With 0 it is delivered again at once. Returns its new handle; the old one is void.
     pub async fn hide(&self, handle: &ReceiptHandle, time: Duration) -> Result<ReceiptHandle> {
+        self.hide_as(handle, time, false).await
+    }
+
+    pub(super) async fn hide_as(
+        &self,
+        handle: &ReceiptHandle,
+        time: Duration,
+        keeps_receipt: bool,
+    ) -> Result<ReceiptHandle> {
         let (asker, operation) = (self.client.admin().asker(), "hide");
         let invisible_ms = check_time(operation, time, 0)?;
         let mut known = self.number(&asker, &handle.broker).await?;
         loop {
             let line = (Arc::clone(&handle.broker), handle.shard, known.id);
-            let changed = self.receipts.change(operation, &line, handle.receipt, invisible_ms);
-            let changed = changed.await;
+            let changed = match keeps_receipt {
+                true => self.receipts.renew(&line, handle.receipt, invisible_ms).await,
+                false => self.receipts.change(operation, &line, handle.receipt, invisible_ms).await,
+            };
             if !self.is_outdated(&changed, &known) {
                 let receipt = changed.map_err(|error| error.on(handle.to_string()))?;
                 return Ok(ReceiptHandle { receipt, ..handle.clone() });
@@ -222,16 +228,13 @@ impl GroupAccess {
     }
 
     /// The number of the group on a broker.
-    async fn number(&self, asker: &Asker, broker: &Arc<str>) -> Result<Known> {
+    pub(super) async fn number(&self, asker: &Asker, broker: &Arc<str>) -> Result<Known> {
         let broker = Arc::clone(broker);
         let known = self.lock().get(&broker).copied();
         if let Some(id) = known {
             return Ok(Known { broker, id, is_new: false });
         }
-        if !asker.pool.knows(&broker) {
-            // Until now, this client asked for no topic that the broker has.
-            self.client.admin().masters("find a broker").await?;
-        }
+        self.client.admin().meet(&broker).await?;
         // The first requests of a new group come together, and each would create it.
         let mut patience = Patience::new(asker.limit);
         let id = loop {
@@ -246,7 +249,7 @@ impl GroupAccess {
 
     /// Whether a request failed because the group was deleted, and perhaps created again, since its
     /// number was asked for.
-    fn is_outdated<T>(&self, result: &Result<T>, known: &Known) -> bool {
+    pub(super) fn is_outdated<T>(&self, result: &Result<T>, known: &Known) -> bool {
         let status = result.as_ref().err().and_then(Error::status);
         let is_outdated = status == Some(Status::UnknownGroup) && !known.is_new;
         if is_outdated {
@@ -261,20 +264,27 @@ impl GroupAccess {
 }
 
 /// The number of a group on a broker.
-struct Known {
+pub(super) struct Known {
     broker: Arc<str>,
     id: u32,
     /// It was asked for just now.
     is_new: bool,
 }
 
-async fn commit(asker: &Asker, at: &Place, group: u32, entry: wire::CommitEntry) -> Result<()> {
+async fn commit(
+    asker: &Asker,
+    at: &Place,
+    group: u32,
+    entry: wire::CommitEntry,
+    by: Option<(wire::MemberId, bool)>,
+) -> Result<()> {
     let operation = "commit";
     let request = Request::new(Opcode::CommitOffsets, operation).shard(at.shard);
     let answer = asker.ask(&at.broker, request, |fbb| {
         let entries = Some(fbb.create_vector(&[entry]));
-        let member = wire::MemberId::new(0, 0);
-        let args = wire::CommitOffsetsArgs { group, member: Some(&member), entries };
+        let ((member, rewinds), follows_resets) = (by.unwrap_or_default(), by.is_some());
+        let member = Some(&member);
+        let args = wire::CommitOffsetsArgs { group, member, entries, follows_resets, rewinds };
         wire::CommitOffsets::create(fbb, &args)
     });
     let answer = answer.await?;

@@ -36,6 +36,8 @@ pub struct Pulled {
     pub min_offset: u64,
     /// Offset of the next message.
     pub max_offset: u64,
+    /// The group was reset to `next_offset`. Only for a pull that has a holder.
+    pub(super) was_reset: bool,
 }
 
 /// What to pull.
@@ -52,6 +54,16 @@ pub(crate) struct Pull<'a> {
     pub(crate) wait: Duration,
     /// Only while no member of the group owns the queue.
     pub(crate) unowned: bool,
+    /// With `unowned`: the consumer of a gateway, which may have locked the queue and is told of resets.
+    pub(crate) holder: Option<wire::MemberId>,
+}
+
+impl<'a> Pull<'a> {
+    /// A pull without a group that does not wait.
+    pub(crate) fn new(queue: &'a Queue, filter: &'a Filter, offset: u64, max: usize) -> Pull<'a> {
+        let wait = Duration::ZERO;
+        Pull { queue, filter, offset, max, group: 0, wait, unowned: false, holder: None }
+    }
 }
 
 impl Asker {
@@ -86,7 +98,7 @@ impl Asker {
 
     /// Returns records of a queue.
     pub(crate) async fn pull(&self, routes: &Routes, pull: Pull<'_>) -> Result<Pulled> {
-        let Pull { queue, filter, offset, max, group, wait, unowned } = pull;
+        let Pull { queue, filter, offset, max, group, wait, unowned, holder } = pull;
         let (place, topic_id) = self.place_of(routes, queue).await?;
         let key = Key::broker(&place.broker, place.shard, Purpose::Fetch);
         let connection = self.pool.get(&key).await?;
@@ -101,7 +113,7 @@ impl Asker {
                 let wanted = wire::FetchQueue::new(topic_id, queue.id, offset, 0, filtered, 0);
                 let args = wire::FetchArgs {
                     group,
-                    member: Some(&wire::MemberId::new(0, 0)),
+                    member: Some(&holder.unwrap_or_default()),
                     wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
                     min_bytes: 1,
                     max_bytes: PULL_BYTES,
@@ -111,6 +123,7 @@ impl Asker {
                     // Reports damaged records instead of closing the connection.
                     checked: true,
                     unowned,
+                    follows_resets: holder.is_some(),
                 };
                 wire::Fetch::create(fbb, &args)
             })
@@ -133,14 +146,23 @@ fn read(
     let table = answer.read::<wire::FetchAnswer<'_>>("pull")?;
     let queue = Arc::new(queue.clone());
     // If the answer does not mention the queue, there is nothing at this offset yet.
-    let mut pulled =
-        Pulled { records: Vec::new(), next_offset: offset, min_offset: 0, max_offset: offset };
+    let mut pulled = Pulled {
+        records: Vec::new(),
+        next_offset: offset,
+        min_offset: 0,
+        max_offset: offset,
+        was_reset: false,
+    };
     if let Some(fetched) = table.queues().into_iter().flatten().next() {
         let (min, max) = (fetched.min_offset(), fetched.high_watermark());
         (pulled.min_offset, pulled.max_offset) = (min, max);
         pulled.next_offset = match Status::from_code(fetched.status()) {
             _ if fetched.status() == 0 => fetched.next_offset().max(offset),
             Status::OffsetOutOfRange => offset.clamp(min, max.max(min)),
+            Status::WasReset => {
+                pulled.was_reset = true;
+                fetched.next_offset()
+            }
             Status::Corrupt if fetched.next_offset() > offset => {
                 let next = fetched.next_offset();
                 let mut error = Error::of_status("pull", Status::Corrupt).on(queue.to_string());

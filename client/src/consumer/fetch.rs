@@ -162,6 +162,7 @@ pub(super) async fn send(
                 filters: Some(fbb.create_vector(&tables)),
                 checked: plan.checked,
                 unowned: false,
+                ..Default::default()
             };
             wire::Fetch::create(fbb, &args)
         })

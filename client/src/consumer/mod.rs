@@ -13,6 +13,7 @@ mod feed;
 #[cfg(test)]
 mod feed_tests;
 mod fetch;
+pub(crate) mod foreign;
 mod held;
 mod lanes;
 mod local;

@@ -15,6 +15,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::is_holder;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -193,12 +194,13 @@ impl Asker {
                 return Err(Error::of_status(operation, status));
             }
             let committed = u64::try_from(found.committed()).ok();
+            let owner = u128::from(found.owner().high()) << 64 | u128::from(found.owner().low());
             let start = table.starts().and_then(|starts| starts.into_iter().next());
             Ok(Standing {
                 committed: committed.map(|offset| Position { offset, attempts: found.attempts() }),
                 end_at_start: table.opened().and_then(|opened| opened.into_iter().next()),
                 end_at_begin: start.and_then(|start| u64::try_from(start).ok()),
-                is_owned: (found.owner().high(), found.owner().low()) != (0, 0),
+                is_owned: owner != 0 && !is_holder(owner),
                 min: found.min_offset(),
                 max: found.max_offset(),
             })
@@ -269,7 +271,12 @@ impl Asker {
         let answer = connection
             .call(request, self.limit, |fbb| {
                 let entries = Some(fbb.create_vector(&entries));
-                let args = wire::CommitOffsetsArgs { group, member: Some(&member), entries };
+                let args = wire::CommitOffsetsArgs {
+                    group,
+                    member: Some(&member),
+                    entries,
+                    ..Default::default()
+                };
                 wire::CommitOffsets::create(fbb, &args)
             })
             .await?;

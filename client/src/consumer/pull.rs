@@ -336,9 +336,7 @@ impl PullConsumer {
     pub async fn pull(&self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled> {
         let all = Filter::all();
         let filter = self.filters.get(&queue.topic).map_or(&all, |filter| filter);
-        let pull =
-            Pull { queue, filter, offset, max, group: 0, wait: Duration::ZERO, unowned: false };
-        self.reader.asker.pull(&self.reader.routes, pull).await
+        self.reader.asker.pull(&self.reader.routes, Pull::new(queue, filter, offset, max)).await
     }
 
     /// Moves to another position of a queue, and drops its fetched messages. Commits never move a

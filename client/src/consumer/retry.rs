@@ -12,7 +12,7 @@ use super::offsets::Asker;
 use super::reader::Reader;
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Flush, Message, unix_ms};
+use crate::message::{Flush, Message, MessageId, unix_ms};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::retry::Patience;
@@ -24,7 +24,8 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::record as wire;
 use ringmq_schema::retry::{RetryLater, RetryLaterAnswer, RetryLaterArgs};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
+use uuid::Uuid;
 
 const SEND_BACK: &str = "send back";
 /// Pause before a message is delivered here again because it could not be sent back. RocketMQ does
@@ -136,6 +137,7 @@ impl Reader {
             attempts: u16::try_from(returned.attempts()).unwrap_or(u16::MAX),
             delay_ms: 0,
             dead_letter: returned.dead_letter,
+            ..RetryLaterArgs::default()
         };
         let limit = self.asker.limit;
         let answer = connection
@@ -175,45 +177,73 @@ fn build_run(holding: &Holding, returned: &Returned) -> Result<Bytes, MessageErr
 /// A message that is returned by somebody who is no member of the group.
 #[derive(Clone, Copy)]
 pub(super) struct Returning<'a> {
-    pub(super) record: &'a Record,
-    /// What is stored in place of the record, and the number of its deliveries.
-    pub(super) copy: Option<(&'a Message, u32)>,
-    /// Number of the group on the message's broker.
-    pub(super) group: u32,
+    pub(super) content: Content<'a>,
     /// `None`: as the group's settings say.
     pub(super) pause: Option<Duration>,
-    pub(super) dead_letter: bool,
     pub(super) error: &'a str,
+    /// What the caller decides: the member, `dead_letter` and `own_limit`.
+    pub(super) args: &'a RetryLaterArgs,
 }
 
-/// Returns a message to its broker. Returns whether it is a dead letter now.
+/// What is returned.
+#[derive(Clone, Copy)]
+pub(super) enum Content<'a> {
+    Record(&'a Record),
+    /// A message and the number of its deliveries, with the place of the original if that is known. The
+    /// shard of the queue stores it.
+    Copy {
+        message: &'a Message,
+        attempts: u32,
+        queue: &'a Queue,
+        offset: Option<u64>,
+    },
+}
+
+impl Content<'_> {
+    pub(super) fn queue(&self) -> &Queue {
+        match self {
+            Content::Record(record) => record.queue(),
+            Content::Copy { queue, .. } => queue,
+        }
+    }
+}
+
+/// Returns a message to its broker, at which the group has this number. Returns whether it is a dead
+/// letter now.
 pub(super) async fn return_record(
     asker: &Asker,
     routes: &Routes,
+    group: u32,
     returning: Returning<'_>,
 ) -> Result<bool> {
-    let Returning { record, copy, group, pause, dead_letter, error } = returning;
-    let queue = record.queue();
+    let Returning { content, pause, error, args } = returning;
+    let queue = content.queue();
     let (place, topic) = asker.place_of(routes, queue).await?;
     let mut run = Vec::new();
-    let built = match copy {
-        Some((message, _)) => append_copy(&mut run, topic, record, message, error),
-        None => append_again(&mut run, (topic, queue, record.offset()), record, error),
+    let (built, offset, attempts) = match content {
+        Content::Record(record) => {
+            let built = append_again(&mut run, (topic, queue, record.offset()), record, error);
+            (built, record.offset(), record.delivery_attempt())
+        }
+        Content::Copy { message, attempts, offset, .. } => {
+            let from = (topic, queue, offset.unwrap_or(wire::NO_OFFSET));
+            (append_copy(&mut run, from, message, error), offset.unwrap_or(0), attempts)
+        }
     };
     built.map_err(|error| Error::invalid(SEND_BACK, error))?;
     let run = Bytes::from(run);
-    let attempts = copy.map_or_else(|| record.delivery_attempt(), |(_, attempts)| attempts);
     let attempts = u16::try_from(attempts).unwrap_or(u16::MAX);
     let delay_ms = pause.map_or(0, |pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
+    let unplaced = matches!(content, Content::Copy { .. });
     let args = RetryLaterArgs {
         group,
         topic,
         queue: queue.id,
-        offset: record.offset(),
+        offset,
         attempts,
         delay_ms,
-        dead_letter,
-        ..RetryLaterArgs::default()
+        unplaced,
+        ..*args
     };
     let key = Key::broker(&place.broker, place.shard, Purpose::Produce);
     let mut patience = Patience::new(asker.limit);
@@ -253,20 +283,16 @@ fn append_again(
     Ok(())
 }
 
-/// Builds the record of a message that is sent back in place of `record`.
+/// Builds the record of a message that is sent back in place of the one at this place.
 fn append_copy(
     run: &mut Vec<u8>,
-    topic_id: u32,
-    record: &Record,
+    (topic_id, queue, offset): (u32, &Queue, u64),
     message: &Message,
     error: &str,
 ) -> Result<(), MessageError> {
-    let queue = record.queue();
-    // The offset of another message would mislead an operator who looks for the original.
-    let offset = if record.body() == message.body { record.offset() } else { wire::NO_OFFSET };
     let origin = Some(Origin { topic: &queue.topic, queue: queue.id, offset });
-    let id = message.id.unwrap_or_else(|| record.message_id());
-    let born_ms = message.born_ms.unwrap_or_else(|| unix_ms(record.born_at()));
+    let id = message.id.unwrap_or_else(|| MessageId(Uuid::now_v7().into_bytes()));
+    let born_ms = message.born_ms.unwrap_or_else(|| unix_ms(SystemTime::now()));
     message.with_spec(id.0, born_ms, Flush::Sync, |spec| {
         let spec = MessageSpec { origin, last_error: Some(cut(error)), deliver_ms: 0, ..*spec };
         RecordBuilder::new().append(run, topic_id, queue.id, &spec)

@@ -38,6 +38,7 @@ pub(super) struct Settings {
     pub(super) compression: Compression,
     pub(super) idempotent: bool,
     pub(super) avoid_slow_brokers: bool,
+    pub(super) any_type: bool,
 }
 
 impl ProducerBuilder {
@@ -56,6 +57,7 @@ impl ProducerBuilder {
             compression: Compression::default(),
             idempotent: false,
             avoid_slow_brokers: false,
+            any_type: false,
         };
         ProducerBuilder { client, settings, topics: Vec::new(), check: None }
     }
@@ -179,6 +181,12 @@ impl ProducerBuilder {
         self.check = Some(Arc::new(move |record| Box::pin(check(record))));
         // A half message that is sent again would be a second transaction, and be committed too.
         self.settings.idempotent = true;
+        self
+    }
+
+    /// See [`any_type`](crate::gateway::any_type).
+    pub(crate) fn any_type(mut self, any_type: bool) -> ProducerBuilder {
+        self.settings.any_type = any_type;
         self
     }
 

@@ -150,6 +150,7 @@ impl Engine {
         });
         let (topic_id, queue) = open.addressed;
         (open.delayed, open.relative) = (message.deliver_ms != 0, message.relative);
+        open.lenient |= message.lenient;
         let at = open.building.len() as u64;
         let (builder, building) = (&mut state.builder, &mut open.building);
         let built = message.with_spec(message_id, born_ms, flush, |spec| {
@@ -217,6 +218,7 @@ impl Engine {
         buffer.reserve(messages.iter().map(estimate).sum());
         let mut batch = Batch::new(buffer, flush, addressed, now, deadline);
         batch.relative = messages.iter().all(|message| message.relative);
+        batch.lenient = messages.iter().any(|message| message.lenient);
         let now_ms = unix_ms(SystemTime::now());
         let mut deliveries = Vec::with_capacity(messages.len());
         for message in messages {
@@ -428,6 +430,8 @@ impl Engine {
             records: batch.records,
             flush: produce::Flush(batch.flush.code()),
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
+            lenient: batch.lenient,
+            any_type: self.settings.any_type,
         };
         let mut request = Request::new(Opcode::Produce, "send").shard(shard);
         request.one_way = one_way;

@@ -66,6 +66,8 @@ pub(super) struct Batch {
     pub(super) delayed: bool,
     /// Whether these times were calculated from delays.
     pub(super) relative: bool,
+    /// Whether one of its messages is lenient.
+    pub(super) lenient: bool,
     /// How far the clock for these times is ahead of ours, in ms.
     pub(super) ahead_ms: i64,
     pub(super) opened: Instant,
@@ -101,6 +103,7 @@ impl Batch {
             flush,
             delayed: false,
             relative: false,
+            lenient: false,
             ahead_ms: 0,
             opened,
             deadline,

@@ -8,8 +8,8 @@
 //! - a reply for which no request waits is dropped and counted.
 
 mod answer;
-pub mod gateway;
 mod inbox;
+pub(crate) mod slot;
 
 pub use answer::Reply;
 

@@ -166,7 +166,10 @@ impl Checker {
             let queue = Queue::new(topic, Arc::clone(&self.broker), half.header.queue.get());
             let bytes = Bytes::copy_from_slice(half.bytes);
             match Record::verify(&Arc::new(queue), place.at.shard, bytes) {
-                Ok(record) => found.push((place, record)),
+                Ok(mut record) => {
+                    record.checks = u8::try_from(asked.checks()).unwrap_or(u8::MAX);
+                    found.push((place, record));
+                }
                 Err(error) => {
                     tracing::warn!(id = %place.id(), error, "a half message is corrupt");
                 }

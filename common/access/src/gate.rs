@@ -392,6 +392,12 @@ pub fn touched(
             let mut topics = request.topics().into_iter().flatten();
             topics.try_for_each(|one| named(&mut *check, Subscribe, one.topic()))
         }
+        Opcode::LockQueues => {
+            let request = read::<consume::LockQueues<'_>>(opcode, table)?;
+            check(Need::Of(Subscribe, Group(request.group())))?;
+            let queues = request.queues();
+            topics(check, Subscribe, &mut queues.iter().flatten().map(|queue| queue.topic()))
+        }
         Opcode::GroupLeave => {
             let request = read::<consume::GroupLeave<'_>>(opcode, table)?;
             check(Need::Of(Subscribe, Group(request.group())))

@@ -1,5 +1,6 @@
 //! Figures of a gateway, and the listener for metrics and health checks.
 
+use super::stalls::Stalls;
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::get;
@@ -15,6 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -44,6 +46,7 @@ pub(crate) struct Figures {
     pub(crate) amqp_refused: AtomicU64,
     /// Messages sent to AMQP clients.
     pub(crate) amqp_out: AtomicU64,
+    pub(crate) stalls: Stalls,
 }
 
 /// Counts a connection for as long as it exists.
@@ -74,7 +77,7 @@ pub struct Metric {
     pub help: &'static str,
     /// Whether it only grows.
     pub is_counter: bool,
-    /// The value of a counter, or those of a gauge for each protocol.
+    /// Its value, or one for each protocol.
     values: fn(&Figures) -> Values,
 }
 
@@ -95,6 +98,13 @@ pub const METRICS: &[Metric] = &[
             let all = [("remoting", remoting), ("grpc", grpc), ("mqtt", mqtt), ("amqp", amqp)];
             all.map(|(protocol, count)| (Some(protocol), count.load(Relaxed))).to_vec()
         },
+    },
+    Metric {
+        name: "ringmq_gateway_longest_stall_microseconds",
+        help: "Longest time for which a connection or a request held a thread of the runtime, in the \
+               last one to two minutes. Other clients wait meanwhile.",
+        is_counter: false,
+        values: |figures| vec![(None, figures.stalls.longest(Instant::now()).as_micros() as u64)],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_in",
@@ -163,7 +173,10 @@ impl Collector for All {
             let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
             for (protocol, value) in values(&self.0) {
                 let Some(protocol) = protocol else {
-                    ConstCounter::new(value).encode(metric)?;
+                    match is_counter {
+                        true => ConstCounter::new(value).encode(metric)?,
+                        false => ConstGauge::new(value as i64).encode(metric)?,
+                    }
                     break;
                 };
                 let labels = [("protocol", protocol)];

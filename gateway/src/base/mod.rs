@@ -7,6 +7,7 @@
 //! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
 //! | `compacted.rs` | what must outlive a gateway, as compacted topics that all gateways read |
 //! | `invisible.rs`, `corrupt.rs` | messages that are with a client, and those that cannot be read |
+//! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
 //! | `expressions.rs` | names in the SQL expressions of other systems |
 //! | `listing.rs`, `metrics.rs` | what operators see: clients, metrics and health |
 
@@ -19,6 +20,7 @@ pub(crate) mod listing;
 pub(crate) mod metrics;
 pub(crate) mod passwords;
 pub(crate) mod socket;
+pub(crate) mod stalls;
 pub(crate) mod tls;
 pub(crate) mod users;
 

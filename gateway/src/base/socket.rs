@@ -34,18 +34,6 @@ pub(crate) async fn within<T>(
     timeout(limit, done).await.unwrap_or_else(|_| Err(silent()))
 }
 
-/// Does the TLS handshake within `limit`, if the connection has TLS.
-pub(crate) async fn accept(
-    tls: Option<&TlsAcceptor>,
-    stream: TcpStream,
-    limit: Duration,
-) -> io::Result<Stream> {
-    Ok(match tls {
-        Some(tls) => Box::new(within(limit, tls.accept(stream)).await?),
-        None => Box::new(stream),
-    })
-}
-
 /// Waits for the first byte of a client, and does the TLS handshake if that begins one or the port
 /// `needs_tls`. `None`: the client has left.
 pub(crate) async fn open(
@@ -60,8 +48,10 @@ pub(crate) async fn open(
     if within(limit, stream.peek(&mut first)).await? == 0 {
         return Ok(None);
     }
-    let tls = (first[0] == tls::FIRST || needs_tls).then_some(acceptor);
-    accept(tls, stream, limit).await.map(Some)
+    Ok(Some(match first[0] == tls::FIRST || needs_tls {
+        true => Box::new(within(limit, acceptor.accept(stream)).await?),
+        false => Box::new(stream),
+    }))
 }
 
 /// Reads some bytes. A buffer that became large does not stay so: most clients are silent most of the time.

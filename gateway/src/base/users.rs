@@ -6,6 +6,7 @@
 
 use super::{Base, NAME};
 use crate::config::Config;
+use ringmq::gateway::any_type;
 use ringmq::{Admin, Client, GroupAccess, Producer, Result};
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,6 +21,8 @@ pub(crate) struct Agent {
     pub(crate) client: Client,
     pub(crate) admin: Admin,
     pub(crate) producer: Producer,
+    /// For remoting clients, whose messages may be of any type.
+    pub(crate) untyped: Producer,
     /// Waits for longer, and stores each message once.
     patient: OnceCell<Producer>,
     /// Begins transactions of AMQP clients.
@@ -30,10 +33,20 @@ pub(crate) struct Agent {
 impl Agent {
     pub(crate) async fn new(name: &str, client: Client, config: &Config) -> Result<Arc<Agent>> {
         let producer = client.producer(NAME).timeout(config.send_timeout).accept_weaker(true);
+        let untyped = any_type(producer.clone(), true).build().await?;
         let (producer, admin) = (producer.build().await?, client.admin());
         let (patient, transactional, groups) = Default::default();
         let name = name.into();
-        Ok(Arc::new(Agent { name, client, admin, producer, patient, transactional, groups }))
+        Ok(Arc::new(Agent {
+            name,
+            client,
+            admin,
+            producer,
+            untyped,
+            patient,
+            transactional,
+            groups,
+        }))
     }
 
     /// The producer for clients that do not send again by themselves. It has this limit from its first use
@@ -43,14 +56,16 @@ impl Agent {
         self.patient.get_or_try_init(build).await
     }
 
-    /// Reads and commits for a group. Names come from clients: if there are `max`, all are forgotten.
+    /// Reads and commits for a group. Names come from clients: if there are `max`, one is forgotten.
     pub(super) fn group(&self, name: &str, max: usize) -> GroupAccess {
         let mut groups = self.groups();
         if let Some(known) = groups.get(name) {
             return known.clone();
         }
-        if groups.len() >= max {
-            groups.clear();
+        if groups.len() >= max
+            && let Some(other) = groups.keys().next().cloned()
+        {
+            groups.remove(&other);
         }
         let access = self.client.group_access(name);
         groups.insert(name.into(), access.clone());

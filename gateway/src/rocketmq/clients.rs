@@ -8,15 +8,14 @@
 //! Ids are not unique: two applications, even of two users, may have the same. So what a client says
 //! counts for its connection, and an id has what all its connections said.
 //!
-//! Members of a group may be at several gateways. Each gateway registers its clients at the brokers,
-//! and asks them for those of the others.
+//! These are only the clients of this gateway. Brokers know those of the others (`sharing.rs`).
 
 use crate::rocketmq::codec::codes::request::NOTIFY_CONSUMER_IDS_CHANGED;
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::grpc::Stream;
 use crate::rocketmq::remoting::connection::Link;
 use crate::rocketmq::signatures::Sender;
-use ringmq::{Client, ClientInfo, Filter, RegisteredClient, Result};
+use ringmq::{Client, ClientInfo, Filter, RegisteredClient};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -203,8 +202,6 @@ pub(crate) struct Clients {
     /// Most clients.
     max: usize,
     known: Mutex<Table>,
-    /// Consumers at other gateways.
-    elsewhere: Mutex<Members>,
     /// Groups in which something changed that brokers are not told yet.
     changed: Mutex<BTreeSet<String>>,
     has_changed: Notify,
@@ -212,8 +209,8 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn new(client: Client, expiry: Duration, max: usize) -> Clients {
-        let (known, elsewhere, changed, has_changed) = Default::default();
-        Clients { client, expiry, max, known, elsewhere, changed, has_changed }
+        let (known, changed, has_changed) = Default::default();
+        Clients { client, expiry, max, known, changed, has_changed }
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
@@ -258,13 +255,14 @@ impl Clients {
         let mut said = Said::default();
         known.connections.iter().for_each(|one| said.add(&one.said));
         let changed = changed_groups(&known.said, &said);
-        if known.said != said {
+        let has_changed = known.said != said;
+        if has_changed {
             regroup(&mut all.consumers, id, [&known.said, &said].map(|of| of.consumers.keys()));
             regroup(&mut all.producers, id, [&known.said, &said].map(|of| of.producers.iter()));
         }
         if known.connections.is_empty() {
             all.by_id.remove(id);
-        } else if known.said != said {
+        } else if has_changed {
             known.said = said;
             self.register(id, known);
         }
@@ -365,32 +363,25 @@ impl Clients {
         }
     }
 
-    /// Ids of the clients that share out the queues of a group, sorted.
-    pub(crate) fn consumers(&self, group: &str) -> Vec<String> {
+    /// Ids of the remoting clients that consume for a group.
+    pub(crate) fn consumers(&self, group: &str) -> BTreeSet<String> {
         let all = self.lock();
         let members = all.consumers(group).filter(|(_, known)| known.links(group).next().is_some());
-        let mut ids: BTreeSet<String> = members.map(|(id, _)| id.clone()).collect();
-        ids.extend(self.elsewhere().get(group).into_iter().flatten().cloned());
-        ids.into_iter().collect()
+        members.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Ids of the clients among whom brokers divide the queues of a group, if some are here. Those at other
-    /// gateways are among them: older gateways do not tell brokers.
+    /// Ids of those among them that share out its queues.
     pub(crate) fn sharers(&self, group: &str) -> BTreeSet<String> {
         let shares = |known: &Known| {
             let way = known.said.ways.get(group);
             let is_broadcasting = way.is_some_and(|way| way.message_model == BROADCASTING);
             !is_broadcasting && known.links(group).next().is_some()
         };
-        let all = self.lock();
-        let here =
-            all.consumers(group).filter(|(_, known)| shares(known)).map(|(id, _)| id.clone());
-        let mut ids: BTreeSet<String> = here.collect();
-        drop(all);
-        if !ids.is_empty() {
-            ids.extend(self.elsewhere().get(group).into_iter().flatten().cloned());
-        }
-        ids
+        self.lock()
+            .consumers(group)
+            .filter(|(_, known)| shares(known))
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     /// Groups whose queues clients here share out.
@@ -435,32 +426,6 @@ impl Clients {
         }
     }
 
-    fn elsewhere(&self) -> MutexGuard<'_, Members> {
-        self.elsewhere.lock().expect("nothing panics with it locked")
-    }
-
-    /// Asks the brokers for consumers at other gateways. If there are others than before, those of
-    /// the same groups here are told.
-    pub(crate) async fn look_elsewhere(&self) -> Result<()> {
-        let mut found = Members::new();
-        for client in self.client.admin().clients().await? {
-            let is_through = |own: &str| client.through.as_deref() == Some(own);
-            let is_gateways = client.version.as_deref().is_some_and(|v| v.starts_with(REMOTING));
-            let Some(id) = client.id.filter(|_| is_gateways) else { continue };
-            if is_through(self.client.id()) {
-                continue;
-            }
-            for group in client.subscriptions.into_iter().filter_map(|of| of.group) {
-                found.entry(group).or_default().insert(id.clone());
-            }
-        }
-        let before = std::mem::replace(&mut *self.elsewhere(), found.clone());
-        let groups = before.keys().chain(found.keys());
-        let changed = groups.filter(|group| before.get(*group) != found.get(*group)).cloned();
-        self.notify(&self.lock(), &changed.collect());
-        Ok(())
-    }
-
     /// Whether a client consumes for a group.
     pub(crate) fn has_group(&self, group: &str) -> bool {
         self.lock().consumers.contains_key(group)
@@ -502,9 +467,18 @@ impl Clients {
         self.lock().by_id.contains_key(id)
     }
 
-    /// A remoting connection to the client with this id.
-    pub(crate) fn link(&self, id: &str) -> Option<Arc<Link>> {
-        self.lock().by_id.get(id)?.connections.iter().find_map(|one| one.line.remoting()).cloned()
+    /// A remoting connection to the client with this id, of this user or of any.
+    pub(crate) fn link(&self, id: &str, sender: Option<&Sender>) -> Option<Arc<Link>> {
+        let all = self.lock();
+        let is_its =
+            |one: &&Connected| sender.is_none_or(|sender| sender.is_same_user(&one.sender));
+        all.by_id
+            .get(id)?
+            .connections
+            .iter()
+            .filter(is_its)
+            .find_map(|one| one.line.remoting())
+            .cloned()
     }
 
     /// The connections that claim to produce for a group, with their users. Nobody has checked that.

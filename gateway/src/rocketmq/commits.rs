@@ -1,71 +1,86 @@
 //! Where groups of RocketMQ's clients stand in their queues: commits, and where a new group begins.
 
 use super::RocketMq;
-use crate::base::users::Agent;
 use crate::rocketmq::clients::PULL_CONSUMER;
 use crate::rocketmq::remoting::resets::Commits;
-use ringmq::{ErrorKind, Queue, Result, SeekTo};
+use ringmq::gateway::Foreign;
+use ringmq::{ErrorKind, GroupAccess, Queue, Result, SeekTo};
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// Offsets that come with pulls are committed after this time. Each commit first looks whether the
-/// group was moved, and would undo a move that comes right after the look.
+/// Offsets that come with pulls are committed after this time, so that several need one write.
 const COMMIT_PAUSE: Duration = Duration::from_millis(500);
+
+/// A client in one of its groups, with the rights of its user.
+#[derive(Clone)]
+pub(crate) struct Consumer {
+    pub(crate) group: String,
+    pub(crate) access: GroupAccess,
+    pub(crate) foreign: Foreign,
+}
 
 impl RocketMq {
     fn fenced(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
         self.fenced.lock().expect("nothing panics with it locked")
     }
 
-    /// Commits for a group. Notes whether a member owns the queue.
+    /// Commits what a client asked for at this time, also backwards.
     pub(crate) async fn commit(
         &self,
-        agent: &Agent,
-        group: &str,
+        consumer: &Consumer,
         queue: &Queue,
         offset: u64,
+        arrived: Instant,
     ) -> Result<()> {
-        let Some(commits) = self.resets.commits(group, queue) else { return Ok(()) };
-        let offset = commits.replace_waiting(None).map_or(offset, |waiting| waiting.max(offset));
-        self.commit_unless_moved(&commits, agent, (group, queue), offset).await
+        let Some(commits) = self.resets.commits(&consumer.group, queue) else { return Ok(()) };
+        commits.replace_waiting(None);
+        self.send_commit(&commits, consumer, queue, (offset, Some(arrived))).await
     }
 
     /// Commits an offset that came with a pull. Those of a short time are committed together.
-    pub(crate) fn commit_soon(
-        self: &Arc<Self>,
-        agent: &Arc<Agent>,
-        group: &str,
-        queue: &Queue,
-        offset: u64,
-    ) {
-        let Some(commits) = self.resets.commits(group, queue) else { return };
+    pub(crate) fn commit_soon(self: &Arc<Self>, consumer: &Consumer, queue: &Queue, offset: u64) {
+        let Some(commits) = self.resets.commits(&consumer.group, queue) else { return };
         if commits.replace_waiting(Some(offset)).is_some() {
             return;
         }
-        let (rocketmq, agent) = (Arc::clone(self), Arc::clone(agent));
-        let (group, queue) = (group.to_owned(), queue.clone());
+        let (rocketmq, consumer, queue) = (Arc::clone(self), consumer.clone(), queue.clone());
         tokio::spawn(async move {
             tokio::time::sleep(COMMIT_PAUSE).await;
             let Some(offset) = commits.replace_waiting(None) else { return };
-            let committing =
-                rocketmq.commit_unless_moved(&commits, &agent, (&group, &queue), offset);
-            if let Err(error) = committing.await {
+            if let Err(error) =
+                rocketmq.send_commit(&commits, &consumer, &queue, (offset, None)).await
+            {
                 tracing::debug!(%error, "an offset was not committed");
             }
         });
     }
 
-    async fn commit_unless_moved(
+    /// Commits the offset that came with a pull, if one still waits.
+    pub(crate) async fn commit_waiting(&self, consumer: &Consumer, queue: &Queue) -> Result<()> {
+        let Some(commits) = self.resets.commits(&consumer.group, queue) else { return Ok(()) };
+        let Some(waiting) = commits.replace_waiting(None) else { return Ok(()) };
+        self.send_commit(&commits, consumer, queue, (waiting, None)).await
+    }
+
+    /// Notes whether a member owns the queue. Only a commit with the time of its arrival goes back.
+    async fn send_commit(
         &self,
         commits: &Commits,
-        agent: &Agent,
-        (group, queue): (&str, &Queue),
-        offset: u64,
+        consumer: &Consumer,
+        queue: &Queue,
+        (offset, arrived): (u64, Option<Instant>),
     ) -> Result<()> {
-        let (access, mut left) = (self.group(agent, group), commits.left.lock().await);
+        let (Consumer { group, access, foreign }, mut last) = (consumer, commits.last.lock().await);
+        // The task of a later request was faster.
+        if arrived.is_some() && arrived < last.arrived {
+            return Ok(());
+        }
+        last.arrived = last.arrived.max(arrived);
+        let left = last.left;
         let committing = async {
-            let stands = access.committed(queue).await?;
+            let has_state = foreign.has_state_at(&queue.broker).await?;
+            let stands = if has_state { None } else { access.committed(queue).await? };
             if commits.is_void() {
                 return Ok(None);
             }
@@ -76,13 +91,13 @@ impl RocketMq {
                 return Ok(None);
             }
             if stands != Some(offset) {
-                access.commit(queue, offset).await?;
+                foreign.commit(queue, offset, arrived.is_some()).await?;
             }
-            // A commit moves no group backwards.
+            // At a broker of 0.2.0, a commit moves no group backwards.
             Ok(stands.max(Some(offset)))
         };
         let committed: Result<Option<u64>> = committing.await;
-        *left = committed.as_ref().ok().copied().flatten();
+        last.left = committed.as_ref().ok().copied().flatten();
         if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced) {
             self.fence(group, queue);
         }
@@ -92,20 +107,20 @@ impl RocketMq {
     /// Where a group stands, for a consumer that is about to continue there.
     pub(crate) async fn committed(
         &self,
-        agent: &Agent,
-        group: &str,
+        consumer: &Consumer,
         queue: &Queue,
     ) -> Result<Option<u64>> {
-        let access = self.group(agent, group);
-        let Some(commits) = self.resets.commits(group, queue) else {
-            return access.committed(queue).await;
-        };
-        if let Some(waiting) = commits.replace_waiting(None) {
-            self.commit_unless_moved(&commits, agent, (group, queue), waiting).await?;
+        match self.commit_waiting(consumer, queue).await {
+            // It is of a consumer that has lost the queue.
+            Err(error) if error.kind() == ErrorKind::Fenced => {}
+            committed => committed?,
         }
-        let mut left = commits.left.lock().await;
-        *left = access.committed(queue).await?;
-        Ok(*left)
+        let Some(commits) = self.resets.commits(&consumer.group, queue) else {
+            return consumer.access.committed(queue).await;
+        };
+        let mut last = commits.last.lock().await;
+        last.left = consumer.access.committed(queue).await?;
+        Ok(last.left)
     }
 
     /// A member owns the queue.
@@ -127,12 +142,16 @@ impl RocketMq {
 
     /// Commits where the group begins in a queue, if that is not known yet: the next consumer
     /// continues there, even if this consumer ends before it commits.
-    pub(crate) async fn begin(&self, agent: &Agent, group: &str, queue: &Queue, offset: u64) {
+    pub(crate) async fn begin(&self, consumer: &Consumer, queue: &Queue, offset: u64) {
+        let group = consumer.group.as_str();
         let is_beginning = {
             let mut beginning = self.beginning();
             !beginning.is_empty() && beginning.remove(&(group.to_owned(), queue.clone()))
         };
-        if is_beginning && let Err(error) = self.commit(agent, group, queue, offset).await {
+        if is_beginning
+            && let Some(commits) = self.resets.commits(group, queue)
+            && let Err(error) = self.send_commit(&commits, consumer, queue, (offset, None)).await
+        {
             tracing::debug!(%error, "the beginning of a group was not committed");
         }
     }

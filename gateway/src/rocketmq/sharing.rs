@@ -30,6 +30,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 /// What a broker said counts for this long when it does not answer any more.
 const KEPT: Duration = Duration::from_secs(10);
+/// How long a client that asks for its group waits for the first broker. It gives up after 3 s.
+const FIRST_WAIT: Duration = Duration::from_secs(2);
 /// Clients that change within this time are told to brokers together.
 const BATCH: Duration = Duration::from_millis(20);
 /// Shortest pause between two questions.
@@ -39,7 +41,7 @@ const MOMENT: Duration = Duration::from_millis(1);
 const WAITING_GROUPS_MAX: usize = 1_000;
 
 /// What a broker said of a group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Heard {
     /// Ids of consumers that are not known here.
     others: BTreeSet<String>,
@@ -51,6 +53,7 @@ struct Heard {
 #[derive(Debug, Default)]
 pub(crate) struct Sharing {
     heard: Mutex<BTreeMap<String, BTreeMap<String, Heard>>>,
+    has_heard: Notify,
     /// Number of groups with sessions.
     groups: AtomicUsize,
 }
@@ -66,35 +69,43 @@ impl Sharing {
         heard.get(group).is_some_and(|heard| heard.values().any(|heard| heard.members > 0))
     }
 
-    /// Ids of consumers that are not known here. As long as there are no members, the gateways know all
-    /// of them from each other.
-    pub(crate) fn others(&self, group: &str) -> BTreeSet<String> {
-        if !self.is_mixed(group) {
-            return BTreeSet::new();
-        }
+    /// Ids of consumers that are not known here. `None`: no broker has said.
+    fn known_others(&self, group: &str) -> Option<BTreeSet<String>> {
         let heard = self.lock();
-        let of_group = heard.get(group).into_iter().flat_map(BTreeMap::values);
-        of_group.flat_map(|heard| heard.others.iter().cloned()).collect()
+        Some(heard.get(group)?.values().flat_map(|heard| heard.others.iter().cloned()).collect())
+    }
+
+    /// The same, after a short wait for a broker.
+    pub(crate) async fn others(&self, group: &str) -> Option<BTreeSet<String>> {
+        let waiting = async {
+            loop {
+                let has_heard = self.has_heard.notified();
+                match self.known_others(group) {
+                    Some(others) => return others,
+                    None => has_heard.await,
+                }
+            }
+        };
+        timeout(FIRST_WAIT, waiting).await.ok()
     }
 
     /// A broker answered. Returns whether the clients of the group have to share out its queues anew.
-    fn put(&self, group: &str, broker: &str, own: &BTreeSet<String>, said: &Companions) -> bool {
-        let (members, returned) = (said.members, said.returned);
-        let others = said.consumers.difference(own).cloned().collect();
-        let before = self.others(group);
+    fn put(&self, group: &str, broker: &str, said: Heard) -> bool {
+        let (before, returned) = (self.known_others(group), said.returned);
         let mut heard = self.lock();
         let of_broker = heard.entry(group.to_owned()).or_default().entry(broker.to_owned());
         let mut are_returned = false;
         of_broker
             .and_modify(|earlier| are_returned = earlier.returned != returned)
-            .insert_entry(Heard { others, members, returned });
+            .insert_entry(said);
         drop(heard);
-        are_returned || self.others(group) != before
+        self.has_heard.notify_waiters();
+        are_returned || self.known_others(group) != before
     }
 
     /// What a broker said counts no more. Returns as [`Sharing::put`] does.
     fn forget(&self, group: &str, broker: &str) -> bool {
-        let before = self.others(group);
+        let before = self.known_others(group);
         let mut heard = self.lock();
         if let Some(of_group) = heard.get_mut(group) {
             of_group.remove(broker);
@@ -103,7 +114,7 @@ impl Sharing {
             }
         }
         drop(heard);
-        self.others(group) != before
+        self.known_others(group) != before
     }
 
     fn is_waiting(&self) -> bool {
@@ -207,8 +218,14 @@ async fn hold(rocketmq: Arc<RocketMq>, group: String, broker: BrokerStatus, wake
             Ok(said) => {
                 answered = Instant::now();
                 is_told = !sharers.consumers.is_empty();
+                let Companions { members, returned, .. } = said;
+                let others = said.consumers.difference(&sharers.consumers).cloned().collect();
                 let has_changed = match is_told {
-                    true => rocketmq.sharing.put(&group, &broker.broker, &sharers.consumers, &said),
+                    true => rocketmq.sharing.put(
+                        &group,
+                        &broker.broker,
+                        Heard { others, members, returned },
+                    ),
                     false => rocketmq.sharing.forget(&group, &broker.broker),
                 };
                 if has_changed {
@@ -228,9 +245,14 @@ async fn hold(rocketmq: Arc<RocketMq>, group: String, broker: BrokerStatus, wake
             Err(error) => {
                 tracing::debug!(%error, group, "a broker does not share a group's queues");
                 let is_refused = !error.is_retryable();
-                if (is_refused || answered.elapsed() > KEPT)
-                    && rocketmq.sharing.forget(&group, &broker.broker)
-                {
+                let has_changed = match is_refused {
+                    // It will not say more. Otherwise the clients here would get no queues at all.
+                    true => rocketmq.sharing.put(&group, &broker.broker, Heard::default()),
+                    false => {
+                        answered.elapsed() > KEPT && rocketmq.sharing.forget(&group, &broker.broker)
+                    }
+                };
+                if has_changed {
                     rocketmq.clients.tell(&group);
                 }
                 if is_refused { REFUSED_PAUSE } else { error.retry_after().unwrap_or(PAUSE) }

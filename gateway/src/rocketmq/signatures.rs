@@ -10,7 +10,9 @@
 use crate::base::Base;
 use crate::base::users::Agent;
 use crate::rocketmq::codec::signature::Signed;
+use ring::digest::{SHA256, digest};
 use ringmq::access::{Signer, User};
+use ringmq::gateway::Holder;
 use ringmq::{Error, ErrorKind};
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -52,6 +54,14 @@ impl Sender {
             user.may_produce(group, self.address)
                 && topic.is_none_or(|topic| user.may_write(topic, self.address))
         })
+    }
+
+    /// As whom a client of this user locks queues, at every gateway.
+    pub(crate) fn holder(&self, client: &str, group: &str) -> Holder {
+        let user = self.user.as_ref().map_or("", |known| &known.user().name);
+        // Only the id may have any character.
+        let hash = digest(&SHA256, format!("{user}\n{group}\n{client}").as_bytes());
+        Holder::new(hash.as_ref().first_chunk().copied().map_or(0, u128::from_be_bytes))
     }
 
     /// Whether both are one user, from whatever address.

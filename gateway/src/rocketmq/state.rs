@@ -7,6 +7,7 @@ use super::receivers::Receivers;
 use super::remoting::kv_config::Pairs;
 use super::remoting::locks::Locks;
 use super::remoting::resets::Resets;
+use super::remoting::samples::Samples;
 use super::sharing::{self, Sharing};
 use super::signatures::Senders;
 use super::transactions::Transactions;
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// See the module.
+/// The caches of a gateway for RocketMQ's clients.
 pub(crate) struct RocketMq {
     base: Arc<Base>,
     pub(super) senders: Senders,
@@ -28,6 +29,7 @@ pub(crate) struct RocketMq {
     pub(super) locks: Locks,
     pub(super) resets: Resets,
     pub(super) pairs: Pairs,
+    pub(super) samples: Samples,
     pub(super) transactions: Transactions,
     /// What clients consume that ask for messages and not for queues.
     pub(super) receivers: Receivers,
@@ -63,6 +65,7 @@ impl RocketMq {
             locks: Locks::new(config.lock_time, config.locks_max),
             resets: Resets::default(),
             pairs: Pairs::default(),
+            samples: Samples::default(),
             transactions: Transactions::default(),
             receivers: Receivers::default(),
             held: Held::default(),
@@ -87,19 +90,16 @@ impl RocketMq {
         tasks.spawn(async move { holding.held.look_after(&holding).await });
     }
 
-    /// Forgets what has expired, and looks for consumers at other gateways and for transactions
-    /// without a gateway.
+    /// Forgets what has expired, and looks for transactions without a gateway.
     pub(crate) async fn look_after(self: &Arc<Self>) {
         self.clients.expire();
         self.locks.expire();
+        self.samples.expire();
         self.senders.expire();
         self.forget_queues();
         self.receivers.expire(self.config.client_expiry);
         if let Err(error) = self.pairs.refresh(&self.admin).await {
             tracing::debug!(%error, "the KV config of RocketMQ's tools could not be refreshed");
-        }
-        if let Err(error) = self.clients.look_elsewhere().await {
-            tracing::debug!(%error, "consumers at other gateways are not known");
         }
         if let Err(refusal) = self.transactions.take_over(self).await {
             tracing::debug!(error = refusal.remark, "cannot poll for transaction check-backs");

@@ -17,6 +17,7 @@ use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::stored::{self, Place, offset_id};
 use crate::rocketmq::remoting::connection::Link;
+use ringmq::gateway::any_type;
 use ringmq::{Producer, Record, Resolution};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -31,8 +32,8 @@ pub(crate) struct Transactions {
     producers: tokio::sync::Mutex<Producers>,
 }
 
-/// By agent and group.
-type Producers = HashMap<(Arc<str>, Arc<str>), Producer>;
+/// By agent, group, and whether topics of any type take their messages.
+type Producers = HashMap<(Arc<str>, Arc<str>, bool), Producer>;
 
 impl Transactions {
     /// The producer that begins transactions for a group, and answers for them.
@@ -40,17 +41,17 @@ impl Transactions {
         &self,
         rocketmq: &Arc<RocketMq>,
         agent: &Agent,
-        group: &str,
+        (group, is_untyped): (&str, bool),
     ) -> Result<Producer, Refusal> {
         let mut producers = self.producers.lock().await;
         let group: Arc<str> = group.into();
-        let key = (Arc::clone(&agent.name), Arc::clone(&group));
+        let key = (Arc::clone(&agent.name), Arc::clone(&group), is_untyped);
         if let Some(producer) = producers.get(&key) {
             return Ok(producer.clone());
         }
         let max = rocketmq.config.transaction_groups_max;
         if producers.len() >= max {
-            producers.retain(|(_, group), _| has_producer(rocketmq, group));
+            producers.retain(|(_, group, _), _| has_producer(rocketmq, group));
         }
         if producers.len() >= max {
             let text = format!("producers of {max} groups have transactions, which is the limit");
@@ -68,7 +69,7 @@ impl Transactions {
                 Resolution::Unknown
             }
         });
-        let producer = producer.build().await?;
+        let producer = any_type(producer, is_untyped).build().await?;
         producers.insert(key, producer.clone());
         Ok(producer)
     }
@@ -76,10 +77,10 @@ impl Transactions {
     /// Answers for transactions that were begun before the gateway started, or at another one.
     /// Leaves the questions for groups without a client here to other gateways.
     pub(crate) async fn take_over(&self, rocketmq: &Arc<RocketMq>) -> Result<(), Refusal> {
-        self.producers.lock().await.retain(|(_, group), _| has_producer(rocketmq, group));
+        self.producers.lock().await.retain(|(_, group, _), _| has_producer(rocketmq, group));
         for open in rocketmq.admin.open_transactions(LOOKED_AT).await? {
             if resolver(rocketmq, &open.producer_group, &open.queue.topic).await.is_some() {
-                self.producer(rocketmq, &rocketmq.own, &open.producer_group).await?;
+                self.producer(rocketmq, &rocketmq.own, (&open.producer_group, true)).await?;
             }
         }
         Ok(())

@@ -3525,6 +3525,7 @@ impl<'a> Fetch<'a> {
   pub const VT_FILTERS: ::flatbuffers::VOffsetT = 18;
   pub const VT_CHECKED: ::flatbuffers::VOffsetT = 20;
   pub const VT_UNOWNED: ::flatbuffers::VOffsetT = 22;
+  pub const VT_FOLLOWS_RESETS: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3544,6 +3545,7 @@ impl<'a> Fetch<'a> {
     builder.add_wait_ms(args.wait_ms);
     if let Some(x) = args.member { builder.add_member(x); }
     builder.add_group(args.group);
+    builder.add_follows_resets(args.follows_resets);
     builder.add_unowned(args.unowned);
     builder.add_checked(args.checked);
     builder.finish()
@@ -3617,12 +3619,21 @@ impl<'a> Fetch<'a> {
     unsafe { self._tab.get::<bool>(Fetch::VT_CHECKED, Some(false)).unwrap()}
   }
   /// A queue with generation 0 is read only while no member of the group owns it: otherwise it is `Fenced`.
+  /// A queue that `member` has locked (`LockQueues`) counts as having no owner.
   #[inline]
   pub fn unowned(&self) -> bool {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Fetch::VT_UNOWNED, Some(false)).unwrap()}
+  }
+  /// With `unowned`: after a reset, a queue is `WasReset` until it is fetched from the offset at which the group stands.
+  #[inline]
+  pub fn follows_resets(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Fetch::VT_FOLLOWS_RESETS, Some(false)).unwrap()}
   }
 }
 
@@ -3642,6 +3653,7 @@ impl ::flatbuffers::Verifiable for Fetch<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<TagFilter>>>>("filters", Self::VT_FILTERS, false)?
      .visit_field::<bool>("checked", Self::VT_CHECKED, false)?
      .visit_field::<bool>("unowned", Self::VT_UNOWNED, false)?
+     .visit_field::<bool>("follows_resets", Self::VT_FOLLOWS_RESETS, false)?
      .finish();
     Ok(())
   }
@@ -3657,6 +3669,7 @@ pub struct FetchArgs<'a> {
     pub filters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TagFilter<'a>>>>>,
     pub checked: bool,
     pub unowned: bool,
+    pub follows_resets: bool,
 }
 impl<'a> Default for FetchArgs<'a> {
   #[inline]
@@ -3672,6 +3685,7 @@ impl<'a> Default for FetchArgs<'a> {
       filters: None,
       checked: false,
       unowned: false,
+      follows_resets: false,
     }
   }
 }
@@ -3722,6 +3736,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FetchBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Fetch::VT_UNOWNED, unowned, false);
   }
   #[inline]
+  pub fn add_follows_resets(&mut self, follows_resets: bool) {
+    self.fbb_.push_slot::<bool>(Fetch::VT_FOLLOWS_RESETS, follows_resets, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FetchBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     FetchBuilder {
@@ -3749,6 +3767,7 @@ impl ::core::fmt::Debug for Fetch<'_> {
       ds.field("filters", &self.filters());
       ds.field("checked", &self.checked());
       ds.field("unowned", &self.unowned());
+      ds.field("follows_resets", &self.follows_resets());
       ds.finish()
   }
 }
@@ -3925,6 +3944,8 @@ impl<'a> CommitOffsets<'a> {
   pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
   pub const VT_MEMBER: ::flatbuffers::VOffsetT = 6;
   pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_FOLLOWS_RESETS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_REWINDS: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3939,6 +3960,8 @@ impl<'a> CommitOffsets<'a> {
     if let Some(x) = args.entries { builder.add_entries(x); }
     if let Some(x) = args.member { builder.add_member(x); }
     builder.add_group(args.group);
+    builder.add_rewinds(args.rewinds);
+    builder.add_follows_resets(args.follows_resets);
     builder.finish()
   }
 
@@ -3964,6 +3987,22 @@ impl<'a> CommitOffsets<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, CommitEntry>>>(CommitOffsets::VT_ENTRIES, None)}
   }
+  /// Of a consumer that fetches with `follows_resets`: an entry is `WasReset` until that fetch has followed.
+  #[inline]
+  pub fn follows_resets(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(CommitOffsets::VT_FOLLOWS_RESETS, Some(false)).unwrap()}
+  }
+  /// An offset below the committed one counts too.
+  #[inline]
+  pub fn rewinds(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(CommitOffsets::VT_REWINDS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for CommitOffsets<'_> {
@@ -3975,6 +4014,8 @@ impl ::flatbuffers::Verifiable for CommitOffsets<'_> {
      .visit_field::<u32>("group", Self::VT_GROUP, false)?
      .visit_field::<MemberId>("member", Self::VT_MEMBER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, CommitEntry>>>("entries", Self::VT_ENTRIES, false)?
+     .visit_field::<bool>("follows_resets", Self::VT_FOLLOWS_RESETS, false)?
+     .visit_field::<bool>("rewinds", Self::VT_REWINDS, false)?
      .finish();
     Ok(())
   }
@@ -3983,6 +4024,8 @@ pub struct CommitOffsetsArgs<'a> {
     pub group: u32,
     pub member: Option<&'a MemberId>,
     pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, CommitEntry>>>,
+    pub follows_resets: bool,
+    pub rewinds: bool,
 }
 impl<'a> Default for CommitOffsetsArgs<'a> {
   #[inline]
@@ -3991,6 +4034,8 @@ impl<'a> Default for CommitOffsetsArgs<'a> {
       group: 0,
       member: None,
       entries: None,
+      follows_resets: false,
+      rewinds: false,
     }
   }
 }
@@ -4013,6 +4058,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> CommitOffsetsBuilder<'a, 'b, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(CommitOffsets::VT_ENTRIES, entries);
   }
   #[inline]
+  pub fn add_follows_resets(&mut self, follows_resets: bool) {
+    self.fbb_.push_slot::<bool>(CommitOffsets::VT_FOLLOWS_RESETS, follows_resets, false);
+  }
+  #[inline]
+  pub fn add_rewinds(&mut self, rewinds: bool) {
+    self.fbb_.push_slot::<bool>(CommitOffsets::VT_REWINDS, rewinds, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> CommitOffsetsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     CommitOffsetsBuilder {
@@ -4033,6 +4086,8 @@ impl ::core::fmt::Debug for CommitOffsets<'_> {
       ds.field("group", &self.group());
       ds.field("member", &self.member());
       ds.field("entries", &self.entries());
+      ds.field("follows_resets", &self.follows_resets());
+      ds.field("rewinds", &self.rewinds());
       ds.finish()
   }
 }
@@ -4594,7 +4649,7 @@ impl ::core::fmt::Debug for SearchOffsetsAnswer<'_> {
 pub enum ResetOffsetsOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Explicit reset: the one way for a committed offset to move backwards. A member that owns a queue is fenced there,
+/// Moves committed offsets in either direction, whoever owns the queues. A member that owns a queue is fenced there,
 /// and goes on where the group stands then under its next generation: nothing that it read before counts. Answered
 /// like a commit, when it is durable. `generation` counts for nothing.
 pub struct ResetOffsets<'a> {
@@ -5616,7 +5671,7 @@ impl ::core::fmt::Debug for GetMessageAnswer<'_> {
 pub enum FindMessagesOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Messages of the shard that is asked that have a key, the newest first. The first four keys of a message are found.
+/// Messages of the shard that is asked that have a key, the newest first.
 pub struct FindMessages<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -6987,6 +7042,272 @@ impl ::core::fmt::Debug for GroupLeave<'_> {
       ds.field("group", &self.group());
       ds.field("member", &self.member());
       ds.field("reason", &self.reason());
+      ds.finish()
+  }
+}
+pub enum LockQueuesOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Locks queues for a consumer that is no member, renews its locks, or releases them. A lock is an ownership: it is
+/// durable before it is granted, and fences all others. Sent to the group's shard.
+pub struct LockQueues<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for LockQueues<'a> {
+  type Inner = LockQueues<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> LockQueues<'a> {
+  pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
+  pub const VT_HOLDER: ::flatbuffers::VOffsetT = 6;
+  pub const VT_QUEUES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_LEASE_MS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_RELEASE: ::flatbuffers::VOffsetT = 12;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    LockQueues { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args LockQueuesArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<LockQueues<'bldr>> {
+    let mut builder = LockQueuesBuilder::new(_fbb);
+    builder.add_lease_ms(args.lease_ms);
+    if let Some(x) = args.queues { builder.add_queues(x); }
+    if let Some(x) = args.holder { builder.add_holder(x); }
+    if let Some(x) = args.group { builder.add_group(x); }
+    builder.add_release(args.release);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn group(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(LockQueues::VT_GROUP, None).unwrap()}
+  }
+  /// Made by `placement::holder`. With it in `member`, requests under generation 0 count as those of the owner.
+  #[inline]
+  pub fn holder(&self) -> Option<&'a MemberId> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<MemberId>(LockQueues::VT_HOLDER, None)}
+  }
+  #[inline]
+  pub fn queues(&self) -> Option<::flatbuffers::Vector<'a, QueueRef>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueRef>>>(LockQueues::VT_QUEUES, None)}
+  }
+  /// A lock ends this long after its last renewal.
+  #[inline]
+  pub fn lease_ms(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(LockQueues::VT_LEASE_MS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn release(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(LockQueues::VT_RELEASE, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for LockQueues<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, true)?
+     .visit_field::<MemberId>("holder", Self::VT_HOLDER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueRef>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<u32>("lease_ms", Self::VT_LEASE_MS, false)?
+     .visit_field::<bool>("release", Self::VT_RELEASE, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct LockQueuesArgs<'a> {
+    pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub holder: Option<&'a MemberId>,
+    pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueRef>>>,
+    pub lease_ms: u32,
+    pub release: bool,
+}
+impl<'a> Default for LockQueuesArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    LockQueuesArgs {
+      group: None, // required field
+      holder: None,
+      queues: None,
+      lease_ms: 0,
+      release: false,
+    }
+  }
+}
+
+pub struct LockQueuesBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LockQueuesBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_group(&mut self, group: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(LockQueues::VT_GROUP, group);
+  }
+  #[inline]
+  pub fn add_holder(&mut self, holder: &MemberId) {
+    self.fbb_.push_slot_always::<&MemberId>(LockQueues::VT_HOLDER, holder);
+  }
+  #[inline]
+  pub fn add_queues(&mut self, queues: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , QueueRef>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(LockQueues::VT_QUEUES, queues);
+  }
+  #[inline]
+  pub fn add_lease_ms(&mut self, lease_ms: u32) {
+    self.fbb_.push_slot::<u32>(LockQueues::VT_LEASE_MS, lease_ms, 0);
+  }
+  #[inline]
+  pub fn add_release(&mut self, release: bool) {
+    self.fbb_.push_slot::<bool>(LockQueues::VT_RELEASE, release, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LockQueuesBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    LockQueuesBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<LockQueues<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, LockQueues::VT_GROUP,"group");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for LockQueues<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("LockQueues");
+      ds.field("group", &self.group());
+      ds.field("holder", &self.holder());
+      ds.field("queues", &self.queues());
+      ds.field("lease_ms", &self.lease_ms());
+      ds.field("release", &self.release());
+      ds.finish()
+  }
+}
+pub enum LockQueuesAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct LockQueuesAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for LockQueuesAnswer<'a> {
+  type Inner = LockQueuesAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> LockQueuesAnswer<'a> {
+  pub const VT_LOCKED: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    LockQueuesAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args LockQueuesAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<LockQueuesAnswer<'bldr>> {
+    let mut builder = LockQueuesAnswerBuilder::new(_fbb);
+    if let Some(x) = args.locked { builder.add_locked(x); }
+    builder.finish()
+  }
+
+
+  /// Those of the request that the holder has.
+  #[inline]
+  pub fn locked(&self) -> Option<::flatbuffers::Vector<'a, QueueRef>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueRef>>>(LockQueuesAnswer::VT_LOCKED, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for LockQueuesAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueRef>>>("locked", Self::VT_LOCKED, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct LockQueuesAnswerArgs<'a> {
+    pub locked: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueRef>>>,
+}
+impl<'a> Default for LockQueuesAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    LockQueuesAnswerArgs {
+      locked: None,
+    }
+  }
+}
+
+pub struct LockQueuesAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LockQueuesAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_locked(&mut self, locked: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , QueueRef>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(LockQueuesAnswer::VT_LOCKED, locked);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LockQueuesAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    LockQueuesAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<LockQueuesAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for LockQueuesAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("LockQueuesAnswer");
+      ds.field("locked", &self.locked());
       ds.finish()
   }
 }

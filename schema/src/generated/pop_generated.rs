@@ -1710,6 +1710,7 @@ impl<'a> ChangeInvisible<'a> {
   pub const VT_RECEIPTS: ::flatbuffers::VOffsetT = 6;
   pub const VT_INVISIBLE_MS: ::flatbuffers::VOffsetT = 8;
   pub const VT_UNCOUNTED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_KEEPS_RECEIPT: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1724,6 +1725,7 @@ impl<'a> ChangeInvisible<'a> {
     builder.add_invisible_ms(args.invisible_ms);
     if let Some(x) = args.receipts { builder.add_receipts(x); }
     builder.add_group(args.group);
+    builder.add_keeps_receipt(args.keeps_receipt);
     builder.add_uncounted(args.uncounted);
     builder.finish()
   }
@@ -1759,6 +1761,14 @@ impl<'a> ChangeInvisible<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeInvisible::VT_UNCOUNTED, Some(false)).unwrap()}
   }
+  /// The receipts stay valid. A broker that does not know this field gives new ones.
+  #[inline]
+  pub fn keeps_receipt(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ChangeInvisible::VT_KEEPS_RECEIPT, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeInvisible<'_> {
@@ -1771,6 +1781,7 @@ impl ::flatbuffers::Verifiable for ChangeInvisible<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Receipt>>>("receipts", Self::VT_RECEIPTS, false)?
      .visit_field::<u32>("invisible_ms", Self::VT_INVISIBLE_MS, false)?
      .visit_field::<bool>("uncounted", Self::VT_UNCOUNTED, false)?
+     .visit_field::<bool>("keeps_receipt", Self::VT_KEEPS_RECEIPT, false)?
      .finish();
     Ok(())
   }
@@ -1780,6 +1791,7 @@ pub struct ChangeInvisibleArgs<'a> {
     pub receipts: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Receipt>>>,
     pub invisible_ms: u32,
     pub uncounted: bool,
+    pub keeps_receipt: bool,
 }
 impl<'a> Default for ChangeInvisibleArgs<'a> {
   #[inline]
@@ -1789,6 +1801,7 @@ impl<'a> Default for ChangeInvisibleArgs<'a> {
       receipts: None,
       invisible_ms: 0,
       uncounted: false,
+      keeps_receipt: false,
     }
   }
 }
@@ -1815,6 +1828,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeInvisibleBuilder<'a, 'b
     self.fbb_.push_slot::<bool>(ChangeInvisible::VT_UNCOUNTED, uncounted, false);
   }
   #[inline]
+  pub fn add_keeps_receipt(&mut self, keeps_receipt: bool) {
+    self.fbb_.push_slot::<bool>(ChangeInvisible::VT_KEEPS_RECEIPT, keeps_receipt, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeInvisibleBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeInvisibleBuilder {
@@ -1836,6 +1853,7 @@ impl ::core::fmt::Debug for ChangeInvisible<'_> {
       ds.field("receipts", &self.receipts());
       ds.field("invisible_ms", &self.invisible_ms());
       ds.field("uncounted", &self.uncounted());
+      ds.field("keeps_receipt", &self.keeps_receipt());
       ds.finish()
   }
 }

@@ -211,6 +211,8 @@ impl<'a> Produce<'a> {
   pub const VT_RECORDS: ::flatbuffers::VOffsetT = 8;
   pub const VT_FLUSH: ::flatbuffers::VOffsetT = 10;
   pub const VT_TIMEOUT_MS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_LENIENT: ::flatbuffers::VOffsetT = 14;
+  pub const VT_ANY_TYPE: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -226,6 +228,8 @@ impl<'a> Produce<'a> {
     builder.add_records(args.records);
     builder.add_queue(args.queue);
     builder.add_topic(args.topic);
+    builder.add_any_type(args.any_type);
+    builder.add_lenient(args.lenient);
     builder.add_flush(args.flush);
     builder.finish()
   }
@@ -268,6 +272,22 @@ impl<'a> Produce<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Produce::VT_TIMEOUT_MS, Some(0)).unwrap()}
   }
+  /// RocketMQ's rules hold: a record may have `LENIENT_COUNT_MAX` properties.
+  #[inline]
+  pub fn lenient(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Produce::VT_LENIENT, Some(false)).unwrap()}
+  }
+  /// The type of the topic is not checked, unless it is compacted.
+  #[inline]
+  pub fn any_type(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Produce::VT_ANY_TYPE, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Produce<'_> {
@@ -281,6 +301,8 @@ impl ::flatbuffers::Verifiable for Produce<'_> {
      .visit_field::<u32>("records", Self::VT_RECORDS, false)?
      .visit_field::<Flush>("flush", Self::VT_FLUSH, false)?
      .visit_field::<u32>("timeout_ms", Self::VT_TIMEOUT_MS, false)?
+     .visit_field::<bool>("lenient", Self::VT_LENIENT, false)?
+     .visit_field::<bool>("any_type", Self::VT_ANY_TYPE, false)?
      .finish();
     Ok(())
   }
@@ -291,6 +313,8 @@ pub struct ProduceArgs {
     pub records: u32,
     pub flush: Flush,
     pub timeout_ms: u32,
+    pub lenient: bool,
+    pub any_type: bool,
 }
 impl<'a> Default for ProduceArgs {
   #[inline]
@@ -301,6 +325,8 @@ impl<'a> Default for ProduceArgs {
       records: 0,
       flush: Flush::Default,
       timeout_ms: 0,
+      lenient: false,
+      any_type: false,
     }
   }
 }
@@ -331,6 +357,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ProduceBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u32>(Produce::VT_TIMEOUT_MS, timeout_ms, 0);
   }
   #[inline]
+  pub fn add_lenient(&mut self, lenient: bool) {
+    self.fbb_.push_slot::<bool>(Produce::VT_LENIENT, lenient, false);
+  }
+  #[inline]
+  pub fn add_any_type(&mut self, any_type: bool) {
+    self.fbb_.push_slot::<bool>(Produce::VT_ANY_TYPE, any_type, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ProduceBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ProduceBuilder {
@@ -353,6 +387,8 @@ impl ::core::fmt::Debug for Produce<'_> {
       ds.field("records", &self.records());
       ds.field("flush", &self.flush());
       ds.field("timeout_ms", &self.timeout_ms());
+      ds.field("lenient", &self.lenient());
+      ds.field("any_type", &self.any_type());
       ds.finish()
   }
 }

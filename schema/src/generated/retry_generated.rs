@@ -36,6 +36,8 @@ impl<'a> RetryLater<'a> {
   pub const VT_ATTEMPTS: ::flatbuffers::VOffsetT = 18;
   pub const VT_DELAY_MS: ::flatbuffers::VOffsetT = 20;
   pub const VT_DEAD_LETTER: ::flatbuffers::VOffsetT = 22;
+  pub const VT_UNPLACED: ::flatbuffers::VOffsetT = 24;
+  pub const VT_OWN_LIMIT: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -56,6 +58,8 @@ impl<'a> RetryLater<'a> {
     builder.add_generation(args.generation);
     builder.add_group(args.group);
     builder.add_attempts(args.attempts);
+    builder.add_own_limit(args.own_limit);
+    builder.add_unplaced(args.unplaced);
     builder.add_dead_letter(args.dead_letter);
     builder.finish()
   }
@@ -136,6 +140,23 @@ impl<'a> RetryLater<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(RetryLater::VT_DEAD_LETTER, Some(false)).unwrap()}
   }
+  /// The sender has only the content of the message: neither the owner of the queue nor `offset` is checked.
+  #[inline]
+  pub fn unplaced(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(RetryLater::VT_UNPLACED, Some(false)).unwrap()}
+  }
+  /// The sender has a limit of attempts, and says by `dead_letter` when it is reached. The group's limit counts only if it is
+  /// neither 16 nor 17, the defaults here and in RocketMQ.
+  #[inline]
+  pub fn own_limit(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(RetryLater::VT_OWN_LIMIT, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RetryLater<'_> {
@@ -154,6 +175,8 @@ impl ::flatbuffers::Verifiable for RetryLater<'_> {
      .visit_field::<u16>("attempts", Self::VT_ATTEMPTS, false)?
      .visit_field::<u64>("delay_ms", Self::VT_DELAY_MS, false)?
      .visit_field::<bool>("dead_letter", Self::VT_DEAD_LETTER, false)?
+     .visit_field::<bool>("unplaced", Self::VT_UNPLACED, false)?
+     .visit_field::<bool>("own_limit", Self::VT_OWN_LIMIT, false)?
      .finish();
     Ok(())
   }
@@ -169,6 +192,8 @@ pub struct RetryLaterArgs {
     pub attempts: u16,
     pub delay_ms: u64,
     pub dead_letter: bool,
+    pub unplaced: bool,
+    pub own_limit: bool,
 }
 impl<'a> Default for RetryLaterArgs {
   #[inline]
@@ -184,6 +209,8 @@ impl<'a> Default for RetryLaterArgs {
       attempts: 1,
       delay_ms: 0,
       dead_letter: false,
+      unplaced: false,
+      own_limit: false,
     }
   }
 }
@@ -234,6 +261,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RetryLaterBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<bool>(RetryLater::VT_DEAD_LETTER, dead_letter, false);
   }
   #[inline]
+  pub fn add_unplaced(&mut self, unplaced: bool) {
+    self.fbb_.push_slot::<bool>(RetryLater::VT_UNPLACED, unplaced, false);
+  }
+  #[inline]
+  pub fn add_own_limit(&mut self, own_limit: bool) {
+    self.fbb_.push_slot::<bool>(RetryLater::VT_OWN_LIMIT, own_limit, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RetryLaterBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RetryLaterBuilder {
@@ -261,6 +296,8 @@ impl ::core::fmt::Debug for RetryLater<'_> {
       ds.field("attempts", &self.attempts());
       ds.field("delay_ms", &self.delay_ms());
       ds.field("dead_letter", &self.dead_letter());
+      ds.field("unplaced", &self.unplaced());
+      ds.field("own_limit", &self.own_limit());
       ds.finish()
   }
 }

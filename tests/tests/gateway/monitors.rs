@@ -348,7 +348,12 @@ fn the_exporter_gets_all_that_it_reads() {
         } else {
             assert_eq!(counted.code, SYSTEM_ERROR, "{figure}: {}", counted.remark);
         }
-        assert_eq!(counted.code == 0, (figure, key) == ("TOPIC_PUT_NUMS", "orders"), "{figure}");
+        // No message has failed, so there is no retry topic.
+        let is_of_retries = figure == "SNDBCK_PUT_NUMS" || key.starts_with("%RETRY%");
+        assert_eq!(counted.code == 0, !is_of_retries, "{figure}");
+        if figure.starts_with("TOPIC") && !is_of_retries {
+            assert!(counted.json()["statsHour"]["sum"].as_u64() > Some(0), "{figure}");
+        }
     }
 
     let of = [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1"), ("jstackEnable", "false")];

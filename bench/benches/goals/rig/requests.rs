@@ -75,7 +75,10 @@ impl Batch {
         flush: Flush,
     ) -> WIPOffset<Produce<'static>> {
         let Batch { topic, queue, records, .. } = *self;
-        Produce::create(fbb, &ProduceArgs { topic, queue, records, flush, timeout_ms: 30_000 })
+        Produce::create(
+            fbb,
+            &ProduceArgs { topic, queue, records, flush, timeout_ms: 30_000, ..Default::default() },
+        )
     }
 
     /// The whole request that produces it.

@@ -14,7 +14,7 @@ pub(super) fn find_faults<M: Memory>(
     of: impl IntoIterator<Item = usize>,
     fetched: &mut Vec<FetchedQueue>,
 ) {
-    let Parked { queues, group, member, unowned, .. } = parked;
+    let Parked { queues, group, member, unowned, follows_resets, .. } = parked;
     // What it lacks may be at the master.
     let may_lack = cx.role.may_be_behind();
     let is_disabled =
@@ -50,10 +50,11 @@ pub(super) fn find_faults<M: Memory>(
             Ok(())
                 if *unowned
                     && wanted.generation == 0
-                    && cx.state.offsets.get(*group, wanted.id).owner != 0 =>
+                    && !cx.state.offsets.may(*group, wanted.id, *member, 0) =>
             {
                 Status::Fenced
             }
+            Ok(()) if *follows_resets && misses_reset(cx, *group, wanted) => Status::WasReset,
             Ok(()) if is_disabled => Status::NotReadable,
             Ok(()) => {
                 // A queue without a slot was not readable when the fetch arrived, and became
@@ -79,10 +80,23 @@ pub(super) fn find_faults<M: Memory>(
         if wanted.at_fault {
             let QueueId { topic, queue } = wanted.id;
             let code = status.code();
-            let entry = FetchedQueue::new(topic, queue, wanted.offset, max, min, 0, code, 0);
+            let reset =
+                (status == Status::WasReset).then(|| cx.state.offsets.get(*group, wanted.id));
+            let next = reset.and_then(|progress| progress.committed).unwrap_or(wanted.offset);
+            let entry = FetchedQueue::new(topic, queue, next, max, min, 0, code, 0);
             fetched.push(entry);
         }
     }
+}
+
+/// Whether the group was reset to another offset than this one. Otherwise its consumer has followed.
+fn misses_reset<M: Memory>(cx: &mut Context<M>, group: u32, wanted: &Wanted) -> bool {
+    let progress = cx.state.offsets.get(group, wanted.id);
+    let misses = progress.is_reset && progress.committed != Some(wanted.offset);
+    if progress.is_reset && !misses {
+        cx.state.offsets.set_reset_pending(group, wanted.id, false);
+    }
+    misses
 }
 
 /// Whether the master may have this topic or this owner of the queue already: then the fetch waits for it.

@@ -52,6 +52,7 @@ impl Fetches {
         parked.max_records = request.max_records().max(1);
         parked.checked = request.checked();
         parked.unowned = request.unowned();
+        parked.follows_resets = parked.unowned && request.follows_resets();
         read_filters(cx, &request, &mut parked.filters)?;
         if !self.resume(cx, &mut parked, &queues) {
             name_queues(cx, &mut parked, &queues)?;

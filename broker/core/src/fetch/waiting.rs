@@ -73,6 +73,8 @@ pub(crate) struct Parked {
     pub(crate) checked: bool,
     /// Queues are read only while no member owns them.
     pub(crate) unowned: bool,
+    /// With `unowned`: its consumer is told of resets.
+    pub(crate) follows_resets: bool,
     pub(crate) queues: Vec<Wanted>,
     /// The queues as the request names them, if the next fetch may ask for the same.
     pub(crate) asked: Vec<u8>,

@@ -44,9 +44,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::HOME_SHARD;
-use ringmq_schema::record::{
-    self, FLAG_DELAYED, Kind, RecordHeader, RecordRef, UNIT_HEADER_BYTES, UnitHeader,
-};
+use ringmq_schema::record::{self, FLAG_DELAYED, Kind, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -266,10 +264,10 @@ impl<M: Memory> Readers<M> {
         let header = found.header;
         let kind = Kind::from_code(header.prefix.kind);
         if kind == Some(Kind::Message) {
-            return self.take_message(segment, header);
+            return self.take_message(segment, found);
         }
         let cx = &mut self.shard.cx;
-        cx.log.note_copied(None, header);
+        cx.log.note_copied(None, found);
         let Some(kind) = kind else {
             self.fault = Some(NEWER);
             return;
@@ -289,19 +287,19 @@ impl<M: Memory> Readers<M> {
         }
     }
 
-    fn take_message(&mut self, segment: Segment, header: &RecordHeader) {
-        let cx = &mut self.shard.cx;
+    fn take_message(&mut self, segment: Segment, found: &RecordRef<'_>) {
+        let (cx, header) = (&mut self.shard.cx, found.header);
         let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
         let slot = match cx.state.queues.slot(id) {
             Some(slot) => slot,
             // It was appended before the deletion of its topic took effect.
             None if self.is_whole && cx.state.registry.is_deleted(id.topic) => {
-                cx.log.note_copied(None, header);
+                cx.log.note_copied(None, found);
                 return;
             }
             None => cx.state.queues.slot_or_new(id),
         };
-        let put = cx.log.note_copied(Some(slot), header);
+        let put = cx.log.note_copied(Some(slot), found);
         if header.flags.get() & FLAG_DELAYED != 0 {
             cx.state.delayed.end(id);
         }

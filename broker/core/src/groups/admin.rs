@@ -246,7 +246,10 @@ fn read_settings<M: Memory>(
         .map_err(|why| refuse(Status::BadRequest, format!("group {name}: {why}")))
 }
 
-fn find_group<'a, M: Memory>(cx: &'a Context<M>, name: &str) -> Result<&'a Group, Refuse> {
+pub(super) fn find_group<'a, M: Memory>(
+    cx: &'a Context<M>,
+    name: &str,
+) -> Result<&'a Group, Refuse> {
     names::check_group(name).map_err(|e| refuse(Status::BadName, e.to_string()))?;
     cx.state.registry.group_named(name).ok_or_else(|| {
         let text = format!("there is no group {name} on broker {}", cx.config.broker);

@@ -57,11 +57,24 @@ pub(crate) fn commit_offsets<M: Memory>(
     let mut moved = Vec::new();
     for entry in entries {
         let queue = QueueId { topic: entry.topic(), queue: entry.queue() };
-        let status = commit_status(cx, group, queue, entry, member);
+        let status = match commit_status(cx, group, queue, entry, member) {
+            Status::Ok
+                if request.follows_resets() && cx.state.offsets.get(group, queue).is_reset =>
+            {
+                Status::WasReset
+            }
+            status => status,
+        };
         let (offset, attempts) = (entry.offset(), entry.attempts());
         let commit = Committed { group, queue, offset, attempts };
         if status == Status::Ok && cx.state.offsets.commit(commit, now.wall_ms) {
             cx.state.beginnings.committed(group, queue);
+            moved.push(commit);
+        } else if status == Status::Ok
+            && request.rewinds()
+            && cx.state.offsets.get(group, queue).committed > Some(offset)
+        {
+            cx.state.set_committed(commit, now.wall_ms);
             moved.push(commit);
         }
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
@@ -114,6 +127,8 @@ pub(crate) fn reset_offsets<M: Memory>(
             fence_owner(cx, group, queue, out);
             let to = Committed { group, queue, offset: entry.offset(), attempts: 0 };
             cx.state.set_committed(to, now.wall_ms);
+            cx.state.offsets.set_reset_pending(group, queue, true);
+            wake_queue(cx, queue);
             cx.reset_popped(group, queue, to.offset, out);
             moved.push(to);
         }
@@ -159,7 +174,12 @@ pub(crate) fn log_owner<M: Memory>(
     let payload = state::write_owner(&ownership);
     let end = cx.log.append_state(Kind::Owner, &payload, true, now, out);
     cx.waiting.push(end, true, Then::Assigned { to, ownership, accepted: true });
-    if let Some(slot) = cx.state.queues.slot(ownership.queue) {
+    wake_queue(cx, ownership.queue);
+}
+
+/// Has the fetches and pops that wait at a queue served again.
+fn wake_queue<M: Memory>(cx: &mut Context<M>, queue: QueueId) {
+    if let Some(slot) = cx.state.queues.slot(queue) {
         let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
         cx.wake(waiting);
     }

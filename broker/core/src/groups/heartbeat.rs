@@ -5,6 +5,7 @@ use crate::context::checks::READ;
 use crate::groups::assignment::Placed;
 use crate::groups::begin::Beginners;
 use crate::groups::leaving::member_left;
+use crate::groups::locks::Locking;
 use crate::groups::members::{GroupState, Heartbeat, MemberState, Parked, Refused, Subscription};
 use crate::groups::sharing::Sharing;
 use crate::left::Left;
@@ -21,7 +22,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::limits::{LONG_POLL_MS_MAX, QUEUES_PER_REQUEST_MAX};
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::shard_of_queue;
+use ringmq_schema::placement::{is_holder, shard_of_queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -60,6 +61,8 @@ pub(crate) struct Groups {
     pub(super) sharing: BTreeMap<String, Sharing>,
     /// The last version that gateways were told of a group which they share no more.
     pub(super) shared_version: u64,
+    /// Requests for locks that wait, by the ids of their groups.
+    pub(super) locking: BTreeMap<u32, Vec<Locking>>,
     /// Routes of the topics that members subscribe to.
     routes: BTreeMap<String, TopicRoutes>,
     looked_at_us: u64,
@@ -163,7 +166,11 @@ impl Groups {
         }
     }
 
-    fn group_state<M: Memory>(&mut self, cx: &mut Context<M>, id: u32) -> &mut GroupState {
+    pub(super) fn group_state<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        id: u32,
+    ) -> &mut GroupState {
         let first_version = run::numbers_from(cx.log.epoch(), cx.opened.wall_ms);
         let grace_end_us = cx.opened.mono_us + SESSION_TIMEOUT_MS * 1000;
         self.groups.entry(id).or_insert_with(|| GroupState::new(id, first_version, grace_end_us))
@@ -336,6 +343,7 @@ impl Groups {
             self.answer_heartbeat(cx, id, member, parked, out);
         }
         self.answer_gateways(cx, &name, out);
+        self.answer_locks(cx, id, out);
     }
 
     fn answer_heartbeat<M: Memory>(
@@ -383,9 +391,17 @@ impl Groups {
         self.to_reconcile = resting;
     }
 
-    /// A queue's shard has answered.
-    pub(crate) fn assigned<M: Memory>(&mut self, cx: &Context<M>, ownership: &Ownership) {
+    /// A queue's shard has recorded an ownership that was `accepted`, or reports the one that it has.
+    pub(crate) fn assigned<M: Memory>(
+        &mut self,
+        cx: &Context<M>,
+        ownership: &Ownership,
+        accepted: bool,
+    ) {
         if let Some(state) = self.groups.get_mut(&ownership.group) {
+            if !accepted {
+                state.meet_holder(ownership, cx.now.mono_us);
+            }
             state.assigned(ownership);
             if ownership.member == 0
                 && let Some(group) = cx.state.registry.group(ownership.group)
@@ -399,7 +415,9 @@ impl Groups {
 
     /// A queue's shard reports at start which member owned a queue.
     pub(crate) fn owned<M: Memory>(&mut self, cx: &mut Context<M>, ownership: &Ownership) {
-        self.group_state(cx, ownership.group).owned(ownership);
+        let state = self.group_state(cx, ownership.group);
+        state.meet_holder(ownership, cx.now.mono_us);
+        state.owned(ownership);
         self.to_reconcile.insert(ownership.group);
     }
 
@@ -444,6 +462,7 @@ impl Groups {
     ) {
         let refused = refuse(Status::UnknownGroup, "the group was deleted");
         self.end_beginnings(cx, Some(id), &refused, out);
+        self.end_locking(cx, Some(id), &refused, out);
         let Some(mut state) = self.groups.remove(&id) else { return };
         for member in state.members.values_mut() {
             if let Some(parked) = member.parked.take() {
@@ -483,6 +502,7 @@ impl Groups {
         }
         let ids: Vec<u32> = self.groups.keys().copied().collect();
         for id in ids {
+            self.answer_locks(cx, id, out);
             let Some(state) = self.groups.get_mut(&id) else { continue };
             let expired = state.expired(now.mono_us, cx.config.reconnect_ms * 1000);
             for member in &expired {
@@ -491,7 +511,7 @@ impl Groups {
                 }
             }
             let has_changed = state.joining.end(now.mono_us) || !expired.is_empty();
-            if has_changed || state.is_moving() {
+            if state.leases.expire(now.mono_us) || has_changed || state.is_moving() {
                 self.look_again(id, has_changed);
                 continue;
             }
@@ -516,6 +536,7 @@ impl Groups {
         let refused = Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) };
         self.end_beginnings(cx, None, &refused, out);
         self.end_gateways(cx, &refused, out);
+        self.end_locking(cx, None, &refused, out);
         let mut parked: Vec<Parked> = Vec::new();
         for state in self.groups.values_mut() {
             parked.extend(state.members.values_mut().filter_map(|member| member.parked.take()));
@@ -538,7 +559,7 @@ fn read_heartbeat<M: Memory>(
     let group = request.group();
     names::check_group(group).map_err(|e| refuse(Status::BadName, e.to_string()))?;
     let member = member_of(request.member());
-    if member == 0 {
+    if member == 0 || is_holder(member) {
         return Err(refuse(Status::BadRequest, "the heartbeat names no member"));
     }
     let subscriptions = request.subscriptions().unwrap_or_default();

@@ -12,7 +12,8 @@
 //! - the new owner gets the queue in its answer.
 //!
 //! Consumers behind gateways may share the group ([`Sharing`]). Their queues have no owner. Such a queue
-//! goes to a member when they have given it up, and back to them as to another member.
+//! goes to a member when they have given it up, and back to them as to another member. A queue that one
+//! of them has locked ([`Leases`]) is owned by that holder until its lease ends.
 //!
 //! A member whose connection closed has usually ended. So it has only a short *grace* to reconnect,
 //! not its whole session timeout.
@@ -23,10 +24,13 @@
 use crate::groups::assignment::{Placed, assign};
 use crate::groups::averagely::share_out;
 use crate::groups::joining::Joining;
+use crate::groups::leases::Leases;
 use crate::groups::sharing::Sharing;
 use crate::peer::{Member, Ownership, QueueId};
 use crate::seam::ConnectionId;
 use ringmq_schema::consume::{FilterKind, RunningMessage};
+use ringmq_schema::limits::LOCK_AFTER_START_MS;
+use ringmq_schema::placement::is_holder;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A subscription of a member, as its heartbeat has it.
@@ -111,6 +115,8 @@ pub(crate) struct GroupState {
     pub(crate) members: BTreeMap<Member, MemberState>,
     owners: BTreeMap<QueueId, Owner>,
     target: BTreeMap<QueueId, Member>,
+    /// They count before `target`.
+    pub(super) leases: Leases,
     version: u64,
     /// Until then, owners known from the log may return and keep their queues.
     grace_end_us: u64,
@@ -144,6 +150,7 @@ impl GroupState {
             members: BTreeMap::new(),
             owners: BTreeMap::new(),
             target: BTreeMap::new(),
+            leases: Leases::default(),
             version: first_version,
             grace_end_us,
             gone: BTreeSet::new(),
@@ -334,6 +341,34 @@ impl GroupState {
             .collect();
     }
 
+    /// Whether a holder has the lease of a queue, or may get it: no member has the queue or waits for it.
+    pub(super) fn may_lock(&self, queue: QueueId, holder: Member) -> bool {
+        let is_members = |owner: &Owner| owner.member != 0 && !is_holder(owner.member);
+        match self.leases.holder(queue) {
+            Some(other) => other == holder,
+            None => {
+                !self.target.contains_key(&queue)
+                    && !self.owners.get(&queue).is_some_and(is_members)
+            }
+        }
+    }
+
+    /// Whether the queue's shard has this holder as the owner, and is not asked for another.
+    pub(super) fn has_locked(&self, queue: QueueId, holder: Member) -> bool {
+        let owner = self.owners.get(&queue);
+        owner.is_some_and(|owner| owner.member == holder && owner.phase == Phase::Settled)
+    }
+
+    /// A queue's shard has an owner that may be from before the start. If that is a holder, its consumer
+    /// may still rely on the lock.
+    pub(super) fn meet_holder(&mut self, ownership: &Ownership, now_us: u64) {
+        let Ownership { queue, member, generation, .. } = *ownership;
+        let is_news = |known: &Owner| known.member != member && known.generation < generation;
+        if is_holder(member) && self.owners.get(&queue).is_none_or(is_news) {
+            self.leases.set(queue, member, now_us + LOCK_AFTER_START_MS * 1000);
+        }
+    }
+
     /// A queue's shard reports at start which member owned a queue.
     pub(crate) fn owned(&mut self, ownership: &Ownership) {
         let phase = Phase::Settled;
@@ -357,10 +392,13 @@ impl GroupState {
     pub(super) fn reconcile(&mut self, now_us: u64, sharing: Option<&Sharing>) -> Vec<Ownership> {
         let mut assign = Vec::new();
         let mut queues: BTreeSet<QueueId> = self.target.keys().copied().collect();
-        queues.extend(self.owners.keys().copied());
+        queues.extend(self.owners.keys().copied().chain(self.leases.queues()));
         self.is_moving = now_us < self.grace_end_us;
         for queue in queues {
-            let target = self.target.get(&queue).copied().unwrap_or(0);
+            let holder = self.leases.holder(queue);
+            let target = holder.or_else(|| self.target.get(&queue).copied()).unwrap_or(0);
+            // Consumers of gateways leave a queue to each other by their own rules.
+            let sharing = sharing.filter(|_| holder.is_none());
             let fresh = Owner { member: 0, generation: 0, phase: Phase::Settled };
             let mut owner = self.owners.get(&queue).copied().unwrap_or(fresh);
             if owner.phase == Phase::Assigning {
@@ -401,6 +439,10 @@ impl GroupState {
             };
             owner.phase = Phase::Revoking { since_us: since.0, version: since.1 };
             return sharing.has_left(queue, since, now_us);
+        }
+        if is_holder(owner.member) {
+            // Otherwise it would be the target.
+            return true;
         }
         let Some(state) = self.members.get(&owner.member) else {
             return now_us >= self.grace_end_us || self.gone.contains(&owner.member);
@@ -446,9 +488,10 @@ impl GroupState {
             }
         }
         // Forget queues that have no owner and need none. Their shard remembers the generation.
-        let target = &self.target;
+        let is_wanted =
+            |queue| self.target.contains_key(&queue) || self.leases.holder(queue).is_some();
         self.owners.retain(|queue, owner| {
-            owner.member != 0 || owner.phase != Phase::Settled || target.contains_key(queue)
+            owner.member != 0 || owner.phase != Phase::Settled || is_wanted(*queue)
         });
     }
 
@@ -468,12 +511,14 @@ impl GroupState {
         let before = self.owners.len() + self.target.len();
         self.owners.retain(|queue, _| queue.topic != topic);
         self.target.retain(|queue, _| queue.topic != topic);
+        self.leases.forget_topic(topic);
         self.owners.len() + self.target.len() < before
     }
 
     /// Whether this state can be dropped: the group has no members and nothing is under way.
     pub(crate) fn is_idle(&self, now_us: u64) -> bool {
         self.members.is_empty()
+            && self.leases.is_empty()
             && now_us >= self.grace_end_us
             && self.owners.values().all(|o| o.member == 0 && o.phase == Phase::Settled)
     }

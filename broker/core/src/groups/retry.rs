@@ -1,7 +1,8 @@
 //! Messages that a consumer returns: for a later attempt, or to the dead letters.
 //!
 //! Invariants:
-//! - a message is accepted only from the owner of the queue that it came from (promise: one-owner);
+//! - a message is accepted only from the owner of the queue that it came from (promise: one-owner),
+//!   unless its consumer does not know that queue;
 //! - promise: at-least-once. The answer follows when the returned message is durable, and only then
 //!   its consumer continues: after a crash the message is in the one queue, in the other, or in
 //!   both;
@@ -17,6 +18,7 @@ use crate::timers::Timers;
 use crate::timers::set::Delays;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
+use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
 use ringmq_schema::names;
 use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};
 use ringmq_schema::record::RecordHeader;
@@ -61,13 +63,17 @@ pub(crate) fn retry_later<M: Memory>(
     let _day = cx.delays_go_by();
     let group = cx.state.registry.group(request.group()).expect("checked a moment ago");
     let attempts = request.attempts().max(1);
-    let dead_lettered = request.dead_letter() || attempts >= group.settings.max_attempts;
+    let most = group.settings.max_attempts;
+    // RocketMQ's tools count its default of 16 retries as 17 attempts.
+    let is_default = most == ATTEMPTS_MAX_DEFAULT || most == ATTEMPTS_MAX_DEFAULT + 1;
+    let has_limit = !request.own_limit() || !is_default;
+    let dead_lettered = request.dead_letter() || has_limit && attempts >= most;
     let delay_ms = match request.delay_ms() {
         0 => group.settings.pause_ms(attempts),
         given => given,
     };
     let deliver_ms = if dead_lettered { 0 } else { deliver_ms(cx, delay_ms)? };
-    cx.check_run(from, frame.run, 1, true)?;
+    cx.check_run(from, frame.run, 1, true, || true)?;
     check_payloads(frame.run)?;
     let to = group_queue(cx, request.group(), dead_lettered, out)?;
     let record = readdressed(frame.run, to, attempts, deliver_ms);
@@ -96,6 +102,9 @@ pub(crate) fn retry_later<M: Memory>(
 fn check_returned<M: Memory>(cx: &Context<M>, request: &RetryLater<'_>, from: QueueId) -> Handled {
     cx.check_group(request.group())?;
     let next = cx.readable(from)?;
+    if request.unplaced() {
+        return Ok(());
+    }
     let member = (u128::from(request.member_high()) << 64) | u128::from(request.member_low());
     // promise: one-owner
     if !cx.state.offsets.may(request.group(), from, member, request.generation()) {

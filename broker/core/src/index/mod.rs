@@ -199,7 +199,7 @@ pub struct SegmentRows {
     pub order: List<OrderRow>,
     /// CRC-32 of each message's id, and its place.
     pub ids: List<(u32, u32)>,
-    /// CRC-32 of the keys of each message (the first four, which its header holds), and its place.
+    /// CRC-32 of the keys of each message, and its place.
     pub keys: List<(u32, u32)>,
     /// Delayed messages in the segment, in any order.
     pub timers: Vec<TimerRow>,

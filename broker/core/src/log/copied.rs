@@ -6,7 +6,7 @@ use crate::log::ends::Ends;
 use crate::log::{Log, Put, Segment, note};
 use crate::position::LogPosition;
 use crate::seam::Memory;
-use ringmq_schema::record::RecordHeader;
+use ringmq_schema::record::RecordRef;
 use std::rc::Rc;
 
 impl<M: Memory> Log<M> {
@@ -23,9 +23,9 @@ impl<M: Memory> Log<M> {
     }
 
     /// Adds a record to the rows of its segment.
-    pub(crate) fn note_copied(&mut self, slot: Option<u32>, header: &RecordHeader) -> Put {
-        self.turn_to(header.position.get());
-        note(&mut self.rows, slot.unwrap_or(NO_QUEUE), header)
+    pub(crate) fn note_copied(&mut self, slot: Option<u32>, record: &RecordRef<'_>) -> Put {
+        self.turn_to(record.header.position.get());
+        note(&mut self.rows, slot.unwrap_or(NO_QUEUE), record.header, record.bytes)
     }
 
     /// All records of a unit were noted. The log continues at `next`.

@@ -4,7 +4,7 @@ use crate::config::ShardConfig;
 use crate::index::{Coverage, Entry, NO_QUEUE, QueueRows, SegmentRows};
 use crate::log::{Segment, note};
 use crate::peer::QueueId;
-use ringmq_schema::record::RecordHeader;
+use ringmq_schema::record::RecordRef;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,8 +34,9 @@ impl Gathered {
     }
 
     /// Takes a record, in the order of the log. `slot`: of its queue, if it is a message of one.
-    pub(crate) fn take(&mut self, slot: Option<u32>, header: &RecordHeader) {
-        let put = note(&mut self.rows, slot.unwrap_or(NO_QUEUE), header);
+    pub(crate) fn take(&mut self, slot: Option<u32>, record: &RecordRef<'_>) {
+        let header = record.header;
+        let put = note(&mut self.rows, slot.unwrap_or(NO_QUEUE), header, record.bytes);
         let Some(slot) = slot else { return };
         let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
         let offset = header.offset.get();

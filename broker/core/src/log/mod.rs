@@ -35,7 +35,10 @@ use crate::log::unit::{Mark, OpenUnit, State, Unit};
 use crate::position::LogPosition;
 use crate::seam::{Action, BLOCK_BYTES, Block, Memory, Now, Outbox, Stamp};
 use ringmq_schema::checksum::crc32;
-use ringmq_schema::record::{self, HEADER_BYTES, Kind, RecordHeader, UNIT_HEADER_BYTES};
+use ringmq_schema::limits::LENIENT_COUNT_MAX;
+use ringmq_schema::record::{
+    self, HEADER_BYTES, Kind, RecordHeader, UNIT_HEADER_BYTES, key_hash, read_one,
+};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -122,21 +125,34 @@ fn put(rows: &SegmentRows, header: &RecordHeader) -> Put {
 }
 
 /// Adds a record to the rows of its segment. The position in its header is set.
-pub(crate) fn note(rows: &mut SegmentRows, slot: u32, header: &RecordHeader) -> Put {
+pub(crate) fn note(rows: &mut SegmentRows, slot: u32, header: &RecordHeader, record: &[u8]) -> Put {
     let put = put(rows, header);
     let (place, bytes) = (put.place, header.prefix.length.get());
     rows.order.push(OrderRow { place, bytes, queue: slot });
     if header.prefix.kind == Kind::Message as u8 {
         rows.ids.push((crc32(&header.message_id), place));
-        let keys = usize::from(header.prefix.key_count).min(header.key_hashes.len());
-        for hash in &header.key_hashes[..keys] {
-            rows.keys.push((hash.get(), place));
+        match header.key_hashes.get(..usize::from(header.prefix.key_count)) {
+            Some(hashes) => hashes.iter().for_each(|hash| rows.keys.push((hash.get(), place))),
+            None => note_many_keys(rows, place, header, record),
         }
     } else if header.prefix.kind == Kind::Timer as u8 {
         rows.timers.push(TimerRow { due_ms: header.deliver_ms.get(), place, bytes });
         rows.timers_ms = rows.timers_ms.max(header.store_ms.get());
     }
     put
+}
+
+/// Adds the keys of a message that has more than its header holds.
+#[cold]
+fn note_many_keys(rows: &mut SegmentRows, place: u32, header: &RecordHeader, record: &[u8]) {
+    header.key_hashes.iter().for_each(|hash| rows.keys.push((hash.get(), place)));
+    let Ok((_, Some(found))) = read_one(record, 0) else { return };
+    let keys = found.message().ok().and_then(|message| message.keys());
+    // Keys can share their bytes in a table, and the index must not outgrow the log.
+    let most = LENIENT_COUNT_MAX.min(record.len() / 8);
+    for key in keys.into_iter().flatten().take(most).skip(header.key_hashes.len()) {
+        rows.keys.push((key_hash(key), place));
+    }
 }
 
 /// A queue slot, and the offset after its last record in a unit.
@@ -433,7 +449,7 @@ impl<M: Memory> Log<M> {
             header.epoch = epoch.into();
             let place = put(&self.rows, &header);
             patch(&mut header, self.active, place);
-            note(&mut self.rows, slot, &header);
+            note(&mut self.rows, slot, &header, &run[at..next]);
             if !copy(&mut open.block, start + at, &mut header, &run[at..next]) {
                 // The bytes that were copied lie after the used part, and are overwritten.
                 self.rows.back_to(before);

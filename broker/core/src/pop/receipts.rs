@@ -54,6 +54,7 @@ impl<B: Block> Poppers<B> {
         let until_ms = cx.state.pops.now_ms(now).saturating_add(i64::from(request.invisible_ms()));
         let nonce = if is_uncounted { 0 } else { cx.state.pops.new_nonce() };
         let mut ops = OpWriter::new(group, cx.state.pops.now_ms(now));
+        let keeps_receipt = request.keeps_receipt() && !is_uncounted;
         let mut changed = Vec::with_capacity(receipts.len());
         for receipt in receipts {
             let id = QueueId { topic: receipt.topic(), queue: receipt.queue() };
@@ -65,6 +66,7 @@ impl<B: Block> Poppers<B> {
                     Changed::new(0, 0, Status::BadReceipt.code(), 0, 0)
                 }
                 Ok(flight) => {
+                    let nonce = if keeps_receipt { flight.nonce } else { nonce };
                     let flight = if is_uncounted {
                         flight.given_back()
                     } else {

@@ -19,9 +19,9 @@ use crate::transactions::Transacting;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits;
-use ringmq_schema::produce::Flush;
+use ringmq_schema::produce::{Flush, Produce};
 use ringmq_schema::record::{self, Kind, RecordRef};
-use ringmq_schema::tables::read_produce;
+use ringmq_schema::tables::{has_produce_flag, read_produce};
 
 impl<M: Memory> Context<M> {
     /// Checks a run record by record: one that is not in order keeps the whole run out. Payload
@@ -33,6 +33,7 @@ impl<M: Memory> Context<M> {
         run: &[u8],
         records: u32,
         default_durable: bool,
+        is_lenient: impl Fn() -> bool,
     ) -> Result<(bool, Delays), Refuse> {
         let most = limits::BATCH_BYTES_MAX.min(self.log.run_bytes_max());
         if run.len() > most {
@@ -61,14 +62,17 @@ impl<M: Memory> Context<M> {
                 );
                 return Err(refuse(Status::MessageTooLarge, text));
             }
-            if usize::from(header.property_count.get()) > limits::PROPERTIES_MAX
+            let properties = usize::from(header.property_count.get());
+            let most =
+                || if is_lenient() { limits::LENIENT_COUNT_MAX } else { limits::PROPERTIES_MAX };
+            if properties > limits::PROPERTIES_MAX && properties > most()
                 || usize::from(header.property_bytes.get()) > limits::PROPERTIES_BYTES_MAX
             {
                 let text = format!(
                     "record {count} has {} properties with {} bytes, at most {} with {} bytes are allowed",
                     header.property_count,
                     header.property_bytes,
-                    limits::PROPERTIES_MAX,
+                    most(),
                     limits::PROPERTIES_BYTES_MAX
                 );
                 return Err(refuse(Status::MessageTooLarge, text));
@@ -138,15 +142,20 @@ pub(crate) fn produce<M: Memory>(
     }
     cx.check_writing()?;
     cx.check_room(frame.run.len())?;
-    let records = request.records;
+    let (records, has) = (request.records, |flag| has_produce_flag(frame.table, flag));
     let durable = match request.flush {
         Flush::Sync => true,
         Flush::Async => false,
         _ => cx.flush_mode(settings) == FlushMode::Sync,
     };
-    let (durable, delays) = cx.check_run(id, frame.run, records, durable)?;
+    let (durable, delays) =
+        cx.check_run(id, frame.run, records, durable, || has(Produce::VT_LENIENT))?;
     let is_delayed = delays.check(cx.config.delay_ms_max, day)?;
-    check_type(settings, &delays, frame.run)?;
+    if let Err(refused) = check_type(settings, &delays, frame.run)
+        && (settings.latest_per_key || !has(Produce::VT_ANY_TYPE))
+    {
+        return Err(refused);
+    }
     let keys = if settings.latest_per_key {
         let keys = cx.keys_of(id, settings, frame.run);
         // A record that was damaged on its way may seem to have no key.

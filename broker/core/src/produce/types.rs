@@ -14,7 +14,8 @@
 //! | delay | those with a delivery time, also one that has passed |
 //! | transaction | half messages, and those without a delivery time |
 //!
-//! Messages that the broker itself sends to a group's own topics are not checked.
+//! Messages that the broker itself sends to a group's own topics are not checked, nor are those of
+//! RocketMQ's remoting clients (`Produce.any_type`): RocketMQ's brokers check no types.
 
 use crate::peer::TopicSettings;
 use crate::produce::check_payloads;

@@ -119,7 +119,7 @@ impl Replies {
     ) -> Handled {
         let request = read::<Reply<'_>>(frame.table)?;
         let name = request.inbox().unwrap_or_default();
-        cx.check_run(QueueId { topic: 0, queue: 0 }, frame.run, 1, false)?;
+        cx.check_run(QueueId { topic: 0, queue: 0 }, frame.run, 1, false, || false)?;
         check_payloads(frame.run)?;
         if !self.inboxes.contains(name) {
             return Err(self.nobody(cx, name));

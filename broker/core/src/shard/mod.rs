@@ -392,6 +392,7 @@ impl<M: Memory> Shard<M> {
             Opcode::GroupHeartbeat => self.groups.heartbeat(&mut self.cx, asker, frame.table, out),
             Opcode::BeginGroup => self.groups.begin_group(&mut self.cx, asker, frame.table, out),
             Opcode::ShareGroup => self.groups.share(&mut self.cx, asker, frame.table, out),
+            Opcode::LockQueues => self.groups.lock(&mut self.cx, asker, frame.table, out),
             Opcode::GroupLeave => self.groups.leave(&mut self.cx, asker, frame.table, out),
             Opcode::RetryLater => retry_later(&mut self.cx, &mut self.timers, asker, frame, out),
             Opcode::AwaitReplies => {
@@ -463,7 +464,9 @@ impl<M: Memory> Shard<M> {
                 self.changes.ensure_given_up_topic(&mut self.cx, out);
             }
             PeerMessage::Assign(ownership) => self.assign(from, ownership, out),
-            PeerMessage::Assigned { ownership, .. } => self.groups.assigned(&self.cx, &ownership),
+            PeerMessage::Assigned { ownership, accepted } => {
+                self.groups.assigned(&self.cx, &ownership, accepted);
+            }
             PeerMessage::Begin { number, group, topics, write } => {
                 begin_here(
                     &mut self.cx,

@@ -1,12 +1,14 @@
 //! How far each group has come in each queue of this shard, and which member may commit there.
 //!
 //! Invariants:
-//! - a committed offset never moves backwards except by a reset;
+//! - a committed offset never moves backwards except by a reset, or by a commit that asks for it;
 //! - promise: one-owner. A commit that names a generation counts only if the member owns the queue
-//!   under that generation. A commit without one counts only if nobody owns the queue.
+//!   under that generation. A commit without one counts only if nobody owns the queue, or if its
+//!   sender has locked it.
 
 use crate::peer::{Member, Ownership, QueueId};
 use crate::state::records::Committed;
+use ringmq_schema::placement::is_holder;
 use std::collections::BTreeMap;
 
 /// State of a group in a queue.
@@ -22,6 +24,8 @@ pub(crate) struct Progress {
     /// First offset that was not sent to the owner. It is not in the log: the owner's next fetch
     /// tells it.
     pub(crate) fetched: Option<u64>,
+    /// No consumer has continued at the offset of the last reset yet. It is not in the log.
+    pub(crate) is_reset: bool,
 }
 
 /// By group and queue.
@@ -39,7 +43,7 @@ impl Offsets {
     pub(crate) fn may(&self, group: u32, queue: QueueId, member: Member, generation: u32) -> bool {
         let progress = self.get(group, queue);
         if generation == 0 {
-            progress.owner == 0
+            progress.owner == 0 || progress.owner == member && is_holder(member)
         } else {
             progress.owner == member && progress.generation == generation
         }
@@ -57,7 +61,7 @@ impl Offsets {
             return generation == 0;
         };
         let is_owner = progress.owner == member && progress.generation == generation;
-        if is_owner || generation == 0 && progress.owner == 0 {
+        if is_owner || generation == 0 && (progress.owner == 0 || progress.owner == member) {
             progress.fetched = Some(offset);
         }
         // A reader that is no member may read everything.
@@ -85,7 +89,7 @@ impl Offsets {
     pub(crate) fn commit(&mut self, commit: Committed, now_ms: i64) -> bool {
         let Committed { group, queue, offset, attempts } = commit;
         let progress = self.entries.entry((group, queue)).or_default();
-        progress.committed_ms = now_ms;
+        (progress.committed_ms, progress.is_reset) = (now_ms, false);
         let known = progress.committed.map(|committed| (committed, progress.attempts));
         if known.is_some_and(|known| known >= (offset, attempts)) {
             return false;
@@ -100,6 +104,13 @@ impl Offsets {
         (progress.committed, progress.attempts) = (Some(to.offset), to.attempts);
         progress.committed_ms = now_ms;
         progress.fetched = None;
+    }
+
+    /// Notes whether a reset waits for consumers that are no members.
+    pub(crate) fn set_reset_pending(&mut self, group: u32, queue: QueueId, is_pending: bool) {
+        if let Some(progress) = self.entries.get_mut(&(group, queue)) {
+            progress.is_reset = is_pending;
+        }
     }
 
     /// Sets offsets beyond the end of their queue back to that end, because messages stored there

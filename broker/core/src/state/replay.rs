@@ -25,9 +25,7 @@ use crate::state::snapshot::{self, Item};
 use crate::state::timer_key::Key;
 use crate::state::{State, Surroundings};
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::record::{
-    FLAG_DELAYED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordHeader, RecordRef,
-};
+use ringmq_schema::record::{FLAG_DELAYED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordRef};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A message whose time is more than this after the record before it, ms, may come from a clock
@@ -225,7 +223,7 @@ impl Tables {
         if self.state.is_gone(id.topic) {
             // The message was appended after the record of the topic's deletion but before that
             // took effect: it is deleted too.
-            self.note(crate::index::NO_QUEUE, header);
+            self.note(crate::index::NO_QUEUE, record);
             return Ok(());
         }
         if shard_of_queue(id.topic, id.queue, self.shards) != self.shard {
@@ -234,7 +232,7 @@ impl Tables {
         let slot = self.state.queues.slot_or_new(id);
         let epoch = header.epoch.get();
         let before = self.seen.insert(slot, epoch);
-        let Some(put) = self.note(slot, header) else { return Ok(()) };
+        let Some(put) = self.note(slot, record) else { return Ok(()) };
         let queue = self.state.queues.at_mut(slot);
         let offset = QueueOffset(header.offset.get());
         if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
@@ -321,7 +319,7 @@ impl Replay for Tables {
             }
             return self.take_message(segment, record);
         }
-        self.note(crate::index::NO_QUEUE, header);
+        self.note(crate::index::NO_QUEUE, record);
         match kind {
             _ if !state => Ok(()),
             Kind::Snapshot => self.take_slice(record.payload),
@@ -385,8 +383,9 @@ impl Replay for Tables {
 
 impl Tables {
     /// Adds a record to the rows of its segment, unless the index has it.
-    fn note(&mut self, slot: u32, header: &RecordHeader) -> Option<Put> {
-        (header.position.get() >= self.known).then(|| note(&mut self.rows, slot, header))
+    fn note(&mut self, slot: u32, record: &RecordRef<'_>) -> Option<Put> {
+        let RecordRef { header, bytes, .. } = *record;
+        (header.position.get() >= self.known).then(|| note(&mut self.rows, slot, header, bytes))
     }
 
     /// Takes over the index of a segment; returns the position up to which it covers the segment.

@@ -248,8 +248,7 @@ impl Slice {
     }
 
     pub(crate) fn add_offset(&mut self, group: u32, queue: QueueId, progress: &Progress) {
-        let Progress { committed, attempts, committed_ms, owner, generation, fetched: _ } =
-            progress;
+        let Progress { committed, attempts, committed_ms, owner, generation, .. } = progress;
         let committed = committed.map_or(-1, |offset| offset as i64);
         self.0.extend_from_slice(&group.to_le_bytes());
         self.0.extend_from_slice(&queue.topic.to_le_bytes());
@@ -383,8 +382,8 @@ fn read_offset(reader: &mut Reader<'_>, with_attempts: bool) -> Option<Item> {
     let committed_ms = reader.u64()? as i64;
     let (generation, owner) = (reader.u32()?, reader.u128()?);
     let attempts = if with_attempts { reader.u16()? } else { 0 };
-    let fetched = None;
-    let progress = Progress { committed, attempts, committed_ms, owner, generation, fetched };
+    let progress =
+        Progress { committed, attempts, committed_ms, owner, generation, ..Progress::default() };
     Some(Item::Offset { group, queue, progress })
 }
 
@@ -418,7 +417,7 @@ mod tests {
             committed_ms: 5,
             owner: 1 << 100,
             generation: 4,
-            fetched: None,
+            ..Progress::default()
         };
         let state = QueueState { id: queue, min: 1, next: 9, last_store_ms: -1 };
         let (name, settings) = ("g".to_owned(), GroupSettings::default());

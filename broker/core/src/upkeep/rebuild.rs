@@ -393,7 +393,7 @@ fn take_unit<M: Memory>(cx: &mut Context<M>, work: &mut Work, unit: &[u8]) {
             let is_message = header.prefix.kind == Kind::Message as u8;
             let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
             let slot = if is_message { cx.state.queues.slot(id) } else { None };
-            work.gathered.take(slot, header);
+            work.gathered.take(slot, &found);
         }
         at = next;
     }

@@ -648,7 +648,14 @@ impl Desk {
         flush: Flush,
     ) -> u64 {
         self.send(Opcode::Produce, run, |fbb| {
-            let args = ProduceArgs { topic, queue, records, flush, timeout_ms: 3000 };
+            let args = ProduceArgs {
+                topic,
+                queue,
+                records,
+                flush,
+                timeout_ms: 3000,
+                ..Default::default()
+            };
             Produce::create(fbb, &args)
         })
     }

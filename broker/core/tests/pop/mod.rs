@@ -136,7 +136,8 @@ fn ask_change(
 ) -> Answer {
     desk.call(Opcode::ChangeInvisible, &[], |fbb| {
         let receipts = Some(fbb.create_vector(receipts));
-        let args = ChangeInvisibleArgs { group, receipts, invisible_ms, uncounted };
+        let args =
+            ChangeInvisibleArgs { group, receipts, invisible_ms, uncounted, ..Default::default() };
         ChangeInvisible::create(fbb, &args)
     })
 }

@@ -53,7 +53,10 @@ fn a_group_does_not_pop_again_what_a_member_committed() {
     let commit = |desk: &mut Desk, offset| {
         let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, offset, 0, 0, 0)]));
-            CommitOffsets::create(fbb, &CommitOffsetsArgs { group, member: None, entries })
+            CommitOffsets::create(
+                fbb,
+                &CommitOffsetsArgs { group, member: None, entries, ..Default::default() },
+            )
         });
         assert_eq!(answer.status, Status::Ok);
     };

@@ -76,7 +76,7 @@ pub struct Find {
     /// The topic
     #[arg(long)]
     pub topic: String,
-    /// The key; a message is found by its first four keys
+    /// One of the keys of the message
     #[arg(long)]
     pub key: String,
     /// Only messages stored at or after this time: -10m or 2026-01-31T12:00:00Z

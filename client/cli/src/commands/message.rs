@@ -87,7 +87,7 @@ async fn find(args: &Find, admin: &Admin, global: &Global) -> Result<(), Failure
         return Err(match found.unreadable {
             0 => away.doubt(Failure::not_found(
                 format!("no message of {} has the key {}", args.topic, args.key),
-                "use an earlier --from, or another key: a message is found by its first four keys",
+                "use an earlier --from, or another key",
             )),
             unreadable => Failure::new(
                 incomplete(unreadable),

@@ -95,8 +95,27 @@ impl Receipts {
         receipt: Receipt,
         invisible_ms: u32,
     ) -> Result<Receipt> {
-        let (changed, is_certain) =
-            self.change_all(operation, line, &[receipt], Change::Hide(invisible_ms)).await?;
+        self.change_one(operation, line, receipt, Change::Hide(invisible_ms)).await
+    }
+
+    /// Like [`Receipts::change`], but the receipt stays valid unless the broker is of 0.2.0.
+    pub(crate) async fn renew(
+        &self,
+        line: &Line,
+        receipt: Receipt,
+        invisible_ms: u32,
+    ) -> Result<Receipt> {
+        self.change_one("hide", line, receipt, Change::Renew(invisible_ms)).await
+    }
+
+    async fn change_one(
+        &self,
+        operation: &'static str,
+        line: &Line,
+        receipt: Receipt,
+        change: Change,
+    ) -> Result<Receipt> {
+        let (changed, is_certain) = self.change_all(operation, line, &[receipt], change).await?;
         let Some(changed) = changed.first() else {
             return Err(Error::protocol(operation, "the response names no receipt"));
         };
@@ -154,13 +173,19 @@ impl Receipts {
         let request = Request::new(Opcode::ChangeInvisible, operation).shard(*shard);
         let connection = self.pool.get(&Key::broker(broker, *shard, Purpose::Control)).await?;
         let (invisible_ms, uncounted) = match change {
-            Change::Hide(invisible_ms) => (invisible_ms, false),
+            Change::Hide(invisible_ms) | Change::Renew(invisible_ms) => (invisible_ms, false),
             Change::GiveBack => (0, true),
         };
         connection
             .call(request, self.limit, |fbb| {
                 let receipts = Some(fbb.create_vector(receipts));
-                let args = ChangeInvisibleArgs { group: *group, receipts, invisible_ms, uncounted };
+                let args = ChangeInvisibleArgs {
+                    group: *group,
+                    receipts,
+                    invisible_ms,
+                    uncounted,
+                    keeps_receipt: matches!(change, Change::Renew(_)),
+                };
                 ChangeInvisible::create(fbb, &args)
             })
             .await
@@ -172,6 +197,8 @@ impl Receipts {
 enum Change {
     /// They are hidden for this many milliseconds from now on.
     Hide(u32),
+    /// The same, and their receipts stay valid.
+    Renew(u32),
     /// They are available at once, and their hand-out does not count as an attempt.
     GiveBack,
 }

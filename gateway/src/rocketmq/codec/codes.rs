@@ -84,13 +84,20 @@ pub(crate) mod request {
     pub(crate) const QUERY_ASSIGNMENT: i32 = 400;
     pub(crate) const SET_MESSAGE_REQUEST_MODE: i32 = 401;
     pub(crate) const GET_BROKER_HA_STATUS: i32 = 907;
+    pub(crate) const CREATE_USER: i32 = 3001;
+    pub(crate) const UPDATE_USER: i32 = 3002;
+    pub(crate) const DELETE_USER: i32 = 3003;
+    pub(crate) const GET_USER: i32 = 3004;
+    pub(crate) const LIST_USERS: i32 = 3005;
+    /// The requests that create and update an ACL are between these two.
+    pub(crate) const DELETE_ACL: i32 = 3008;
+    pub(crate) const GET_ACL: i32 = 3009;
+    pub(crate) const LIST_ACLS: i32 = 3010;
     pub(crate) const POP_MESSAGE: i32 = 200_050;
     pub(crate) const ACK_MESSAGE: i32 = 200_051;
     pub(crate) const CHANGE_MESSAGE_INVISIBLETIME: i32 = 200_053;
-    /// Requests about cold data, and those about users and permissions, have numbers from one of
-    /// these to the other.
+    /// Requests about cold data have numbers from one of these to the other.
     pub(crate) const COLD_DATA: [i32; 2] = [2001, 2004];
-    pub(crate) const AUTH: [i32; 2] = [3001, 3010];
 }
 
 /// How it went.

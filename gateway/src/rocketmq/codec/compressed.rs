@@ -8,7 +8,7 @@ use ringmq::Message;
 use std::io::Read;
 
 /// The body is compressed.
-const COMPRESSED: i32 = 1;
+pub(crate) const COMPRESSED: i32 = 1;
 /// Where the flags of a message say how.
 const KIND: i32 = 7 << 8;
 

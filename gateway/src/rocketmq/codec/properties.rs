@@ -20,6 +20,7 @@ pub(crate) const SHARDING_KEY: &str = "__SHARDINGKEY";
 pub(crate) const RETRY_TOPIC: &str = "RETRY_TOPIC";
 pub(crate) const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
 pub(crate) const CHECK_AFTER: &str = "CHECK_IMMUNITY_TIME_IN_SECONDS";
+pub(crate) const CHECK_TIMES: &str = "TRANSACTION_CHECK_TIMES";
 pub(crate) const REPLY_TO: &str = "REPLY_TO_CLIENT";
 pub(crate) const TTL: &str = "TTL";
 pub(crate) const CLUSTER: &str = "CLUSTER";

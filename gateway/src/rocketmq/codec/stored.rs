@@ -93,6 +93,9 @@ fn put_properties(
     write(out, properties::KEYS, &record.keys().join(" "));
     write(out, properties::SHARDING_KEY, record.group().unwrap_or_default());
     write(out, properties::RECEIPT, receipt);
+    if let checks @ 1.. = ringmq::gateway::checks(record) {
+        write(out, properties::CHECK_TIMES, &checks.to_string());
+    }
     if record.flush() == Flush::Async {
         write(out, properties::WAIT, "false");
     }

@@ -1,8 +1,8 @@
 //! Receipts, and messages that stay with push consumers until those acknowledge them.
 //!
 //! A push consumer does not say how long it needs. So the gateway hides its messages again and again,
-//! as long as the client lives and at most for `consume_timeout`. Each time the broker gives a new
-//! receipt, and the client keeps its first one.
+//! as long as the client lives and at most for `consume_timeout`. The receipt stays valid, so the client
+//! can acknowledge at any gateway. Only a broker of 0.2.0 gives a new one, which is then kept here.
 //!
 //! Invariant: a message is not hidden again once its acknowledgement is on the way.
 
@@ -18,6 +18,7 @@ use super::wire::{
 use crate::rocketmq::RocketMq;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use ringmq::gateway::{Foreign, Holder};
 use ringmq::{Error, ErrorKind, Queue, ReceiptHandle};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -178,7 +179,12 @@ pub(super) async fn give_back(rocketmq: Arc<RocketMq>, group: String, receipts: 
 async fn hide_newest(rocketmq: &RocketMq, group: String, newest: Newest, time: Duration) {
     let mut newest = newest.lock().await;
     let Some(handle) = newest.as_ref() else { return };
-    match rocketmq.group(&rocketmq.own, &group).hide(handle, time).await {
+    let group = rocketmq.group(&rocketmq.own, &group);
+    let hidden = match time.is_zero() {
+        true => group.hide(handle, time).await,
+        false => Foreign::new(group, Holder::default()).renew(handle, time).await,
+    };
+    match hidden {
         Ok(handle) => *newest = Some(handle),
         Err(error) if error.kind() == ErrorKind::BadReceipt => *newest = None,
         // It is tried once more in time. While the broker is away, nobody gets the message.

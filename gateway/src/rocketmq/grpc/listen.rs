@@ -3,8 +3,7 @@
 use super::incoming::{Incoming, Place};
 use super::service::Service;
 use super::wire::messaging_service_server::MessagingServiceServer;
-use crate::base::socket::{self, within};
-use crate::base::tls;
+use crate::base::socket;
 use crate::rocketmq::RocketMq;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -19,25 +18,21 @@ use tonic::codegen::Service as _;
 
 /// Most requests of a connection at a time. Clients keep further ones to themselves.
 const STREAMS_MAX: usize = 1_024;
-/// Bytes of a request that a client sends before they are read.
-const WINDOW: u32 = 64 << 10;
+/// The smallest and the largest window of HTTP/2.
+const WINDOWS: [usize; 2] = [65_535, i32::MAX as usize];
 
 /// Serves a connection until it ends.
 pub(crate) async fn serve(rocketmq: Arc<RocketMq>, stream: TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
     let (peer, idle) = (stream.peer_addr()?, rocketmq.config.idle_timeout);
     let host = rocketmq
         .config
         .advertise
         .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
-    let mut first = [0];
-    if within(idle, stream.peek(&mut first)).await? == 0 {
+    let Some(stream) = socket::open(&rocketmq.tls, (stream, false), idle).await? else {
         return Ok(());
-    }
+    };
     let service = Service { rocketmq: Arc::clone(&rocketmq), peer, host, waiting: Arc::default() };
-    let tls = (first[0] == tls::FIRST).then_some(&rocketmq.tls);
-    let stream = socket::accept(tls, stream, idle).await?;
     http(&rocketmq, stream, service).await
 }
 
@@ -49,22 +44,25 @@ async fn http(rocketmq: &RocketMq, stream: socket::Stream, service: Service) -> 
     let has_asked = Arc::new(AtomicBool::new(false));
     let server = MessagingServiceServer::new(service);
     let server = server.max_decoding_message_size(config.frame_bytes_max);
-    let asked = Arc::clone(&has_asked);
+    let (asked, figures) = (Arc::clone(&has_asked), Arc::clone(&rocketmq.figures));
     let answer = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         asked.store(true, Relaxed);
-        let (mut server, place) = (server.clone(), Place::default());
+        let (mut server, place, figures) = (server.clone(), Place::default(), Arc::clone(&figures));
         let request = request.map(|body| Incoming::new(body, &room, most, &place));
         async move {
-            let answered = server.call(request).await;
+            let answered = figures.stalls.watch(server.call(request)).await;
             place.lock().expect("nothing panics with it locked").take();
             answered
         }
     });
+    let window = |streams: usize| {
+        config.grpc_window_bytes.saturating_mul(streams).clamp(WINDOWS[0], WINDOWS[1]) as u32
+    };
     let served = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams as u32)
-        .initial_stream_window_size(WINDOW)
-        .initial_connection_window_size(WINDOW.saturating_mul(streams as u32 + 1))
+        .initial_stream_window_size(window(1))
+        .initial_connection_window_size(window(streams + 1))
         .max_header_list_size(config.header_bytes_max as u32)
         .keep_alive_interval(config.idle_timeout / 2)
         .keep_alive_timeout(config.write_timeout)

@@ -12,6 +12,8 @@ use crate::rocketmq::codec::stored::unix_ms;
 use prost_types::Timestamp;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use ringmq::Record;
+use ringmq::gateway::lenient;
+use ringmq_schema::limits::PROPERTIES_MAX;
 use ringmq_schema::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX, SYSTEM_PREFIX};
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -70,7 +72,7 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
     if message_id.is_empty() {
         return Err(Refusal::new(Code::IllegalMessageId, "the message has no id"));
     }
-    let mut sent = ringmq::Message::new(topic.clone(), body).id(message_id.clone());
+    let mut sent = lenient(ringmq::Message::new(topic.clone(), body)).id(message_id.clone());
     if let Some(tag) = tag.filter(|tag| !tag.is_empty()) {
         if tag.trim().is_empty() || tag.contains('|') || !is_clean(&tag) {
             let text = format!("the tag {tag:?} is blank, or has | or control characters");
@@ -84,6 +86,12 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
             return Err(Refusal::new(Code::IllegalMessageKey, text));
         }
         sent = sent.key(key);
+    }
+    if message.user_properties.len() > PROPERTIES_MAX {
+        let count = message.user_properties.len();
+        let text =
+            format!("the message has {count} properties, and at most {PROPERTIES_MAX} are allowed");
+        return Err(Refusal::new(Code::MessagePropertiesTooLarge, text));
     }
     for (key, value) in message.user_properties {
         if key.is_empty() || names::is_reserved(&key) || !is_clean(&key) || !is_clean(&value) {

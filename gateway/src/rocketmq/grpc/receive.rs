@@ -8,6 +8,7 @@ use super::wire::receive_message_response::Content;
 use super::wire::{
     Code, FilterExpression, FilterType, ReceiveMessageRequest, ReceiveMessageResponse,
 };
+use crate::base::stalls::LARGE_BYTES;
 use crate::rocketmq::RocketMq;
 use crate::rocketmq::filters;
 use crate::rocketmq::receivers::Wanted;
@@ -16,6 +17,7 @@ use futures_util::stream::{self, BoxStream};
 use ringmq::{ErrorKind, Filter, Received};
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
@@ -134,7 +136,9 @@ async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending,
     for one in received {
         let handle = one.handle();
         let text = handle.to_string();
-        let mut message = message::write(one.record(), topic.clone());
+        let is_large = one.record().body().len() > LARGE_BYTES;
+        let written = pin!(async { message::write(one.record(), topic.clone()) });
+        let mut message = rocketmq.figures.stalls.aside(is_large, written).await;
         if let Some(system) = &mut message.system_properties {
             system.receipt_handle = Some(text.clone());
             system.invisible_duration = Some(prost_types::Duration {

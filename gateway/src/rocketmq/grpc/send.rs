@@ -4,17 +4,30 @@ use super::message::{self, Sent, name};
 use super::refusal::{Refusal, of_all, ok};
 use super::service::Call;
 use super::wire::{
-    Code, EndTransactionRequest, EndTransactionResponse, MessageType, RecallMessageRequest,
-    RecallMessageResponse, SendMessageRequest, SendMessageResponse, SendResultEntry,
-    TransactionResolution,
+    Code, Encoding, EndTransactionRequest, EndTransactionResponse, Message, MessageType,
+    RecallMessageRequest, RecallMessageResponse, SendMessageRequest, SendMessageResponse,
+    SendResultEntry, TransactionResolution,
 };
+use crate::base::stalls::LARGE_BYTES;
 use crate::rocketmq::recall;
 use ringmq::{SendReceipt, StoredMessageId};
+use std::pin::pin;
 
 pub(super) async fn messages(
     call: &Call,
     request: SendMessageRequest,
 ) -> Result<SendMessageResponse, Refusal> {
+    let is_packed = |one: &Message| {
+        one.system_properties
+            .as_ref()
+            .is_some_and(|system| system.body_encoding() == Encoding::Gzip)
+    };
+    let bytes: usize = request.messages.iter().map(|one| one.body.len()).sum();
+    let is_large = bytes > LARGE_BYTES || request.messages.iter().any(is_packed);
+    call.rocketmq.figures.stalls.aside(is_large, pin!(store(call, request))).await
+}
+
+async fn store(call: &Call, request: SendMessageRequest) -> Result<SendMessageResponse, Refusal> {
     let read = request.messages.into_iter().map(|one| message::read(one, call.peer));
     let mut sent: Vec<Sent> = read.collect::<Result<_, _>>()?;
     let entries = match (sent.pop(), sent.is_empty()) {
@@ -58,7 +71,8 @@ async fn begin(call: &Call, sent: Sent) -> Result<SendResultEntry, Refusal> {
     let rocketmq = &call.rocketmq;
     let group = sent.message.topic().to_owned();
     rocketmq.clients.produces((call.client()?, &call.sender), &group);
-    let producer = rocketmq.transactions.producer(rocketmq, &call.sender.agent, &group).await?;
+    let producer =
+        rocketmq.transactions.producer(rocketmq, &call.sender.agent, (&group, false)).await?;
     let begun = producer.begin(sent.message).await?;
     Ok(SendResultEntry {
         status: Some(ok()),

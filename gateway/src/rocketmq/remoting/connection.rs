@@ -7,6 +7,7 @@
 //! - polls end with their connection. What a client sent before it left is still stored.
 
 use crate::base::socket::within;
+use crate::base::stalls::LARGE_BYTES;
 use crate::base::tls;
 use crate::rocketmq::RocketMq;
 use crate::rocketmq::clients::Line;
@@ -16,15 +17,18 @@ use crate::rocketmq::codec::frame::{self, Frame, Header, Limits};
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::signature;
 use crate::rocketmq::remoting::handlers::{Answer, Call, is_poll, is_route};
+use crate::rocketmq::remoting::order::{Order, Turn};
 use crate::rocketmq::remoting::proxy_protocol;
 use crate::rocketmq::signatures::{Sender, Unknown};
 use bytes::{Bytes, BytesMut};
+use ringmq::gateway::Holder;
 use std::collections::HashMap;
 use std::io::{self, Cursor, IoSlice};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{self as sockets, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -59,6 +63,8 @@ pub(crate) struct Link {
     opaque: AtomicI32,
     /// Who waits for answers of the client, by the number of the request.
     asked: Mutex<HashMap<i32, oneshot::Sender<Frame>>>,
+    /// As whom the client locks queues, by group. Pulls and commits do not name their client.
+    holders: Mutex<HashMap<String, Holder>>,
 }
 
 impl Link {
@@ -94,6 +100,23 @@ impl Link {
 
     fn asked(&self) -> MutexGuard<'_, HashMap<i32, oneshot::Sender<Frame>>> {
         self.asked.lock().expect("nothing panics with it locked")
+    }
+
+    fn holders(&self) -> MutexGuard<'_, HashMap<String, Holder>> {
+        self.holders.lock().expect("nothing panics with it locked")
+    }
+
+    /// As whom the client consumes for a group, as far as it has said.
+    pub(crate) fn holder(&self, group: &str) -> Holder {
+        self.holders().get(group).copied().unwrap_or_default()
+    }
+
+    /// Notes that, for at most `max` groups.
+    pub(crate) fn set_holder(&self, group: &str, holder: Holder, max: usize) {
+        let mut holders = self.holders();
+        if holders.len() < max || holders.contains_key(group) {
+            holders.insert(group.to_owned(), holder);
+        }
     }
 
     /// Bytes that wait until the client takes them.
@@ -161,8 +184,8 @@ pub(crate) async fn serve(
     }
     let host = rocketmq.config.advertise.unwrap_or(host);
     let (out, frames) = mpsc::unbounded_channel();
-    let (waiting, running, opaque, asked) = Default::default();
-    let link = Arc::new(Link { peer, host, broker, out, waiting, running, opaque, asked });
+    let (waiting, running, opaque, asked, holders) = Default::default();
+    let link = Arc::new(Link { peer, host, broker, out, waiting, running, opaque, asked, holders });
     if input.is_empty() && within(idle, stream.read_buf(&mut input)).await? == 0 {
         return Ok(());
     }
@@ -236,7 +259,7 @@ async fn read(
     let limits =
         Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
     let room = Arc::new(Semaphore::new(config.request_bytes_max));
-    let mut polls = JoinSet::new();
+    let (mut polls, mut order) = (JoinSet::new(), Order::default());
     loop {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         while let Some(frame) = frame::take(&mut input, limits).map_err(invalid)? {
@@ -251,9 +274,10 @@ async fn read(
             let Ok(taken) = Arc::clone(&room).acquire_many_owned(bytes).await else { break };
             while polls.try_join_next().is_some() {}
             let is_poll = is_poll(frame.header.code);
-            let answering = answer_one(Arc::clone(rocketmq), Arc::clone(link), frame);
+            let turn = (order.next(frame.header.code), Instant::now());
+            let (rocketmq, link) = (Arc::clone(rocketmq), Arc::clone(link));
             let answering = async move {
-                answering.await;
+                rocketmq.figures.stalls.watch(pin!(answer_one(&rocketmq, link, frame, turn))).await;
                 drop(taken);
             };
             if is_poll {
@@ -280,7 +304,8 @@ async fn sender_of(
         return Ok(Sender::own(rocketmq));
     }
     let signed = signature::of(header, body);
-    let found = Box::pin(rocketmq.senders.find(rocketmq, link.peer.ip(), signed)).await;
+    let finding = Box::pin(rocketmq.senders.find(rocketmq, link.peer.ip(), signed));
+    let found = rocketmq.figures.stalls.aside(body.len() > LARGE_BYTES, finding).await;
     found.map_err(|error| {
         tracing::info!(peer = %link.peer, %error, "a request is refused");
         let code = match &error {
@@ -292,23 +317,31 @@ async fn sender_of(
 }
 
 /// Answers a request. What only some requests need is in boxes: this is copied for each task.
-async fn answer_one(rocketmq: Arc<RocketMq>, link: Arc<Link>, frame: Frame) {
+async fn answer_one(
+    rocketmq: &Arc<RocketMq>,
+    link: Arc<Link>,
+    frame: Frame,
+    (turn, arrived): (Turn, Instant),
+) {
     let running = link.admit(rocketmq.config.requests_max);
     let Frame { header, body } = frame;
     let asked = header.without_fields();
     let answer = if let Err(refusal) = &running {
         Answer::from(refusal.clone())
     } else {
-        match sender_of(&rocketmq, &link, &header, &body).await {
-            Ok(sender) => {
-                Call { rocketmq, sender, link: Arc::clone(&link), header, body }.answer().await
-            }
+        turn.wait().await;
+        let found = sender_of(rocketmq, &link, &header, &body).await;
+        let code = header.code;
+        let call = |sender| {
+            let (rocketmq, link) = (Arc::clone(rocketmq), Arc::clone(&link));
+            Call { rocketmq, sender, link, header, body, arrived }
+        };
+        match found {
+            Ok(sender) => call(sender).answer().await,
             // Name servers of RocketMQ ask nobody who he is. With a route, the client learns from a
             // broker why it is refused; without one, it only says that there is none.
-            Err(refusal) if is_route(header.code) && refusal.code == answer::NO_PERMISSION => {
-                let sender = Sender::own(&rocketmq);
-                let call = Call { rocketmq, sender, link: Arc::clone(&link), header, body };
-                Box::pin(call.route_for_anybody()).await
+            Err(refusal) if is_route(code) && refusal.code == answer::NO_PERMISSION => {
+                Box::pin(call(Sender::own(rocketmq)).route_for_anybody()).await
             }
             Err(refusal) => refusal.into(),
         }

@@ -1,5 +1,7 @@
 //! Queues that orderly consumers have locked. A lock ends when its client does not renew it in
 //! time.
+//!
+//! This is a cache of what brokers granted. Only for a broker of 0.2.0 it decides by itself.
 
 use ringmq::Queue;
 use std::collections::HashMap;
@@ -9,7 +11,7 @@ use std::time::{Duration, Instant};
 /// Who has locked a queue, and when the client last said so.
 type Held = (String, Instant);
 
-/// See the module.
+/// The locks of the clients here.
 #[derive(Debug)]
 pub(crate) struct Locks {
     time: Duration,
@@ -24,15 +26,30 @@ impl Locks {
         Locks { time, max, held: Mutex::default() }
     }
 
+    /// Keeps those of the queues that `max` allows. The client asks for the others again, and old locks are
+    /// forgotten meanwhile.
+    pub(crate) fn retain_fitting(&self, group: &str, queues: &mut Vec<Queue>) {
+        let held = self.held.lock().expect("nothing panics with it locked");
+        let mut room = self.max.saturating_sub(held.len());
+        queues.retain(|queue| {
+            let is_new = !held.contains_key(&(group.to_owned(), queue.clone()));
+            let fits = !is_new || room > 0;
+            room -= usize::from(is_new && fits);
+            fits
+        });
+    }
+
+    /// A broker has granted a lock.
+    pub(crate) fn note(&self, group: &str, client: &str, queue: &Queue) {
+        let mut held = self.held.lock().expect("nothing panics with it locked");
+        held.insert((group.to_owned(), queue.clone()), (client.to_owned(), Instant::now()));
+    }
+
     /// Locks a queue for a client of a group, or renews its lock. Returns whether the client has
     /// it.
     pub(crate) fn lock(&self, group: &str, client: &str, queue: &Queue) -> bool {
         let mut held = self.held.lock().expect("nothing panics with it locked");
         let key = (group.to_owned(), queue.clone());
-        if held.len() >= self.max && !held.contains_key(&key) {
-            // The client tries again, and old locks are forgotten meanwhile.
-            return false;
-        }
         let (owner, since) = held.entry(key).or_insert_with(|| (client.to_owned(), Instant::now()));
         if owner != client && since.elapsed() < self.time {
             return false;
@@ -76,7 +93,11 @@ mod tests {
         assert!(locks.lock("g", "a", &queue) && locks.lock("g", "a", &queue));
         assert!(!locks.lock("g", "b", &queue));
         assert!(locks.lock("other", "b", &queue));
-        assert!(!locks.lock("third", "b", &queue), "two locks are allowed");
+        for (group, fitting) in [("g", 1), ("third", 0)] {
+            let mut queues = vec![queue.clone()];
+            locks.retain_fitting(group, &mut queues);
+            assert_eq!(queues.len(), fitting, "two locks are allowed");
+        }
         assert_eq!((locks.of("g"), locks.of("third")), (vec![queue.clone()], vec![]));
         locks.unlock("g", "b", &queue);
         assert!(!locks.lock("g", "b", &queue), "only its owner gives it up");

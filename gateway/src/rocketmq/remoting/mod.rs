@@ -5,14 +5,18 @@
 //! | `connection.rs` | one connection: frames in, responses out, limits |
 //! | `proxy_protocol.rs` | the address of a client that a name server passes on |
 //! | `handlers/` | what clients ask, one module for each subject |
-//! | `locks.rs`, `resets.rs` | queues of orderly consumers; groups that were reset while their consumers run |
+//! | `locks.rs`, `resets.rs` | caches of locks and commits; with brokers of 0.2.0, the locks and resets themselves |
+//! | `order.rs` | which requests of a connection wait for its commits |
+//! | `samples.rs` | counters at the times when tools asked, for rates |
 //! | `kv_config.rs` | settings of RocketMQ's tools that brokers keep |
 
 pub(super) mod connection;
 mod handlers;
 pub(super) mod kv_config;
 pub(super) mod locks;
+mod order;
 mod proxy_protocol;
 pub(super) mod resets;
+pub(super) mod samples;
 
 pub(crate) use connection::serve;

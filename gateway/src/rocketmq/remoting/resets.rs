@@ -1,16 +1,16 @@
-//! Where administrators moved groups whose consumers are connected.
+//! Commits that are under way, and resets of groups whose consumers are connected.
 //!
 //! These consumers still commit what they had before. So commits for a queue that was moved do not
-//! count until a consumer asks for its messages, and learns from where the group continues.
-//!
-//! A move that was not made through this gateway is found before the next commit: the group is not
-//! where the last one left it.
+//! count until a consumer asks for its messages, and learns from where the group continues. Brokers see
+//! to that. For a broker of 0.2.0 it is done here: a move that was not made through this gateway is found
+//! before the next commit, because the group is not where the last one left it.
 
 use ringmq::Queue;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 use tokio::sync::Notify;
 
 /// New offsets by group and queue.
@@ -19,12 +19,21 @@ type Moved = HashMap<(String, Queue), u64>;
 /// The commits of a group in a queue since it was last moved.
 #[derive(Debug, Default)]
 pub(crate) struct Commits {
-    /// Where the last one left the group, if that is known. Locked while one is on its way.
-    pub(crate) left: tokio::sync::Mutex<Option<u64>>,
+    /// Locked while one is on its way.
+    pub(crate) last: tokio::sync::Mutex<Last>,
     /// The newest offset that came with a pull, while it waits for its turn.
     waiting: Mutex<Option<u64>>,
     /// The group was moved, so they count no more.
     is_void: AtomicBool,
+}
+
+/// What is known of the last commit.
+#[derive(Debug, Default)]
+pub(crate) struct Last {
+    /// Where it left the group.
+    pub(crate) left: Option<u64>,
+    /// When the last request that may go back arrived.
+    pub(crate) arrived: Option<Instant>,
 }
 
 impl Commits {
@@ -41,7 +50,7 @@ impl Commits {
 
 type ByQueue = HashMap<(String, Queue), Arc<Commits>>;
 
-/// See the module.
+/// The commits of all groups, and their resets at brokers of 0.2.0.
 #[derive(Debug, Default)]
 pub(crate) struct Resets {
     commits: Mutex<ByQueue>,
@@ -68,14 +77,15 @@ impl Resets {
     /// The group continues at these offsets.
     pub(crate) fn put(&self, group: &str, offsets: &[(Queue, u64)]) {
         let mut all = self.all_commits();
-        for (queue, _) in offsets {
-            if let Some(earlier) = all.remove(&(group.to_owned(), queue.clone())) {
-                earlier.is_void.store(true, Relaxed);
-            }
-        }
+        offsets.iter().for_each(|(queue, _)| void(&mut all, group, queue));
         let moved = offsets.iter().map(|(queue, to)| ((group.to_owned(), queue.clone()), *to));
         self.lock().extend(moved);
         self.changed.notify_waiters();
+    }
+
+    /// A broker has told a consumer of a reset: what it sent before does not count.
+    pub(crate) fn void(&self, group: &str, queue: &Queue) {
+        void(&mut self.all_commits(), group, queue);
     }
 
     /// Whether no consumer knows yet that a queue was moved.
@@ -106,6 +116,12 @@ impl Resets {
     pub(crate) fn retain(&self, stays: impl Fn(&str) -> bool) {
         self.lock().retain(|(group, _), _| stays(group));
         self.all_commits().retain(|(group, _), _| stays(group));
+    }
+}
+
+fn void(all: &mut ByQueue, group: &str, queue: &Queue) {
+    if let Some(earlier) = all.remove(&(group.to_owned(), queue.clone())) {
+        earlier.is_void.store(true, Relaxed);
     }
 }
 

@@ -56,7 +56,14 @@ impl Words {
         self.request(Opcode::Produce, shard, one_way, run, intent, |fbb| {
             let (topic, queue) = queue;
             let flush = Flush(flush);
-            let args = produce::ProduceArgs { topic, queue, records, flush, timeout_ms: 3000 };
+            let args = produce::ProduceArgs {
+                topic,
+                queue,
+                records,
+                flush,
+                timeout_ms: 3000,
+                ..Default::default()
+            };
             produce::Produce::create(fbb, &args)
         })
     }
@@ -126,6 +133,7 @@ impl Words {
                 filters,
                 checked: correlation.is_multiple_of(4),
                 unowned: false,
+                ..Default::default()
             };
             consume::Fetch::create(fbb, &args)
         });
@@ -140,7 +148,12 @@ impl Words {
             let entries: Vec<_> = entries.iter().map(commit_entry).collect();
             let entries = Some(fbb.create_vector(&entries));
             let member = member_id(member);
-            let args = consume::CommitOffsetsArgs { group, member: Some(&member), entries };
+            let args = consume::CommitOffsetsArgs {
+                group,
+                member: Some(&member),
+                entries,
+                ..Default::default()
+            };
             consume::CommitOffsets::create(fbb, &args)
         })
     }
@@ -253,6 +266,7 @@ impl Words {
             attempts: back.attempts,
             delay_ms: back.delay_ms,
             dead_letter: back.dead_letter,
+            ..Default::default()
         };
         self.request(Opcode::RetryLater, shard, false, &run, intent, |fbb| {
             RetryLater::create(fbb, &args)
@@ -383,8 +397,13 @@ impl Words {
         let intent = Intent::Change { group, receipts, ms, uncounted };
         self.request(Opcode::ChangeInvisible, shard, false, &[], intent, |fbb| {
             let receipts = Some(fbb.create_vector(&wire));
-            let args =
-                wire_pop::ChangeInvisibleArgs { group, receipts, invisible_ms: ms, uncounted };
+            let args = wire_pop::ChangeInvisibleArgs {
+                group,
+                receipts,
+                invisible_ms: ms,
+                uncounted,
+                ..Default::default()
+            };
             wire_pop::ChangeInvisible::create(fbb, &args)
         })
     }

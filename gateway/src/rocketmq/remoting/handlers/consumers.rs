@@ -6,11 +6,10 @@ use crate::rocketmq::clients::{
 };
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::filters::filter;
-use crate::rocketmq::queue;
-use futures_util::future::join_all;
-use ringmq::{ErrorKind, Filter};
-use serde::{Deserialize, Serialize};
+use ringmq::Filter;
+use serde::Deserialize;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 #[derive(Deserialize)]
@@ -128,6 +127,8 @@ pub(super) fn heartbeat(call: &Call) -> Answered {
         let subscriptions: Result<Subscriptions, Refusal> =
             consumer.subscription_data_set.iter().map(of_topic).collect();
         said.consumers.insert(consumer.group_name.clone(), subscriptions?);
+        let holder = call.sender.holder(&heard.client_id, &consumer.group_name);
+        call.link.set_holder(&consumer.group_name, holder, call.rocketmq.config.groups_max);
         said.ways.insert(consumer.group_name.clone(), consumer.way()?);
     }
     let from = (call.header.language.as_str(), format!("{REMOTING}{}", call.header.version));
@@ -160,71 +161,31 @@ pub(super) fn check_filter(call: &Call) -> Answered {
         .map(|()| Default::default())
 }
 
-pub(super) fn list(call: &Call) -> Answered {
+/// The ids of the consumers that share out the queues of a group, at all gateways, sorted. RingMQ's own
+/// clients have a share, too.
+pub(super) async fn members(call: &Call, group: &str) -> Result<Vec<String>, Refusal> {
+    let (clients, sharing) = (&call.rocketmq.clients, &call.rocketmq.sharing);
+    let mut ids = BTreeSet::new();
+    if !clients.sharers(group).is_empty() {
+        // With a part of the list, its clients would take queues from the others.
+        ids = sharing.others(group).await.ok_or_else(|| {
+            Refusal::new(
+                answer::SYSTEM_ERROR,
+                format!("no broker has listed the consumers of group {group}"),
+            )
+        })?;
+    }
+    ids.extend(clients.consumers(group));
+    Ok(ids.into_iter().collect())
+}
+
+pub(super) async fn list(call: &Call) -> Answered {
     let group = call.header.fields.text("consumerGroup")?;
     call.check_group(group)?;
-    let mut ids = call.rocketmq.clients.consumers(group);
+    let ids = members(call, group).await?;
     if ids.is_empty() {
         let text = format!("no consumer for this group, {group}");
         return Err(Refusal::new(answer::SYSTEM_ERROR, text));
     }
-    // RingMQ's own clients have a share, too.
-    ids.extend(call.rocketmq.sharing.others(group));
-    ids.sort();
-    ids.dedup();
     Ok(json!({ "consumerIdList": ids }).into())
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Lock {
-    consumer_group: String,
-    client_id: String,
-    #[serde(default)]
-    mq_set: Vec<LockedQueue>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct LockedQueue {
-    broker_name: String,
-    queue_id: u32,
-    topic: String,
-}
-
-impl LockedQueue {
-    fn queue(&self) -> ringmq::Queue {
-        queue(&self.topic, &self.broker_name.as_str().into(), self.queue_id)
-    }
-}
-
-pub(super) async fn lock(call: &Call) -> Answered {
-    let Lock { consumer_group, client_id, mut mq_set } = call.json()?;
-    call.check_group(&consumer_group)?;
-    if call.rocketmq.sharing.is_mixed(&consumer_group) {
-        let access = call.group(&consumer_group);
-        let queues: Vec<_> = mq_set.iter().map(LockedQueue::queue).collect();
-        let standings = join_all(queues.iter().map(|queue| access.committed(queue))).await;
-        let is_owned = |standing: &ringmq::Result<_>| {
-            standing.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced)
-        };
-        let mut owned = standings.iter().map(is_owned);
-        mq_set.retain(|_| owned.next() == Some(false));
-        // Brokers leave these queues to their consumers until they are unlocked.
-        call.rocketmq.clients.mark(&consumer_group);
-    }
-    mq_set.retain(|it| call.rocketmq.locks.lock(&consumer_group, &client_id, &it.queue()));
-    Ok(json!({ "lockOKMQSet": mq_set }).into())
-}
-
-pub(super) fn unlock(call: &Call) -> Answered {
-    let Lock { consumer_group, client_id, mq_set } = call.json()?;
-    call.check_group(&consumer_group)?;
-    for locked in mq_set {
-        call.rocketmq.locks.unlock(&consumer_group, &client_id, &locked.queue());
-    }
-    if call.rocketmq.sharing.is_mixed(&consumer_group) {
-        call.rocketmq.clients.mark(&consumer_group);
-    }
-    Ok(Default::default())
 }

@@ -8,6 +8,7 @@
 
 mod admin;
 mod consumers;
+mod locks;
 mod lookup;
 mod modes;
 mod offsets;
@@ -18,6 +19,7 @@ mod retry;
 mod routes;
 mod send;
 
+use crate::base::stalls::LARGE_BYTES;
 use crate::base::users::Agent;
 use crate::rocketmq::RocketMq;
 use crate::rocketmq::codec::codes::{answer, request as code};
@@ -25,17 +27,21 @@ use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::frame::Header;
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::stored::{self, Place};
+use crate::rocketmq::commits::Consumer;
 use crate::rocketmq::receivers::NoReceiver;
 use crate::rocketmq::remoting::connection::Link;
 use crate::rocketmq::signatures::Sender;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use ringmq::gateway::Foreign;
 use ringmq::{GroupAccess, Record, StoredMessageId};
 use serde::de::DeserializeOwned;
 use std::future::ready;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// A request, and where it came from.
 pub(crate) struct Call {
@@ -44,6 +50,7 @@ pub(crate) struct Call {
     pub(crate) link: Arc<Link>,
     pub(crate) header: Header,
     pub(crate) body: Bytes,
+    pub(crate) arrived: Instant,
 }
 
 /// What a client gets.
@@ -112,6 +119,13 @@ impl Call {
         self.rocketmq.group(&self.sender.agent, name)
     }
 
+    /// The client of this connection, as a consumer of a group.
+    fn consumer(&self, group: &str) -> Consumer {
+        let access = self.group(group);
+        let foreign = Foreign::new(access.clone(), self.link.holder(group));
+        Consumer { group: group.to_owned(), access, foreign }
+    }
+
     /// Checks that the sender may consume for a group, before it is told what the gateway itself knows
     /// of the group.
     fn check_group(&self, group: &str) -> Result<(), Refusal> {
@@ -126,7 +140,11 @@ impl Call {
     /// Does what the client asks.
     pub(crate) async fn answer(&self) -> Answer {
         tracing::trace!(request = self.header.code, fields = ?self.header.fields.0, peer = %self.link.peer);
-        let answered = self.begin().await;
+        let is_large =
+            self.body.len() > LARGE_BYTES || send::Header::of(self).may_expand(&self.body);
+        // Some requests are answered by `begin` itself.
+        let work = pin!(async { self.begin().await });
+        let answered = self.rocketmq.figures.stalls.aside(is_large, work).await;
         answered.unwrap_or_else(|refusal| {
             let (code, remark) = (refusal.code, &refusal.remark);
             tracing::debug!(request = self.header.code, code, remark, peer = %self.link.peer, "refused");
@@ -158,9 +176,9 @@ impl Call {
             code::HEART_BEAT => ready(consumers::heartbeat(self)).boxed(),
             code::UNREGISTER_CLIENT => ready(consumers::leave(self)).boxed(),
             code::CHECK_CLIENT_CONFIG => ready(consumers::check_filter(self)).boxed(),
-            code::GET_CONSUMER_LIST_BY_GROUP => ready(consumers::list(self)).boxed(),
-            code::LOCK_BATCH_MQ => consumers::lock(self).boxed(),
-            code::UNLOCK_BATCH_MQ => ready(consumers::unlock(self)).boxed(),
+            code::GET_CONSUMER_LIST_BY_GROUP => consumers::list(self).boxed(),
+            code::LOCK_BATCH_MQ => locks::lock(self).boxed(),
+            code::UNLOCK_BATCH_MQ => locks::unlock(self).boxed(),
             code::QUERY_CONSUMER_OFFSET => offsets::committed(self).boxed(),
             code::UPDATE_CONSUMER_OFFSET => offsets::commit(self).boxed(),
             code::GET_MAX_OFFSET => offsets::last(self).boxed(),
@@ -228,7 +246,8 @@ impl Call {
                 _ => self.place(record.broker()).await?,
             };
             let whole = body.len();
-            stored::append_popped(body, record, &place, receipt);
+            let append = pin!(async { stored::append_popped(body, record, &place, receipt) });
+            self.rocketmq.figures.stalls.aside(record.body().len() > LARGE_BYTES, append).await;
             if taken > 0 && body.len() > most {
                 body.truncate(whole);
                 return Ok(taken);

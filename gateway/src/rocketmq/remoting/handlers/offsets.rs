@@ -99,7 +99,7 @@ pub(super) async fn committed(call: &Call) -> Answered {
 async fn standing(call: &Call, group: &str, queue: &Queue) -> ringmq::Result<Option<u64>> {
     let begun = Instant::now();
     loop {
-        let committed = call.rocketmq.committed(call.agent(), group, queue).await;
+        let committed = call.rocketmq.committed(&call.consumer(group), queue).await;
         let is_owned = committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced);
         let may_wait = begun.elapsed() < RETURN_WAIT && call.rocketmq.sharing.is_mixed(group);
         if !is_owned || !may_wait {
@@ -114,7 +114,11 @@ pub(super) async fn commit(call: &Call) -> Answered {
     let queue = queue_of(call).await?;
     let offset: i64 = fields.number("commitOffset")?;
     let group = fields.text("consumerGroup")?;
-    match call.rocketmq.commit(&call.sender.agent, group, &queue, offset.max(0) as u64).await {
+    match call
+        .rocketmq
+        .commit(&call.consumer(group), &queue, offset.max(0) as u64, call.arrived)
+        .await
+    {
         Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {}
         committed => committed?,
     }

@@ -51,7 +51,7 @@ pub(super) async fn assignment(call: &Call) -> Answered {
     // A broker outside the layout of a fixed topic has no queues.
     let masters = || route.brokers.iter().filter(|on| on.broker_id == 0 && on.read_queues > 0);
     let mode = Mode::of(call, &topic, &consumer_group);
-    let members = call.rocketmq.clients.consumers(&consumer_group);
+    let members = super::consumers::members(call, &consumer_group).await?;
     let member = members.iter().position(|id| *id == client_id);
     let of_broker = |broker: &ringmq::BrokerRoute| {
         let name = broker.broker.to_string();

@@ -7,6 +7,7 @@ use crate::rocketmq::clients::{BROADCASTING, Line};
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::filters::filter;
+use ringmq::gateway::Fetched;
 use ringmq::{ErrorKind, Filter, Pulled, Queue, Record};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +33,14 @@ pub(super) async fn messages(call: &Call) -> Answered {
         if flags & WAIT == 0 { 0 } else { fields.number_or("suspendTimeoutMillis", 0)? };
     let wait = Duration::from_millis(wait_ms).min(rocketmq.config.poll_max);
     let filter = wanted(call, group, &queue, flags)?;
-    let access = call.group(group);
+    let consumer = call.consumer(group);
     if flags & COMMIT != 0 {
         let committed: i64 = fields.number_or("commitOffset", 0)?;
-        rocketmq.commit_soon(&call.sender.agent, group, &queue, committed.max(0) as u64);
+        rocketmq.commit_soon(&consumer, &queue, committed.max(0) as u64);
     }
     if rocketmq.is_fenced(group, &queue) {
         // Fails while a member owns the queue.
-        let committed = access.committed(&queue).await?.unwrap_or(offset);
+        let committed = consumer.access.committed(&queue).await?.unwrap_or(offset);
         rocketmq.unfence(group, &queue);
         if committed > offset {
             return Ok(answered(answer::PULL_OFFSET_MOVED, committed, (0, 0)));
@@ -48,17 +49,19 @@ pub(super) async fn messages(call: &Call) -> Answered {
     // Messages are not read for a client that does not take those it has.
     let is_slow = || call.link.waiting_bytes() > rocketmq.config.answer_bytes_max;
     call.link.until_taken(rocketmq.config.answer_bytes_max).await;
-    rocketmq.begin(call.agent(), group, &queue, offset).await;
+    rocketmq.begin(&consumer, &queue, offset).await;
     let deadline = Instant::now() + wait;
     let mut is_broadcasting = false;
+    let broadcasts =
+        || rocketmq.clients.way(group).is_some_and(|way| way.message_model == BROADCASTING);
     let pulled = loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let pulling = async {
             let (queue, filter, max) = (&queue, &filter, max.max(1));
             if is_broadcasting {
-                access.pull(queue, filter, offset, max, left).await
+                consumer.access.pull(queue, filter, offset, max, left).await.map(Fetched::Records)
             } else {
-                access.pull_unowned(queue, filter, offset, max, left).await
+                consumer.foreign.pull((queue, filter), offset, max, left).await
             }
         };
         let pulled = tokio::select! {
@@ -69,9 +72,14 @@ pub(super) async fn messages(call: &Call) -> Answered {
             pulled = pulling => pulled,
         };
         match pulled {
+            // Such a consumer keeps its own offsets, and reads whoever owns the queue.
+            Ok(Fetched::Reset(_)) if broadcasts() => is_broadcasting = true,
+            Ok(Fetched::Reset(moved)) => {
+                rocketmq.resets.void(group, &queue);
+                return Ok(answered(answer::PULL_OFFSET_MOVED, moved, (0, 0)));
+            }
             Err(error) if error.kind() == ErrorKind::Fenced && !is_broadcasting => {
-                let way = rocketmq.clients.way(group);
-                is_broadcasting = way.is_some_and(|way| way.message_model == BROADCASTING);
+                is_broadcasting = broadcasts();
                 if !is_broadcasting {
                     rocketmq.fence(group, &queue);
                     return Err(error.into());
@@ -88,7 +96,7 @@ pub(super) async fn messages(call: &Call) -> Answered {
                 let next = corrupt::skip(&queue, error)?;
                 return Ok(answered(answer::PULL_RETRY_IMMEDIATELY, next, range));
             }
-            Ok(pulled) => break pulled,
+            Ok(Fetched::Records(pulled)) => break pulled,
         }
     };
     let Pulled { records, next_offset, min_offset, max_offset, .. } = pulled;

@@ -40,6 +40,7 @@ pub(super) struct Expected {
     /// Those of the request, with the address.
     pub(super) properties: String,
     slot: ReplySlot,
+    client: String,
     limit: Duration,
     /// A request is in flight until its reply.
     running: Running,
@@ -66,24 +67,30 @@ impl Expected {
             ReplySlot::open(&call.agent().client, header.topic()?, config.send_timeout).await?;
         let reply_to = format!("{id}{VIA}{}", slot.address());
         let properties = names::replaced(header.properties(), names::REPLY_TO, &reply_to);
-        Ok(Expected { properties, slot, limit, running })
+        Ok(Expected { properties, slot, client: id.to_owned(), limit, running })
     }
 
     /// Hands the reply to the client, if it comes in time.
     pub(super) fn wait(self, call: &Call) {
-        let Expected { mut slot, limit, running, .. } = self;
-        let (link, agent) = (Arc::clone(&call.link), Arc::clone(&call.sender.agent));
+        let Expected { mut slot, client, limit, running, .. } = self;
+        let (rocketmq, link, sender) =
+            (Arc::clone(&call.rocketmq), Arc::clone(&call.link), call.sender.clone());
         tokio::spawn(async move {
-            // The inbox ends with its agent.
-            let _kept = (agent, running);
+            let _running = running;
+            let is_gone = async {
+                link.closed().await;
+                tokio::time::sleep(rocketmq.config.client_expiry).await;
+            };
             let reply = tokio::select! {
                 reply = timeout(limit, slot.reply()) => reply,
-                () = link.closed() => return,
+                () = is_gone => return,
             };
             let Ok(Ok(reply)) = reply else { return };
             let add = |fields: Fields, (name, value)| fields.with(name, value);
             let fields = reply.properties().into_iter().fold(Fields::default(), add);
-            link.notify(PUSH_REPLY_MESSAGE, fields, reply.body());
+            // The client may have connected again.
+            let again = link.is_closed().then(|| rocketmq.clients.link(&client, Some(&sender)));
+            again.flatten().unwrap_or(link).notify(PUSH_REPLY_MESSAGE, fields, reply.body());
         });
     }
 }
@@ -120,7 +127,7 @@ pub(super) async fn pass_on(call: &Call) -> Answered {
         }
     } else {
         // The request came through a gateway of 0.2.0.
-        let link = call.rocketmq.clients.link(id).ok_or_else(gone)?;
+        let link = call.rocketmq.clients.link(id, None).ok_or_else(gone)?;
         link.notify(PUSH_REPLY_MESSAGE, fields, &call.body);
     }
     let sent = Fields::default().with("msgId", "0".repeat(32));

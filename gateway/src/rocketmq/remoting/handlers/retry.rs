@@ -9,7 +9,9 @@ use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::properties as names;
 use crate::rocketmq::codec::stored::offset_id;
-use ringmq::MessageId;
+use crate::rocketmq::queue;
+use ringmq::gateway::Return;
+use ringmq::{ErrorKind, MessageId};
 use ringmq_schema::limits::DELAY_LEVELS_MS;
 use ringmq_schema::names::RETRY_PREFIX;
 use std::time::Duration;
@@ -40,8 +42,9 @@ pub(super) async fn later(call: &Call) -> Answered {
     let level: i32 = fields.number_or("delayLevel", 0)?;
     let max: i32 = fields.number_or("maxReconsumeTimes", -1)?;
     let consumed_again = record.delivery_attempt().saturating_sub(1) as i32;
-    let is_dead = level < 0 || max >= 0 && consumed_again >= max;
-    call.group(group).return_message(&record, pause(level), is_dead, ERROR).await?;
+    let is_dead = (level < 0 || max >= 0).then_some(level < 0 || consumed_again >= max);
+    let how = Return { pause: pause(level), is_dead, error: ERROR };
+    call.consumer(group).foreign.return_message(&record, how).await?;
     Ok(Answer::default())
 }
 
@@ -68,18 +71,40 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let namespace = group.split_inclusive('%').next().filter(|namespace| namespace.ends_with('%'));
     let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
     let origin = format!("{}{origin}", missing.unwrap_or_default());
-    let record = call.rocketmq.admin.message(Some(&origin), MessageId::of(id)).await?;
+    // The original may have expired.
+    let found = match call.agent().admin.message(Some(&origin), MessageId::of(id)).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        found => Some(found?),
+    };
+    let queue = match &found {
+        Some(record) => record.queue().clone(),
+        None => any_queue(call, &origin).await?,
+    };
     let own = names::read(header.properties()).filter(|(key, _)| !OF_DELIVERY.contains(key));
     let add = |message, (key, value)| names::add(message, key, value);
-    let message = own.fold(header.single(call, record.queue())?, add);
+    let message = own.fold(header.single(call, &queue)?, add);
+    // The offset of another message would mislead an operator who looks for the original.
+    let offset = found.as_ref().filter(|it| it.body() == message.body()).map(|it| it.offset());
     let (attempts, max) = header.attempts()?;
     // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less.
     let is_dead = attempts > max || !call.rocketmq.locks.of(group).is_empty();
+    let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
     let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
     let copy = (&message, u32::try_from(attempts).unwrap_or(0));
-    call.group(group).return_copy(&record, copy, pause(level), is_dead, ERROR).await?;
-    let place = call.place(record.broker()).await?;
-    let id = offset_id(place.host, record.stored_id().number(place.shards));
+    let how = Return { pause: pause(level), is_dead, error: ERROR };
+    call.consumer(group).foreign.return_copy(copy, (&queue, offset), how).await?;
+    let place = call.place(&queue.broker).await?;
+    let id =
+        offset_id(place.host, found.map_or(0, |record| record.stored_id().number(place.shards)));
     let fields = Fields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
     Ok(fields.into())
+}
+
+/// A queue of a topic at a broker that is online.
+async fn any_queue(call: &Call, topic: &str) -> Result<ringmq::Queue, Refusal> {
+    let route = call.agent().admin.route(topic).await?;
+    let master = route.brokers.iter().find(|on| on.broker_id == 0 && on.read_queues > 0);
+    let text = || format!("no broker of topic {topic} is online");
+    let master = master.ok_or_else(|| Refusal::new(answer::SERVICE_NOT_AVAILABLE, text()))?;
+    Ok(queue(topic, &master.broker, 0))
 }

@@ -5,13 +5,14 @@ use super::reply::{self, Expected};
 use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, retry};
 use crate::rocketmq::codec::codes::{answer, request};
-use crate::rocketmq::codec::compressed::unpack;
+use crate::rocketmq::codec::compressed::{COMPRESSED, unpack};
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::properties as names;
 use crate::rocketmq::codec::stored::offset_id;
 use crate::rocketmq::queue;
 use crate::rocketmq::recall;
 use bytes::{Buf, Bytes};
+use ringmq::gateway::lenient;
 use ringmq::{ErrorKind, Message, Queue, SendReceipt, SendStatus};
 use std::str::FromStr;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -22,6 +23,9 @@ const HALF: i32 = 4;
 /// Ends of transactions.
 const COMMIT: i32 = 8;
 const ROLLBACK: i32 = 12;
+
+/// A compressed body of this length expands to 1 MiB at most with zlib. The other ways are faster.
+const PACKED_BYTES_SMALL: usize = 1 << 10;
 
 /// How long a one-way message is tried, and the pause in between.
 const ONE_WAY_LIMIT: Duration = Duration::from_secs(10);
@@ -64,6 +68,11 @@ impl<'a> Header<'a> {
         self.message(call, queue, body, self.number("h", "flag")?)
     }
 
+    /// Whether unpacking the body may take long.
+    pub(super) fn may_expand(&self, body: &[u8]) -> bool {
+        body.len() > PACKED_BYTES_SMALL && self.flags().is_ok_and(|flags| flags & COMPRESSED != 0)
+    }
+
     fn flags(&self) -> Result<i32, Refusal> {
         self.number("f", "sysFlag")
     }
@@ -88,7 +97,7 @@ impl<'a> Header<'a> {
         if let Ok(id) = u32::try_from(id) {
             return Ok(queue(topic, &broker, id));
         }
-        let mut queues = call.agent().producer.queues(topic).await?;
+        let mut queues = call.agent().untyped.queues(topic).await?;
         queues.retain(|queue| queue.broker == broker);
         let at = call.header.opaque.unsigned_abs() as usize % queues.len().max(1);
         queues.into_iter().nth(at).ok_or_else(|| {
@@ -102,7 +111,7 @@ impl<'a> Header<'a> {
         let asked = self.fields.get(self.name("d", "defaultTopicQueueNums"));
         let asked = asked.and_then(|asked| asked.parse::<u32>().ok()).filter(|asked| *asked > 0);
         let queues = asked.map_or(TEMPLATE_QUEUES, |asked| asked.min(TEMPLATE_QUEUES));
-        let prepare = || call.agent().producer.prepare_topic(topic, queues);
+        let prepare = || call.agent().untyped.prepare_topic(topic, queues);
         if call.header.is_one_way() {
             return Ok(Box::pin(patiently(prepare)).await?);
         }
@@ -120,7 +129,7 @@ impl<'a> Header<'a> {
         let born: i64 = self.number("g", "bornTimestamp")?;
         let born = UNIX_EPOCH + Duration::from_millis(born.max(0) as u64);
         let message = Message::new(queue.topic.clone(), body).queue(queue.clone());
-        Ok(message.flag(flag).born(born).born_host(call.link.peer.to_string()))
+        Ok(lenient(message).flag(flag).born(born).born_host(call.link.peer.to_string()))
     }
 }
 
@@ -171,9 +180,9 @@ pub(super) async fn message(call: &Call) -> Answered {
         return Box::pin(half(call, &header, message)).await;
     }
     let receipt = if call.header.is_one_way() {
-        Box::pin(patiently(|| call.agent().producer.send(message.clone()))).await?
+        Box::pin(patiently(|| call.agent().untyped.send(message.clone()))).await?
     } else {
-        call.agent().producer.send(message).await?
+        call.agent().untyped.send(message).await?
     };
     sent(call, &[receipt], header.properties()).await
 }
@@ -185,7 +194,7 @@ async fn check_broker(call: &Call, queue: &Queue) -> Result<(), Refusal> {
         return Ok(());
     }
     // A topic that nobody knows may be created by this message.
-    let here = call.agent().producer.queues(&queue.topic).await.unwrap_or_default();
+    let here = call.agent().untyped.queues(&queue.topic).await.unwrap_or_default();
     if here.is_empty() || here.contains(queue) {
         return Ok(());
     }
@@ -261,7 +270,7 @@ pub(super) async fn batch(call: &Call) -> Answered {
             .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
         messages.push(with_properties(header.message(call, &queue, body, flag)?, properties));
     }
-    let receipts = call.agent().producer.send_batch(messages).await?;
+    let receipts = call.agent().untyped.send_batch(messages).await?;
     sent(call, &receipts, "").await
 }
 
@@ -288,8 +297,11 @@ async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answere
     if let Some(seconds) = after.and_then(|seconds| seconds.parse().ok()) {
         message = message.check_after(Duration::from_secs(seconds));
     }
-    let producer =
-        call.rocketmq.transactions.producer(&call.rocketmq, &call.sender.agent, group).await?;
+    let producer = call
+        .rocketmq
+        .transactions
+        .producer(&call.rocketmq, &call.sender.agent, (group, true))
+        .await?;
     let begun = producer.begin(message).await?;
     let id = begun.id();
     let place = call.place(&id.broker).await?;

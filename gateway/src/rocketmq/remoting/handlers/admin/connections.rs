@@ -58,7 +58,7 @@ fn release(client: &ConnectedClient) -> i32 {
 
 /// Where a client is. The brokers know only the gateway of those behind one.
 fn address(call: &Call, client: &ConnectedClient) -> String {
-    let link = call.rocketmq.clients.link(id_of(client));
+    let link = call.rocketmq.clients.link(id_of(client), None);
     let address = link.map(|link| link.peer).or_else(|| client.addresses.first().copied());
     address.map_or_else(String::new, |address| address.to_string())
 }
@@ -173,7 +173,7 @@ pub(super) async fn running(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (group, id) = (fields.text("consumerGroup")?, fields.text("clientId")?);
     call.check_group(group)?;
-    if let Some(link) = call.rocketmq.clients.link(id) {
+    if let Some(link) = call.rocketmq.clients.link(id, None) {
         return pass_on(&link, request::GET_CONSUMER_RUNNING_INFO, fields.clone(), b"").await;
     }
     let clients = consumers_of(call, group).await?;
@@ -211,7 +211,7 @@ pub(super) async fn running(call: &Call) -> Answered {
 pub(super) async fn consume(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (id, message) = (fields.text("clientId")?, fields.text("msgId")?);
-    let Some(link) = call.rocketmq.clients.link(id) else {
+    let Some(link) = call.rocketmq.clients.link(id, None) else {
         let text = format!(
             "no client {id} with the remoting protocol is connected to this gateway, and others \
              cannot be told to consume a message"
@@ -248,7 +248,7 @@ pub(super) async fn offsets(call: &Call) -> Answered {
     let mut tables = Vec::new();
     for client in consumers_of(call, group).await? {
         let id = id_of(&client);
-        let Some(link) = call.rocketmq.clients.link(id) else { continue };
+        let Some(link) = call.rocketmq.clients.link(id, None) else { continue };
         if only.is_some_and(|only| only != id) {
             continue;
         }

@@ -9,7 +9,9 @@ mod groups;
 mod names;
 mod progress;
 mod queues;
+mod rates;
 mod topics;
+mod users;
 
 use super::{Answered, Call, Refusal};
 use crate::rocketmq::codec::codes::{answer, request as code};
@@ -28,7 +30,7 @@ pub(super) async fn answer(call: &Call) -> Answered {
         code::GET_ALL_TOPIC_CONFIG => topics::describe_all(call).await,
         code::GET_TOPIC_STATS => queues::stats(call).await,
         code::QUERY_CONSUME_QUEUE => queues::entries(call).await,
-        code::VIEW_BROKER_STATS => queues::numbers(call).await,
+        code::VIEW_BROKER_STATS => rates::numbers(call).await,
         code::PUT_GROUP => groups::put(call).await,
         code::PUT_GROUPS => groups::put_all(call).await,
         code::DELETE_GROUP => groups::delete(call).await,
@@ -58,6 +60,7 @@ pub(super) async fn answer(call: &Call) -> Answered {
         code::GET_KV_CONFIG => names::pair(call).await,
         code::GET_KV_LIST => names::pairs(call).await,
         code::DELETE_KV_CONFIG => names::delete_pair(call).await,
+        code::CREATE_USER..=code::LIST_ACLS => users::answer(call).await,
         code::GET_UNIT_TOPICS | code::GET_UNIT_SUB_TOPICS | code::GET_UNIT_SUB_UNUNIT_TOPICS => {
             Ok(topics::named(&[]))
         }
@@ -83,9 +86,6 @@ fn refusal(code: i32) -> Refusal {
             "settings of name servers are flags, variables or lines of a file: \
              `ringmq-namesrv --print-config` lists them"
         }
-        _ if is_within(code::AUTH) => {
-            "use `ringmq user` for users, and `ringmq acl` for what they may do"
-        }
         _ if is_within(code::COLD_DATA) => "there is no limit for reads of old messages",
         _ => {
             let text = format!(" request type {code} not supported");
@@ -104,7 +104,6 @@ mod tests {
         for (code, instead) in [
             (code::UPDATE_BROKER_CONFIG, "`ringmq config`"),
             (code::UPDATE_NAMESRV_CONFIG, "ringmq-namesrv --print-config"),
-            (3005, "`ringmq user`"),
             (2001, "no limit"),
             (99_999, "request type 99999 not supported"),
         ] {

@@ -1,6 +1,7 @@
 //! How far groups are, and moving them.
 
 use super::super::{Answer, Answered, Call, Refusal};
+use super::rates;
 use super::topics::named;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::stored::unix_ms;
@@ -17,7 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const LOOKS: usize = 16;
 
 /// How far a group is on the broker that is asked: in one topic, or in all that it consumes.
-async fn look(
+pub(super) async fn look(
     call: &Call,
     group: &str,
     topic: Option<&str>,
@@ -51,7 +52,7 @@ async fn last_consumed(call: &Call, progress: &QueuePosition) -> i64 {
 }
 
 /// The figures of some queues as tools read them, and the sum of what is not consumed.
-async fn stats(call: &Call, progress: &[QueuePosition]) -> (String, u64) {
+async fn stats(call: &Call, progress: &[QueuePosition], rate: f64) -> (String, u64) {
     let rows = progress.iter().map(async |one| {
         let row = json!({
             "brokerOffset": one.max_offset,
@@ -64,14 +65,16 @@ async fn stats(call: &Call, progress: &[QueuePosition]) -> (String, u64) {
     let rows: Vec<_> = rows.collect();
     let rows: Vec<(&Queue, Value)> = stream::iter(rows).buffered(LOOKS).collect().await;
     let behind = progress.iter().map(|one| one.max_offset.saturating_sub(one.next_offset)).sum();
-    (format!("{{\"offsetTable\":{}}}", by_queue(rows)), behind)
+    (format!("{{\"consumeTps\":{rate:.2},\"offsetTable\":{}}}", by_queue(rows)), behind)
 }
 
 pub(super) async fn of_group(call: &Call) -> Answered {
     let fields = &call.header.fields;
-    let topic = fields.get("topic").filter(|topic| !topic.is_empty());
-    let progress = look(call, fields.text("consumerGroup")?, topic).await?;
-    Ok(stats(call, &progress).await.0.into())
+    let (group, topic) =
+        (fields.text("consumerGroup")?, fields.get("topic").filter(|topic| !topic.is_empty()));
+    let progress = look(call, group, topic).await?;
+    let rate = rates::consumed(call, (group, topic), &progress).await?.tps;
+    Ok(stats(call, &progress, rate).await.0.into())
 }
 
 /// All groups on the broker that is asked.
@@ -84,7 +87,7 @@ pub(super) async fn of_broker(call: &Call) -> Answered {
         }
         let mut tables = Vec::new();
         for progress in topics.values() {
-            let (table, more) = stats(call, progress).await;
+            let (table, more) = stats(call, progress, 0.0).await;
             tables.push(table);
             behind += more;
         }
@@ -181,7 +184,8 @@ pub(super) async fn reset(call: &Call) -> Answered {
         .into())
 }
 
-/// Moves a group, and the consumers that are connected here.
+/// Moves a group in queues of one broker. Brokers tell its consumers; for one of 0.2.0, the gateway tells
+/// those that are connected here.
 async fn move_group(
     call: &Call,
     group: &str,
@@ -193,7 +197,9 @@ async fn move_group(
         let refusal = Refusal::from(error);
         if is_unknown { Refusal { code: answer::GROUP_NOT_EXIST, ..refusal } } else { refusal }
     })?;
-    if call.rocketmq.clients.has_group(group) {
+    if let Some(first) = queues.first().filter(|_| call.rocketmq.clients.has_group(group))
+        && !call.consumer(group).foreign.has_state_at(&first.broker).await?
+    {
         call.rocketmq.resets.put(group, &reset);
     }
     Ok(reset)

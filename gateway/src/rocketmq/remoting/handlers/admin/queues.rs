@@ -1,21 +1,16 @@
-//! Queues: where they begin and end, what is in them, and how many messages came lately.
+//! Queues: where they begin and end, and what is in them.
 
 use super::super::offsets::queue_of;
-use super::super::{Answer, Answered, Call, Refusal};
-use crate::rocketmq::codec::codes::answer;
+use super::super::{Answered, Call};
 use crate::rocketmq::codec::stored::{self, unix_ms};
 use crate::rocketmq::codec::tables::by_queue;
 use crate::rocketmq::queue;
-use futures_util::future::try_join_all;
-use ringmq::{ErrorKind, Queue, SeekTo};
+use ringmq::{ErrorKind, Queue};
 use ringmq_schema::names::RETRY_PREFIX;
 use serde_json::{Value, json};
-use std::time::{Duration, SystemTime};
 
 /// Most entries of a queue in one answer.
 const ENTRIES_MAX: usize = 32;
-/// The only figures of a topic that can be asked for: messages that it took.
-const TOPIC_PUT_NUMS: &str = "TOPIC_PUT_NUMS";
 
 /// Where each queue of a topic begins and ends on the broker that is asked.
 pub(super) async fn stats(call: &Call) -> Answered {
@@ -66,38 +61,6 @@ pub(super) async fn entries(call: &Call) -> Answered {
 /// The hash of a text in Java, by which RocketMQ finds tags.
 fn hash(text: &str) -> i32 {
     text.encode_utf16().fold(0, |hash: i32, unit| hash.wrapping_mul(31).wrapping_add(unit.into()))
-}
-
-/// How many messages a topic took on the broker that is asked, in the last minute, hour and day. The
-/// offsets of that time say it.
-pub(super) async fn numbers(call: &Call) -> Answered {
-    let fields = &call.header.fields;
-    let (name, topic) = (fields.text("statsName")?, fields.text("statsKey")?);
-    if name != TOPIC_PUT_NUMS {
-        // Tools take this as 0.
-        let text = format!("brokers do not collect {name}: see /metrics for their statistics");
-        return Err(Refusal::new(answer::SYSTEM_ERROR, text));
-    }
-    let (broker, admin) = (call.broker().await?, &call.agent().admin);
-    let stats = match admin.topic_stats(topic).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            // As for a figure that nobody counts, and not as a topic that is missing.
-            return Err(Refusal::new(answer::SYSTEM_ERROR, error.to_string()));
-        }
-        stats => stats?,
-    };
-    let here = || stats.iter().filter(|stats| stats.queue.broker == broker);
-    let since = async |seconds: u64| -> Result<Value, Refusal> {
-        let begin = SystemTime::now() - Duration::from_secs(seconds);
-        let begins = here().map(|stats| admin.find_offset(&stats.queue, SeekTo::Time(begin)));
-        let begins = try_join_all(begins).await?;
-        let counts =
-            here().zip(begins).map(|(stats, begin)| stats.max_offset.saturating_sub(begin));
-        let sum: u64 = counts.sum();
-        Ok(json!({ "sum": sum, "tps": sum as f64 / seconds as f64 }))
-    };
-    let (minute, hour, day) = (since(60).await?, since(3600).await?, since(24 * 3600).await?);
-    Ok(Answer::from(json!({ "statsDay": day, "statsHour": hour, "statsMinute": minute })))
 }
 
 #[cfg(test)]

@@ -1,6 +1,4 @@
 //! Request and reply for gateways, whose clients carry the reply address themselves.
-//!
-//! This is internal to RingMQ and may change in any release.
 
 use super::answer::{parse, reply_to};
 use super::inbox::Awaited;
@@ -60,8 +58,8 @@ pub fn send_reply<'a>(
         let (inbox, correlation) = address.rsplit_once('/').unwrap_or((address, ""));
         let (admin, topic) = (client.admin(), message.topic().to_owned());
         let asker = admin.asker();
-        if parse(inbox).is_some_and(|(broker, ..)| !asker.pool.knows(broker)) {
-            admin.masters("find a broker").await?;
+        if let Some((broker, ..)) = parse(inbox) {
+            admin.meet(broker).await?;
         }
         reply_to(&asker, (&ReplyAddress::of(inbox, correlation), &topic), message).await
     })

@@ -1,0 +1,23 @@
+//! What gateways need to give the clients of other systems the behaviour that they know.
+//!
+//! This is internal to RingMQ and may change in any release.
+
+pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
+pub use crate::request::slot::{ReplySlot, send_reply};
+
+use crate::{Message, ProducerBuilder, Record};
+
+/// Lets a message have as many keys and properties as RocketMQ's clients send.
+pub fn lenient(message: Message) -> Message {
+    Message { lenient: true, ..message }
+}
+
+/// Lets a producer send any kind of message to a topic of any type, as RocketMQ's brokers do.
+pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
+    producer.any_type(any_type)
+}
+
+/// How often the broker has asked for the transaction of this half message, up to 255.
+pub fn checks(half: &Record) -> u8 {
+    half.checks
+}
