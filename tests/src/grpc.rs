@@ -11,6 +11,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
@@ -127,16 +128,20 @@ pub struct Grpc {
 impl Grpc {
     /// Connects as the client with this id, without TLS.
     pub fn connect(address: &str, client: &'static str) -> Grpc {
-        let address: SocketAddr = address.parse().expect("an address");
+        Grpc::try_connect(address.parse().expect("an address"), client).expect("it speaks HTTP/2")
+    }
+
+    /// The same with a gateway that may be offline.
+    pub fn try_connect(address: SocketAddr, client: &'static str) -> Option<Grpc> {
         let runtime = Runtime::new().expect("a runtime");
         let sender = runtime.block_on(async {
-            let stream = TcpStream::connect(address).await.expect("it listens");
-            let shaken = handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
-            let (sender, connection) = shaken.expect("it speaks HTTP/2");
+            let stream = TcpStream::connect(address).await.ok()?;
+            let (sender, connection) =
+                handshake(TokioExecutor::new(), TokioIo::new(stream)).await.ok()?;
             tokio::spawn(connection);
-            sender
-        });
-        Grpc { runtime, sender, client }
+            Some(sender)
+        })?;
+        Some(Grpc { runtime, sender, client })
     }
 
     fn request(&self, method: &str, request: &Fields) -> hyper::Request<Once> {
@@ -152,10 +157,19 @@ impl Grpc {
 
     /// Asks, and returns all messages of the answer, or the status of gRPC that is an error.
     pub fn call(&mut self, method: &str, request: &Fields) -> Result<Vec<Fields>, String> {
+        self.try_call(method, request, PATIENCE).expect("a whole answer in time")
+    }
+
+    /// The same within `limit`. `None`: the connection has failed, or the time is over.
+    pub fn try_call(
+        &mut self,
+        method: &str,
+        request: &Fields,
+        limit: Duration,
+    ) -> Option<Result<Vec<Fields>, String>> {
         let sending = self.sender.send_request(self.request(method, request));
         self.runtime.block_on(async {
-            let asked = async { read(sending.await.expect("it answers")).await };
-            timeout(PATIENCE, asked).await.expect("an answer in time")
+            timeout(limit, async { read(sending.await.ok()?).await }).await.ok()?
         })
     }
 
@@ -173,18 +187,18 @@ impl Grpc {
     }
 }
 
-async fn read(answer: hyper::Response<Incoming>) -> Result<Vec<Fields>, String> {
+async fn read(answer: hyper::Response<Incoming>) -> Option<Result<Vec<Fields>, String>> {
     let (head, mut body) = answer.into_parts();
     let (mut bytes, mut trailers) = (Vec::new(), head.headers);
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-        match frame.expect("a whole answer").into_data() {
+        match frame.ok()?.into_data() {
             Ok(data) => bytes.extend_from_slice(&data),
             Err(frame) => trailers.extend(frame.into_trailers().unwrap_or_default()),
         }
     }
     let status = trailers.get("grpc-status").map_or("none", |status| status.to_str().unwrap_or(""));
     if status != "0" {
-        return Err(status.to_owned());
+        return Some(Err(status.to_owned()));
     }
     let (mut rest, mut messages) = (&*bytes, Vec::new());
     while let Some((prefix, others)) = rest.split_first_chunk::<5>() {
@@ -192,5 +206,5 @@ async fn read(answer: hyper::Response<Incoming>) -> Result<Vec<Fields>, String> 
         messages.push(Fields(others[..length].to_vec()));
         rest = &others[length..];
     }
-    Ok(messages)
+    Some(Ok(messages))
 }

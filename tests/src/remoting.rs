@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::time::Duration;
 
 /// Starts a gateway on free ports.
 pub fn gateway(namesrv: &str, more: &[&str]) -> Process {
@@ -69,8 +70,16 @@ impl Remoting {
     }
 
     fn begin(address: SocketAddr, session: Option<Session>) -> Remoting {
-        let socket = TcpStream::connect(address).expect("it listens");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a time-out can be set");
+        Remoting::on(TcpStream::connect(address).expect("it listens"), session, PATIENCE)
+    }
+
+    /// Connects to a server that may be offline. Each read takes at most `limit`.
+    pub fn try_connect(address: SocketAddr, limit: Duration) -> Option<Remoting> {
+        Some(Remoting::on(TcpStream::connect_timeout(&address, limit).ok()?, None, limit))
+    }
+
+    fn on(socket: TcpStream, session: Option<Session>, limit: Duration) -> Remoting {
+        socket.set_read_timeout(Some(limit)).expect("a time-out can be set");
         let other = socket.try_clone().expect("a second handle");
         let stream = BlockingStream::new(other, session).expect("a connection");
         Remoting { stream, socket, next: 1 }
@@ -102,6 +111,31 @@ impl Remoting {
 
     /// Sends a request without waiting.
     pub fn send(&mut self, code: i64, fields: &[(&str, &str)], body: &[u8]) {
+        let request = self.request(code, fields, body);
+        self.send_raw(&request);
+    }
+
+    /// Sends a request and waits for its answer. Requests of the server go to `asked`. `None`: the
+    /// connection has failed, or was silent for too long.
+    pub fn try_call(
+        &mut self,
+        code: i64,
+        fields: &[(&str, &str)],
+        body: &[u8],
+        asked: &mut Vec<Answer>,
+    ) -> Option<Answer> {
+        let request = self.request(code, fields, body);
+        self.stream.write_all(&request).ok()?;
+        loop {
+            let (header, answer) = self.read()?;
+            if header["flag"].as_i64().is_some_and(|flag| flag & 1 == 1) {
+                return Some(answer);
+            }
+            asked.push(answer);
+        }
+    }
+
+    fn request(&mut self, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
         let fields: BTreeMap<_, _> = fields.iter().copied().collect();
         let opaque = self.next;
         self.next += 1;
@@ -109,17 +143,17 @@ impl Remoting {
             "code": code, "extFields": fields, "flag": 0, "language": "JAVA", "opaque": opaque,
             "serializeTypeCurrentRPC": "JSON", "version": 479,
         });
-        self.send_frame(&header, body);
+        Remoting::frame(&header, body)
     }
 
-    fn send_frame(&mut self, header: &Value, body: &[u8]) {
+    fn frame(header: &Value, body: &[u8]) -> Vec<u8> {
         let header = header.to_string();
         let length = 4 + header.len() + body.len();
         let mut frame = (length as u32).to_be_bytes().to_vec();
         frame.extend((header.len() as u32).to_be_bytes());
         frame.extend(header.as_bytes());
         frame.extend(body);
-        self.send_raw(&frame);
+        frame
     }
 
     /// Sends a request and waits for its answer.
@@ -144,7 +178,7 @@ impl Remoting {
                     "code": 0, "flag": 1, "language": "JAVA", "opaque": header["opaque"],
                     "serializeTypeCurrentRPC": "JSON", "version": 479,
                 });
-                self.send_frame(&answer, body);
+                self.send_raw(&Remoting::frame(&answer, body));
                 return asked;
             }
         }
@@ -154,6 +188,8 @@ impl Remoting {
     pub fn read(&mut self) -> Option<(Value, Answer)> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).ok()?;
+        // A name server without a gateway answers in its own protocol.
+        (length[0] < 4).then_some(())?;
         let mut frame = vec![0; u32::from_be_bytes(length) as usize];
         self.stream.read_exact(&mut frame).ok()?;
         let header = u32::from_be_bytes(frame[..4].try_into().expect("four bytes")) as usize;

@@ -1,5 +1,6 @@
 //! Three name servers with the controller, and a `sync_master` replica set of three, whose servers
-//! can be killed, paused and started one by one and in any order.
+//! can be killed, paused and started one by one and in any order. [`ReplicaSet::with_gateways`] has a
+//! second such set, two gateways and access control.
 //!
 //! Unlike in [`crate::elections`], no start waits for its server, which may need another that is
 //! started later. A server that ends by itself is started again, as a service manager would.
@@ -9,7 +10,7 @@ use crate::damage;
 use crate::elections::free_address;
 use crate::runtime::Runtime;
 use crate::server::{BrokerOptions, Process, binary};
-use crate::wait::eventually_ok;
+use crate::wait::{eventually, eventually_ok};
 use ringmq::{BrokerSetStatus, Client, Record};
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,18 +21,24 @@ use std::time::Duration;
 
 /// The name of the replica set.
 pub const SET: &str = "broker-a";
+/// The name of the second one.
+pub const SECOND_SET: &str = "broker-b";
 /// The name servers' `return_wait`.
 pub const RETURN_WAIT: Duration = Duration::from_millis(500);
+/// The port for gRPC at the address of each gateway.
+pub const GRPC_PORT: u16 = 8081;
 /// A server that ends this often in a row refuses to start.
 const EXITS_MAX: u32 = 3;
 
-/// One of the six servers.
+/// One of the servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
     /// A name server, from 0 to 2.
     Names(usize),
-    /// A broker, by its `broker_id` from 0 to 2.
+    /// A broker, by its `broker_id` from 0 to 2. Those of the second set are 3 to 5.
     Replica(usize),
+    /// A gateway, 0 or 1. It has the usual broker ports at an address of its own.
+    Gateway(usize),
 }
 
 impl Server {
@@ -51,6 +58,7 @@ impl Server {
         match self {
             Server::Names(number) => number,
             Server::Replica(number) => 3 + number,
+            Server::Gateway(number) => 9 + number,
         }
     }
 }
@@ -60,6 +68,7 @@ impl fmt::Display for Server {
         match self {
             Server::Names(number) => write!(f, "names-{}", number + 1),
             Server::Replica(number) => write!(f, "replica-{number}"),
+            Server::Gateway(number) => write!(f, "gateway-{number}"),
         }
     }
 }
@@ -76,7 +85,10 @@ struct Slot {
 
 /// See the module.
 pub struct ReplicaSet {
-    slots: [Slot; 6],
+    servers: Vec<Server>,
+    slots: Vec<Slot>,
+    /// With access control.
+    cluster_key: Option<String>,
     folder: PathBuf,
     /// What the processes that have ended wrote to standard error.
     logs: Vec<String>,
@@ -88,9 +100,32 @@ pub struct ReplicaSet {
 impl ReplicaSet {
     /// Chooses addresses and directories. Nothing runs before [`ReplicaSet::start_all`].
     pub fn new(folder: &Path) -> ReplicaSet {
+        ReplicaSet::of(folder, Server::ALL.to_vec())
+    }
+
+    /// The same with a second set, two gateways and access control. The client is a server of the cluster.
+    pub fn with_gateways(folder: &Path) -> ReplicaSet {
+        let more = (3..6).map(Server::Replica).chain([0, 1].map(Server::Gateway));
+        let mut set = ReplicaSet::of(folder, Server::ALL.into_iter().chain(more).collect());
+        let key = folder.join("key");
+        let made =
+            Command::new(binary("ringmq")).args(["generate", "cluster-key"]).arg(&key).output();
+        assert!(made.expect("the program is there").status.success());
+        set.cluster_key =
+            Some(std::fs::read_to_string(&key).expect("it was made").trim().to_owned());
+        for server in set.servers.clone() {
+            set.add_flags(
+                server,
+                &["--access=on", &format!("--cluster-key-file={}", key.display())],
+            );
+        }
+        set
+    }
+
+    fn of(folder: &Path, servers: Vec<Server>) -> ReplicaSet {
         // A loopback address for each server, so that no other test takes the port of a killed one.
         static HOSTS: AtomicU8 = AtomicU8::new(0);
-        let slots = Server::ALL.map(|_| Slot {
+        let slots = servers.iter().map(|_| Slot {
             address: free_address(10 + HOSTS.fetch_add(1, Ordering::Relaxed) % 240),
             flags: Vec::new(),
             preload: None,
@@ -99,7 +134,21 @@ impl ReplicaSet {
             is_replaceable: false,
         });
         let (folder, runtime) = (folder.to_owned(), Runtime::new());
-        ReplicaSet { slots, folder, logs: Vec::new(), client: None, runtime }
+        let slots = slots.collect();
+        ReplicaSet {
+            servers,
+            slots,
+            cluster_key: None,
+            folder,
+            logs: Vec::new(),
+            client: None,
+            runtime,
+        }
+    }
+
+    /// All servers.
+    pub fn servers(&self) -> Vec<Server> {
+        self.servers.clone()
     }
 
     /// Gives a server more flags, each as `--name=value`, from its next start on.
@@ -145,9 +194,13 @@ impl ReplicaSet {
 
     /// Starts all servers for the first time, and waits until the replicas are in sync.
     pub fn start_all(&mut self) {
-        Server::ALL.into_iter().for_each(|server| self.start(server));
+        self.servers().into_iter().for_each(|server| self.start(server));
         self.wait("a name server responds", |set| {
-            let connected = set.runtime.block_on(Client::connect(set.namesrv()));
+            let mut client = Client::builder(set.namesrv());
+            if let Some(key) = &set.cluster_key {
+                client = client.credentials(ringmq_access::SERVER, &**key);
+            }
+            let connected = set.runtime.block_on(client.connect());
             set.client = Some(connected.map_err(|error| error.to_string())?);
             Ok(())
         });
@@ -179,7 +232,8 @@ impl ReplicaSet {
                 ("ringmq-namesrv", [args, slot.flags.clone()].concat())
             }
             Server::Replica(number) => {
-                let mut options = BrokerOptions::new(SET, &directory);
+                let (set, number) = ([SET, SECOND_SET][number / 3], number % 3);
+                let mut options = BrokerOptions::new(set, &directory);
                 options.namesrv = Server::NAMES.map(|it| self.address(it)).to_vec();
                 options.port = slot.address.port();
                 options.more = vec![
@@ -194,6 +248,16 @@ impl ReplicaSet {
                 options.more.extend_from_slice(&slot.flags);
                 ("ringmq-broker", options.args())
             }
+            Server::Gateway(_) => {
+                let own = [
+                    format!("--listen={}", slot.address),
+                    format!("--namesrv={}", self.namesrv()),
+                    format!("--grpc-port={GRPC_PORT}"),
+                    "--mqtt-port=0".to_owned(),
+                    "--amqp-port=0".to_owned(),
+                ];
+                ("ringmq-gateway", [&own[..], &slot.flags].concat())
+            }
         };
         let mut command = Command::new(binary(program));
         command.args(args).envs(slot.preload.iter().map(|library| ("LD_PRELOAD", library)));
@@ -207,6 +271,19 @@ impl ReplicaSet {
             self.logs.extend(process.map(|mut process| process.end()));
         }
         servers.iter().for_each(|server| damage::wait_until_unlocked(&self.directory(*server)));
+    }
+
+    /// SIGTERM to a server that runs. It is killed if it has not ended within `limit`, as by a service
+    /// manager.
+    pub fn stop(&mut self, server: Server, limit: Duration) {
+        let (begun, slot) = (std::time::Instant::now(), &mut self.slots[server.index()]);
+        if let Some(process) = &mut slot.process {
+            if !process.has_left() {
+                process.ask_to_stop();
+            }
+            eventually("it ends", || process.has_left() || begun.elapsed() > limit);
+        }
+        self.kill(&[server]);
     }
 
     /// Copies the directory of a running server, like a snapshot of its disk.
@@ -224,7 +301,7 @@ impl ReplicaSet {
 
     /// Starts the servers again that have ended by themselves.
     pub fn supervise(&mut self) {
-        for server in Server::ALL {
+        for server in self.servers() {
             let slot = &mut self.slots[server.index()];
             if !slot.process.as_mut().is_some_and(Process::has_left) {
                 continue;

@@ -2,6 +2,7 @@
 
 mod amqp;
 mod compacted_topics;
+mod faults;
 mod fixed_topics;
 mod grpc;
 mod mixed_groups;
@@ -13,6 +14,7 @@ mod mqtt_sessions;
 mod remoting;
 mod remoting_faults;
 mod signatures;
+mod stateless;
 mod tool_settings;
 
 use ringmq_tests::site::Site;

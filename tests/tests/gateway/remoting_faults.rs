@@ -33,12 +33,12 @@ const NOT_LATEST: i64 = 25;
 const FRAME_BYTES: usize = 16 << 20;
 
 /// Sends a message to queue 0, with further fields.
-fn send(to: &mut Remoting, topic: &str, more: &[(&str, &str)], body: &[u8]) -> Answer {
+pub(super) fn send(to: &mut Remoting, topic: &str, more: &[(&str, &str)], body: &[u8]) -> Answer {
     let fields = [("a", "p"), ("b", topic), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
     to.call(SEND, &[&fields, more].concat(), body)
 }
 
-fn properties(all: &[(&str, &str)]) -> String {
+pub(super) fn properties(all: &[(&str, &str)]) -> String {
     all.iter().map(|(key, value)| format!("{key}\u{1}{value}\u{2}")).collect()
 }
 
@@ -305,6 +305,18 @@ fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
         let restored = properties(&[("REPLY_TO_CLIENT", "host@1"), ("CORRELATION_ID", number)]);
         assert_eq!(reply.fields["properties"], restored);
     }
+    // The reply follows a client that connects again.
+    assert_eq!(request(&mut connect(&site).of_topic("t"), "2"), 0);
+    let mut again = connect(&site).of_topic("t");
+    again.call(BEAT, &[], &beat("host@1", "other", "t"));
+    let question = stored(&pull(&mut replier, "t", 0, 2, 20_000).body).remove(0);
+    let own = properties(&[("REPLY_TO_CLIENT", &question.properties["REPLY_TO_CLIENT"])]);
+    assert_eq!(
+        replier.call(REPLY, &[("b", "default_REPLY_TOPIC"), ("f", "0"), ("i", &own)], b"2").code,
+        0
+    );
+    let mut frames = std::iter::from_fn(|| again.read()).map(|(_, frame)| frame);
+    assert_eq!(frames.find(|frame| frame.code == PUSH_REPLY).unwrap().body, b"2");
     let is_limited = (0..3).any(|_| request(&mut requesters[0], "unanswered") == BUSY);
     assert!(is_limited, "requests count until their reply");
     assert_eq!(other.terminate(), Some(0));

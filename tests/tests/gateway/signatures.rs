@@ -7,7 +7,7 @@ use ring::hmac;
 use ringmq_tests::remoting::{Answer, Remoting, gateway, stored};
 use ringmq_tests::server::Process;
 use ringmq_tests::wait::{eventually, eventually_ok};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const SEND: i64 = 310;
@@ -17,10 +17,20 @@ const OK: i64 = 0;
 const NO_PERMISSION: i64 = 16;
 
 /// An access key and its secret.
-type Key = (String, String);
+pub(super) type Key = (String, String);
 
 /// Signs a request as RocketMQ's clients do, and sends it.
 fn signed(to: &mut Remoting, key: &Key, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Answer {
+    with_signature(key, fields, body, |fields| to.call(code, fields, body))
+}
+
+/// Passes on the fields of a request, with its access key and signature.
+pub(super) fn with_signature<T>(
+    key: &Key,
+    fields: &[(&str, &str)],
+    body: &[u8],
+    send: impl FnOnce(&[(&str, &str)]) -> T,
+) -> T {
     let (access_key, secret) = key;
     let mut fields: BTreeMap<&str, &str> = fields.iter().copied().collect();
     fields.insert("AccessKey", access_key);
@@ -28,7 +38,7 @@ fn signed(to: &mut Remoting, key: &Key, code: i64, fields: &[(&str, &str)], body
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
     let signature = base64(hmac::sign(&secret, &data).as_ref());
     fields.insert("Signature", &signature);
-    to.call(code, &fields.into_iter().collect::<Vec<_>>(), body)
+    send(&fields.into_iter().collect::<Vec<_>>())
 }
 
 fn base64(bytes: &[u8]) -> String {
@@ -215,4 +225,68 @@ fn a_check_back_goes_only_to_a_user_that_may_publish_the_transaction() {
     }
     other.end();
     assert_eq!(other.read(), None);
+}
+
+#[test]
+fn an_administrator_manages_users_and_acls_with_the_requests_of_mqadmin() {
+    let cluster = Guarded::start();
+    let _brokers = ["a", "b"].map(|name| cluster.broker(name).start());
+    cluster.first_user();
+    let other = team(&cluster, "orders");
+    let made: Value =
+        serde_json::from_str(&cluster.ok(&["user", "key", "create", "root", "-o", "json"]))
+            .unwrap();
+    let text = |field: &str| made["access_keys"][0][field].as_str().unwrap().to_owned();
+    let root = (text("access_key"), text("secret"));
+    let gateway = guarded_gateway(&cluster, &[]);
+    let mut tool = Remoting::connect(gateway.address());
+    let mut ask = |key: &Key, code, fields: &[(&str, &str)], body: &Value| {
+        signed(&mut tool, key, code, fields, body.to_string().as_bytes())
+    };
+    let (name, subject) = ([("username", "shop")], [("subject", "User:shop")]);
+    let user = |password: &str| json!({ "password": password });
+    let acl = |action: &str| {
+        let entry = json!({ "resource": "Topic:ord*", "actions": [action], "sourceIps": ["127.0.0.0/8"], "decision": "Allow" });
+        json!({ "subject": "User:shop", "policies": [{ "policyType": "Custom", "entries": [entry] }] })
+    };
+    assert_eq!(ask(&other, 3001, &name, &user("first secret")).code, NO_PERMISSION);
+    // The tool asks once for each broker.
+    for _ in 0..2 {
+        let created = ask(&root, 3001, &name, &user("first secret"));
+        assert_eq!(created.code, OK, "{created:?}");
+        assert_eq!(ask(&root, 3006, &subject, &acl("Pub")).code, OK);
+    }
+    assert!(ask(&root, 3001, &name, &user("another secret")).remark.contains("exists"));
+    assert!(ask(&root, 3006, &subject, &acl("Fly")).remark.contains("no action"));
+    assert!(
+        ask(&root, 3002, &name, &json!({ "userStatus": "disable" })).remark.contains("disabled")
+    );
+    assert_eq!(ask(&root, 3009, &subject, &Value::Null).json(), acl("Pub"));
+    assert_eq!(ask(&root, 3005, &[("filter", "ho")], &Value::Null).json()[0]["username"], "shop");
+
+    let route = ask(&root, ROUTE, &[("topic", "orders")], &Value::Null).json();
+    let mut broker = Remoting::connect(
+        route["brokerDatas"][0]["brokerAddrs"]["0"].as_str().unwrap().parse().unwrap(),
+    );
+    let mut sends = |secret: &str, code| {
+        eventually(secret, || {
+            send(&mut broker, &("shop".to_owned(), secret.to_owned()), "orders").code == code
+        });
+    };
+    sends("first secret", OK);
+    assert_eq!(ask(&root, 3002, &name, &user("second secret")).code, OK);
+    sends("first secret", NO_PERMISSION);
+    sends("second secret", OK);
+    assert_eq!(ask(&root, 3008, &[subject[0], ("resource", "Topic:ord*")], &Value::Null).code, OK);
+    sends("second secret", NO_PERMISSION);
+    assert_eq!(ask(&root, 3003, &name, &Value::Null).code, OK);
+    assert!(!cluster.ok(&["user", "ls"]).contains("shop"));
+
+    // This one would ask the brokers with the rights of a server.
+    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
+    let open = ringmq_tests::remoting::gateway(&cluster.site.namesrv(), &[&key]);
+    let refused =
+        Remoting::connect(open.address()).call(3001, &name, br#"{"password":"first secret"}"#);
+    assert!(refused.remark.contains("access = off"), "{refused:?}");
+    assert_eq!([gateway.terminate(), open.terminate()], [Some(0); 2]);
 }

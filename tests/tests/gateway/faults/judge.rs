@@ -1,0 +1,158 @@
+//! What the clients of a fault run have observed, and which promises that breaks.
+
+use super::TEAMS;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Instant;
+
+/// A team, a broker and the number of a queue.
+pub(super) type Place = (&'static str, &'static str, u32);
+
+/// The time for which an orderly consumer could rely on its lock.
+#[derive(Clone)]
+pub(super) struct Tenure {
+    pub(super) place: Place,
+    pub(super) client: &'static str,
+    pub(super) from: Instant,
+    pub(super) until: Instant,
+}
+
+/// Messages go by their bodies, such as `red:17`, with a number that rises in each team.
+#[derive(Clone, Default)]
+pub(super) struct Ledger {
+    /// With the place of those whose order is promised.
+    pub(super) acknowledged: BTreeMap<String, Option<Place>>,
+    /// By orderly consumers, in the order of their first deliveries.
+    pub(super) ordered: BTreeMap<Place, Vec<String>>,
+    /// By the kind of consumer.
+    pub(super) consumed: BTreeMap<&'static str, BTreeSet<String>>,
+    pub(super) tenures: Vec<Tenure>,
+    /// How often each team has done each thing.
+    pub(super) done: BTreeMap<(&'static str, &'static str), u64>,
+    /// What a team got of another's.
+    pub(super) leaks: Vec<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Verdict {
+    acknowledged: usize,
+    tenures: usize,
+    pub(super) lost: Vec<String>,
+    pub(super) out_of_order: Vec<String>,
+    pub(super) overlaps: Vec<String>,
+    leaks: Vec<String>,
+    /// What has not worked again after the faults.
+    stuck: Option<String>,
+}
+
+/// The consumers that each message of a team must reach.
+fn consumers(team: &str) -> &'static [&'static str] {
+    if team == "grpc" { &["receive"] } else { &["orderly", "pop"] }
+}
+
+fn parts(body: &str) -> (&str, u64) {
+    body.split_once(':').map_or((body, 0), |(team, number)| (team, number.parse().unwrap_or(0)))
+}
+
+impl Ledger {
+    /// A client of a team has seen a body.
+    pub(super) fn saw(&mut self, team: &'static str, how: &'static str, body: &str) {
+        *self.done.entry((team, how)).or_default() += 1;
+        if parts(body).0 != team {
+            self.leaks.push(format!("{team} got {body} by {how}"));
+        }
+    }
+
+    /// Returns whether this kind of consumer has the message for the first time.
+    pub(super) fn consume(&mut self, team: &'static str, kind: &'static str, body: &str) -> bool {
+        self.saw(team, kind, body);
+        self.consumed.entry(kind).or_default().insert(body.to_owned())
+    }
+
+    /// Whether each team has done everything again since then.
+    pub(super) fn flows_since(&self, before: &Ledger) -> Result<(), String> {
+        for team in TEAMS {
+            let others: &[&str] =
+                if team == "grpc" { &["send"] } else { &["send", "check", "reply"] };
+            for what in consumers(team).iter().chain(others) {
+                if self.done.get(&(team, what)) <= before.done.get(&(team, what)) {
+                    return Err(format!("{what} of team {team}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `before`: the ledger when the faults had ended.
+    pub(super) fn verdict(&self, before: &Ledger) -> Verdict {
+        let (acknowledged, tenures) = (self.acknowledged.len(), self.tenures.len());
+        let (leaks, stuck) = (self.leaks.clone(), self.flows_since(before).err());
+        let mut verdict = Verdict { acknowledged, tenures, leaks, stuck, ..Verdict::default() };
+        for body in self.acknowledged.keys() {
+            let lacks =
+                |kind: &&&str| !self.consumed.get(**kind).is_some_and(|all| all.contains(body));
+            verdict.lost.extend(
+                consumers(parts(body).0)
+                    .iter()
+                    .filter(lacks)
+                    .map(|kind| format!("{body} by {kind}")),
+            );
+        }
+        for (place, bodies) in &self.ordered {
+            let mut last = 0;
+            for body in bodies {
+                let Some(Some(sent_to)) = self.acknowledged.get(body) else { continue };
+                if sent_to != place || parts(body).1 < last {
+                    verdict
+                        .out_of_order
+                        .push(format!("{body} for {sent_to:?} after {last} in {place:?}"));
+                }
+                last = last.max(parts(body).1);
+            }
+        }
+        let mut tenures: Vec<&Tenure> = self.tenures.iter().collect();
+        tenures.sort_by_key(|tenure| (tenure.place, tenure.from));
+        for (earlier, later) in tenures.iter().zip(tenures.iter().skip(1)) {
+            if earlier.place == later.place
+                && earlier.client != later.client
+                && later.from < earlier.until
+            {
+                verdict.overlaps.push(format!(
+                    "{:?} for {:?}",
+                    later.place,
+                    earlier.until - later.from
+                ));
+            }
+        }
+        verdict
+    }
+}
+
+impl Verdict {
+    fn findings(&self) -> [(&'static str, &[String]); 5] {
+        [
+            ("lost", &self.lost),
+            ("out of order", &self.out_of_order),
+            ("with two orderly consumers", &self.overlaps),
+            ("leaked", &self.leaks),
+            ("stuck", self.stuck.as_slice()),
+        ]
+    }
+
+    pub(super) fn is_clean(&self) -> bool {
+        self.findings().iter().all(|(_, found)| found.is_empty())
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} acknowledged, {} locks", self.acknowledged, self.tenures)?;
+        for (name, found) in self.findings() {
+            write!(f, ", {} {name}", found.len())?;
+            if !found.is_empty() {
+                write!(f, " {:?}", &found[..found.len().min(5)])?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,196 @@
+//! RocketMQ's protocols under seeded faults: two gateways, two replica sets and three name servers are
+//! killed, stopped, frozen and restarted, while teams with equal client ids produce and consume.
+//!
+//! `RINGMQ_GATEWAY_SEED` is the first seed, `RINGMQ_GATEWAY_RUNS` the number of runs, and
+//! `RINGMQ_GATEWAY_SECONDS` the length of each. A seed fixes the faults but not the scheduling.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+mod judge;
+mod session;
+mod traffic;
+
+use judge::{Ledger, Verdict};
+use ringmq::access::{AccessKey, Action, Rule, UserSpec};
+use ringmq::{MessageType, TopicSpec};
+use ringmq_tests::random::Random;
+use ringmq_tests::replica_set::{ReplicaSet, Server};
+use ringmq_tests::{rounds, say};
+use session::{Planted, World};
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// Teams of remoting clients, and the one whose gRPC clients sign nothing. Their topics and groups begin
+/// with their names.
+const TEAMS: [&str; 3] = ["red", "blue", "grpc"];
+/// Servers that are down at a time, unless all are.
+const DOWN_MAX: usize = 3;
+/// A lock from before the start of a broker may hold for a minute.
+const HEALING: Duration = Duration::from_secs(240);
+/// Runs at the same time. They wait most of the time.
+const AT_A_TIME: usize = 5;
+
+fn start(folder: &std::path::Path) -> ReplicaSet {
+    let mut set = ReplicaSet::with_gateways(folder);
+    for server in set.servers() {
+        set.add_flags(
+            server,
+            match server {
+                Server::Names(_) => &[],
+                Server::Replica(_) => &[
+                    "--transaction-timeout=1s",
+                    "--transaction-check-interval=2s",
+                    "--max-transaction-checks=1000",
+                ],
+                Server::Gateway(_) => &["--lock-time=6s", "--anonymous-user=grpc"],
+            },
+        );
+    }
+    set.start_all();
+    let admin = set.client().admin();
+    let mut step = |what: &str, work: &dyn Fn(&ReplicaSet) -> ringmq::Result<()>| {
+        set.wait(what, |set| match work(set) {
+            Err(error) if error.kind() != ringmq::ErrorKind::Exists => Err(error.to_string()),
+            _ => Ok(()),
+        });
+    };
+    let has_both =
+        |set: &ReplicaSet| set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == 6);
+    let root = UserSpec::new("root").password("a long password").administrator(true);
+    step("the first user", &|set| {
+        ringmq_tests::wait::eventually("all brokers register", || has_both(set));
+        set.runtime.block_on(admin.create_user(root.clone()))
+    });
+    for team in TEAMS {
+        let (rule, own) = (Rule::allow([Action::Publish, Action::Subscribe]), format!("{team}*"));
+        let user = UserSpec::new(team)
+            .password("a long password")
+            .rule(rule.clone().topics(&own))
+            .rule(rule.groups(&own));
+        let (name, secret) = session::key(team);
+        let topic =
+            TopicSpec::new(team).queues(session::QUEUES).message_type(MessageType::Unspecified);
+        step("a user", &|set| set.runtime.block_on(admin.create_user(user.clone())));
+        step("a key", &|set| {
+            set.runtime.block_on(admin.create_access_key(team, &AccessKey::new(&name, &secret)))
+        });
+        step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
+    }
+    set
+}
+
+/// Takes servers down and brings them back, for this long. All are down at once in the middle, and then
+/// every two minutes. Returns the number of faults.
+fn trouble(set: &mut ReplicaSet, random: &mut Random, length: Duration) -> u64 {
+    let (begun, servers, mut faults) = (Instant::now(), set.servers(), 0);
+    let mut down: Vec<(Server, Instant)> = Vec::new();
+    let mut all_at = (length / 2).min(Duration::from_secs(60));
+    let ms = |random: &mut Random, most| Duration::from_millis(random.between(200, most));
+    while begun.elapsed() < length || !down.is_empty() {
+        down.extract_if(.., |(_, at)| Instant::now() >= *at)
+            .for_each(|(server, _)| set.start(server));
+        set.supervise();
+        let server = *random.pick(&servers);
+        let is_on = begun.elapsed() < length;
+        if is_on && begun.elapsed() >= all_at {
+            eprintln!("[test] all servers are killed");
+            set.kill(&servers);
+            down =
+                servers.iter().map(|server| (*server, Instant::now() + ms(random, 4000))).collect();
+            (all_at, faults) = (all_at + Duration::from_secs(120), faults + 1);
+        } else if is_on
+            && down.len() < DOWN_MAX
+            && down.iter().all(|(other, _)| *other != server)
+            && random.percent(20)
+        {
+            let how = *random.pick(&["killed", "stopped", "frozen"]);
+            eprintln!("[test] {server} is {how}");
+            match how {
+                "killed" => set.kill(&[server]),
+                "stopped" => set.stop(server, Duration::from_secs(3)),
+                _ => set.process(server).freeze(),
+            }
+            down.push((server, Instant::now() + ms(random, 8000)));
+            faults += 1;
+        }
+        sleep(Duration::from_millis(500));
+    }
+    faults
+}
+
+/// Runs the traffic during `faults`, and then until it has caught up or `healing` is over.
+fn run(
+    seed: u64,
+    planted: Option<Planted>,
+    healing: Duration,
+    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World),
+) -> Verdict {
+    let (folder, mut random) = (tempfile::tempdir().unwrap(), Random::new(seed));
+    let mut set = start(folder.path());
+    let world = World::new(&set, planted);
+    std::thread::scope(|scope| {
+        let _ends = world.ending();
+        traffic::start(scope, &world, &mut random);
+        set.wait("each kind of traffic flows", |_| world.ledger().flows_since(&Ledger::default()));
+        faults(&mut set, &mut random, &world);
+        let (before, begun) = (world.ledger().clone(), Instant::now());
+        let mut wait = |is_done: &dyn Fn(&Ledger) -> bool| {
+            while !is_done(&world.ledger()) && begun.elapsed() < healing {
+                set.supervise();
+                sleep(Duration::from_millis(200));
+            }
+        };
+        wait(&|ledger| ledger.flows_since(&before).is_ok());
+        world.produces.store(false, Relaxed);
+        wait(&|ledger| ledger.verdict(&before).lost.is_empty());
+        assert!(!set.log().contains("panicked"), "a server has panicked");
+        world.ledger().verdict(&before)
+    })
+}
+
+/// promise: ack-is-durable, at-least-once, fifo, one-owner
+#[test]
+fn no_fault_of_any_server_costs_a_message_or_a_lock() {
+    let first = rounds("RINGMQ_GATEWAY_SEED", 1, 1);
+    let seeds: Vec<u64> = (first..first + rounds("RINGMQ_GATEWAY_RUNS", 1, 10)).collect();
+    let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
+    let is_clean = |seed: u64| {
+        let mut faults = 0;
+        let verdict =
+            run(seed, None, HEALING, |set, random, _| faults = trouble(set, random, length));
+        say(format_args!("gateway faults: seed {seed}, {length:?}, {faults} faults: {verdict}"));
+        verdict.is_clean()
+    };
+    let mut clean = 0;
+    for some in seeds.chunks(AT_A_TIME) {
+        std::thread::scope(|scope| {
+            let runs: Vec<_> = some.iter().map(|seed| scope.spawn(|| is_clean(*seed))).collect();
+            clean += runs.into_iter().filter_map(|run| run.join().ok()).filter(|is| *is).count();
+        });
+    }
+    assert_eq!(clean, seeds.len(), "runs that were clean");
+}
+
+/// The clients see what they would see at a faulty gateway, until the verdict shows it.
+fn catch(planted: Planted, shows: fn(&Verdict) -> bool) {
+    let verdict = run(1, Some(planted), Duration::from_secs(10), |set, _, world| {
+        world.is_planted.store(true, Relaxed);
+        set.wait("the fault has struck", |_| {
+            world.has_struck().then_some(()).ok_or_else(String::new)
+        });
+        world.is_planted.store(false, Relaxed);
+    });
+    assert!(shows(&verdict), "{planted:?}: {verdict}");
+}
+
+#[test]
+fn the_judge_catches_planted_faults() {
+    catch(Planted::LocalLocks, |verdict| !verdict.overlaps.is_empty());
+    if rounds("RINGMQ_GATEWAY_PLANTED", 1, 3) > 1 {
+        catch(Planted::PortsByDiscovery, |verdict| {
+            !verdict.lost.is_empty() || !verdict.out_of_order.is_empty()
+        });
+        catch(Planted::OfflineIsDeleted, |verdict| !verdict.lost.is_empty());
+    }
+}
