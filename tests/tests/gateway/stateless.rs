@@ -120,6 +120,10 @@ fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
         assert!(client.producer("p").build().await.unwrap().send(delayed).await.is_err());
     });
     assert_eq!(sends("normal", properties(&[("DELAY", "1")])), 0);
+    for name in ["DELAY", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS"] {
+        assert_eq!(sends("normal", properties(&[(name, "soon")])), ILLEGAL, "{name}");
+        assert_eq!(sends("normal", properties(&[(name, "-1")])), 0, "{name}");
+    }
     for _ in 0..2 {
         site.run(async |client| {
             wait_for_topic(&client, "t").await;

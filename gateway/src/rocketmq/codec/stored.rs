@@ -101,6 +101,7 @@ fn put_properties(
     }
     if let Some(origin) = record.origin() {
         write(out, properties::RETRY_TOPIC, &origin.queue.topic);
+        write(out, properties::ORIGIN_MESSAGE_ID, &record.id());
     }
     for &(key, value) in own {
         if [ID_PROPERTY, MIRRORED, properties::RECEIPT].contains(&key) {

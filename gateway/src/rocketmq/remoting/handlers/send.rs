@@ -134,27 +134,34 @@ impl<'a> Header<'a> {
 }
 
 /// Adds the properties of RocketMQ to a message, and delays it as they say.
-fn with_properties(mut message: Message, properties: &str) -> Message {
+fn with_properties(mut message: Message, properties: &str) -> Result<Message, Refusal> {
     for (key, value) in names::read(properties) {
-        let ms = |unit: u64| value.parse::<u64>().ok().and_then(|count| count.checked_mul(unit));
+        // As in RocketMQ, what is negative is due at once.
+        let number = || match value.parse::<i64>() {
+            Ok(number) => Ok(number.max(0) as u64),
+            Err(_) => {
+                let text = format!("the property {key} is {value:.40}, which is not a number");
+                Err(Refusal::new(answer::MESSAGE_ILLEGAL, text))
+            }
+        };
         message = match key {
             names::DELAY => {
-                let level = value.parse::<i32>().unwrap_or(0).clamp(0, u8::MAX.into());
+                let level = number()?.min(u8::MAX.into());
                 message.delay_level(level as u8).property(key, value)
             }
             names::DELAY_SEC | names::DELAY_MS => {
-                let delay = ms(if key == names::DELAY_SEC { 1000 } else { 1 });
-                let delay = Duration::from_millis(delay.unwrap_or(u64::MAX));
+                let unit = if key == names::DELAY_SEC { 1000 } else { 1 };
+                let delay = Duration::from_millis(number()?.saturating_mul(unit));
                 message.deliver_after(delay).property(key, value)
             }
             names::DELIVER_MS => {
-                let at = UNIX_EPOCH + Duration::from_millis(ms(1).unwrap_or(0));
+                let at = UNIX_EPOCH + Duration::from_millis(number()?);
                 message.deliver_at(at).property(key, value)
             }
             _ => names::add(message, key, value),
         };
     }
-    message
+    Ok(message)
 }
 
 pub(super) async fn message(call: &Call) -> Answered {
@@ -169,12 +176,12 @@ pub(super) async fn message(call: &Call) -> Answered {
     let message = match reply::request_of(header.properties(), &call.header.language) {
         Some(request) => {
             let expected = Box::pin(Expected::open(call, &header, request)).await?;
-            let message = with_properties(message, &expected.properties);
+            let message = with_properties(message, &expected.properties)?;
             // Also if the send fails: the request may be stored.
             expected.wait(call);
             message
         }
-        None => with_properties(message, header.properties()),
+        None => with_properties(message, header.properties())?,
     };
     if header.flags()? & TRANSACTION == HALF {
         return Box::pin(half(call, &header, message)).await;
@@ -268,7 +275,7 @@ pub(super) async fn batch(call: &Call) -> Answered {
             .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
         let properties = std::str::from_utf8(&properties)
             .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
-        messages.push(with_properties(header.message(call, &queue, body, flag)?, properties));
+        messages.push(with_properties(header.message(call, &queue, body, flag)?, properties)?);
     }
     let receipts = call.agent().untyped.send_batch(messages).await?;
     sent(call, &receipts, "").await
