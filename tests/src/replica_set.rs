@@ -198,6 +198,8 @@ impl ReplicaSet {
         self.wait("a name server responds", |set| {
             let mut client = Client::builder(set.namesrv());
             if let Some(key) = &set.cluster_key {
+                // A login derives a key, which takes seconds in a debug build on a busy machine.
+                client = client.connect_timeout(Duration::from_secs(20));
                 client = client.credentials(ringmq_access::SERVER, &**key);
             }
             let connected = set.runtime.block_on(client.connect());
