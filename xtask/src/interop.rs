@@ -4,7 +4,7 @@
 use crate::faults::is_there;
 use crate::{cargo, root, target};
 use anyhow::{Context, ensure};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 /// A client of each generation, and the one with gRPC: folder of the programs, release, and folder for
@@ -19,11 +19,11 @@ const BENCHMARK: [&str; 3] = ["benchmark", "5.5.0", "benchmark-5.5.0"];
 /// Apache Qpid JMS, which speaks AMQP 1.0.
 const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
 /// The client for Python, which speaks gRPC.
-const PYTHON_CLIENT: &str = "rocketmq-python-client==5.1.2";
+pub(crate) const PYTHON_CLIENT: &str = "rocketmq-python-client==5.1.2";
 /// Eclipse's client for MQTT.
 const MQTT_CLIENT: &str = "paho-mqtt==2.2.0";
 /// The client for Node.js, which speaks gRPC. `tests/interop/go` names the one for Go.
-const NODE_CLIENT: &str = "rocketmq-client-nodejs@1.0.8";
+pub(crate) const NODE_CLIENT: &str = "rocketmq-client-nodejs@1.0.8";
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let tools = [
@@ -57,9 +57,9 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         .into_iter()
         .map(|(variable, program)| Ok((variable, build(program)?)))
         .collect::<anyhow::Result<_>>()?;
-    let python = install_python_client()?;
-    let node = install_node_client()?;
-    let go = build_go_program()?;
+    let python = install_python("python", &[PYTHON_CLIENT, MQTT_CLIENT])?;
+    let node = install_node("node", &[NODE_CLIENT])?;
+    let go = build_go_program("interop", ".")?;
     let rust = if skips_rust { None } else { Some(build_rust_program()?) };
     let finish = |(folder, mut maven): (PathBuf, Child)| -> anyhow::Result<PathBuf> {
         let status = maven.wait().context("waiting for mvn")?;
@@ -67,7 +67,23 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         Ok(folder)
     };
     let folders: Vec<PathBuf> = building.into_iter().map(finish).collect::<Result<_, _>>()?;
-    let mut command = cargo(&[
+    let mut command = test();
+    // `cargo xtask compare` runs those.
+    command
+        .args(["--skip", "compare::"])
+        .args(args)
+        .env("INTEROP_JAVA", std::env::join_paths(folders)?);
+    for (variable, program) in building_programs {
+        command.env(variable, finish(program)?);
+    }
+    command.env("INTEROP_PYTHON", python).env("INTEROP_NODE", node).env("INTEROP_GO", go);
+    command.envs(rust.map(|rust| ("INTEROP_RUST", rust)));
+    crate::run(command)
+}
+
+/// The command that runs the tests with clients.
+pub(crate) fn test() -> Command {
+    cargo(&[
         "test",
         // With the whole workspace dependencies have the features that they were built with before.
         "--workspace",
@@ -79,45 +95,43 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         "--nocapture",
         // Each test has a cluster and many Java threads.
         "--test-threads=2",
-    ]);
-    command.args(args).env("INTEROP_JAVA", std::env::join_paths(folders)?);
-    for (variable, program) in building_programs {
-        command.env(variable, finish(program)?);
-    }
-    command.env("INTEROP_PYTHON", python).env("INTEROP_NODE", node).env("INTEROP_GO", go);
-    command.envs(rust.map(|rust| ("INTEROP_RUST", rust)));
-    crate::run(command)
+    ])
 }
 
-/// Installs the clients for Python. Returns the interpreter that has them.
-fn install_python_client() -> anyhow::Result<PathBuf> {
-    let folder = results("python");
+/// Installs packages for Python in the environment of this name. Returns its interpreter.
+pub(crate) fn install_python(name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
+    let folder = results(name);
     let python = folder.join("bin/python");
     let mut environment = Command::new("python3");
     environment.args(["-m", "venv"]).arg(&folder);
-    crate::run(environment)?;
+    if !python.exists() {
+        crate::run(environment)?;
+    }
     let mut pip = Command::new(&python);
     pip.args(["-m", "pip", "--quiet", "--disable-pip-version-check", "install"]);
-    pip.args([PYTHON_CLIENT, MQTT_CLIENT]);
+    pip.args(packages);
     crate::run(pip)?;
     Ok(python)
 }
 
-/// Installs the client for Node.js. Returns the folder with all modules.
-fn install_node_client() -> anyhow::Result<PathBuf> {
-    let folder = results("node");
+/// Installs packages for Node.js under this name. Returns the folder with all modules.
+pub(crate) fn install_node(name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
+    let folder = results(name);
     let mut npm = Command::new("npm");
     npm.args(["install", "--silent", "--no-package-lock", "--ignore-scripts", "--prefix"]);
-    npm.arg(&folder).arg(NODE_CLIENT);
+    npm.arg(&folder).args(packages);
     crate::run(npm)?;
     Ok(folder.join("node_modules"))
 }
 
-/// Builds the program with the client for Go.
-fn build_go_program() -> anyhow::Result<PathBuf> {
-    let program = results("go").join("interop");
+/// Builds a program with the client for Go.
+pub(crate) fn build_go_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
+    let program = results("go").join(name);
     let mut go = Command::new("go");
-    go.args(["build", "-o"]).arg(&program).arg(".").current_dir(root().join("tests/interop/go"));
+    go.args(["build", "-o"])
+        .arg(&program)
+        .arg(package)
+        .current_dir(root().join("tests/interop/go"));
     crate::run(go)?;
     Ok(program)
 }
@@ -133,17 +147,28 @@ fn build_rust_program() -> anyhow::Result<PathBuf> {
 }
 
 /// Where programs are built.
-fn results(name: &str) -> PathBuf {
+pub(crate) fn results(name: &str) -> PathBuf {
     target().join("interop").join(name)
+}
+
+/// The command that builds the Java programs in a folder of `tests/interop` with this client.
+pub(crate) fn maven(programs: &str, release: &str, folder: &Path) -> Command {
+    let mut maven = Command::new("mvn");
+    maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]);
+    maven.arg(format!("-Dclient.version={release}")).arg(format!("-Dfolder={}", folder.display()));
+    // It ends before optimised code would pay off.
+    maven.env(
+        "MAVEN_OPTS",
+        std::env::var("MAVEN_OPTS").unwrap_or_default() + " -XX:TieredStopAtLevel=1",
+    );
+    maven.current_dir(root().join("tests/interop").join(programs));
+    maven
 }
 
 /// Begins to build the Java programs with this client. Returns the folder with the results.
 fn build([programs, release, name]: [&str; 3]) -> anyhow::Result<(PathBuf, Child)> {
     let folder = results(name);
-    let mut maven = Command::new("mvn");
-    maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]);
-    maven.arg(format!("-Dclient.version={release}")).arg(format!("-Dfolder={}", folder.display()));
-    maven.current_dir(root().join("tests/interop").join(programs));
+    let mut maven = maven(programs, release, &folder);
     println!("$ {maven:?}");
     Ok((folder, maven.spawn().context("starting mvn")?))
 }

@@ -3,6 +3,7 @@
 //! Each runs the commands that a person would, prints them first, and ends with their exit code.
 
 mod codegen;
+mod compare;
 mod dist;
 mod faults;
 mod interop;
@@ -28,6 +29,10 @@ Usage: cargo xtask <task>
   faults           the suite that needs root and Debian packages; names what is missing
   interop [TEST]   official RocketMQ clients, MQTT and JMS; needs a JDK, Maven, Python, Go, npm
                    and mosquitto's clients
+  compare [CLIENT...]
+                   what RocketMQ's clients observe with RocketMQ and with RingMQ; --committed
+                   takes RocketMQ's lines from the repository, --record replaces them there,
+                   and --lint checks the programs
 ";
 
 fn main() -> ExitCode {
@@ -45,6 +50,7 @@ fn main() -> ExitCode {
         "dist" => dist::run(&rest),
         "faults" => faults::run(&rest),
         "interop" => interop::run(&rest),
+        "compare" => compare::run(&rest),
         "help" | "--help" | "-h" => {
             print!("{USAGE}");
             Ok(())

@@ -1,0 +1,44 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>ringmq</groupId>
+  <artifactId>compare-grpc</artifactId>
+  <version>1</version>
+  <properties>
+    <!-- `cargo xtask compare` says which release is used. -->
+    <client.version>5.2.2</client.version>
+    <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <maven.compiler.source>17</maven.compiler.source>
+    <maven.compiler.target>17</maven.compiler.target>
+    <folder>${project.basedir}/target</folder>
+  </properties>
+  <build>
+    <directory>${folder}</directory>
+    <plugins>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <configuration>
+          <compilerArgs>
+            <!-- One source serves all releases, and they deprecate different things. -->
+            <arg>-Xlint:all,-deprecation,-classfile,-options,-path,-processing</arg>
+            <arg>-Werror</arg>
+          </compilerArgs>
+          <showWarnings>true</showWarnings>
+        </configuration>
+      </plugin>
+      <plugin>
+        <artifactId>maven-dependency-plugin</artifactId>
+        <configuration>
+          <outputDirectory>${folder}/lib</outputDirectory>
+          <includeScope>runtime</includeScope>
+        </configuration>
+      </plugin>
+    </plugins>
+  </build>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.rocketmq</groupId>
+      <artifactId>rocketmq-client-java</artifactId>
+      <version>${client.version}</version>
+    </dependency>
+  </dependencies>
+</project>

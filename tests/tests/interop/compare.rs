@@ -1,0 +1,279 @@
+//! The real server decides: programs print what their clients observe, and RingMQ with two gateways
+//! must give the lines that RocketMQ gave, apart from `differences.toml`. See `cargo xtask compare`.
+
+use super::reference::RocketMq;
+use ringmq_tests::remoting::Remoting;
+use ringmq_tests::say;
+use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
+use serde::Deserialize;
+use serde_json::json;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+
+const CREATE_TOPIC: i64 = 17;
+const ROUTE: i64 = 105;
+const PUT_GROUP: i64 = 200;
+const DIFFERENCES_MAX: usize = 20;
+/// Programs that run at the same time. They wait most of the time.
+const AT_A_TIME: usize = 2;
+
+/// The topics of the scenarios, without their prefix. One that is named after a type has it.
+const OF_JAVA: &str = "fields batch refusals refusals-read-only counts trace trace-data normal transaction \
+                       request receipt offsets rewind lookup filters large give-up orderly share reset \
+                       attempts more-attempts";
+const OF_GRPC: &str = "fields counts idle receipts fifo delay transaction filters attempts";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Differences {
+    difference: Vec<Difference>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Difference {
+    /// Its row in the manual, which has the reason.
+    subject: String,
+    /// RocketMQ's lines, each with RingMQ's.
+    lines: Vec<[String; 2]>,
+}
+
+/// A program, and the release of its client.
+struct Client {
+    /// Such as `java-5.3.3`.
+    name: String,
+    /// The folder of Java classes or Node's modules, the interpreter, or the program.
+    built: PathBuf,
+}
+
+/// Where the clients of one side connect.
+struct Addresses {
+    remoting: [String; 2],
+    grpc: [String; 2],
+}
+
+fn sources() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/compare")
+}
+
+fn differences() -> Vec<Difference> {
+    let text = std::fs::read_to_string(sources().join("differences.toml")).unwrap();
+    toml::from_str::<Differences>(&text).unwrap().difference
+}
+
+impl Client {
+    /// Those that `cargo xtask` has built.
+    fn all() -> Vec<Client> {
+        let built = std::env::var("COMPARE_CLIENTS").expect("run this by cargo xtask compare");
+        let client =
+            |(name, built): (&str, &str)| Client { name: name.into(), built: built.into() };
+        built.lines().map(|line| client(line.split_once('=').unwrap())).collect()
+    }
+
+    fn kind(&self) -> &str {
+        self.name.split('-').next().unwrap()
+    }
+
+    fn is_grpc(&self) -> bool {
+        ["grpc", "python", "node"].contains(&self.kind())
+    }
+
+    /// Begins the names of its topics and groups.
+    fn prefix(&self) -> String {
+        self.name.replace('.', "_")
+    }
+
+    fn reference(&self) -> PathBuf {
+        sources().join(format!("observed/{}.txt", self.name))
+    }
+
+    /// Creates its topics and groups, as `mqadmin` does.
+    fn prepare(&self, addresses: &Addresses) {
+        let mut names = Remoting::connect(addresses.remoting[0].parse::<SocketAddr>().unwrap());
+        let mut broker = names.of_topic("default");
+        let scenarios = match self.kind() {
+            "java" => OF_JAVA,
+            "go" => "batch attempts orderly",
+            "cpp" => "batch",
+            "spring" => "normal request",
+            _ => OF_GRPC,
+        };
+        let named = |scenario| format!("{}-{scenario}", self.prefix());
+        for scenario in scenarios.split_whitespace() {
+            let (name, is_typed) =
+                (named(scenario), ["fifo", "delay", "transaction"].contains(&scenario));
+            let kind = if is_typed { scenario.to_uppercase() } else { "NORMAL".to_owned() };
+            let has_type = self.is_grpc() || scenario == "normal";
+            let attributes = if has_type { format!("+message.type={kind}") } else { String::new() };
+            let fields = [
+                ("topic", &*name),
+                ("defaultTopic", "TBW102"),
+                ("readQueueNums", "4"),
+                ("writeQueueNums", "4"),
+                ("perm", if scenario.ends_with("read-only") { "4" } else { "6" }),
+                ("topicFilterType", "SINGLE_TAG"),
+                ("order", "false"),
+                ("attributes", &attributes),
+            ];
+            let created = broker.call(CREATE_TOPIC, &fields, b"");
+            assert_eq!(created.code, 0, "{created:?}");
+            if self.is_grpc() {
+                let pauses =
+                    json!({ "type": "CUSTOMIZED", "customizedRetryPolicy": { "next": [1000] } });
+                let group = json!({
+                    "groupName": name, "consumeMessageOrderly": scenario == "fifo", "retryMaxTimes": 2,
+                    "groupRetryPolicy": pauses,
+                });
+                assert_eq!(broker.call(PUT_GROUP, &[], group.to_string().as_bytes()).code, 0);
+            }
+        }
+        for topic in scenarios.split_whitespace().map(named) {
+            eventually(&topic, || names.call(ROUTE, &[("topic", &topic)], b"").code == 0);
+        }
+    }
+
+    fn command(&self, home: &Path) -> Command {
+        let script = |program: &Path, script: &str| {
+            let mut command = Command::new(program);
+            command.arg(sources().join(script));
+            command
+        };
+        let mut command = match self.kind() {
+            "go" => Command::new(&self.built),
+            "python" => script(&self.built, "grpc_client.py"),
+            "cpp" => script(&self.built, "cpp_client.py"),
+            "node" => script(Path::new("node"), "grpc_client.js"),
+            _ => {
+                let mut java = super::reference::java(&self.built, home);
+                java.args(["-Drocketmq.client.rebalance.waitInterval=2000", "Compare"]);
+                java
+            }
+        };
+        // Clients write logs into the home directory.
+        command.env("HOME", home).env("NODE_PATH", &self.built).current_dir(home);
+        command
+    }
+
+    /// Runs its program. Returns the lines, by scenario and then in their order.
+    fn observe(&self, addresses: &Addresses) -> Vec<String> {
+        self.prepare(addresses);
+        let (home, begun) = (tempfile::tempdir().unwrap(), std::time::Instant::now());
+        let mut command = self.command(home.path());
+        command.arg(self.prefix()).args(if self.is_grpc() {
+            &addresses.grpc
+        } else {
+            &addresses.remoting
+        });
+        let output = command.stderr(Stdio::inherit()).output().unwrap();
+        assert!(output.status.success(), "{}: {output:?}", self.name);
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let mut lines: Vec<String> =
+            printed.lines().filter_map(|line| line.strip_prefix("= ")).map(str::to_owned).collect();
+        assert!(!lines.is_empty(), "{} has observed nothing", self.name);
+        lines.sort_by(|a, b| scenario(a).cmp(scenario(b)));
+        say(format_args!("[{}] {} facts in {:.0?}", self.name, lines.len(), begun.elapsed()));
+        lines
+    }
+
+    /// The lines that are not as expected, as in a diff.
+    fn compare(&self, observed: &[String], differences: &[Difference]) -> Vec<String> {
+        let reference = std::fs::read_to_string(self.reference()).unwrap();
+        let intended = || differences.iter().flat_map(|difference| &difference.lines);
+        let own =
+            |line| intended().find(|[its, _]| its == line).map_or(line, |[_, own]| own.as_str());
+        let expected: Vec<&str> = reference.lines().map(own).collect();
+        let missing = expected.iter().filter(|line| !observed.iter().any(|other| other == *line));
+        let surplus = observed.iter().filter(|line| !expected.contains(&line.as_str()));
+        let missing = missing.map(|line| format!("{} - {line}", self.name));
+        missing.chain(surplus.map(|line| format!("{} + {line}", self.name))).collect()
+    }
+}
+
+fn scenario(line: &str) -> &str {
+    line.split(':').next().unwrap_or_default()
+}
+
+/// Does something with each client, and returns the lines of all.
+fn with_each(work: impl Fn(&Client) -> Vec<String> + Sync) -> Vec<String> {
+    let waiting = Mutex::new(Client::all().into_iter());
+    let next = || waiting.lock().unwrap().next();
+    let all = || std::iter::from_fn(next).flat_map(|client| work(&client)).collect::<Vec<_>>();
+    std::thread::scope(|scope| {
+        let threads = [(); AT_A_TIME].map(|()| scope.spawn(all));
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// Runs RocketMQ. Returns how its lines differ from the committed ones, or replaces those.
+fn ask_rocketmq(built: &Path) -> Vec<String> {
+    let server = RocketMq::start(built);
+    let twice = |address: SocketAddr| [(); 2].map(|()| address.to_string());
+    let addresses = Addresses { remoting: twice(server.names), grpc: twice(server.grpc) };
+    with_each(|client| {
+        let observed = client.observe(&addresses);
+        if std::env::var_os("COMPARE_RECORD").is_some() {
+            std::fs::write(client.reference(), observed.join("\n") + "\n").unwrap();
+        }
+        client.compare(&observed, &[])
+    })
+}
+
+#[test]
+fn clients_observe_what_they_observe_with_rocketmq() {
+    if let Some(built) = std::env::var_os("COMPARE_ROCKETMQ") {
+        let changed = ask_rocketmq(Path::new(&built));
+        assert!(
+            changed.is_empty(),
+            "RocketMQ gives other lines than the committed ones:\n{}",
+            changed.join("\n")
+        );
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let checks = ["--transaction-timeout=2s", "--transaction-check-interval=2s"];
+    let site = Site::of(
+        folder.path(),
+        &["broker-a"],
+        &[&checks[..], &["--auto-create-topics=true"]].concat(),
+    );
+    site.run(async |_| {});
+    // The machine may be busy.
+    let site = site.with_gateway(&["--send-timeout=25 s"]).with_gateway(&["--send-timeout=25 s"]);
+    let addresses = Addresses {
+        remoting: [0, 1].map(|at| site.gateways[at].address().to_string()),
+        grpc: [0, 1].map(|at| site.gateways[at].value("grpc").to_owned()),
+    };
+    let differences = differences();
+    let unexpected = with_each(|client| client.compare(&client.observe(&addresses), &differences));
+    assert!(unexpected.is_empty(), "- expected, + observed:\n{}", unexpected.join("\n"));
+    site.end();
+}
+
+#[test]
+fn each_difference_is_used_and_has_its_reason_in_the_manual() {
+    let manual =
+        std::fs::read_to_string(sources().join("../../../docs/clients/rocketmq.md")).unwrap();
+    let files = std::fs::read_dir(sources().join("observed")).unwrap();
+    let observed: String =
+        files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let (_, section) = manual.split_once("\n## Differences from RocketMQ").unwrap();
+    let rows: Vec<&str> = section
+        .split("\n## ")
+        .next()
+        .unwrap()
+        .lines()
+        .filter(|line| line.starts_with("| "))
+        .collect();
+    assert!(rows.len() <= 1 + DIFFERENCES_MAX, "{} rows", rows.len());
+    for Difference { subject, lines } in differences() {
+        assert!(
+            rows.iter().any(|row| row.starts_with(&format!("| {subject} |"))),
+            "{subject} is not in the manual"
+        );
+        for [its, _] in lines {
+            assert!(observed.lines().any(|line| line == its), "RocketMQ never gave {its:?}");
+        }
+    }
+}
