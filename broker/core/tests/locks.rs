@@ -94,6 +94,8 @@ fn a_lock_is_granted_when_it_is_durable_and_outlives_a_restart() {
 fn members_and_holders_leave_each_other_their_queues() {
     let (mut desk, topic) = open();
     assert_eq!(lock(&mut desk, 1, (topic, &[0])), [0]);
+    beat(&mut desk, (0, &[]), topic);
+    desk.advance(100);
     assert_eq!(beat(&mut desk, (0, &[]), topic).1, [1]);
     assert_eq!(lock(&mut desk, 1, (topic, &[0, 1])), [0]);
     ask(&mut desk, holder(1), (topic, &[0]), true);
