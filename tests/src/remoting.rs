@@ -15,7 +15,10 @@ use std::time::Duration;
 pub fn gateway(namesrv: &str, more: &[&str]) -> Process {
     let ports = ["--broker-port=0", "--grpc-port=any", "--mqtt-port=any", "--amqp-port=any"];
     let tls_ports = ["--mqtt-tls-port=any", "--amqp-tls-port=any"];
-    let own = [&ports[..], &tls_ports, &["--listen=127.0.0.1:0", "--namesrv", namesrv]].concat();
+    let mut own = [&ports[..], &tls_ports, &["--namesrv", namesrv]].concat();
+    if !more.iter().any(|flag| flag.starts_with("--listen")) {
+        own.push("--listen=127.0.0.1:0");
+    }
     let args: Vec<String> = own.iter().chain(more).map(|arg| (*arg).to_owned()).collect();
     Process::start("gateway", "ringmq-gateway", &args)
 }
@@ -135,7 +138,8 @@ impl Remoting {
         }
     }
 
-    fn request(&mut self, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
+    /// The frame of the next request, for [`Remoting::send_raw`].
+    pub fn request(&mut self, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
         let fields: BTreeMap<_, _> = fields.iter().copied().collect();
         let opaque = self.next;
         self.next += 1;

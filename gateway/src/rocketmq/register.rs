@@ -10,11 +10,11 @@ use crate::base::Base;
 use ringmq_tls::{Connector, Stream};
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
@@ -28,7 +28,7 @@ const ANSWER: &[u8] = b"OK\n";
 /// Keeps the gateway registered at all name servers, which may change.
 pub(crate) async fn keep(base: Arc<Base>, address: SocketAddr) {
     if !base.config.cluster_key_file.is_empty() {
-        return keep_as_server(&base, address.port()).await;
+        return keep_as_server(&base, address).await;
     }
     let mut tasks = JoinSet::new();
     let mut kept: HashMap<Arc<str>, AbortHandle> = HashMap::new();
@@ -52,10 +52,14 @@ pub(crate) async fn keep(base: Arc<Base>, address: SocketAddr) {
     }
 }
 
-async fn keep_as_server(base: &Base, port: u16) {
+async fn keep_as_server(base: &Base, address: SocketAddr) {
     let mut failed = false;
     loop {
-        match base.admin.register_gateway(port).await {
+        let registering = async {
+            check_source(&base.client.name_servers(), address.ip()).await?;
+            base.admin.register_gateway(address.port()).await.map_err(io::Error::other)
+        };
+        match registering.await {
             Ok(()) => failed = false,
             Err(error) if !failed => {
                 tracing::warn!(%error, "a name server does not pass clients on to the gateway");
@@ -65,6 +69,43 @@ async fn keep_as_server(base: &Base, port: u16) {
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Fails if connections to a name server leave from another IP than the gateway listens on: the name server
+/// would pass clients on to that one.
+async fn check_source(servers: &[Arc<str>], own: IpAddr) -> io::Result<()> {
+    for server in servers.iter().filter(|_| !own.is_unspecified()) {
+        let any = if own.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
+        // Connecting only chooses a route: nothing is sent.
+        let socket = UdpSocket::bind((any, 0)).await?;
+        if socket.connect(&**server).await.is_ok()
+            && let source = socket.local_addr()?.ip()
+            && source != own
+        {
+            return Err(io::Error::other(format!(
+                "{server} sees the gateway at {source}, but it listens on {own}: set `listen` to \
+                 {source} or {any}, or give clients the gateway's address"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Connects from the IP on which the gateway listens, since the name server passes clients on to that one.
+async fn connect_from(own: IpAddr, server: &str) -> io::Result<TcpStream> {
+    if own.is_unspecified() {
+        return TcpStream::connect(server).await;
+    }
+    let mut connected = Err(io::Error::other(format!("it has no address that {own} can reach")));
+    for to in lookup_host(server).await?.filter(|to| to.is_ipv4() == own.is_ipv4()) {
+        let socket = if own.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind((own, 0).into())?;
+        connected = socket.connect(to).await;
+        if connected.is_ok() {
+            break;
+        }
+    }
+    connected
 }
 
 async fn keep_at(server: Arc<str>, address: SocketAddr, connector: Option<Connector>) {
@@ -88,7 +129,7 @@ async fn register(
     connector: Option<&Connector>,
 ) -> io::Result<()> {
     let connecting = async {
-        let socket = TcpStream::connect(server).await?;
+        let socket = connect_from(address.ip(), server).await?;
         match connector {
             Some(connector) => connector.connect(server, socket).await,
             None => Ok(Stream::new(socket, None)),
