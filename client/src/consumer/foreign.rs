@@ -79,6 +79,14 @@ impl Foreign {
         })
     }
 
+    /// The ID of a queue's topic at its broker, if that is known. A topic that is created again has another.
+    pub fn topic_id<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Option<u32>> {
+        Box::pin(async move {
+            let route = self.access.client.inner.routes().get(&queue.topic).await.ok()?;
+            route.master(&queue.broker).map(|master| master.topic_id)
+        })
+    }
+
     /// As [`GroupAccess::pull_unowned`], also from a queue that this consumer has locked.
     pub fn pull<'a>(
         &'a self,

@@ -16,6 +16,7 @@ const COMMIT: i64 = 15;
 const BEAT: i64 = 34;
 const LOCK: i64 = 41;
 const UNLOCK: i64 = 42;
+const CLUSTER: i64 = 106;
 const ILLEGAL: i64 = 13;
 const OFFSET_MOVED: i64 = 21;
 
@@ -77,6 +78,46 @@ fn a_lock_holds_at_every_gateway_and_after_restarts() {
     first.send(UNLOCK, &[], &lock_request("first"));
     eventually("the second has the queue", || locks(&mut second, "second") == Some(true));
     assert_eq!(committed(&mut second), 2);
+    site.end();
+}
+
+/// promise: one-owner
+#[test]
+fn an_unlock_that_the_next_lock_has_overtaken_releases_nothing() {
+    let site = site();
+    let (mut first, mut second) = (consumer(&site, 0, "first"), consumer(&site, 1, "second"));
+    let late = first.request(UNLOCK, &[], &lock_request("first"));
+    eventually("the first has the queue", || locks(&mut first, "first") == Some(true));
+    first.send_raw(&late);
+    // This one waits for the unlock.
+    first.try_call(QUERY_OFFSET, &of_queue(""), b"", &mut Vec::new()).unwrap();
+    assert_eq!(locks(&mut second, "second"), Some(false));
+    site.end();
+}
+
+#[test]
+fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
+    let site = site();
+    let mut at = consumer(&site, 0, "c");
+    assert_eq!(stored(&pull(&mut at, "t", 0, 0, 0).body).len(), 3);
+    site.run(async |client| client.admin().delete_topic("t").await.unwrap());
+    let mut broker = topic(&site, "t", 1);
+    (0..5).for_each(|_| eventually("it is sent", || send(&mut broker, "t", &[], b"new").code == 0));
+    assert_eq!(at.call(COMMIT, &of_queue("3"), b"").code, 0);
+    assert_eq!(committed(&mut consumer(&site, 1, "other")), 0);
+    let moved = pull(&mut at, "t", 0, 3, 0);
+    assert_eq!((moved.code, moved.number("nextBeginOffset")), (OFFSET_MOVED, 0));
+    assert_eq!(stored(&pull(&mut at, "t", 0, 0, 0).body).len(), 5);
+    site.end();
+}
+
+#[test]
+fn a_name_server_passes_clients_on_to_the_ip_on_which_a_gateway_listens() {
+    let site = gateway_site(&["--listen=127.0.0.2:0"]);
+    let namesrv = site.namesrv().parse().unwrap();
+    eventually("the gateway answers", || {
+        Remoting::connect(namesrv).try_call(CLUSTER, &[], b"", &mut Vec::new()).is_some()
+    });
     site.end();
 }
 

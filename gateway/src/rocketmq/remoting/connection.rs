@@ -16,12 +16,12 @@ use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::frame::{self, Frame, Header, Limits};
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::signature;
+use crate::rocketmq::remoting::consuming::Consuming;
 use crate::rocketmq::remoting::handlers::{Answer, Call, is_poll, is_route};
 use crate::rocketmq::remoting::order::{Order, Turn};
 use crate::rocketmq::remoting::proxy_protocol;
 use crate::rocketmq::signatures::{Sender, Unknown};
 use bytes::{Bytes, BytesMut};
-use ringmq::gateway::Holder;
 use std::collections::HashMap;
 use std::io::{self, Cursor, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -63,8 +63,7 @@ pub(crate) struct Link {
     opaque: AtomicI32,
     /// Who waits for answers of the client, by the number of the request.
     asked: Mutex<HashMap<i32, oneshot::Sender<Frame>>>,
-    /// As whom the client locks queues, by group. Pulls and commits do not name their client.
-    holders: Mutex<HashMap<String, Holder>>,
+    consuming: Mutex<Consuming>,
 }
 
 impl Link {
@@ -102,21 +101,8 @@ impl Link {
         self.asked.lock().expect("nothing panics with it locked")
     }
 
-    fn holders(&self) -> MutexGuard<'_, HashMap<String, Holder>> {
-        self.holders.lock().expect("nothing panics with it locked")
-    }
-
-    /// As whom the client consumes for a group, as far as it has said.
-    pub(crate) fn holder(&self, group: &str) -> Holder {
-        self.holders().get(group).copied().unwrap_or_default()
-    }
-
-    /// Notes that, for at most `max` groups.
-    pub(crate) fn set_holder(&self, group: &str, holder: Holder, max: usize) {
-        let mut holders = self.holders();
-        if holders.len() < max || holders.contains_key(group) {
-            holders.insert(group.to_owned(), holder);
-        }
+    pub(super) fn consuming(&self) -> MutexGuard<'_, Consuming> {
+        self.consuming.lock().expect("nothing panics with it locked")
     }
 
     /// Bytes that wait until the client takes them.
@@ -184,8 +170,10 @@ pub(crate) async fn serve(
     }
     let host = rocketmq.config.advertise.unwrap_or(host);
     let (out, frames) = mpsc::unbounded_channel();
-    let (waiting, running, opaque, asked, holders) = Default::default();
-    let link = Arc::new(Link { peer, host, broker, out, waiting, running, opaque, asked, holders });
+    let (waiting, running, opaque, asked) = Default::default();
+    let consuming = Mutex::new(Consuming::new(rocketmq.config.locks_max));
+    let link =
+        Arc::new(Link { peer, host, broker, out, waiting, running, opaque, asked, consuming });
     if input.is_empty() && within(idle, stream.read_buf(&mut input)).await? == 0 {
         return Ok(());
     }

@@ -6,11 +6,13 @@
 //! | `proxy_protocol.rs` | the address of a client that a name server passes on |
 //! | `handlers/` | what clients ask, one module for each subject |
 //! | `locks.rs`, `resets.rs` | caches of locks and commits; with brokers of 0.2.0, the locks and resets themselves |
+//! | `consuming.rs` | what a connection's requests have shown about its consumers |
 //! | `order.rs` | which requests of a connection wait for its commits |
 //! | `samples.rs` | counters at the times when tools asked, for rates |
 //! | `kv_config.rs` | settings of RocketMQ's tools that brokers keep |
 
 pub(super) mod connection;
+mod consuming;
 mod handlers;
 pub(super) mod kv_config;
 pub(super) mod locks;

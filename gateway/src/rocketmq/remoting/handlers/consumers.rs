@@ -128,7 +128,7 @@ pub(super) fn heartbeat(call: &Call) -> Answered {
             consumer.subscription_data_set.iter().map(of_topic).collect();
         said.consumers.insert(consumer.group_name.clone(), subscriptions?);
         let holder = call.sender.holder(&heard.client_id, &consumer.group_name);
-        call.link.set_holder(&consumer.group_name, holder, call.rocketmq.config.groups_max);
+        call.link.consuming().set_holder(&consumer.group_name, holder);
         said.ways.insert(consumer.group_name.clone(), consumer.way()?);
     }
     let from = (call.header.language.as_str(), format!("{REMOTING}{}", call.header.version));

@@ -37,7 +37,7 @@ impl LockedQueue {
 /// Reads a request, which is for the queues of one broker.
 async fn read(call: &Call) -> Result<(Lock, Consumer, Arc<str>), Refusal> {
     let lock: Lock = call.json()?;
-    let (group, rocketmq) = (&lock.consumer_group, &call.rocketmq);
+    let group = &lock.consumer_group;
     call.check_group(group)?;
     if lock.mq_set.len() > QUEUES_PER_REQUEST_MAX {
         return Err(Refusal::invalid(format!(
@@ -48,11 +48,7 @@ async fn read(call: &Call) -> Result<(Lock, Consumer, Arc<str>), Refusal> {
     if lock.mq_set.iter().any(|other| other.broker_name != broker) {
         return Err(Refusal::invalid("the queues are of several brokers: ask each at its address"));
     }
-    call.link.set_holder(
-        group,
-        call.sender.holder(&lock.client_id, group),
-        rocketmq.config.groups_max,
-    );
+    call.link.consuming().set_holder(group, call.sender.holder(&lock.client_id, group));
     let (consumer, broker) = (call.consumer(group), broker.into());
     Ok((lock, consumer, broker))
 }
@@ -76,6 +72,7 @@ pub(super) async fn lock(call: &Call) -> Answered {
             lock_here(call, &consumer, &client_id, queues).await
         }
     };
+    locked.iter().for_each(|queue| call.link.consuming().locked(&group, queue, call.header.opaque));
     mq_set.retain(|it| locked.contains(&it.queue()));
     Ok(json!({ "lockOKMQSet": mq_set }).into())
 }
@@ -103,8 +100,10 @@ async fn lock_here(
 
 pub(super) async fn unlock(call: &Call) -> Answered {
     let (Lock { consumer_group: group, client_id, mq_set }, consumer, broker) = read(call).await?;
-    let (rocketmq, queues) =
+    let (rocketmq, mut queues) =
         (&call.rocketmq, mq_set.iter().map(LockedQueue::queue).collect::<Vec<_>>());
+    // promise: one-owner. The client relies on the lock that it asked for afterwards.
+    queues.retain(|queue| !call.link.consuming().is_before_lock(&group, queue, call.header.opaque));
     // Afterwards the offsets that came with pulls would be fenced.
     for committed in
         join_all(queues.iter().map(|queue| rocketmq.commit_waiting(&consumer, queue))).await

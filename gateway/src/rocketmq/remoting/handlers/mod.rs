@@ -122,7 +122,7 @@ impl Call {
     /// The client of this connection, as a consumer of a group.
     fn consumer(&self, group: &str) -> Consumer {
         let access = self.group(group);
-        let foreign = Foreign::new(access.clone(), self.link.holder(group));
+        let foreign = Foreign::new(access.clone(), self.link.consuming().holder(group));
         Consumer { group: group.to_owned(), access, foreign }
     }
 

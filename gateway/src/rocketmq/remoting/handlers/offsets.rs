@@ -4,6 +4,7 @@ use super::{Answered, Call, Refusal};
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::stored::unix_ms;
+use crate::rocketmq::commits::Consumer;
 use crate::rocketmq::queue;
 use ringmq::{ErrorKind, Queue, SeekTo};
 use ringmq_schema::names::RETRY_PREFIX;
@@ -26,6 +27,12 @@ pub(super) async fn queue_of(call: &Call) -> Result<Queue, Refusal> {
 /// from the start.
 pub(super) fn may_be_absent(queue: &Queue) -> bool {
     queue.topic.starts_with(RETRY_PREFIX)
+}
+
+/// Notes in which topic of that name the consumer continues. Returns whether its offset is of a deleted one.
+pub(super) async fn follow_topic(call: &Call, consumer: &Consumer, queue: &Queue) -> bool {
+    let topic = consumer.foreign.topic_id(queue).await;
+    topic.is_some_and(|topic| call.link.consuming().follow(&consumer.group, queue, topic))
 }
 
 async fn find(call: &Call, to: SeekTo) -> Result<u64, Refusal> {
@@ -80,6 +87,7 @@ pub(super) async fn committed(call: &Call) -> Answered {
         Err(Refusal::new(answer::QUERY_NOT_FOUND, text))
     };
     let name = fields.text("consumerGroup")?;
+    follow_topic(call, &call.consumer(name), &queue).await;
     match standing(call, name, &queue).await {
         Ok(Some(committed)) => return offset(committed),
         Ok(None) => call.rocketmq.begins(name, &queue),
@@ -114,11 +122,13 @@ pub(super) async fn commit(call: &Call) -> Answered {
     let queue = queue_of(call).await?;
     let offset: i64 = fields.number("commitOffset")?;
     let group = fields.text("consumerGroup")?;
-    match call
-        .rocketmq
-        .commit(&call.consumer(group), &queue, offset.max(0) as u64, call.arrived)
-        .await
-    {
+    let consumer = call.consumer(group);
+    let topic = consumer.foreign.topic_id(&queue).await;
+    if topic.is_some_and(|topic| call.link.consuming().is_outdated(group, &queue, topic)) {
+        // It would skip messages of the new topic. The next pull tells the consumer.
+        return Ok(Default::default());
+    }
+    match call.rocketmq.commit(&consumer, &queue, offset.max(0) as u64, call.arrived).await {
         Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {}
         committed => committed?,
     }

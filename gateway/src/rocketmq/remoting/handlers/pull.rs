@@ -1,6 +1,6 @@
 //! Messages for consumers, with long polls.
 
-use super::offsets::{may_be_absent, queue_of};
+use super::offsets::{follow_topic, may_be_absent, queue_of};
 use super::{Answer, Answered, Call, Refusal};
 use crate::base::corrupt;
 use crate::rocketmq::clients::{BROADCASTING, Line};
@@ -34,6 +34,14 @@ pub(super) async fn messages(call: &Call) -> Answered {
     let wait = Duration::from_millis(wait_ms).min(rocketmq.config.poll_max);
     let filter = wanted(call, group, &queue, flags)?;
     let consumer = call.consumer(group);
+    // The topic was deleted and created again: all of its messages are new.
+    let begins_again = async || {
+        let is_new = follow_topic(call, &consumer, &queue).await && offset > 0;
+        is_new.then(|| answered(answer::PULL_OFFSET_MOVED, 0, (0, 0)))
+    };
+    if let Some(moved) = begins_again().await {
+        return Ok(moved);
+    }
     if flags & COMMIT != 0 {
         let committed: i64 = fields.number_or("commitOffset", 0)?;
         rocketmq.commit_soon(&consumer, &queue, committed.max(0) as u64);
@@ -99,6 +107,9 @@ pub(super) async fn messages(call: &Call) -> Answered {
             Ok(Fetched::Records(pulled)) => break pulled,
         }
     };
+    if let Some(moved) = begins_again().await {
+        return Ok(moved);
+    }
     let Pulled { records, next_offset, min_offset, max_offset, .. } = pulled;
     let range = (min_offset, max_offset);
     if records.is_empty() {
