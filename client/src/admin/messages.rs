@@ -8,7 +8,7 @@ use crate::filter::Filter;
 use crate::identity::{MessageRef, StoredMessageId};
 use crate::message::unix_ms;
 use crate::record::Record;
-use crate::route::{BrokerRoute, Queue};
+use crate::route::{BrokerRoute, Queue, no_master};
 use bytes::Bytes;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -196,7 +196,7 @@ impl Admin {
     /// it returns one of them.
     ///
     /// An error of kind [`ErrorKind::NotFound`] means that no broker has the message. If some part
-    /// of a log could not be read, the error has another kind.
+    /// of a log could not be read, or a broker that may have it is offline, the error has another kind.
     pub async fn message(
         &self,
         topic: Option<&str>,
@@ -204,33 +204,55 @@ impl Admin {
     ) -> Result<Record> {
         let message = message.into();
         let mut failed = None;
-        for shard in self.shards_with(topic, &message).await? {
-            match self.get_on(&shard, &message).await {
+        let mut shards = self.shards_with(topic).await?;
+        let online: BTreeSet<String> = shards.iter().map(|it| it.broker.to_string()).collect();
+        if let MessageRef::Stored(StoredMessageId { broker, shard, .. }) = &message {
+            shards.retain(|known| known.broker == *broker && known.shard == *shard);
+        }
+        for shard in &shards {
+            match self.get_on(shard, &message).await {
                 Ok(Some(record)) => return Ok(record),
                 Ok(None) => {}
                 // Another shard may have it.
                 Err(error) => drop(failed.get_or_insert(shard.at(error))),
             }
         }
-        Err(failed.unwrap_or_else(|| {
-            let text = "no broker has such a message";
-            Error::new(ErrorKind::NotFound, GET, text).on(message.to_string())
-        }))
+        if let Some(error) = failed {
+            return Err(error);
+        }
+        let mut missed = self.sets_with(topic).await?;
+        missed.retain(|set| !online.contains(set));
+        if let MessageRef::Stored(stored) = &message {
+            missed.retain(|set| **set == *stored.broker);
+        }
+        let (kind, text) = match missed.is_empty() {
+            true => (ErrorKind::NotFound, "no broker has such a message".to_owned()),
+            false => (ErrorKind::Unreachable, format!("{}, and may have it", no_master(&missed))),
+        };
+        Err(Error::new(kind, GET, text).on(message.to_string()))
     }
 
-    /// Shards that may have a message.
-    async fn shards_with(&self, topic: Option<&str>, message: &MessageRef) -> Result<Vec<Shard>> {
-        let mut shards: Vec<Shard> = match topic {
+    /// Names of the replica sets that have a topic, or of all. Also of those that are offline.
+    async fn sets_with(&self, topic: Option<&str>) -> Result<Vec<String>> {
+        let names: BTreeSet<String> = if let Some(topic) = topic {
+            let route = self.route(topic).await.map_err(|error| error.during(GET))?;
+            route.brokers.iter().chain(&route.away).map(|on| on.broker.to_string()).collect()
+        } else {
+            let (connected, away) = self.query_cluster().await?;
+            connected.into_iter().chain(away).map(|status| status.broker).collect()
+        };
+        Ok(names.into_iter().collect())
+    }
+
+    /// Shards of the masters that have a topic, or of all.
+    async fn shards_with(&self, topic: Option<&str>) -> Result<Vec<Shard>> {
+        Ok(match topic {
             Some(topic) => {
                 let route = self.route(topic).await.map_err(|error| error.during(GET))?;
                 route.masters().flat_map(Shard::with).collect()
             }
             None => self.masters(GET).await?.iter().flat_map(Shard::of).collect(),
-        };
-        if let MessageRef::Stored(StoredMessageId { broker, shard, .. }) = message {
-            shards.retain(|known| known.broker == *broker && known.shard == *shard);
-        }
-        Ok(shards)
+        })
     }
 
     async fn get_on(&self, shard: &Shard, message: &MessageRef) -> Result<Option<Record>> {

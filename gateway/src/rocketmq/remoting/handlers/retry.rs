@@ -71,9 +71,9 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let namespace = group.split_inclusive('%').next().filter(|namespace| namespace.ends_with('%'));
     let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
     let origin = format!("{}{origin}", missing.unwrap_or_default());
-    // The original may have expired.
+    // The original may have expired, or its broker may be offline.
     let found = match call.agent().admin.message(Some(&origin), MessageId::of(id)).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => None,
         found => Some(found?),
     };
     let queue = match &found {
