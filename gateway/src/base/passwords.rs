@@ -101,7 +101,7 @@ impl Passwords {
         let slot = self.slot(hash.as_ref());
         let mut slot = slot.lock().await;
         let is_right = match &*slot {
-            Some((at, true)) if at.elapsed() < FRESH => true,
+            Some((at, true)) if at.elapsed() < FRESH => return Ok(()),
             Some((at, false)) if at.elapsed() < WRONG => return Err(Rejected::Wrong),
             _ => base.admin.has_password(user, password).await?,
         };
