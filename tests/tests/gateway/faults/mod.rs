@@ -73,7 +73,10 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
             TopicSpec::new(team).queues(session::QUEUES).message_type(MessageType::Unspecified);
         step("a user", &|set| set.runtime.block_on(admin.create_user(user.clone())));
         step("a key", &|set| {
-            set.runtime.block_on(admin.create_access_key(team, &AccessKey::new(&name, &secret)))
+            let key = AccessKey::new(&name, &secret);
+            // An attempt that failed may have reached one broker.
+            drop(set.runtime.block_on(admin.delete_access_key(team, &name)));
+            set.runtime.block_on(admin.create_access_key(team, &key))
         });
         step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
     }
