@@ -126,8 +126,8 @@ pub const METRICS: &[Metric] = &[
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_dropped",
-        help: "Messages not delivered to an MQTT client: expired, too large for the client, or QoS \
-               0 while the client was lagging.",
+        help: "Messages not delivered to an MQTT client: expired, too large for the client, with \
+               a control character in the topic, or QoS 0 while the client was lagging.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_dropped.load(Relaxed))],
     },

@@ -5,6 +5,7 @@ use super::admission::{Admitted, admit};
 use super::client_ids::Presence;
 use super::keeper::Keeper;
 use super::mailbox::{Mailbox, Waiting};
+use super::names;
 use super::packet::{Reason, Refusal, Wanted};
 use super::permissions;
 use super::publishing::{self, Storing};
@@ -271,7 +272,9 @@ impl Client {
             };
             let Some(mut waiting) = mailbox.next(is_free) else { break };
             let (id, delivery) = (waiting.packet_id(), &waiting.delivery);
-            let Some(properties) = delivery.properties_at(now_ms()) else {
+            let properties = delivery.properties_at(now_ms());
+            // Clients end the connection at such a name, and would get it again on the next one.
+            let Some(properties) = properties.filter(|_| names::is_text(&delivery.name)) else {
                 shared::left_out(waiting.done, figures);
                 continue;
             };
@@ -433,8 +436,9 @@ async fn subscribe(
     let mut results = Vec::new();
     for wanted in filters {
         let subscribed = async {
-            let wanted = wanted?;
+            let mut wanted = wanted?;
             permissions::check_filter(&mqtt, &identity, &wanted.filter).await?;
+            wanted.since = mqtt.since(&mailbox);
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
             let qos = Mqtt::subscribe(&mqtt, &mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {

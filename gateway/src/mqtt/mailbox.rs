@@ -136,12 +136,12 @@ impl Mailbox {
         &self.client
     }
 
-    /// Adds a subscription, or replaces the one with the same filter.
+    /// Adds a subscription, or replaces the one with the same filter, whose beginning stays.
     pub(crate) fn subscribe(&self, wanted: Wanted) -> Result<(), Refusal> {
         let mut inner = self.lock();
         let same = inner.subscriptions.iter_mut().find(|known| known.filter == wanted.filter);
         if let Some(same) = same {
-            *same = wanted;
+            *same = Wanted { since: std::mem::take(&mut same.since), ..wanted };
             return Ok(());
         }
         let most = self.room.subscriptions;
@@ -438,7 +438,13 @@ impl Inner {
     fn take(&mut self, delivery: &Arc<Delivery>, client: &str, room: Room) -> (Offered, u8) {
         let is_own = delivery.publisher.as_deref() == Some(client);
         let wants = |wanted: &&Wanted| {
-            names::matches(&wanted.filter, &delivery.name) && !(is_own && wanted.no_local)
+            let is_older = || {
+                let since = &wanted.since;
+                !since.is_empty() && since.get(&delivery.queue.to_string()) > Some(&delivery.offset)
+            };
+            names::matches(&wanted.filter, &delivery.name)
+                && !(is_own && wanted.no_local)
+                && !is_older()
         };
         let wanted = self.subscriptions.iter().filter(wants);
         let Some(qos) = wanted.clone().map(|wanted| wanted.qos).max() else {

@@ -3,11 +3,13 @@
 //! What only MQTT knows of a message becomes a property whose name begins with `mqtt.`. The others are the
 //! user properties of version 5.
 
+use super::names::{is_exact, is_text};
 use super::packet::{Properties, Publish, Reason, Refusal};
 use super::rules::{NAME, Place};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ringmq::{Flush, Message, Queue, Record};
+use ringmq_schema::limits::PROPERTIES_MAX;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -61,8 +63,24 @@ pub(crate) fn stored(
     Ok(message.group(name))
 }
 
+/// Refuses properties before any work is done for them.
+fn check(properties: &Properties) -> Result<(), Refusal> {
+    let Properties { content_type, response_topic, user, .. } = properties;
+    let refused = |text: String| Err(Refusal::new(Reason::BadFormat, text));
+    if user.len() > PROPERTIES_MAX {
+        let count = user.len();
+        return refused(format!("{count} user properties; at most {PROPERTIES_MAX} are allowed"));
+    }
+    let pairs = user.iter().flat_map(|(key, value)| [key, value]);
+    if !pairs.chain(content_type).chain(response_topic).all(|text| is_text(text)) {
+        return refused("a property has a control character".to_owned());
+    }
+    Ok(())
+}
+
 /// Properties as the cluster keeps them.
 fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>, Refusal> {
+    check(&properties)?;
     let Properties { expiry, is_text, content_type, response_topic, correlation, user } =
         properties;
     let expires = expiry.map(|seconds| (now_ms + u64::from(seconds) * 1_000).to_string());
@@ -155,6 +173,9 @@ impl Delivery {
                 CLIENT => self.publisher = text(),
                 EXPIRES => self.expires_ms = value.parse().ok(),
                 TEXT => known.is_text = true,
+                // Other protocols allow what would end a subscriber's connection.
+                _ if !is_text(key) || !is_text(value) => {}
+                RESPONSE_TOPIC if !is_exact(value) => {}
                 CONTENT_TYPE => known.content_type = text(),
                 RESPONSE_TOPIC => known.response_topic = text(),
                 CORRELATION => known.correlation = URL_SAFE_NO_PAD.decode(value).ok(),

@@ -15,8 +15,8 @@ pub(crate) struct NameLimits {
 impl NameLimits {
     fn check(&self, kind: &str, text: &str) -> Result<(), String> {
         let NameLimits { bytes, levels } = *self;
-        if text.is_empty() || text.contains('\0') {
-            return Err(format!("a {kind} has at least one character, and no NUL"));
+        if text.is_empty() || !is_text(text) {
+            return Err(format!("a {kind} has at least one character, and no control character"));
         }
         if text.len() > bytes {
             let length = text.len();
@@ -45,6 +45,13 @@ impl NameLimits {
         self.check("filter", filter)?;
         check_wildcards(filter)
     }
+}
+
+/// Whether every client takes this text. MQTT lets them end the connection at control characters and at
+/// Unicode's non-characters, and libmosquitto does.
+pub(crate) fn is_text(text: &str) -> bool {
+    let is_none = |code: u32| (0xfdd0..=0xfdef).contains(&code) || code & 0xfffe == 0xfffe;
+    !text.chars().any(|one| one.is_control() || is_none(one.into()))
 }
 
 /// Checks that wildcards are where they may be.

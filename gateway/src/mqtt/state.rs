@@ -162,6 +162,13 @@ impl Mqtt {
         users
     }
 
+    /// Where a new subscription begins in the queues in which its client still has older messages to get.
+    pub(crate) fn since(&self, mailbox: &Mailbox) -> BTreeMap<String, u64> {
+        let (places, mut read) = (self.places(mailbox), self.read());
+        read.retain(|queue, next| places.get(queue).is_some_and(|place| place.next < *next));
+        read
+    }
+
     /// Adds a subscription, once its messages are read.
     pub(crate) async fn subscribe(
         mqtt: &Arc<Mqtt>,
@@ -302,7 +309,11 @@ impl Mqtt {
                 }
             }
             mailbox.resume(&places, is_unsure);
-            for wanted in subscriptions {
+            for mut wanted in subscriptions {
+                let is_ahead = |queue: &String, since: &mut u64| {
+                    places.get(queue).is_some_and(|place| place.next < *since)
+                };
+                wanted.since.retain(is_ahead);
                 let kept = wanted.is_owed_kept.then(|| Subscribing::new(mailbox));
                 Mqtt::subscribe(mqtt, mailbox, wanted.clone()).await?;
                 if let Some(kept) = kept {
@@ -375,19 +386,21 @@ impl Mqtt {
         const MOST: usize = 256;
         // The semaphore is never closed.
         let _place = mqtt.catching_up.acquire().await;
-        let (records, next_offset, dropped) = match mqtt.admin.pull(queue, offset, MOST).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                mailbox.give_up(queue);
-                return Ok(());
-            }
-            Err(error) => {
-                let next = crate::base::corrupt::skip(queue, error)?;
-                (Vec::new(), next, next - offset)
-            }
-            Ok(pulled) => {
-                (pulled.records, pulled.next_offset, pulled.min_offset.saturating_sub(offset))
-            }
-        };
+        let (records, (next_offset, end), dropped) =
+            match mqtt.admin.pull(queue, offset, MOST).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    mailbox.give_up(queue);
+                    return Ok(());
+                }
+                Err(error) => {
+                    let next = crate::base::corrupt::skip(queue, error)?;
+                    (Vec::new(), (next, u64::MAX), next - offset)
+                }
+                Ok(pulled) => {
+                    let offsets = (pulled.next_offset, pulled.max_offset);
+                    (pulled.records, offsets, pulled.min_offset.saturating_sub(offset))
+                }
+            };
         mqtt.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
         let named = |record: &Record| Some(Arc::new(Delivery::read(record, mqtt.name(record)?)));
         let read: Vec<_> = records.iter().filter_map(named).collect();
@@ -398,7 +411,10 @@ impl Mqtt {
             return Ok(());
         };
         let next = reader.next();
-        let shared = next.get(queue).copied().unwrap_or(0);
+        // A reader that began while the queue's broker was offline does not know the queue. It will not
+        // bring what is there already.
+        let unknown = if next_offset < end { end } else { 0 };
+        let shared = next.get(queue).copied().unwrap_or(unknown);
         mailbox.catch_up(queue, read, next_offset, shared);
         Ok(())
     }

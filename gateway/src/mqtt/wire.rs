@@ -541,7 +541,7 @@ fn wanted(entry: &SubEntry, number: Option<u32>) -> Wanted {
             RetainHandling::DoNotSendRetained => Retained::Never,
         },
         as_published: options.rap(),
-        is_owed_kept: false,
+        ..Wanted::default()
     }
 }
 

@@ -4,7 +4,7 @@
 use super::gateway_site;
 use crate::access::users::{Guarded, password};
 use ringmq::{Client, ConsumeFrom, Filter, Message, Record, TopicSpec};
-use ringmq_tests::mqtt::packet::{Packet, Qos, v3_1_1};
+use ringmq_tests::mqtt::packet::{Packet, Qos, UserProperty, v3_1_1};
 use ringmq_tests::mqtt::{Arrived, Mqtt, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::PATIENCE;
@@ -69,6 +69,34 @@ fn devices_and_services_meet_on_the_same_topics() {
         assert_eq!(device.arrived(), Some(expected));
         device.leave();
     }
+    site.end();
+}
+
+#[test]
+fn what_would_stall_the_gateway_or_end_a_subscriber_is_not_passed_on() {
+    let site = mqtt_site(&[]);
+    let mut device = connect(&site, Version::V5_0, "device");
+    assert_eq!(device.subscribe("orders/#", 1), 1);
+    let property = |value| UserProperty::new("k", value).unwrap().into();
+    for (name, properties) in [
+        ("orders/a\nb", Vec::new()),
+        ("orders/a", vec![property("a\nb")]),
+        ("orders/a", vec![property(""); 20_000]),
+    ] {
+        device.begin_retained(name, b"refused", properties);
+        assert!(device.acknowledged().unwrap() >= 0x80, "{name}");
+    }
+    site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        let message = |body| Message::new("orders", body).group("one");
+        let named = message("left out").tag("a\u{fdd0}b");
+        let traced = message("comes").property("trace", "a\nb").property("k", "v");
+        for message in [named, traced] {
+            drop(producer.send(message).await.unwrap());
+        }
+    });
+    let Arrived { body, properties, .. } = device.arrived().unwrap();
+    assert_eq!((&*body, properties), (&b"comes"[..], vec![("k".to_owned(), "v".to_owned())]));
     site.end();
 }
 

@@ -296,11 +296,23 @@ fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
     let mut device = resumed(&gateway, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
     device.leave();
-    let mut names: BTreeSet<_> = (0..20).map(|number| format!("lamp/{number}")).collect();
+    // More in each queue than one read of the log brings.
+    let mut names: BTreeSet<_> = (0..1600).map(|number| format!("lamp/{number}")).collect();
     let mut service = Mqtt::connect(address(&gateway), Version::V5_0, "service");
-    names.iter().for_each(|name| service.publish(name, b"on"));
+    for some in Vec::from_iter(&names).chunks(50) {
+        some.iter().for_each(|name| service.begin_publish(name, 1, b"on"));
+        some.iter().for_each(|_| assert_eq!(service.acknowledged(), Some(0)));
+    }
+    let published = std::time::Instant::now();
     site.kill(1);
     eventually("it is offline", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
+    // At a broker that it reaches later, a reader begins a second before its own start.
+    eventually("no new reader brings them", || published.elapsed().as_secs() >= 2);
+    // A QoS 2 message that comes again is stored again only if no broker has it.
+    for topic in [Some("lamp"), None] {
+        let found = runtime.block_on(client.admin().message(topic, ringmq::MessageId::of("x")));
+        assert_eq!(found.unwrap_err().kind(), ringmq::ErrorKind::Unreachable);
+    }
     let mut device = resumed(&gateway, Version::V5_0, "device", true);
     names.remove(&device.arrived().unwrap().name);
     site.start(1);

@@ -78,6 +78,32 @@ fn a_client_that_was_away_gets_what_it_missed_also_from_another_gateway() {
 }
 
 #[test]
+fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let flags = ["--mqtt-waiting-max=4", "--mqtt-unacknowledged-max=1"];
+    let gateways = [gateway(&site.namesrv(), &flags), gateway(&site.namesrv(), &flags)];
+    let mut device = resumed(&gateways[0], Version::V5_0, "device", false);
+    assert_eq!(device.subscribe("lamp/a", 1), 1);
+    device.leave();
+    let mut service = Mqtt::connect(address(&gateways[0]), Version::V5_0, "service");
+    // Messages of all names are in every queue.
+    for number in 0..40 {
+        service.publish("lamp/a", b"missed");
+        service.publish(&format!("lamp/b/{number}"), b"old");
+    }
+    let mut device = resumed(&gateways[0], Version::V5_0, "device", true);
+    assert_eq!([device.subscribe("lamp/b/+", 1), device.subscribe("lamp/a", 1)], [1, 1]);
+    drop(device);
+    (0..40).for_each(|number| service.publish(&format!("lamp/b/{number}"), b"new"));
+    let mut device = resumed(&gateways[1], Version::V5_0, "device", true);
+    let mut got = bodies(&mut device, 80);
+    got.sort();
+    assert_eq!(got, [["missed"; 40], ["new"; 40]].concat());
+    site.end();
+}
+
+#[test]
 fn a_session_moves_to_the_gateway_that_its_client_connects_to() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);
