@@ -98,8 +98,12 @@ impl Value {
         let width = if code & 0x10 == 0 { 1 } else { 4 };
         match code {
             0 => {
-                let Uint(kind) = Value::take(input) else { panic!("a kind is a number") };
-                Of(kind.into(), Box::new(Value::take(input)))
+                let kind = match Value::take(input) {
+                    Uint(kind) => kind.into(),
+                    Long(kind) => kind as u64,
+                    _ => panic!("a kind is a number"),
+                };
+                Of(kind, Box::new(Value::take(input)))
             }
             0x40 => Null,
             0x41 | 0x42 => Bool(code == 0x41),
@@ -192,12 +196,7 @@ type Frame = (u64, Value, Vec<u8>);
 impl Amqp {
     /// Connects with this client id.
     pub fn connect(address: SocketAddr, container: &str) -> Amqp {
-        let mut stream = TcpStream::connect(address).expect("the gateway listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a time above 0");
-        stream.write_all(b"AMQP\0\x01\0\0").expect("the gateway reads");
-        let mut header = [0; 8];
-        stream.read_exact(&mut header).expect("the gateway answers");
-        let mut amqp = Amqp { stream, handles: 0, deliveries: 0, early: VecDeque::new() };
+        let mut amqp = Amqp::greet(address, b"AMQP\0\x01\0\0");
         amqp.say(list(0x10, &[text(container)]), &[]);
         amqp.say(list(0x11, &[Null, Uint(0), Uint(5_000), Uint(5_000)]), &[]);
         amqp.hear(0x10);
@@ -205,8 +204,28 @@ impl Amqp {
         amqp
     }
 
+    /// Sends a name and a password. Returns the code of the outcome.
+    pub fn sasl(address: SocketAddr, user: &str, password: &str) -> Value {
+        let mut amqp = Amqp::greet(address, b"AMQP\x03\x01\0\0");
+        let response = Bytes(format!("\0{user}\0{password}").into());
+        amqp.say_as(1, list(0x41, &[symbol("PLAIN"), response]), &[]);
+        amqp.hear(0x44).0.field(0).clone()
+    }
+
+    fn greet(address: SocketAddr, header: &[u8; 8]) -> Amqp {
+        let mut stream = TcpStream::connect(address).expect("the gateway listens");
+        stream.set_read_timeout(Some(PATIENCE)).expect("a time above 0");
+        stream.write_all(header).expect("the gateway reads");
+        stream.read_exact(&mut [0; 8]).expect("the gateway answers");
+        Amqp { stream, handles: 0, deliveries: 0, early: VecDeque::new() }
+    }
+
     fn say(&mut self, what: Value, payload: &[u8]) {
-        let mut frame = vec![0, 0, 0, 0, 2, 0, 0, 0];
+        self.say_as(0, what, payload);
+    }
+
+    fn say_as(&mut self, frame_type: u8, what: Value, payload: &[u8]) {
+        let mut frame = vec![0, 0, 0, 0, 2, frame_type, 0, 0];
         what.put(&mut frame);
         frame.extend(payload);
         let length = (frame.len() as u32).to_be_bytes();
@@ -274,10 +293,15 @@ impl Amqp {
 
     /// A consumer of a queue that takes this many messages.
     pub fn consumer(&mut self, address: &str, credit: u32) -> u32 {
-        let source = list(0x28, &[text(address)]);
-        let handle = self.attach(true, source, list(0x29, &[])).expect("the queue exists");
+        self.filtered(address, credit, Null).expect("the queue exists")
+    }
+
+    /// The same with a map of filters. Returns the error if it is refused.
+    pub fn filtered(&mut self, address: &str, credit: u32, filters: Value) -> Result<u32, Value> {
+        let source = list(0x28, &[text(address), Null, Null, Null, Null, Null, Null, filters]);
+        let handle = self.attach(true, source, list(0x29, &[]))?;
         self.flow(handle, 0, credit, false);
-        handle
+        Ok(handle)
     }
 
     /// Takes more messages. `count`: those that came so far. With `drain`, it wants to know if there are none.

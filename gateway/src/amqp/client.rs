@@ -122,6 +122,7 @@ async fn run(amqp: Arc<Amqp>, address: IpAddr, stream: socket::Stream) -> io::Re
     };
     let served = client.exchange(&mut reader, &mut writer).await;
     let refusal = client.peer.refusal().cloned();
+    client.peer.count_unsettled();
     client.leave().await;
     match refusal {
         Some(refusal) => Err(io::Error::other(refusal.to_string())),
@@ -525,5 +526,5 @@ async fn admit(
         None => (None, None),
     };
     let admitted = amqp.passwords.admit(&amqp, address, user, password).await;
-    admitted.map_err(|rejected| Refusal::new(Condition::Unauthorized, rejected.to_string()))
+    Ok(admitted?)
 }

@@ -2,6 +2,8 @@
 //!
 //! Invariants:
 //! - a client that is slow to settle does not take a queue from the others: it gets a few messages at a time;
+//! - a lost connection counts against all messages that it had, so those with many attempts are sent one
+//!   at a time: only the one that kills its consumer becomes a dead letter;
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
 use super::link::LinkId;
@@ -28,6 +30,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// With [`BATCH`] messages that it has not settled, a client gets further ones only after this time: others
 /// may be quicker.
 const HESITATION: Duration = Duration::from_millis(20);
+/// Longest time for which a message with many attempts is the last that was sent.
+const ALONE: Duration = Duration::from_secs(1);
 
 /// What comes for a link.
 pub(super) enum Fed {
@@ -47,6 +51,8 @@ pub(super) struct Feeder {
     pub(super) has_polled: bool,
     /// For this demand, there were no messages.
     pub(super) dry: Option<Demand>,
+    /// Attempts from which a message is sent alone, once a message had any.
+    pub(super) suspect_from: Option<u32>,
 }
 
 /// The link has ended.
@@ -116,12 +122,19 @@ impl Feeder {
                 leave_out(message).await;
                 continue;
             };
-            let done = Some(self.held.keep(message).await);
-            outgoing.push(Outgoing { payload, done });
+            let attempts = message.attempts();
+            let (done, keeping) = self.held.keep(message).await;
+            outgoing.push((Outgoing { payload, done: Some(done) }, attempts, keeping));
         }
-        for one in outgoing {
+        for (one, attempts, keeping) in outgoing {
+            if attempts > 0 && self.suspect_from.is_none() {
+                self.suspect_from = Some(self.held.suspect_from().await);
+            }
             *given += 1;
             self.send(Fed::Message(self.id, one)).await?;
+            if self.suspect_from.is_some_and(|from| attempts >= from) {
+                until_changed(&mut self.demand, tokio::time::timeout(ALONE, keeping)).await?;
+            }
         }
         Ok(())
     }

@@ -133,10 +133,22 @@ pub(super) async fn attach(
             let terminals = Terminals { source, ..terminals(Vec::new()) };
             return Ok((terminals, Resource::Unwanted(amqp, group)));
         };
+        if let Some(refusal) = &attach.unsupported {
+            return Err(refusal.clone());
+        }
         let outlet = consume(&amqp, &owner, &attach.name, &source).await?;
         let Found { tap, held, subscribed } = outlet;
         let (demand, demanded) = watch::channel(Demand::default());
-        let feeder = Feeder { id, tap, held, demand: demanded, out, has_polled: false, dry: None };
+        let feeder = Feeder {
+            id,
+            tap,
+            held,
+            demand: demanded,
+            out,
+            has_polled: false,
+            dry: None,
+            suspect_from: None,
+        };
         let task = tokio::spawn(feeder.run());
         let (topic, group) = match (&subscribed, source.kind) {
             (Some(subscribed), _) => (source.topic().ok(), subscribed.group.clone()),
@@ -224,6 +236,9 @@ async fn consume(
             })
         }
         Kind::Topic => {
+            if source.has_wildcards() {
+                return Err(unsupported("a topic with wildcards"));
+            }
             let topic = source.topic()?;
             find_topic(amqp, owner, &topic).await?;
             let filter = subscriptions::filter(owner, source);

@@ -319,7 +319,12 @@ impl Peer {
     /// The client is let in, or not.
     pub(crate) fn admitted(&mut self, admitted: Result<(), Refusal>) {
         let Stage::Admitting(is_sasl) = self.stage else { return };
-        let code = if admitted.is_ok() { SaslCode::Ok } else { SaslCode::Auth };
+        let code = match &admitted {
+            Ok(()) => SaslCode::Ok,
+            Err(refusal) if refusal.condition == Condition::Unauthorized => SaslCode::Auth,
+            // After any other code, clients do not connect again.
+            Err(_) => SaslCode::SysTemp,
+        };
         if is_sasl {
             let outcome = SaslOutcome { code, additional_data: None };
             frame::put(&mut self.common.output, 1, 0, &outcome, &[]);
@@ -517,6 +522,14 @@ impl Peer {
         }
         self.stage = Stage::Over;
         self.ended = Some(refusal);
+    }
+
+    /// The connection has ended. If nobody closed it in good order, what the client had not settled counts
+    /// as an attempt: one of these messages may have killed it.
+    pub(crate) fn count_unsettled(&mut self) {
+        if self.ended.as_ref().is_none_or(|refusal| refusal.condition != Condition::Forced) {
+            self.sessions.values_mut().for_each(Session::fail_sent);
+        }
     }
 
     /// Says that the gateway is still there.

@@ -1,5 +1,6 @@
 //! What the gateway keeps of the frames that open a connection and a link.
 
+use super::refusal::Refusal;
 use super::terminus;
 use fe2o3_amqp_types::definitions::{Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{Source, TargetArchetype};
@@ -31,6 +32,8 @@ pub(crate) struct Attach {
     pub(crate) source: Option<Box<Source>>,
     pub(crate) target: Option<Box<TargetArchetype>>,
     pub(crate) initial_count: u32,
+    /// The source had a filter that the gateway cannot apply.
+    pub(crate) unsupported: Option<Refusal>,
 }
 
 impl From<performatives::Open> for Open {
@@ -49,6 +52,7 @@ impl From<performatives::Open> for Open {
 impl From<performatives::Attach> for Attach {
     fn from(attach: performatives::Attach) -> Attach {
         Attach {
+            unsupported: attach.source.as_deref().and_then(|it| terminus::check_filters(it).err()),
             name: attach.name,
             handle: attach.handle.0,
             is_receiver: attach.role == Role::Receiver,

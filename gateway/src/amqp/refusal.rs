@@ -2,6 +2,7 @@
 
 use super::codec::Malformed;
 use super::value::{Value, ValueExt};
+use crate::base::passwords::Rejected;
 use fe2o3_amqp_types::definitions::{self, ErrorCondition};
 use ringmq::{Error, ErrorKind};
 use std::fmt;
@@ -96,6 +97,20 @@ impl From<Error> for Refusal {
             _ => Condition::Internal,
         };
         Refusal::new(condition, error.to_string())
+    }
+}
+
+impl From<Rejected> for Refusal {
+    fn from(rejected: Rejected) -> Refusal {
+        let is_final = match &rejected {
+            Rejected::Anonymous | Rejected::Wrong => true,
+            Rejected::Throttled => false,
+            Rejected::Cluster(error) => {
+                matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::NotFound)
+            }
+        };
+        let condition = if is_final { Condition::Unauthorized } else { Condition::ResourceLimit };
+        Refusal::new(condition, rejected.to_string())
     }
 }
 

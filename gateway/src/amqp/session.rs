@@ -226,6 +226,12 @@ impl Session {
         common.put(self.channel, &answer);
     }
 
+    /// Everything that the client has not settled could not be processed.
+    pub(super) fn fail_sent(&mut self) {
+        let sent = std::mem::take(&mut self.sent);
+        sent.into_values().for_each(|sent| sent.outgoing.end(Ending::Failed));
+    }
+
     /// Ends all links at once.
     pub(super) fn end(&mut self, common: &mut Common) {
         self.is_ending = true;

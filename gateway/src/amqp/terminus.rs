@@ -9,10 +9,11 @@ use fe2o3_amqp_types::primitives::{Array, Symbol};
 use ring::digest::{SHA256, digest};
 use ringmq_schema::limits::{GROUP_NAME_BYTES_MAX, TOPIC_NAME_BYTES_MAX};
 use ringmq_schema::names::{self, NameError};
+use serde_amqp::descriptor::Descriptor;
 
 /// Separates the name of a queue's topic from that of a group.
 const GROUP: &str = "::";
-/// Names of filters.
+/// Keys of filters for Qpid JMS. Other clients choose any key, and the descriptor says what it is.
 const SELECTOR: &str = "jms-selector";
 const NO_LOCAL: &str = "no-local";
 /// Capabilities of a source, besides its kind.
@@ -71,14 +72,19 @@ pub(super) enum Target {
 impl Terminus {
     /// What a source says.
     pub(super) fn source(source: &Source) -> Terminus {
-        let filter = |name| source.filter.as_ref()?.get(&Symbol::from(name));
+        let filter = |kind| {
+            let mut all = source.filter.iter().flatten();
+            all.find(|(key, it)| FilterKind::of(key, it) == Some(kind)).map(|(_, it)| it)
+        };
         Terminus {
             address: source.address.clone(),
             is_dynamic: source.dynamic,
             is_lasting: source.expiry_policy == TerminusExpiryPolicy::Never,
             is_copy: source.distribution_mode == Some(DistributionMode::Copy),
-            selector: filter(SELECTOR).and_then(|it| bare(it).text()).map(str::to_owned),
-            no_local: filter(NO_LOCAL).is_some(),
+            selector: filter(FilterKind::Selector)
+                .and_then(|it| bare(it).text())
+                .map(str::to_owned),
+            no_local: filter(FilterKind::NoLocal).is_some(),
             ..Terminus::capable(source.capabilities.as_ref())
         }
     }
@@ -102,6 +108,12 @@ impl Terminus {
         let own = address.replacen("%DLQ%", "DLQ-", usize::from(address.starts_with("%DLQ%")));
         let (topic, group) = address.split_once(GROUP).unwrap_or((address, &own));
         Ok((topic_of(topic)?, group_of(group)?))
+    }
+
+    /// Whether a part of the address stands for any name, as in other brokers.
+    pub(super) fn has_wildcards(&self) -> bool {
+        let mut parts = self.address.iter().flat_map(|address| address.split('.'));
+        parts.any(|part| matches!(part, "*" | "#" | ">"))
     }
 
     /// The name of the topic alone.
@@ -162,6 +174,55 @@ impl Target {
     }
 }
 
+/// The filters that the gateway applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FilterKind {
+    Selector,
+    NoLocal,
+}
+
+impl FilterKind {
+    fn of(key: &Symbol, filter: &Value) -> Option<FilterKind> {
+        let name = match filter {
+            Value::Described(described) => match &described.descriptor {
+                Descriptor::Code(0x468c_0000_0004) => SELECTOR,
+                Descriptor::Code(0x468c_0000_0003) => NO_LOCAL,
+                Descriptor::Name(name) => match name.as_str() {
+                    "apache.org:selector-filter:string" => SELECTOR,
+                    "apache.org:no-local-filter:list" => NO_LOCAL,
+                    _ => key.as_str(),
+                },
+                Descriptor::Code(_) => key.as_str(),
+            },
+            _ => key.as_str(),
+        };
+        match name {
+            SELECTOR => bare(filter).text().map(|_| FilterKind::Selector),
+            NO_LOCAL => Some(FilterKind::NoLocal),
+            _ => None,
+        }
+    }
+}
+
+/// Fails unless every filter of a source can be applied: its consumer would take the messages of others.
+pub(super) fn check_filters(source: &Source) -> Result<(), Refusal> {
+    let mut selectors = 0;
+    for (key, filter) in source.filter.iter().flatten() {
+        let kind = FilterKind::of(key, filter);
+        selectors += usize::from(kind == Some(FilterKind::Selector));
+        // The standard reads null as no filter.
+        if kind.is_none() && *filter != Value::Null || selectors > 1 {
+            let text = format!(
+                "filter {:.64} is not supported: one selector (apache.org:selector-filter:string) \
+                 and no-local are",
+                key.as_str()
+            );
+            return Err(Refusal::new(Condition::NotImplemented, text));
+        }
+    }
+    Ok(())
+}
+
 /// A filter without its descriptor.
 fn bare(filter: &Value) -> &Value {
     if let Value::Described(described) = filter { &described.value } else { filter }
@@ -170,11 +231,16 @@ fn bare(filter: &Value) -> &Value {
 /// Keeps of a source what the gateway knows. The answer repeats the source, and must neither claim
 /// a filter that is not applied nor give the encoder a list or map that a client has filled.
 pub(super) fn known_source(source: Source) -> Source {
-    let known = |(name, filter): (Symbol, Value)| match name.as_str() {
-        SELECTOR | NO_LOCAL if bare(&filter).text().is_some() => Some((name, filter)),
-        // Its value has no meaning.
-        NO_LOCAL => Some((name, Value::Null)),
-        _ => None,
+    let known = |(name, mut filter): (Symbol, Value)| {
+        FilterKind::of(&name, &filter)?;
+        // The value of no-local has no meaning.
+        if bare(&filter).text().is_none() {
+            match &mut filter {
+                Value::Described(described) => described.value = Value::Null,
+                other => *other = Value::Null,
+            }
+        }
+        Some((name, filter))
     };
     Source {
         filter: source.filter.map(|all| all.into_iter().filter_map(known).collect()),
@@ -217,6 +283,34 @@ pub(super) fn with_address(
 mod tests {
     use super::*;
     use crate::amqp::value::described;
+
+    #[test]
+    fn filters_are_known_by_their_descriptors_and_others_are_refused() {
+        let named = |name: &str| {
+            let (descriptor, value) = (Descriptor::Name(name.into()), Value::string("a > 1"));
+            Value::from(serde_amqp::described::Described { descriptor, value })
+        };
+        let source = |filters: &[Value]| {
+            let key = |number: usize| Symbol::from(format!("f{number}"));
+            let all = filters.iter().enumerate().map(|(number, it)| (key(number), it.clone()));
+            Source { filter: Some(all.collect()), ..Source::default() }
+        };
+        let selectors = [
+            described(0x468c_0000_0004, "a > 1").into(),
+            named("apache.org:selector-filter:string"),
+        ];
+        for selector in &selectors {
+            let no_local = described(0x468c_0000_0003, Value::List(Vec::new())).into();
+            let source = source(&[selector.clone(), no_local, Value::Null]);
+            assert_eq!(check_filters(&source), Ok(()));
+            let read = Terminus::source(&known_source(source));
+            assert_eq!((read.selector.as_deref(), read.no_local), (Some("a > 1"), true));
+        }
+        let number = described(0x468c_0000_0004, Value::Int(1)).into();
+        for filters in [&selectors[..], &[named("apache.org:xquery-filter:string")], &[number]] {
+            assert!(check_filters(&source(filters)).is_err(), "{filters:?}");
+        }
+    }
 
     #[test]
     fn a_source_says_what_its_consumer_wants() {

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::task::JoinHandle;
 
 /// A message that belongs to a transaction stays hidden for this long while that is committed. If the gateway
 /// dies meanwhile, another one has this time to finish.
@@ -79,6 +80,13 @@ impl Held {
         Arc::new(Held { owner, most: most as u32, places, settled, unwanted, returning })
     }
 
+    /// From how many earlier attempts on a message is near to becoming a dead letter.
+    pub(super) async fn suspect_from(&self) -> u32 {
+        let Owner::Group { amqp, name, .. } = &self.owner else { return u32::MAX };
+        let group = amqp.admin.describe_group(name).await;
+        group.map_or(1, |group| u32::from(group.settings.max_attempts / 2).max(1))
+    }
+
     pub(super) fn count(&self) -> usize {
         self.most as usize - self.places.available_permits()
     }
@@ -119,11 +127,12 @@ impl Held {
     }
 
     /// Keeps a message for the client until it says what became of it.
-    pub(super) async fn keep(self: &Arc<Held>, message: Taken) -> Done {
+    /// The second result ends when that is done.
+    pub(super) async fn keep(self: &Arc<Held>, message: Taken) -> (Done, JoinHandle<()>) {
         let place = Arc::clone(&self.places).acquire_owned().await;
         let (done, ended) = oneshot::channel();
         let held = Arc::clone(self);
-        match message {
+        let keeping = match message {
             Taken::Popped(received) => {
                 // The message itself would keep many others in memory.
                 let handle = received.handle();
@@ -133,18 +142,16 @@ impl Held {
                             time");
                     }
                     drop(place);
-                });
+                })
             }
-            Taken::Read(record, attempts) => {
-                tokio::spawn(async move {
-                    let ending = ended.await.unwrap_or(Ending::Released);
-                    held.settled.notify_one();
-                    held.give_back(record, attempts, ending);
-                    drop(place);
-                });
-            }
-        }
-        done
+            Taken::Read(record, attempts) => tokio::spawn(async move {
+                let ending = ended.await.unwrap_or(Ending::Released);
+                held.settled.notify_one();
+                held.give_back(record, attempts, ending);
+                drop(place);
+            }),
+        };
+        (done, keeping)
     }
 
     /// Gives a message that belongs to nobody back to the client, if it wants that.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::gateway_site;
+use crate::access::users::{Guarded, password};
 use ringmq::{ConsumeFrom, Filter, Message};
 use ringmq_gateway::compacted::Table;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
@@ -11,6 +12,7 @@ use ringmq_tests::remoting::gateway;
 use ringmq_tests::rounds;
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::wait::eventually;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +85,82 @@ fn messages_come_again_until_a_client_accepts_or_rejects_them() {
         assert_eq!(dead.poll(PATIENCE).await.unwrap()[0].body(), b"x");
     });
     site.end();
+}
+
+#[test]
+fn a_message_that_kills_its_consumers_becomes_the_only_dead_letter() {
+    let site = gateway_site(&[]);
+    site.run(async |service| {
+        let group = ringmq::GroupSpec::new("work").max_attempts(6);
+        service.admin().create_group(group).await.unwrap();
+    });
+    let mut producer = connect(&site, "producer");
+    let queue = producer.producer("work");
+    for body in ["poison", "a", "b"] {
+        producer.send(queue, body, &[], None).unwrap();
+    }
+    let (mut attempts, mut consumed) = (Vec::new(), Vec::new());
+    while consumed.len() < 2 || attempts.len() < 6 {
+        let mut client = connect(&site, "worker");
+        client.consumer("work", 10);
+        while consumed.len() < 2 || attempts.len() < 6 {
+            let message = client.receive().unwrap();
+            if message.body == text("poison") {
+                assert_eq!(message.attempts as usize, attempts.len());
+                attempts.push(message.attempts);
+                break;
+            }
+            client.settle(message.delivery, ACCEPTED, None);
+            consumed.extend(Some(message.body).filter(|body| !consumed.contains(body)));
+        }
+    }
+    site.run(async |service| {
+        ringmq_tests::site::wait_for_topic(&service, "%DLQ%work").await;
+        let dead = service.pull_consumer("operator").from(ConsumeFrom::First);
+        let mut dead = dead.subscribe("%DLQ%work", Filter::all()).build().await.unwrap();
+        let dead = dead.poll(PATIENCE).await.unwrap();
+        assert_eq!(dead.iter().map(|letter| letter.body()).collect::<Vec<_>>(), [b"poison"]);
+    });
+    site.end();
+}
+
+#[test]
+fn a_selector_counts_under_any_key_and_an_unknown_filter_is_refused() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
+    let queue = client.producer("work");
+    for colour in ["red", "blue"] {
+        client.send(queue, colour, &[("colour", text(colour))], None).unwrap();
+    }
+    let filter = |descriptor| {
+        let selector = Value::Of(descriptor, Box::new(text("colour = 'blue'")));
+        Value::Map(vec![ringmq_tests::amqp::symbol("selector"), selector])
+    };
+    assert!(client.filtered("work", 2, filter(0x468c_0000_0007)).is_err());
+    client.filtered("work", 2, filter(0x468c_0000_0004)).unwrap();
+    assert_eq!(client.receive().unwrap().body, text("blue"));
+    site.end();
+}
+
+#[test]
+fn a_password_that_cannot_be_checked_is_not_called_wrong() {
+    let cluster = Guarded::start();
+    let broker = cluster.broker("a").start();
+    cluster.first_user();
+    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
+    let gateway = gateway(&cluster.site.namesrv(), &["--access=on", &key, "--send-timeout=2s"]);
+    let code =
+        |password: &str| Amqp::sasl(gateway.value("amqp").parse().unwrap(), "root", password);
+    let [ok, auth, sys_temp] = [0, 1, 4].map(Value::Uint);
+    eventually("it is admitted", || code(&password("root")) == ok);
+    assert_eq!(code("wrong"), auth);
+    broker.kill();
+    let mut last = ok.clone();
+    eventually("the cached answer is old", || {
+        last = code(&password("root"));
+        last != ok
+    });
+    assert_eq!(last, sys_temp);
 }
 
 /// Everything in a queue at the moment.
