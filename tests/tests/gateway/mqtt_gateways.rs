@@ -291,7 +291,7 @@ fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
     let mut site = two_brokers(&folder);
     let runtime = Runtime::new();
     let client = runtime.block_on(site.client());
-    runtime.block_on(client.admin().create_topic(TopicSpec::new("lamp").queues(2))).unwrap();
+    runtime.block_on(client.admin().create_topic(TopicSpec::new("mqtt").queues(2))).unwrap();
     let gateway = gateway(&site.namesrv(), &[]);
     let mut device = resumed(&gateway, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/+", 1), 1);
@@ -309,7 +309,7 @@ fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
     // At a broker that it reaches later, a reader begins a second before its own start.
     eventually("no new reader brings them", || published.elapsed().as_secs() >= 2);
     // A QoS 2 message that comes again is stored again only if no broker has it.
-    for topic in [Some("lamp"), None] {
+    for topic in [Some("mqtt"), None] {
         let found = runtime.block_on(client.admin().message(topic, ringmq::MessageId::of("x")));
         assert_eq!(found.unwrap_err().kind(), ringmq::ErrorKind::Unreachable);
     }
