@@ -16,7 +16,9 @@ impl NameLimits {
     fn check(&self, kind: &str, text: &str) -> Result<(), String> {
         let NameLimits { bytes, levels } = *self;
         if text.is_empty() || !is_text(text) {
-            return Err(format!("a {kind} has at least one character, and no control character"));
+            return Err(format!(
+                "a {kind} has at least one character, and no NUL or other control character"
+            ));
         }
         if text.len() > bytes {
             let length = text.len();
@@ -264,6 +266,7 @@ mod tests {
         for (name, word) in [
             ("", "one character"),
             ("a\0", "NUL"),
+            ("a\nb", "control character"),
             ("123456789", "8"),
             ("a/b/c/d", "3"),
             ("a/#", "#"),
