@@ -8,7 +8,7 @@ use crate::filter::Filter;
 use crate::identity::{MessageRef, StoredMessageId};
 use crate::message::unix_ms;
 use crate::record::Record;
-use crate::route::{BrokerRoute, Queue, no_master};
+use crate::route::{BrokerRoute, Queue};
 use bytes::Bytes;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -225,9 +225,13 @@ impl Admin {
         if let MessageRef::Stored(stored) = &message {
             missed.retain(|set| **set == *stored.broker);
         }
-        let (kind, text) = match missed.is_empty() {
-            true => (ErrorKind::NotFound, "no broker has such a message".to_owned()),
-            false => (ErrorKind::Unreachable, format!("{}, and may have it", no_master(&missed))),
+        let (kind, text) = match &missed[..] {
+            [] => (ErrorKind::NotFound, "no broker has such a message".to_owned()),
+            [one] => (ErrorKind::Unreachable, format!("broker {one} is offline, and may have it")),
+            all => {
+                let text = format!("brokers {} are offline, and may have it", all.join(", "));
+                (ErrorKind::Unreachable, text)
+            }
         };
         Err(Error::new(kind, GET, text).on(message.to_string()))
     }
