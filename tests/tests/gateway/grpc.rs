@@ -48,6 +48,17 @@ fn received(client: &mut Grpc, group: &str) -> Result<(String, u64), u64> {
     }
 }
 
+/// The same, but a poll that ends before the message is there is repeated.
+fn awaited(client: &mut Grpc, group: &str) -> Result<(String, u64), u64> {
+    const NO_MESSAGE: Result<(String, u64), u64> = Err(40_401);
+    let mut last = NO_MESSAGE;
+    eventually("a message comes", || {
+        last = received(client, group);
+        last != NO_MESSAGE
+    });
+    last
+}
+
 fn connect(gateway: &Process, id: &'static str) -> Grpc {
     Grpc::connect(gateway.value("grpc"), id)
 }
@@ -58,7 +69,7 @@ fn a_message_leaves_a_push_consumer_that_has_it_for_too_long() {
     let site = site(folder.path());
     let gateway = gateway(&site.namesrv(), &["--consume-timeout=300 ms"]);
     let mut client = connect(&gateway, "slow");
-    assert_eq!(received(&mut client, "g"), Ok(("0".to_owned(), 1)));
+    assert_eq!(awaited(&mut client, "g"), Ok(("0".to_owned(), 1)));
     let mut seen = Vec::new();
     eventually("it comes again", || {
         seen.extend(received(&mut client, "g").ok());
@@ -74,7 +85,7 @@ fn the_messages_of_a_killed_push_consumer_go_to_others() {
     let site = site(folder.path());
     let gateway = gateway(&site.namesrv(), &["--client-expiry=1 s"]);
     let mut killed = connect(&gateway, "killed");
-    assert_eq!(received(&mut killed, "g"), Ok(("0".to_owned(), 1)));
+    assert_eq!(awaited(&mut killed, "g"), Ok(("0".to_owned(), 1)));
     drop(killed);
     let (mut other, mut seen) = (connect(&gateway, "other"), Vec::new());
     eventually("it comes again", || {
@@ -150,7 +161,7 @@ fn what_grpc_clients_cannot_have_is_refused_and_the_others_go_on() {
     let nothing = Fields::new().part(2, &Fields::new());
     assert_eq!(good.call("Telemetry", &nothing), Err(INVALID_ARGUMENT.to_owned()));
 
-    assert_eq!(received(&mut good, "g"), Ok(("0".to_owned(), 1)));
+    assert_eq!(awaited(&mut good, "g"), Ok(("0".to_owned(), 1)));
     assert_eq!(received(&mut good, "g"), Err(TOO_MANY), "held_max");
     // Whoever leaves gives back what it has.
     good.ask("NotifyClientTermination", &Fields::new());

@@ -96,6 +96,8 @@ fn a_client_id_has_one_connection_among_all_gateways() {
     // Nobody hears of a client that takes leave and returns at once.
     for round in 0..12 {
         older.send(v5_0::Disconnect::builder().build().unwrap());
+        // Otherwise the next connection may overtake the packet.
+        assert!(older.read().is_none());
         older = device(&all[round % 2], "a", 0);
     }
     expect_no_will(&mut watcher, "a");

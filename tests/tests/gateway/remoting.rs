@@ -381,7 +381,9 @@ fn what_cannot_be_served_is_refused_and_the_others_go_on() {
     for _ in 0..3 {
         good.send(PULL, &pull_fields(), b"");
     }
-    let (_, busy) = good.read().unwrap();
+    // The gateway also tells the consumer that its group has changed.
+    let mut frames = std::iter::from_fn(|| good.read());
+    let (_, busy) = frames.find(|(header, _)| header["flag"] == 1).unwrap();
     assert!(busy.code == 2 && busy.remark.contains("2 requests in flight"), "{busy:?}");
     let mut others: Vec<Remoting> = (0..2).map(|_| connect(&site)).collect();
     assert_eq!(others[1].call(105, &[("topic", "t")], b"").code, 0);
