@@ -98,7 +98,12 @@ final class Consuming {
             consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> ConsumeConcurrentlyStatus.CONSUME_SUCCESS);
             consumer.start();
         }
-        Scene.until(() -> queues(scene, both.get(0)).size() == 2 && queues(scene, both.get(1)).size() == 2);
+        // A consumer gives its queues up one by one, so it can have two before it has the right ones.
+        Scene.until(() -> {
+            List<Integer> first = queues(scene, both.get(0));
+            List<Integer> second = queues(scene, both.get(1));
+            return first.size() == 2 && second.size() == 2 && first.stream().noneMatch(second::contains);
+        });
         scene.saw("together", both.stream().map(consumer -> queues(scene, consumer).toString()).sorted().toList());
         both.get(0).shutdown();
         Scene.until(() -> queues(scene, both.get(1)).size() == 4);
