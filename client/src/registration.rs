@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! - each connection that is used for this is told every client once, and again when it changes;
+//! - a change costs the same with any number of clients;
 //! - an older broker, which knows no such request, is asked no more on that connection.
 
 use crate::client::{Client, name_in_lists};
@@ -17,7 +18,7 @@ use ringmq_schema::client as wire;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::limits::CLIENT_ID_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -151,7 +152,7 @@ impl Drop for RegisteredClient {
         let mut state = self.registrations.lock();
         // The id may have been registered again.
         if state.clients.get(&self.id).is_some_and(|(change, _)| *change == self.change) {
-            state.clients.remove(&self.id);
+            state.remove(&self.id);
             self.registrations.changed(state);
         }
     }
@@ -219,21 +220,60 @@ struct State {
     roles: BTreeMap<u64, ClientInfo>,
     /// All clients of which brokers are told, each with the number of its last change.
     clients: BTreeMap<Arc<str>, (u64, Arc<ClientInfo>)>,
+    /// For each [`Listener`].
+    backlogs: BTreeMap<u64, Backlog>,
     numbers: u64,
+}
+
+/// What a broker has yet to be told on a connection.
+#[derive(Debug, Default)]
+struct Backlog {
+    /// Ids of clients that came, changed or left.
+    changed: BTreeSet<Arc<str>>,
+    /// Ids that the broker may know.
+    told: HashSet<Arc<str>>,
 }
 
 impl State {
     fn put(&mut self, id: Arc<str>, client: ClientInfo) -> u64 {
         self.numbers += 1;
+        for backlog in self.backlogs.values_mut() {
+            backlog.changed.insert(Arc::clone(&id));
+        }
         self.clients.insert(id, (self.numbers, Arc::new(client)));
         self.numbers
     }
+
+    fn remove(&mut self, id: &Arc<str>) {
+        self.clients.remove(id);
+        for Backlog { changed, told } in self.backlogs.values_mut() {
+            if told.contains(id) {
+                changed.insert(Arc::clone(id));
+            } else {
+                changed.remove(id);
+            }
+        }
+    }
 }
 
-/// What a broker was told on a connection: the last change of each client.
-type Told = HashMap<Arc<str>, u64>;
-/// Clients, each with the number of its last change.
-type Changed = Vec<(u64, Arc<ClientInfo>)>;
+/// What one request tells.
+#[derive(Debug, Default)]
+struct News {
+    new: Vec<Arc<ClientInfo>>,
+    gone: Vec<Arc<str>>,
+}
+
+/// A broker on one connection, for which changes are noted until this is dropped.
+struct Listener<'a> {
+    registrations: &'a Registrations,
+    number: u64,
+}
+
+impl Drop for Listener<'_> {
+    fn drop(&mut self) {
+        self.registrations.lock().backlogs.remove(&self.number);
+    }
+}
 
 impl Registrations {
     pub(crate) fn new(name: &str) -> Arc<Registrations> {
@@ -291,47 +331,74 @@ impl Registrations {
         }
         let known = state.clients.get(&self.id).map(|(_, known)| &**known);
         if state.roles.is_empty() {
-            state.clients.remove(&self.id);
+            state.remove(&self.id);
         } else if known != Some(&own) {
             state.put(Arc::clone(&self.id), own);
         }
         self.changed(state);
     }
 
-    /// Returns clients that a broker was not told as they are now, and ids of those that left: as
-    /// many as fit one request.
-    fn news(&self, told: &Told) -> (Changed, Vec<Arc<str>>) {
-        let state = self.lock();
-        let gone = told.keys().filter(|id| !state.clients.contains_key(*id));
-        let gone: Vec<Arc<str>> = gone.take(TABLES_MAX).cloned().collect();
-        let (mut tables, mut bytes) = (0, 0);
-        let new = state.clients.iter().filter(|(id, (change, _))| told.get(*id) != Some(change));
-        let fitting = new.take_while(|(_, (_, client))| {
-            let is_first = tables == 0;
-            tables += client.tables();
-            bytes += client.bytes();
-            is_first || tables <= TABLES_MAX && bytes <= BYTES_MAX
-        });
-        (fitting.map(|(_, known)| known.clone()).collect(), gone)
+    /// Begins with a broker that knows nobody.
+    fn listen(&self) -> Listener<'_> {
+        let mut state = self.lock();
+        state.numbers += 1;
+        let (number, changed) = (state.numbers, state.clients.keys().cloned().collect());
+        state.backlogs.insert(number, Backlog { changed, told: HashSet::new() });
+        Listener { registrations: self, number }
+    }
+}
+
+impl Listener<'_> {
+    /// Takes as many changes out of the backlog as fit one request.
+    fn take(&self) -> News {
+        let State { clients, backlogs, .. } = &mut *self.registrations.lock();
+        let Backlog { changed, told } = backlogs.entry(self.number).or_default();
+        let (mut news, mut tables, mut bytes) = (News::default(), 0, 0);
+        while let Some(id) = changed.first() {
+            let (client, is_first) = (clients.get(id).map(|(_, client)| client), tables == 0);
+            tables += client.map_or(1, |client| client.tables());
+            bytes += client.map_or(id.len(), |client| client.bytes());
+            if !is_first && (tables > TABLES_MAX || bytes > BYTES_MAX) {
+                break;
+            }
+            match client {
+                Some(client) => {
+                    told.insert(Arc::clone(id));
+                    news.new.push(Arc::clone(client));
+                }
+                None => {
+                    told.remove(id);
+                    news.gone.push(Arc::clone(id));
+                }
+            }
+            changed.pop_first();
+        }
+        news
     }
 
-    /// Tells a broker the next news. Returns whether there were any.
-    async fn tell(&self, on: &Connection, told: &mut Told, limit: Duration) -> Result<bool> {
-        let (new, gone) = self.news(told);
-        if new.is_empty() && gone.is_empty() {
+    /// The broker may not have got these.
+    fn put_back(&self, News { new, gone }: News) {
+        let mut state = self.registrations.lock();
+        let Backlog { changed, told } = state.backlogs.entry(self.number).or_default();
+        told.extend(gone.iter().cloned());
+        changed.extend(new.iter().map(|client| client.id.as_str().into()).chain(gone));
+    }
+
+    /// Tells the broker the next news. Returns whether there were any.
+    async fn tell(&self, on: &Connection, limit: Duration) -> Result<bool> {
+        let news = self.take();
+        if news.new.is_empty() && news.gone.is_empty() {
             return Ok(false);
         }
         let asked = on.call(Request::new(Opcode::RegisterClients, REGISTER), limit, |fbb| {
-            let clients: Vec<_> = new.iter().map(|(_, client)| client.write(fbb)).collect();
-            let left: Vec<_> = gone.iter().map(|id| fbb.create_string(id)).collect();
+            let clients: Vec<_> = news.new.iter().map(|client| client.write(fbb)).collect();
+            let left: Vec<_> = news.gone.iter().map(|id| fbb.create_string(id)).collect();
             let (clients, gone) = (fbb.create_vector(&clients), fbb.create_vector(&left));
             let args = wire::RegisterClientsArgs { clients: Some(clients), gone: Some(gone) };
             wire::RegisterClients::create(fbb, &args)
         });
-        asked.await?;
-        told.retain(|id, _| !gone.contains(id));
-        told.extend(new.into_iter().map(|(change, client)| (client.id.as_str().into(), change)));
-        Ok(true)
+        let answer = asked.await;
+        answer.map(|_| true).inspect_err(|_| self.put_back(news))
     }
 }
 
@@ -363,16 +430,17 @@ async fn keep_registered_at(pool: Arc<Pool>, broker: Arc<str>, limit: Duration) 
             }
             continue;
         };
-        let mut told = Told::new();
+        let listener = pool.registrations.listen();
         while !connection.is_closed() {
             changes.borrow_and_update();
-            let pause = match pool.registrations.tell(&connection, &mut told, limit).await {
+            let pause = match listener.tell(&connection, limit).await {
                 Ok(true) => continue,
                 Ok(false) => None,
                 Err(error) if error.is_retryable() => Some(error.retry_after().unwrap_or(PAUSE)),
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    drop(listener);
                     connection.wait_closed().await;
-                    None
+                    break;
                 }
                 Err(error) => {
                     tracing::warn!(%error, %broker, "operators do not see all clients");
@@ -403,34 +471,55 @@ mod tests {
     }
 
     /// Ids of what a broker is to be told, which it then was.
-    fn hear(registrations: &Registrations, told: &mut Told) -> (Vec<String>, usize) {
-        let (new, gone) = registrations.news(told);
-        told.retain(|id, _| !gone.contains(id));
-        told.extend(new.iter().map(|(change, client)| (client.id.as_str().into(), *change)));
-        (new.into_iter().map(|(_, client)| client.id.clone()).collect(), gone.len())
+    fn hear(listener: &Listener<'_>) -> (Vec<String>, usize) {
+        let News { new, gone } = listener.take();
+        (new.iter().map(|client| client.id.clone()).collect(), gone.len())
+    }
+
+    #[test]
+    fn only_changes_are_noted_and_a_failed_request_is_repeated() {
+        let known = registrations();
+        let put = |id: &str| known.lock().put(id.into(), ClientInfo::new(id));
+        let remove = |id: &str| known.lock().remove(&id.into());
+        put("early");
+        let (listener, offline) = (known.listen(), known.listen());
+        put("late");
+        assert_eq!(hear(&listener), (vec!["early".into(), "late".into()], 0));
+        remove("early");
+        put("late");
+        put("brief");
+        remove("brief");
+        listener.put_back(listener.take());
+        assert_eq!(hear(&listener), (vec!["late".into()], 1));
+        assert_eq!(hear(&listener), (vec![], 0));
+        assert_eq!(hear(&offline), (vec!["late".into()], 0));
+        drop((listener, offline));
+        assert!(known.lock().backlogs.is_empty());
     }
 
     #[test]
     fn a_client_says_what_its_producers_and_consumers_do_while_they_live() {
-        let (known, mut told) = (registrations(), Told::new());
-        assert_eq!(hear(&known, &mut told), (vec![], 0), "it only administers");
+        let known = registrations();
+        let told = known.listen();
+        assert_eq!(hear(&told), (vec![], 0), "it only administers");
         let orders = known.produces("orders");
         let all = Filter::all();
         let billing = known.consumes("billing", [("orders", &all)].into_iter());
         let id = known.id.to_string();
         assert!(id.starts_with("shop@"), "{id}");
-        assert_eq!(hear(&known, &mut told), (vec![id.clone()], 0));
+        assert_eq!(hear(&told), (vec![id.clone()], 0));
         let again = known.produces("orders");
-        assert_eq!(hear(&known, &mut told), (vec![], 0), "nothing is new");
+        assert_eq!(hear(&told), (vec![], 0), "nothing is new");
         drop((orders, again));
-        assert_eq!(hear(&known, &mut told), (vec![id], 0));
+        assert_eq!(hear(&told), (vec![id], 0));
         drop(billing);
-        assert_eq!(hear(&known, &mut told), (vec![], 1));
+        assert_eq!(hear(&told), (vec![], 1));
     }
 
     #[test]
     fn many_clients_take_several_requests() {
-        let (known, mut told) = (registrations(), Told::new());
+        let known = registrations();
+        let told = known.listen();
         let mut state = known.lock();
         for number in 0..5_000 {
             let id = format!("meter-{number}");
@@ -439,7 +528,7 @@ mod tests {
         drop(state);
         let mut counts = Vec::new();
         loop {
-            match hear(&known, &mut told).0.len() {
+            match hear(&told).0.len() {
                 0 => break,
                 count => counts.push(count),
             }
@@ -448,6 +537,6 @@ mod tests {
         let long = "x".repeat(BYTES_MAX);
         let all = Filter::all();
         known.lock().put("long".into(), ClientInfo::new("long").subscribe("", long, &all));
-        assert_eq!(hear(&known, &mut told).0, ["long"], "one always fits");
+        assert_eq!(hear(&told).0, ["long"], "one always fits");
     }
 }
