@@ -171,7 +171,8 @@ pub(crate) async fn serve(
     let host = rocketmq.config.advertise.unwrap_or(host);
     let (out, frames) = mpsc::unbounded_channel();
     let (waiting, running, opaque, asked) = Default::default();
-    let consuming = Mutex::new(Consuming::new(rocketmq.config.locks_max));
+    let consuming =
+        Mutex::new(Consuming::new(rocketmq.config.groups_max, rocketmq.config.locks_max));
     let link =
         Arc::new(Link { peer, host, broker, out, waiting, running, opaque, asked, consuming });
     if input.is_empty() && within(idle, stream.read_buf(&mut input)).await? == 0 {

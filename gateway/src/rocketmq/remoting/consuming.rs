@@ -16,8 +16,8 @@ struct Seen {
 /// The consumers of a connection.
 #[derive(Debug)]
 pub(crate) struct Consuming {
-    /// Most groups, and most queues.
-    max: usize,
+    groups_max: usize,
+    queues_max: usize,
     /// As whom the client locks queues, by group. Pulls and commits do not name their client.
     holders: HashMap<String, Holder>,
     /// By group and queue.
@@ -25,8 +25,8 @@ pub(crate) struct Consuming {
 }
 
 impl Consuming {
-    pub(crate) fn new(max: usize) -> Consuming {
-        Consuming { max, holders: HashMap::new(), queues: HashMap::new() }
+    pub(crate) fn new(groups_max: usize, queues_max: usize) -> Consuming {
+        Consuming { groups_max, queues_max, holders: HashMap::new(), queues: HashMap::new() }
     }
 
     /// As whom the client consumes for a group, as far as it has said.
@@ -35,14 +35,14 @@ impl Consuming {
     }
 
     pub(crate) fn set_holder(&mut self, group: &str, holder: Holder) {
-        if self.holders.len() < self.max || self.holders.contains_key(group) {
+        if self.holders.len() < self.groups_max || self.holders.contains_key(group) {
             self.holders.insert(group.to_owned(), holder);
         }
     }
 
     fn seen(&mut self, group: &str, queue: &Queue) -> Option<&mut Seen> {
         let key = (group.to_owned(), queue.clone());
-        if self.queues.len() < self.max {
+        if self.queues.len() < self.queues_max {
             return Some(self.queues.entry(key).or_default());
         }
         self.queues.get_mut(&key)
@@ -81,12 +81,19 @@ mod tests {
 
     #[test]
     fn request_numbers_wrap_and_queues_are_limited() {
-        let (mut consuming, queue) = (Consuming::new(1), Queue::new("t", "b", 0));
+        let (mut consuming, queue) = (Consuming::new(2, 1), Queue::new("t", "b", 0));
         for group in ["g", "other"] {
             consuming.locked(group, &queue, i32::MIN);
         }
         assert!(consuming.is_before_lock("g", &queue, i32::MAX));
         assert!(!consuming.is_before_lock("g", &queue, i32::MIN + 1));
         assert!(!consuming.is_before_lock("other", &queue, i32::MAX));
+    }
+
+    #[test]
+    fn groups_are_limited() {
+        let (mut consuming, holder) = (Consuming::new(1, 2), Holder::new(7));
+        ["g", "other"].into_iter().for_each(|group| consuming.set_holder(group, holder));
+        assert_eq!(consuming.holders.keys().collect::<Vec<_>>(), ["g"]);
     }
 }
