@@ -16,7 +16,8 @@ use crate::rocketmq::grpc::Stream;
 use crate::rocketmq::remoting::connection::Link;
 use crate::rocketmq::signatures::Sender;
 use ringmq::{Client, ClientInfo, Filter, RegisteredClient};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -123,6 +124,8 @@ struct Known {
     connections: Vec<Connected>,
     /// What all of them said.
     said: Said,
+    /// Their keys, as they are in the index.
+    lines: BTreeSet<usize>,
     language: String,
     /// Its protocol and release.
     version: String,
@@ -143,23 +146,22 @@ impl Known {
     }
 }
 
-/// Ids of clients, by their group.
-type Members = BTreeMap<String, BTreeSet<String>>;
+/// Ids of clients, by their group or line.
+type Index<K> = BTreeMap<K, BTreeSet<String>>;
 
 /// All clients, and indexes, so that no request looks at all of them.
 #[derive(Default)]
 struct Table {
-    by_id: HashMap<String, Known>,
-    consumers: Members,
-    producers: Members,
-    /// At least the ids that each line has named.
-    by_line: HashMap<usize, BTreeSet<String>>,
+    by_id: BTreeMap<String, Known>,
+    consumers: Index<String>,
+    producers: Index<String>,
+    by_line: Index<usize>,
 }
 
 impl Table {
     fn members<'a>(
         &'a self,
-        index: &'a Members,
+        index: &'a Index<String>,
         group: &str,
     ) -> impl Iterator<Item = (&'a String, &'a Known)> + use<'a> {
         index.get(group).into_iter().flatten().filter_map(|id| self.by_id.get_key_value(id))
@@ -171,21 +173,24 @@ impl Table {
     }
 }
 
-/// Takes a client out of some groups, and puts it into others.
-fn regroup<'a>(
-    index: &mut Members,
+/// Moves a client from some keys of an index to others.
+fn reindex<'a, K: Ord + Clone + 'a>(
+    index: &mut Index<K>,
     id: &str,
-    [before, after]: [impl Iterator<Item = &'a String>; 2],
+    [before, after]: [impl Iterator<Item = &'a K>; 2],
 ) {
-    for group in before {
-        if index.get_mut(group).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
-            index.remove(group);
+    for key in before {
+        if index.get_mut(key).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
+            index.remove(key);
         }
     }
-    for group in after {
-        index.entry(group.clone()).or_default().insert(id.to_owned());
+    for key in after {
+        index.entry(key.clone()).or_default().insert(id.to_owned());
     }
 }
+
+/// Clients that are checked for expiry at a time. Requests wait meanwhile.
+const EXPIRY_STEP: usize = 64;
 
 /// Begins the version with which gateways register their clients of the remoting protocol.
 pub(crate) const REMOTING: &str = "remoting ";
@@ -229,10 +234,10 @@ impl Clients {
         if all.by_id.len() >= self.max && !all.by_id.contains_key(id) {
             return Err(format!("the gateway has {} clients, which is the limit", self.max));
         }
-        all.by_line.entry(line.key()).or_default().insert(id.to_owned());
         let known = all.by_id.entry(id.to_owned()).or_insert_with(|| Known {
             connections: Vec::new(),
             said: Said::default(),
+            lines: BTreeSet::new(),
             language: language.to_lowercase(),
             version,
             registered: None,
@@ -252,13 +257,18 @@ impl Clients {
     /// Acts on a change of the connections with this id. Returns the groups in which it shows.
     fn update(&self, all: &mut Table, id: &str) -> BTreeSet<String> {
         let Some(known) = all.by_id.get_mut(id) else { return BTreeSet::new() };
+        let lines: BTreeSet<usize> = known.connections.iter().map(|one| one.line.key()).collect();
+        if lines != known.lines {
+            reindex(&mut all.by_line, id, [known.lines.iter(), lines.iter()]);
+            known.lines = lines;
+        }
         let mut said = Said::default();
         known.connections.iter().for_each(|one| said.add(&one.said));
         let changed = changed_groups(&known.said, &said);
         let has_changed = known.said != said;
         if has_changed {
-            regroup(&mut all.consumers, id, [&known.said, &said].map(|of| of.consumers.keys()));
-            regroup(&mut all.producers, id, [&known.said, &said].map(|of| of.producers.iter()));
+            reindex(&mut all.consumers, id, [&known.said, &said].map(|of| of.consumers.keys()));
+            reindex(&mut all.producers, id, [&known.said, &said].map(|of| of.producers.iter()));
         }
         if known.connections.is_empty() {
             all.by_id.remove(id);
@@ -341,17 +351,23 @@ impl Clients {
     }
 
     /// Forgets connections that say nothing any more.
-    pub(crate) fn expire(&self) {
-        let stays = |one: &Connected| one.seen.elapsed() < self.expiry;
-        let all = &mut *self.lock();
-        let expired = all.by_id.iter().filter(|(_, known)| !known.connections.iter().all(stays));
-        let ids = expired.map(|(id, _)| id.clone()).collect();
-        self.keep(all, ids, stays);
-        all.by_line.retain(|line, ids| {
-            let has_line = |known: &Known| known.connections.iter().any(|c| c.line.key() == *line);
-            ids.retain(|id| all.by_id.get(id).is_some_and(has_line));
-            !ids.is_empty()
-        });
+    pub(crate) async fn expire(&self) {
+        let mut from = Bound::Unbounded;
+        while let Some(last) = self.expire_some(from) {
+            from = Bound::Excluded(last);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Does it for the next ids. Returns the last of them.
+    fn expire_some(&self, from: Bound<String>) -> Option<String> {
+        let (all, now) = (&mut *self.lock(), Instant::now());
+        let stays = |one: &Connected| now.duration_since(one.seen) < self.expiry;
+        let some = all.by_id.range((from, Bound::Unbounded)).take(EXPIRY_STEP);
+        let last = some.clone().last()?.0.clone();
+        let expired = some.filter(|(_, known)| !known.connections.iter().all(stays));
+        self.keep(all, expired.map(|(id, _)| id.clone()).collect(), stays);
+        Some(last)
     }
 
     fn keep(&self, all: &mut Table, ids: BTreeSet<String>, stays: impl Fn(&Connected) -> bool) {
@@ -387,9 +403,10 @@ impl Clients {
     /// Groups whose queues clients here share out.
     pub(crate) fn groups(&self) -> BTreeSet<String> {
         let all = self.lock();
-        let connections = all.by_id.values().flat_map(|known| &known.connections);
-        let remoting = connections.filter(|one| one.line.remoting().is_some());
-        remoting.flat_map(|one| one.said.consumers.keys().cloned()).collect()
+        let has_link = |group: &&String| {
+            all.consumers(group).any(|(_, known)| known.links(group).next().is_some())
+        };
+        all.consumers.keys().filter(has_link).cloned().collect()
     }
 
     fn notify(&self, all: &Table, groups: &BTreeSet<String>) {

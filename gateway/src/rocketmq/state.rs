@@ -92,7 +92,7 @@ impl RocketMq {
 
     /// Forgets what has expired, and looks for transactions without a gateway.
     pub(crate) async fn look_after(self: &Arc<Self>) {
-        self.clients.expire();
+        self.clients.expire().await;
         self.locks.expire();
         self.samples.expire();
         self.senders.expire();

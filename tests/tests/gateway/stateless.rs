@@ -14,6 +14,7 @@ use serde_json::json;
 const QUERY_OFFSET: i64 = 14;
 const COMMIT: i64 = 15;
 const BEAT: i64 = 34;
+const CONSUMERS: i64 = 38;
 const LOCK: i64 = 41;
 const UNLOCK: i64 = 42;
 const CLUSTER: i64 = 106;
@@ -108,6 +109,21 @@ fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
     let moved = pull(&mut at, "t", 0, 3, 0);
     assert_eq!((moved.code, moved.number("nextBeginOffset")), (OFFSET_MOVED, 0));
     assert_eq!(stored(&pull(&mut at, "t", 0, 0, 0).body).len(), 5);
+    site.end();
+}
+
+#[test]
+fn silent_consumers_expire_however_many_they_are() {
+    let site = gateway_site(&["--client-expiry=3 s"]);
+    drop(topic(&site, "t", 1));
+    let mut at = consumer(&site, 0, "z");
+    (0..200)
+        .for_each(|id| assert_eq!(at.call(BEAT, &[], &beat(&id.to_string(), "g", "t")).code, 0));
+    eventually("one is left", || {
+        assert_eq!(at.call(BEAT, &[], &beat("z", "g", "t")).code, 0);
+        let members = at.call(CONSUMERS, &[("consumerGroup", "g")], b"");
+        members.code == 0 && members.json()["consumerIdList"] == json!(["z"])
+    });
     site.end();
 }
 

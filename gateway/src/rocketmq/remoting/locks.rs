@@ -4,7 +4,7 @@
 //! This is a cache of what brokers granted. Only for a broker of 0.2.0 it decides by itself.
 
 use ringmq::Queue;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ pub(crate) struct Locks {
     /// Most locks.
     max: usize,
     /// By group and queue.
-    held: Mutex<HashMap<(String, Queue), Held>>,
+    held: Mutex<BTreeMap<(String, Queue), Held>>,
 }
 
 impl Locks {
@@ -70,8 +70,10 @@ impl Locks {
     /// Queues that clients of a group have locked.
     pub(crate) fn of(&self, group: &str) -> Vec<Queue> {
         let held = self.held.lock().expect("nothing panics with it locked");
-        let locked =
-            held.iter().filter(|((of, _), (_, since))| of == group && since.elapsed() < self.time);
+        let own = held
+            .range((group.to_owned(), Queue::new("", "", 0))..)
+            .take_while(|((of, _), _)| of == group);
+        let locked = own.filter(|(_, (_, since))| since.elapsed() < self.time);
         locked.map(|((_, queue), _)| queue.clone()).collect()
     }
 
