@@ -64,7 +64,7 @@ pub(crate) fn stored(
 }
 
 /// Refuses properties before any work is done for them.
-fn check(properties: &Properties) -> Result<(), Refusal> {
+pub(crate) fn check(properties: &Properties) -> Result<(), Refusal> {
     let Properties { content_type, response_topic, user, .. } = properties;
     let refused = |text: String| Err(Refusal::new(Reason::BadFormat, text));
     if user.len() > PROPERTIES_MAX {
@@ -75,7 +75,12 @@ fn check(properties: &Properties) -> Result<(), Refusal> {
     if !pairs.chain(content_type).chain(response_topic).all(|text| is_text(text)) {
         return refused("a property has a control character".to_owned());
     }
-    Ok(())
+    match user.iter().find(|(key, _)| key.starts_with(OWN) || key.starts_with(SYSTEM)) {
+        Some((key, _)) => {
+            refused(format!("user property {key}: names do not begin with {OWN} or {SYSTEM}"))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Properties as the cluster keeps them.
@@ -95,10 +100,6 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
     let mut all: Vec<(String, String)> = own.collect();
     let mut names = HashSet::new();
     for (key, value) in user {
-        if key.starts_with(OWN) || key.starts_with(SYSTEM) {
-            let text = format!("user property {key}: names do not begin with {OWN} or {SYSTEM}");
-            return Err(Refusal::new(Reason::BadFormat, text));
-        }
         // Names may repeat in MQTT, and not in RingMQ.
         let mut unused = key.clone();
         let mut count = 1;

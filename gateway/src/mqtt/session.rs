@@ -8,6 +8,7 @@
 //!   other gateways find it ([`Step`]) before the client hears of it;
 //! - what the gateway does not have yet is refused, and never accepted and dropped.
 
+use super::messages;
 use super::names::{self, NameLimits};
 use super::packet::{Connect, Packet, Publish, Reason, Refusal, Wanted};
 use super::shared::{self, Done};
@@ -282,7 +283,8 @@ impl Session {
             return Err(Refusal::new(Reason::BadMethod, text));
         }
         let Some(will) = &connect.will else { return Ok(()) };
-        self.check_name(&will.name)
+        // Its client is gone when it is published, and would not hear of a refusal.
+        self.check_name(&will.name).and_then(|()| messages::check(&will.properties))
     }
 
     fn check_name(&self, name: &str) -> Result<(), Refusal> {

@@ -335,6 +335,19 @@ fn a_will_is_published_unless_the_client_takes_leave() {
 }
 
 #[test]
+fn a_will_that_could_not_be_published_is_refused_with_its_connect() {
+    for (key, value) in [("note", "two\nlines"), ("mqtt.qos", "2")] {
+        let mut pair = Pair::new(Version::V5_0, &Config::default());
+        let property = mqtt_protocol_core::mqtt::packet::UserProperty::new(key, value).unwrap();
+        let connect = v5_0::Connect::builder().client_id("c").unwrap();
+        let connect = connect.will_message("gone", b"c", Qos::AtLeastOnce, false).unwrap();
+        assert!(pair.send(connect.will_props(vec![property.into()]).build()).is_none());
+        let [Packet::V5_0Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
+        assert_eq!(connack.reason_code(), ConnectReasonCode::PayloadFormatInvalid);
+    }
+}
+
+#[test]
 fn version_3_1_is_refused_with_its_own_code() {
     let mut session = Session::new(Limits::of(&Config::default()));
     let mut bytes = BytesMut::from(&b"\x10\x0f\0\x06MQIsdp\x03\x02\0\x3c\0\x01c"[..]);
