@@ -95,6 +95,18 @@ fn connect(cluster: &Guarded) -> Remoting {
 }
 
 #[test]
+fn a_gateway_with_the_cluster_key_does_not_register_an_ip_on_which_it_does_not_listen() {
+    let cluster = Guarded::start();
+    let _broker = cluster.broker("a").start();
+    cluster.first_user();
+    let gateway = guarded_gateway(&cluster, &["--listen=127.0.0.2:0"]);
+    eventually("it names the fix", || gateway.log().contains("set `listen` to 127.0.0.1"));
+    let mut client = Remoting::connect(cluster.site.addresses[0]);
+    client.send(106, &[], b"");
+    assert_eq!(client.read_code(), None);
+}
+
+#[test]
 fn rocketmq_clients_have_the_rights_of_the_user_whose_secret_they_sign_with() {
     let cluster = Guarded::start();
     let _broker = cluster.broker("a").start();
