@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a client that is slow to settle does not take a queue from the others: it gets a few messages at a time;
 //! - a lost connection counts against all messages that it had, so those with many attempts are sent one
-//!   at a time: only the one that kills its consumer becomes a dead letter;
+//!   at a time: one that kills its consumer before the next is sent becomes the only dead letter;
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
 use super::link::LinkId;
