@@ -94,16 +94,17 @@ fn run(config: BrokerConfig, below: Layers) -> anyhow::Result<()> {
     let (tell, told) = std::sync::mpsc::channel();
     let serves = Arc::new(AtomicBool::new(false));
     let has_begun = Arc::clone(&serves);
+    let stop_limit = config.stop_timeout + LAST_WORDS;
     std::thread::Builder::new().name("ringmq-signals".to_owned()).spawn(move || {
         let signal = signals.wait();
         if !has_begun.load(Ordering::Acquire) {
             // Recovery may take long, and no message was acknowledged yet.
             std::process::exit(0);
         }
-        let _ = tell.send(signal);
+        // From here, since a broker that changes its role may wait for other replicas without end.
+        let _ = tell.send(end_after(stop_limit).and(signal));
     })?;
     let name = config.broker.clone();
-    let stop_limit = config.stop_timeout + LAST_WORDS;
     let mut broker = Broker::start_from(config, below)?;
     serves.store(true, Ordering::Release);
     let http =
@@ -127,7 +128,6 @@ fn run(config: BrokerConfig, below: Layers) -> anyhow::Result<()> {
     };
     tracing::info!(signal, "stopping");
     supervisor.stopping();
-    end_after(stop_limit)?;
     broker.stop()?;
     tracing::info!("stopped");
     Ok(())
@@ -135,16 +135,15 @@ fn run(config: BrokerConfig, below: Layers) -> anyhow::Result<()> {
 
 /// Ends the process if the broker has not stopped by then: a disk that does not answer can hold its
 /// threads for any time. Everything that was acknowledged is durable.
-fn end_after(limit: Duration) -> anyhow::Result<()> {
+fn end_after(limit: Duration) -> std::io::Result<()> {
     let end = move || {
         std::thread::sleep(limit);
         eprintln!(
-            "ringmq-broker: not stopped within {} s: a disk is not responding, or a client does \
-             not read; the process ends, acknowledged messages are on disk",
+            "ringmq-broker: not stopped within {} s: a disk or a replica is not responding, or a \
+             client does not read; the process ends, acknowledged messages are on disk",
             limit.as_secs()
         );
         std::process::exit(1);
     };
-    std::thread::Builder::new().name("ringmq-stop".to_owned()).spawn(end).map(drop)?;
-    Ok(())
+    std::thread::Builder::new().name("ringmq-stop".to_owned()).spawn(end).map(drop)
 }

@@ -40,8 +40,11 @@ pub struct Replication {
     /// A message that the slaves do not have after this time is acknowledged with
     /// `FlushSlaveTimeout`, ms.
     pub timeout_ms: u64,
-    /// Consumers and delayed messages wait this long for the repair of a corrupt range, ms.
+    /// Consumers and delayed messages wait this long for the repair of a corrupt range, ms. The time runs
+    /// while all replicas are online.
     pub repair_wait_ms: u64,
+    /// It runs while one is offline too.
+    pub skips_unrepaired: bool,
     /// With a controller, a master answers until no slave has acknowledged anything for this long, ms.
     pub lease_ms: u64,
     /// What the controller decided, if there is one and it elected this broker.
@@ -98,6 +101,7 @@ impl Default for Replication {
             lag_ms: 2_000,
             timeout_ms: 2_500,
             repair_wait_ms: 60_000,
+            skips_unrepaired: false,
             lease_ms: 1_000,
             elected: None,
             read_from_slaves: false,

@@ -146,7 +146,12 @@ fn a_master_starts_without_what_no_replica_has() {
     let mut others = Others { files: vec![slave.files.deep_copy()], ..Others::default() };
     let mut promoted = promote(slave.files, &mut others, master.now);
     assert!(matches!(others.findings[..], [Finding::NotRepaired { .. }]));
-    assert_eq!(fetch(&mut promoted, topic, 5), (Status::Corrupt, 6, vec![]));
+    // The start may not have known all replicas.
+    assert_eq!(fetch(&mut promoted, topic, 5), (Status::ReadFailed, 5, vec![]));
+    let mut config = master_config(5003);
+    config.replication.skips_unrepaired = true;
+    let mut forced = Desk::in_set(config, (promoted.files, &mut others), promoted.now);
+    assert_eq!(fetch(&mut forced, topic, 5), (Status::Corrupt, 6, vec![]));
 }
 
 #[test]
@@ -212,26 +217,45 @@ fn consumers_wait_for_a_corrupt_message_in_the_active_segment() {
 }
 
 #[test]
-fn consumers_wait_for_an_offline_replica_until_the_limit() {
-    for returns in [true, false] {
+fn consumers_wait_for_an_offline_replica_and_skip_only_what_none_has() {
+    for has_it in [true, false] {
         let mut pair = pair();
-        let topic = pair.topic;
+        let (topic, limit_ms) = (pair.topic, Replication::default().repair_wait_ms);
         corrupt(&pair.master.files, Kind::Message, 5);
+        if !has_it {
+            corrupt(&pair.slave.files, Kind::Message, 5);
+        }
         pair.master.handle(Input::ConnectionClosed { connection: LINK });
-        let limit_s = Replication::default().repair_wait_ms / 1000;
-        for _ in 0..limit_s - 5 {
+        for _ in 0..10 {
             assert_eq!(fetch(&mut pair.master, topic, 5).0, Status::ReadFailed);
-            pair.master.advance(1_000);
+            pair.master.advance(limit_ms);
         }
         assert!(pair.master.shard.figures().unrepaired_bytes > 0);
-        if returns {
-            pair.slave.link(&mut pair.master);
-            pair.pass(2_000);
-        }
-        pair.master.advance(10_000);
-        let expected = if returns { Status::Ok } else { Status::Corrupt };
-        assert_eq!(fetch(&mut pair.master, topic, 5).0, expected);
+        pair.slave.link(&mut pair.master);
+        pair.pass(2_000);
+        let expected = if has_it { [Status::Ok; 2] } else { [Status::ReadFailed, Status::Corrupt] };
+        assert_eq!(fetch(&mut pair.master, topic, 5).0, expected[0]);
+        pair.pass(limit_ms);
+        // What no replica had stays skipped.
+        pair.master.handle(Input::ConnectionClosed { connection: LINK });
+        assert_eq!(fetch(&mut pair.master, topic, 5).0, expected[1]);
     }
+}
+
+#[test]
+fn a_replica_of_the_roster_is_waited_for_until_it_is_forgotten() {
+    let mut pair = pair();
+    let (topic, limit_ms) = (pair.topic, Replication::default().repair_wait_ms);
+    pair.master.handle(Input::Roster(&[0, 1, 2]));
+    [&pair.master.files, &pair.slave.files]
+        .into_iter()
+        .for_each(|files| corrupt(files, Kind::Message, 5));
+    for roster in [&[0, 1, 2][..], &[0, 1]] {
+        pair.master.handle(Input::Roster(roster));
+        assert_eq!(fetch(&mut pair.master, topic, 5).0, Status::ReadFailed);
+        pair.pass(limit_ms + 2_000);
+    }
+    assert_eq!(fetch(&mut pair.master, topic, 5).0, Status::Corrupt);
 }
 
 #[test]

@@ -85,10 +85,12 @@ settings! {
     replica_lag: Duration = Duration::from_secs(2);
     /// Maximum time that a sync_master waits for its slaves to acknowledge a message.
     replica_timeout: Duration = Duration::from_millis(2500);
-    /// Maximum time to wait for the repair of a corrupt range from another replica. A master waits
-    /// before it starts to serve, consumers and delayed messages when they reach the range. After
-    /// this time the range is skipped.
+    /// Time for which consumers and delayed messages wait for the repair of a corrupt range from
+    /// another replica, before they skip it. It counts only while all replicas are online.
     repair_wait: Duration = Duration::from_secs(60);
+    /// Whether repair_wait also counts while a replica is offline, and limits the wait of a master
+    /// that starts. Messages that only that replica has intact are then lost.
+    skip_unrepaired: bool = false;
     /// Whether a master redirects consumers of old messages to a slave, to keep its own disk free
     /// for producers. While the master is unreachable, consumers read from slaves regardless of
     /// this setting.
@@ -691,6 +693,7 @@ impl BrokerConfig {
                 lag_ms: ms(self.replica_lag),
                 timeout_ms: ms(self.replica_timeout),
                 repair_wait_ms: ms(self.repair_wait),
+                skips_unrepaired: self.skip_unrepaired,
                 read_from_slaves: self.read_from_slaves,
                 ..Replication::default()
             },

@@ -72,17 +72,18 @@ impl OtherReplicas for ReplicaSet<'_> {
     }
 
     fn wait(&mut self) -> Result<bool, DiskError> {
-        let limit = self.state.config.repair_wait;
-        if !self.lacks_response || self.begun.elapsed() >= limit {
+        let config = &self.state.config;
+        if !self.lacks_response
+            || config.skip_unrepaired && self.begun.elapsed() >= config.repair_wait
+        {
             return Ok(false);
         }
         if !std::mem::replace(&mut self.has_waited, true) {
             tracing::warn!(
                 shard = self.shard,
-                "the log has a corrupt range, and a replica that may have it is offline. Start the \
-                 other replicas: this master waits up to {} s for them (repair_wait), and then \
-                 serves without the range",
-                limit.as_secs()
+                "the log has a corrupt range, and a replica that may have it is offline. This master \
+                 waits for it: start the other replicas. If they will not return, restart this broker \
+                 with --skip-unrepaired=true, and it serves without the range after repair_wait"
             );
         }
         std::thread::sleep(PAUSE);
@@ -146,7 +147,7 @@ pub(super) fn report(shard: u16, finding: Finding) {
             to,
             what,
             "corrupt range in the log. It is requested from another replica, if there is one, and \
-             its consumers wait for that (repair_wait). Otherwise reads of these messages fail \
+             its consumers wait for that: start any offline replica. Otherwise reads of these messages fail \
              with Corrupt; all others are served"
         ),
         Finding::Repaired { from, to, replica, was_replayed } => {

@@ -5,7 +5,7 @@ use crate::replication::replicas::{SET, TOPIC, end_with_equal_logs, in_sync, num
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
 use ringmq_tests::consume::consume;
 use ringmq_tests::damage;
-use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::{read_topic, send_all};
 use ringmq_tests::wait::{eventually, until_ok};
 use std::os::unix::fs::FileExt as _;
@@ -156,6 +156,37 @@ fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
         consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() as u64 == MESSAGES);
         set.runtime().block_on(client.shutdown(PATIENCE)).unwrap();
         end_with_equal_logs(set);
+    }
+}
+
+#[test]
+fn a_corrupt_master_waits_for_an_offline_replica_unless_the_loss_is_accepted() {
+    for accepts_loss in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut set = replica_set(folder.path(), "sync_master");
+        set.runtime().block_on(async {
+            let client = set.connect().await;
+            create_topic(&client).await;
+            for first in [0, 10, 20] {
+                send(&client, (first..first + 10).map(|n| Message::new(TOPIC, body(n, 40)))).await;
+            }
+        });
+        set.kill(1);
+        set.kill(0);
+        flip(&set.options[0].data_dir, &body(7, 40));
+        let own = set.options[0].clone().with("--repair-wait", "1ms");
+        let own = own.with("--skip-unrepaired", &accepts_loss.to_string());
+        if accepts_loss {
+            assert!(own.start().log().contains("cannot be repaired"));
+            continue;
+        }
+        let mut command = std::process::Command::new(binary("ringmq-broker"));
+        command.args(own.args());
+        let master = Process::spawn("master", command).unwrap();
+        eventually("it waits", || master.log().contains("--skip-unrepaired=true"));
+        set.start(1);
+        assert_eq!(master.value("broker"), SET);
+        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() == 30);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Decides whether a reader that meets corruption waits for its repair, or skips it.
 //!
 //! A consumer that skips a message commits past it, and a delayed message that is skipped falls below
-//! the mark of delivery. No repair undoes that. So in a replica set they wait, for `repair_wait_ms` at
-//! most: a replica that has the range may be offline, and may never return.
+//! the mark of delivery. No repair undoes that. So in a replica set they wait while any replica is
+//! offline, and skip only what all replicas together have not supplied in `repair_wait_ms`.
 
 use crate::config::Replication;
 use crate::seam::{DamagedRange, Now};
@@ -13,13 +13,19 @@ use std::ops::Range;
 const RECORDS_MAX: usize = 1024;
 /// This long after the wait for such a record is over, another one may begin.
 const FORGET_US: u64 = 600_000_000;
+/// The end of a wait whose time does not run, because a replica is offline.
+const OPEN: u64 = u64::MAX;
 
-/// See the module. Times are in `Now::mono_us`.
+/// The waits of a shard's readers. Times are in `Now::mono_us`.
 #[derive(Debug)]
 pub(crate) struct Repairs {
     /// The log has other replicas, or had them once.
     pub(crate) has_replicas: bool,
     wait_us: u64,
+    /// The operator accepts the loss of what only an offline replica has.
+    ignores_offline: bool,
+    /// A replica that may have a range cannot be asked.
+    lacks_replica: bool,
     /// Corrupt ranges, and until when readers wait for each.
     ranges: Vec<(Range<u64>, u64)>,
     /// The same for records outside of these, by position.
@@ -29,23 +35,39 @@ pub(crate) struct Repairs {
 }
 
 impl Repairs {
-    /// The start has already waited for what recovery found `corrupt`.
+    /// Recovery found these ranges `corrupt`. The start has asked only the replicas that name servers knew.
     pub(crate) fn new(
         settings: &Replication,
         has_replicas: bool,
         corrupt: &[DamagedRange],
     ) -> Repairs {
+        let lacks_replica = has_replicas && !settings.skips_unrepaired;
+        let until_us = if lacks_replica && !corrupt.is_empty() { OPEN } else { 0 };
         Repairs {
             has_replicas,
+            ignores_offline: settings.skips_unrepaired,
+            lacks_replica,
             wait_us: settings.repair_wait_ms.saturating_mul(1000),
-            ranges: corrupt.iter().map(|range| (range.from..range.to, 0)).collect(),
+            ranges: corrupt.iter().map(|range| (range.from..range.to, until_us)).collect(),
             records: BTreeMap::new(),
-            rows_until_us: 0,
+            rows_until_us: until_us,
         }
     }
 
     fn deadline(&self, now: Now) -> u64 {
-        now.mono_us.saturating_add(self.wait_us)
+        if self.lacks_replica { OPEN } else { now.mono_us.saturating_add(self.wait_us) }
+    }
+
+    /// Waits that are not over have no end while a replica is offline, and begin again when all are back.
+    pub(crate) fn set_lacks_replica(&mut self, lacks: bool, now: Now) {
+        let lacks = lacks && self.has_replicas && !self.ignores_offline;
+        if std::mem::replace(&mut self.lacks_replica, lacks) == lacks {
+            return;
+        }
+        let deadline = self.deadline(now);
+        let ranges = self.ranges.iter_mut().map(|(_, until_us)| until_us);
+        let all = ranges.chain(self.records.values_mut()).chain([&mut self.rows_until_us]);
+        all.filter(|until_us| now.mono_us < **until_us).for_each(|until_us| *until_us = deadline);
     }
 
     fn until_us(&self, position: u64) -> Option<u64> {

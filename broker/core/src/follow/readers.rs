@@ -153,6 +153,8 @@ impl<M: Memory> Readers<M> {
         shard.cx.role = Role::Slave { is_partial: false, has_master: false };
         shard.cx.epoch_is_durable = true;
         shard.cx.repairs.has_replicas = true;
+        // Only the master knows that no replica has a range, and readers go to it if they get nothing here.
+        shard.cx.repairs.set_lacks_replica(true, now);
         let (serves_from, fault, fetched_us) = (LogPosition(content_end), None, None);
         shard.scrubber.look_at(&fenced);
         Ok(Readers {

@@ -175,7 +175,10 @@ impl<M: Memory> Shard<M> {
                 self.replicas.told(&self.cx, &told, out);
                 self.settle(out);
             }
-            Input::Roster(roster) => self.replicas.note_roster(&self.cx, roster, out),
+            Input::Roster(roster) => {
+                self.replicas.note_roster(&self.cx, roster, out);
+                self.note_slaves();
+            }
             Input::PageWritten { result } => {
                 self.replicas.page_written(&mut self.cx, result, out);
                 self.slaves_changed(out);
@@ -500,7 +503,7 @@ impl<M: Memory> Shard<M> {
         self.replies.close(&self.cx, connection);
         self.clients.close(connection);
         self.replicas.close(&self.cx, connection);
-        self.cx.oldest_slave = self.replicas.oldest_slave();
+        self.note_slaves();
         for group in self.groups.groups.values_mut() {
             group.connection_closed(connection, now.mono_us);
         }

@@ -46,10 +46,16 @@ impl<M: Memory> Shard<M> {
 
     /// A slave may have come.
     pub(super) fn slaves_changed(&mut self, out: &mut Outbox<M::Block>) {
-        self.cx.oldest_slave = self.replicas.oldest_slave();
-        self.cx.repairs.has_replicas = self.replicas.is_in_set();
+        self.note_slaves();
         self.settings_are_due = self.changes.home.is_some();
         self.compare_settings(out);
+    }
+
+    /// Tells the context which slaves there are.
+    pub(super) fn note_slaves(&mut self) {
+        self.cx.oldest_slave = self.replicas.oldest_slave();
+        self.cx.repairs.has_replicas = self.replicas.is_in_set();
+        self.cx.repairs.set_lacks_replica(self.replicas.lacks_replica(), self.cx.now);
     }
 
     /// Writes the settings if a failover would change them. If it cannot, the next tick tries again.

@@ -167,8 +167,8 @@ impl World {
         let rots = bug.map_or((log_id / 2).is_multiple_of(4), Bug::is_of_repairs);
         if rots {
             plan.config.scrub_rate = 64 << 20;
-            // The other replicas always return.
-            plan.config.replication.repair_wait_ms = 3_600_000;
+            // Replicas are offline for longer.
+            plan.config.replication.repair_wait_ms = 4_000;
             // Readers must not get what was not looked at.
             plan.config.transfer_bytes_min = 0;
         }

@@ -65,6 +65,8 @@ pub enum Bug {
     LeadsUnrepaired,
     /// Readers skip what is corrupt, although it is about to be repaired.
     SkipsRepairable,
+    /// Readers skip what only an offline replica has.
+    SkipsWhileOffline,
     /// A slave fires timers: it delivers messages by itself, which its master does not know.
     SlaveFiresTimers,
     /// A slave answers that an offset is out of range which only its master has so far.
@@ -120,6 +122,7 @@ impl Bug {
         Bug::RepairsFromAnotherEpoch,
         Bug::LeadsUnrepaired,
         Bug::SkipsRepairable,
+        Bug::SkipsWhileOffline,
         Bug::SlaveFiresTimers,
         Bug::SlaveDeniesOffsets,
         Bug::NoncesRepeat,
@@ -144,7 +147,13 @@ impl Bug {
 
     /// Whether it takes bit rot.
     pub(super) fn is_of_repairs(self) -> bool {
-        matches!(self, Bug::RepairsFromAnotherEpoch | Bug::LeadsUnrepaired | Bug::SkipsRepairable)
+        matches!(
+            self,
+            Bug::RepairsFromAnotherEpoch
+                | Bug::LeadsUnrepaired
+                | Bug::SkipsRepairable
+                | Bug::SkipsWhileOffline
+        )
     }
 
     /// Whether it takes a consumer that pops, or topics that are made all the time.
@@ -182,8 +191,9 @@ impl Planted {
         if self.is(Bug::LeaseTooLong) {
             replication.lease_ms = LONG_LEASE_MS;
         }
+        replication.skips_unrepaired = self.is(Bug::SkipsWhileOffline);
         if self.is(Bug::SkipsRepairable) {
-            replication.repair_wait_ms = 0;
+            (replication.repair_wait_ms, replication.skips_unrepaired) = (0, true);
         }
         if self.is(Bug::EpochIdsIgnored) {
             replication.epoch_id = 1;
