@@ -50,6 +50,7 @@ mod subjects {
     mod rocketmq;
     mod routes;
     mod runtimes;
+    mod scale;
     mod sending;
     mod singles;
     mod small;
@@ -124,6 +125,8 @@ mod subjects {
         Routes(routes::Options),
         /// Devices with MQTT at a gateway
         Devices(devices::Options),
+        /// A gateway with ten times the topics or clients of another
+        Scale(scale::Options),
     }
 
     impl Subject {
@@ -158,6 +161,7 @@ mod subjects {
                 Subject::Rocketmq(options) => rocketmq::run(place, options),
                 Subject::Routes(options) => routes::run(options),
                 Subject::Devices(options) => devices::run(place, options),
+                Subject::Scale(options) => scale::run(place, options),
             }
         }
     }

@@ -11,6 +11,7 @@ pub mod open_loop;
 pub mod place;
 pub mod process;
 pub mod raw;
+pub mod remoting;
 pub mod requests;
 pub mod rocketmq;
 pub mod server;

@@ -1,8 +1,19 @@
-//! CPU and memory of a process, as /proc says.
+//! CPU, memory and open files of a process.
 
 use anyhow::Context as _;
 use ringmq_bench::cpu::cpu_seconds;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::Path;
+
+/// Lets this program, and those that it starts, open this many files, or as many as the host allows. Returns how
+/// many.
+pub fn allow_files(wanted: usize) -> anyhow::Result<usize> {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    let reachable = maximum.map_or(wanted as u64, |most| most.min(wanted as u64));
+    let raised = Rlimit { current: Some(reachable), maximum };
+    setrlimit(Resource::Nofile, raised).context("raising the limit of open files")?;
+    Ok(reachable as usize)
+}
 
 /// CPU seconds that a process has used, all threads.
 pub fn cpu_of_process(pid: u32) -> anyhow::Result<f64> {

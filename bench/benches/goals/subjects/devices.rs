@@ -6,11 +6,11 @@
 use crate::rig::bed::{Bed, runtime};
 use crate::rig::cpus::{Side, stay_on};
 use crate::rig::place::Place;
+use crate::rig::process::allow_files;
 use crate::rig::server::{self, Server};
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -97,16 +97,6 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     results.figure(what, "KiB", kib, Goal::Shown);
     results.note(rounds("messages/s", &rates));
     Ok(results)
-}
-
-/// Lets this program, and those that it starts, open this many files, or as many as the host allows. Returns how
-/// many.
-fn allow_files(wanted: usize) -> anyhow::Result<usize> {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let reachable = maximum.map_or(wanted as u64, |most| most.min(wanted as u64));
-    let raised = Rlimit { current: Some(reachable), maximum };
-    setrlimit(Resource::Nofile, raised).context("raising the limit of open files")?;
-    Ok(reachable as usize)
 }
 
 /// Connects a device of version 3.1.1.
