@@ -295,7 +295,8 @@ impl BrokerHandle {
     }
 
     /// Stops the broker and starts it again at the same addresses, in the role that it was given.
-    pub fn restart(self) -> anyhow::Result<BrokerHandle> {
+    /// `stopped` is called in between.
+    pub fn restart(self, stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
         // The rest of the state has to go: it holds the lock of the data directory.
         let live = Arc::clone(&self.state.live);
         let (port, http_port) = (self.address.port(), self.http_address.map(|http| http.port()));
@@ -319,6 +320,7 @@ impl BrokerHandle {
             term.run = random_id();
         }
         self.stop()?;
+        stopped();
         let mut config = BrokerConfig::clone(&live.config());
         config.port = port;
         if let (Some(listen), Some(port)) = (&mut config.http_listen, http_port) {

@@ -101,7 +101,7 @@ fn run(config: BrokerConfig, below: Layers) -> anyhow::Result<()> {
             // Recovery may take long, and no message was acknowledged yet.
             std::process::exit(0);
         }
-        // From here, since a broker that changes its role may wait for other replicas without end.
+        // From here, since the other thread may be held up in a restart.
         let _ = tell.send(end_after(stop_limit).and(signal));
     })?;
     let name = config.broker.clone();
@@ -120,7 +120,15 @@ fn run(config: BrokerConfig, below: Layers) -> anyhow::Result<()> {
         match told.recv_timeout(LOOK) {
             Ok(signal) => break signal?,
             Err(RecvTimeoutError::Timeout) if broker.wants_restart() => {
-                broker = supervisor.pause(|| broker.restart())?
+                // It may wait for other replicas without end, and a signal ends it as at its first start.
+                let stopped = || {
+                    serves.store(false, Ordering::Release);
+                    if told.try_recv().is_ok() {
+                        std::process::exit(0);
+                    }
+                };
+                broker = supervisor.pause(|| broker.restart(stopped))?;
+                serves.store(true, Ordering::Release);
             }
             Err(RecvTimeoutError::Timeout) => supervisor.look(|| broker.is_alive()),
             Err(error) => return Err(error).context("the thread that waits for signals has ended"),

@@ -91,7 +91,11 @@ impl OtherReplicas for Others {
             return Err("it is offline".to_owned());
         }
         let mut range = vec![0; bytes as usize];
-        self.files[address.parse::<usize>().unwrap()].read_at(position, &mut range);
+        let files = &self.files[address.parse::<usize>().unwrap()];
+        if files.0.borrow().is_empty() {
+            return Err("its disk is empty".to_owned());
+        }
+        files.read_at(position, &mut range);
         Ok(range)
     }
     fn wait(&mut self) -> Result<bool, DiskError> {
@@ -136,6 +140,26 @@ fn a_promoted_replica_repairs_every_kind_of_record_before_it_derives_state() {
         // No offset was skipped.
         assert_eq!(fetch(&mut promoted, topic, 29).1, 30, "{kind:?}");
         assert_eq!(read_all(&mut promoted, topic), all(), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_master_takes_its_corrupt_last_unit_back_after_a_crash() {
+    // In the header of the unit, and in the payload. The last one is longer than a block.
+    for at in [-8, HEADER_BYTES as i64 + 100] {
+        let mut pair = pair();
+        let topic = pair.topic;
+        pair.master.produce(topic, 0, &run(topic, 0, 30, 1, 9_000), 1, Flush::Sync);
+        pair.master.handle(Input::TurnEnd);
+        let crashed = pair.master.files.deep_copy();
+        pair.pass(100);
+        flip(&crashed, positions(&crashed, Kind::Message)[20].wrapping_add_signed(at));
+        let mut others =
+            Others { files: vec![Files::default(), pair.slave.files], ..Others::default() };
+        let mut master = Desk::in_set(master_config(5002), (crashed, &mut others), pair.master.now);
+        assert!(matches!(others.findings[..], [Finding::Repaired { .. }]), "{:?}", others.findings);
+        master.advance(3_000);
+        assert_eq!(fetch(&mut master, topic, 20).2, [30]);
     }
 }
 
@@ -221,6 +245,7 @@ fn consumers_wait_for_an_offline_replica_and_skip_only_what_none_has() {
     for has_it in [true, false] {
         let mut pair = pair();
         let (topic, limit_ms) = (pair.topic, Replication::default().repair_wait_ms);
+        pair.master.handle(Input::Roster(&[0, 1]));
         corrupt(&pair.master.files, Kind::Message, 5);
         if !has_it {
             corrupt(&pair.slave.files, Kind::Message, 5);
@@ -246,11 +271,11 @@ fn consumers_wait_for_an_offline_replica_and_skip_only_what_none_has() {
 fn a_replica_of_the_roster_is_waited_for_until_it_is_forgotten() {
     let mut pair = pair();
     let (topic, limit_ms) = (pair.topic, Replication::default().repair_wait_ms);
-    pair.master.handle(Input::Roster(&[0, 1, 2]));
     [&pair.master.files, &pair.slave.files]
         .into_iter()
         .for_each(|files| corrupt(files, Kind::Message, 5));
-    for roster in [&[0, 1, 2][..], &[0, 1]] {
+    // Without a roster, there may be any number of others.
+    for roster in [&[][..], &[0, 1, 2], &[0, 1]] {
         pair.master.handle(Input::Roster(roster));
         assert_eq!(fetch(&mut pair.master, topic, 5).0, Status::ReadFailed);
         pair.pass(limit_ms + 2_000);

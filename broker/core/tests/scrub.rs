@@ -164,6 +164,7 @@ fn damage_in_a_full_segment_of_either_replica_is_found_and_repaired() {
 #[test]
 fn damage_that_no_replica_has_whole_stays_known_and_is_reported_once() {
     let mut pair = Pair::new();
+    pair.master.handle(Input::Roster(&[0, 1]));
     let base = damage(&pair.master.files, 1, 50_000..51_000);
     damage(&pair.slave.files, 1, 50_000..51_000);
     pair.pass(120_000);

@@ -86,10 +86,11 @@ settings! {
     /// Maximum time that a sync_master waits for its slaves to acknowledge a message.
     replica_timeout: Duration = Duration::from_millis(2500);
     /// Time for which consumers and delayed messages wait for the repair of a corrupt range from
-    /// another replica, before they skip it. It counts only while all replicas are online.
+    /// another replica, before they skip it. It counts only while the controller knows that all
+    /// replicas are online.
     repair_wait: Duration = Duration::from_secs(60);
-    /// Whether repair_wait also counts while a replica is offline, and limits the wait of a master
-    /// that starts. Messages that only that replica has intact are then lost.
+    /// Whether repair_wait also counts while a replica may be offline, and limits the wait of a
+    /// master that starts. Messages that only that replica has intact are then lost.
     skip_unrepaired: bool = false;
     /// Whether a master redirects consumers of old messages to a slave, to keep its own disk free
     /// for producers. While the master is unreachable, consumers read from slaves regardless of

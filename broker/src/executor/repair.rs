@@ -41,7 +41,7 @@ pub(super) struct ReplicaSet<'a> {
     shard: u16,
     /// When the broker began to open its shards.
     begun: Instant,
-    /// In this round, a replica was offline or none was known.
+    /// In this round, a replica was offline or may be unknown.
     lacks_response: bool,
     has_waited: bool,
 }
@@ -58,9 +58,8 @@ impl OtherReplicas for ReplicaSet<'_> {
         // It needs a runtime of its own, and this thread has one.
         let found = std::thread::scope(|scope| scope.spawn(|| other_replicas(config, dial)).join());
         let found = found.ok().and_then(Result::ok).unwrap_or_default();
-        // Name servers that have just started do not know the replicas yet.
-        let has_name_servers = !config.namesrv.is_empty() || config.namesrv_url.is_some();
-        self.lacks_response = found.is_empty() && has_name_servers;
+        // Only a controller knows all replicas: name servers forget slaves.
+        self.lacks_response = found.is_empty() || self.state.term.elected.is_none();
         found.into_iter().collect()
     }
 
@@ -81,9 +80,10 @@ impl OtherReplicas for ReplicaSet<'_> {
         if !std::mem::replace(&mut self.has_waited, true) {
             tracing::warn!(
                 shard = self.shard,
-                "the log has a corrupt range, and a replica that may have it is offline. This master \
-                 waits for it: start the other replicas. If they will not return, restart this broker \
-                 with --skip-unrepaired=true, and it serves without the range after repair_wait"
+                "the log has a corrupt range, and no online replica has it intact. This master \
+                 waits: start the other replicas. If none has the range or will return with its \
+                 disk, restart this broker with --skip-unrepaired=true, and it serves without the \
+                 range after repair_wait"
             );
         }
         std::thread::sleep(PAUSE);
@@ -147,7 +147,8 @@ pub(super) fn report(shard: u16, finding: Finding) {
             to,
             what,
             "corrupt range in the log. It is requested from another replica, if there is one, and \
-             its consumers wait for that: start any offline replica. Otherwise reads of these messages fail \
+             its consumers wait for that: start any offline replica, or accept the loss with \
+             skip_unrepaired. Otherwise reads of these messages fail \
              with Corrupt; all others are served"
         ),
         Finding::Repaired { from, to, replica, was_replayed } => {

@@ -168,8 +168,8 @@ fn report_clock(executor: &Executor, slot: &Slot, ahead_ms: u64) {
         tracing::warn!(
             shard,
             ahead_seconds = ahead_ms / 1000,
-            "the system clock jumped forward since the log was last written: retention waits \
-             {hold} s before it uses the new time (clock_hold)"
+            "the broker was offline, or the system clock jumped forward since the log was last \
+             written: retention waits {hold} s before it uses the new time (clock_hold)"
         );
     } else {
         tracing::info!(shard, "retention uses the system clock again");

@@ -44,6 +44,8 @@ pub(crate) struct Recovered {
     pub(crate) records: u64,
     /// Bytes of units that were cut off.
     pub(crate) torn_bytes: u64,
+    /// Nothing confirms that the log ended there.
+    pub(crate) is_end_guessed: bool,
     /// Ranges of the log that are damaged.
     pub(crate) fenced: Vec<DamagedRange>,
 }
@@ -155,7 +157,17 @@ pub(crate) fn recover(
     files.sync()?;
     let Scan { epoch, records, .. } = scan;
     let named = named.unwrap_or(0);
-    Ok(Recovered { segments, end, epoch: epoch + 1, snapshot, named, records, torn_bytes, fenced })
+    Ok(Recovered {
+        segments,
+        end,
+        epoch: epoch + 1,
+        snapshot,
+        named,
+        records,
+        torn_bytes,
+        is_end_guessed: torn,
+        fenced,
+    })
 }
 
 /// Removes the index of a clean stop. This comes after the last [`recover`], and before the log is written.

@@ -69,8 +69,6 @@ pub(crate) struct Replicas {
     epoch_end: LogPosition,
     /// By replica number.
     slaves: BTreeMap<u32, Slave>,
-    /// The largest number of them that were connected at a time.
-    slaves_seen: usize,
     /// What the controller said last, if there is one.
     members: Option<Members>,
     /// What a controller has to know of the slaves.
@@ -117,7 +115,6 @@ impl Replicas {
             epochs,
             epoch_end: LogPosition::MAX,
             slaves: BTreeMap::new(),
-            slaves_seen: 0,
             members: None,
             views: Vec::new(),
             news: 0,
@@ -147,10 +144,10 @@ impl Replicas {
         self.page.exists()
     }
 
-    /// Whether a replica is not connected. Without a controller, only those are known that have been.
+    /// Whether a replica may be offline. Only a controller knows which there are.
     pub(crate) fn lacks_replica(&self) -> bool {
         let others = self.page.get().roster.len().checked_sub(1);
-        self.slaves.len() < others.unwrap_or(self.slaves_seen.max(1))
+        others.is_none_or(|others| self.slaves.len() < others)
     }
 
     /// The first record of the epoch ends here.
@@ -392,7 +389,6 @@ impl Replicas {
         slave.settings = news::settings_of(&request);
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
-        self.slaves_seen = self.slaves_seen.max(self.slaves.len());
         let (epochs, waits) = (self.epochs.sent().collect::<Vec<_>>(), cx.config.replication.waits);
         let (from, end) = (from.0, end.0);
         cx.answer(asker, out, |fbb| {

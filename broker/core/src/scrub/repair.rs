@@ -91,6 +91,7 @@ impl Repair {
     /// The replica that was asked cannot help.
     pub(super) fn give_up(&mut self, why: &str) -> Next {
         let replica = self.replicas.pop().unwrap_or_default();
+        let replica = if replica.is_empty() { "the master" } else { &replica };
         match self.replicas.is_empty() {
             true => Next::End(Err(format!("{replica} {why}"))),
             false => self.begin(),

@@ -27,7 +27,7 @@ use crate::replicate::Replicas;
 use crate::replicate::cut::finish_cut;
 use crate::replies::Replies;
 use crate::scrub::Scrubber;
-use crate::scrub::at_start::repair_log;
+use crate::scrub::at_start::{repair_log, repair_tail};
 use crate::seam::{
     BLOCK_BYTES, DamagedRange, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
 };
@@ -109,6 +109,14 @@ fn read_whole_log(
         let log = (&recovered, &tables.state.holes, &page.page.epochs);
         repaired_bytes = repair_log(config, log, files, others)?;
     }
+    // A controller elects the longest log instead.
+    if page.exists
+        && page.page.leads
+        && config.replication.elected.is_none()
+        && recovered.is_end_guessed
+    {
+        repaired_bytes += repair_tail(config, (&recovered, &page.page.epochs), files, others)?;
+    }
     if repaired_bytes > 0 {
         (tables, recovered) = read_log(config, files, page, now)?;
     }
@@ -154,8 +162,17 @@ impl<M: Memory> Shard<M> {
         let is_home = config.shard == HOME_SHARD;
         let (tables, recovered, repaired_bytes) =
             read_whole_log(&config, (files, others), &page, now)?;
-        let Recovered { mut segments, end, epoch, snapshot, records, torn_bytes, fenced, named } =
-            recovered;
+        let Recovered {
+            mut segments,
+            end,
+            epoch,
+            snapshot,
+            records,
+            torn_bytes,
+            fenced,
+            named,
+            ..
+        } = recovered;
         let elected = config.replication.elected.as_ref();
         let epoch = elected.map_or(epoch, |elected| elected.epoch.max(epoch));
         let Tables { mut state, rows, touched, indexes, .. } = tables;

@@ -184,7 +184,7 @@ impl World {
 
     /// The replicas that a broker can ask while it starts.
     pub(super) fn other_replicas(&mut self, broker: usize, follows: bool) -> Others {
-        if follows || self.rot.unit.is_none() || self.planted.is(Bug::LeadsUnrepaired) {
+        if follows || !self.rot.is_on || self.planted.is(Bug::LeadsUnrepaired) {
             return Others::default();
         }
         let disk = |other: usize| {

@@ -145,7 +145,7 @@ fn away(facts: &Facts, found: &mut Findings) {
         };
         let advice = format!(
             "start it again, its messages are still there; `ringmq cluster forget {which}` \
-             removes it"
+             removes it. If it runs, its log says what it waits for"
         );
         found.add(urgency, &name, text, advice, "RingmqBrokerAway");
     }
