@@ -350,6 +350,8 @@ impl Session {
                 let incoming = Incoming { delivery, is_settled, transaction, payload };
                 common.asked.push_back(Asked::Store(id, incoming));
             }
+            // It was aborted, and has used a credit.
+            Ok(None) if inlet.partial.is_none() => self.replenish(id, common),
             Ok(None) => {}
             Err(refusal) => {
                 self.expel(id, &refusal, common);

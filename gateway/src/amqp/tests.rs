@@ -99,6 +99,20 @@ impl Client {
     }
 }
 
+#[test]
+fn aborted_transfers_return_their_credit() {
+    let mut client = Client::open(&Config { amqp_receive_max: 2, ..Config::default() });
+    client.attach(false);
+    for delivery in 0..10 {
+        client.send(delivery, true, b"half");
+        let mut aborted = vec![NULL; 10];
+        (aborted[0], aborted[9]) = (Value::Uint(0), Value::Bool(true));
+        client.say(0x14, aborted);
+    }
+    let heard = client.heard();
+    assert!(heard.iter().all(|(code, _)| matches!(code, 0x12 | 0x13)), "{heard:?}");
+}
+
 /// Numbers that are the same in every run.
 pub(super) struct Random(u64);
 
