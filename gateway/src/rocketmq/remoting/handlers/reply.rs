@@ -114,7 +114,9 @@ pub(super) async fn pass_on(call: &Call) -> Answered {
         }
     }
     let gone = || {
-        let text = format!("the client {id} that waits for the reply is not connected");
+        let text = format!(
+            "the client {id} does not wait for this reply: its request has timed out, or it is not connected"
+        );
         Refusal::new(answer::SYSTEM_ERROR, text)
     };
     if let Some(address) = address {
