@@ -17,6 +17,11 @@ pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
     producer.any_type(any_type)
 }
 
+/// The topics that this producer creates are fixed, and have this many queues on one broker.
+pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
+    producer.new_queues(crate::admin::NewQueues::OnOneBroker(queues))
+}
+
 /// How often the broker has asked for the transaction of this half message, up to 255.
 pub fn checks(half: &Record) -> u8 {
     half.checks

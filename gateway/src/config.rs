@@ -104,6 +104,10 @@ pub struct Config {
     pub young_queue_messages: u64,
     /// Which names of MQTT belong to which topic, as in `orders/#=orders;#=mqtt`.
     pub mqtt_topics: String,
+    /// Origins or hosts of the pages from which browsers may connect without a password.
+    pub mqtt_origins: String,
+    /// Queues of a topic that an MQTT or AMQP client creates. They are on one broker.
+    pub created_queues: u32,
     /// Longest packet of an MQTT client.
     pub mqtt_packet_bytes_max: usize,
     /// Longest name or filter of an MQTT client.
@@ -209,12 +213,14 @@ impl Default for Config {
             consume_timeout: Duration::from_secs(3 * 3600),
             young_queue_messages: 1_000_000,
             mqtt_topics: "#=mqtt".to_owned(),
+            mqtt_origins: "localhost;127.0.0.1;[::1]".to_owned(),
+            created_queues: 1,
             // A message of the largest size, and what is sent with it.
             mqtt_packet_bytes_max: (4 << 20) + (64 << 10),
             mqtt_topic_bytes_max: 1_024,
             mqtt_topic_levels_max: 32,
             mqtt_client_id_bytes_max: 256,
-            mqtt_subscriptions_max: 100,
+            mqtt_subscriptions_max: 1_000,
             mqtt_receive_max: 64,
             mqtt_unacknowledged_max: 1_024,
             mqtt_waiting_max: 1_000,
@@ -334,6 +340,10 @@ keys! {
                                 start at offset 0, provided that no message has expired yet";
     mqtt_topics: String, "Mapping of MQTT topic filters to RingMQ topics, such as \
                           orders/#=orders;devices/+/cmd=commands;#=mqtt";
+    mqtt_origins: String, "Origins or host names of the web pages that may use MQTT over WebSocket, \
+                           separated by semicolons, or *; ignored if every client needs a password";
+    created_queues: u32, "Number of queues of a topic that an MQTT or AMQP client creates. They are \
+                          on one broker; only with 1 do all messages stay in order";
     mqtt_packet_bytes_max: Bytes, "Maximum size of an MQTT packet";
     mqtt_topic_bytes_max: Bytes, "Maximum length of an MQTT topic name or topic filter";
     mqtt_topic_levels_max: usize, "Maximum number of levels in an MQTT topic name or topic filter";
@@ -429,7 +439,7 @@ macro_rules! plain {
     })*};
 }
 
-plain! { String u16 u64 usize bool SocketAddr }
+plain! { String u16 u32 u64 usize bool SocketAddr }
 
 fn parse<T: FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, String> {
     text.trim().parse().map_err(|error: T::Err| error.to_string())

@@ -3,7 +3,7 @@
 //! Invariant: every task belongs to the running gateway, and ends with it.
 
 use crate::amqp::{self, Amqp};
-use crate::base::{Base, metrics};
+use crate::base::{Base, metrics, socket};
 use crate::config::Config;
 use crate::mqtt::{self, Mqtt};
 use crate::rocketmq::{Listening, RocketMq, grpc, register, remoting};
@@ -139,12 +139,13 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
             "mqtt_checkpoint_interval is at least {CHECKPOINT_MIN:?}"
         );
-        let listener = TcpListener::bind(listen).await.with_context(|| {
+        ensure!(config.created_queues > 0, "created_queues is at least 1");
+        let listener = socket::listen(listen).with_context(|| {
             format!("cannot listen on {listen}: choose another port, or 0 for any")
         })?;
         let address = listener.local_addr()?;
         let http = match config.http_listen {
-            Some(at) => Some(listen_on(at).await.with_context(|| {
+            Some(at) => Some(listen_on(at).with_context(|| {
                 format!("cannot listen on {at}: choose another http_listen, or off")
             })?),
             None => None,
@@ -177,7 +178,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         for (found, (setting, number, port)) in addresses.iter_mut().zip(ports) {
             let Some(number) = number else { continue };
             let at = SocketAddr::new(listen.ip(), number);
-            match listen_on(at).await {
+            match listen_on(at) {
                 Ok((listener, address)) => {
                     *found = Some(address);
                     listeners.push((listener, port));
@@ -227,8 +228,8 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
     })
 }
 
-async fn listen_on(at: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
-    let listener = TcpListener::bind(at).await?;
+fn listen_on(at: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
+    let listener = socket::listen(at)?;
     let address = listener.local_addr()?;
     Ok((listener, address))
 }

@@ -271,6 +271,25 @@ impl Amqp {
 
     /// Opens a link. Returns its handle, or the error.
     fn attach(&mut self, is_receiver: bool, source: Value, target: Value) -> Result<u32, Value> {
+        self.link(is_receiver, source, target).map(|(handle, _)| handle)
+    }
+
+    /// A consumer of a queue that the gateway makes for it. Returns the address.
+    pub fn dynamic(&mut self, credit: u32) -> String {
+        let source = list(0x28, &[Null, Null, Null, Null, Bool(true)]);
+        let (handle, attached) = self.link(true, source, list(0x29, &[])).expect("a queue is made");
+        self.flow(handle, 0, credit, false);
+        let Text(address) = attached.field(5).field(0) else { panic!("no address: {attached:?}") };
+        address.clone()
+    }
+
+    /// As `attach`, with the gateway's answer.
+    fn link(
+        &mut self,
+        is_receiver: bool,
+        source: Value,
+        target: Value,
+    ) -> Result<(u32, Value), Value> {
         let handle = self.handles;
         self.handles += 1;
         let name = text(&format!("link-{handle}"));
@@ -282,7 +301,7 @@ impl Amqp {
             let (detached, _) = self.hear(0x16);
             return Err(detached.field(2).field(1).clone());
         }
-        Ok(handle)
+        Ok((handle, attached))
     }
 
     /// A producer for a queue or topic.

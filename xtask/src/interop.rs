@@ -22,6 +22,8 @@ const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
 pub(crate) const PYTHON_CLIENT: &str = "rocketmq-python-client==5.1.2";
 /// Eclipse's client for MQTT.
 const MQTT_CLIENT: &str = "paho-mqtt==2.2.0";
+/// The client for MQTT in browsers.
+const BROWSER_CLIENT: &str = "mqtt@5.17.0";
 /// The client for Node.js, which speaks gRPC. `tests/interop/go` names the one for Go.
 pub(crate) const NODE_CLIENT: &str = "rocketmq-client-nodejs@1.0.8";
 
@@ -33,6 +35,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("npm", "npm"),
         ("go", "golang"),
         ("mosquitto_sub", "mosquitto-clients"),
+        ("chromedriver", "chromium chromium-driver"),
     ];
     // The client for Rust takes minutes to build, and generates its messages.
     let skips_rust = args.iter().any(|arg| arg == "official_rust");
@@ -77,6 +80,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         command.env(variable, finish(program)?);
     }
     command.env("INTEROP_PYTHON", python).env("INTEROP_NODE", node).env("INTEROP_GO", go);
+    command.env("INTEROP_BROWSER", install_node("browser", &[BROWSER_CLIENT])?);
     command.envs(rust.map(|rust| ("INTEROP_RUST", rust)));
     crate::run(command)
 }

@@ -7,7 +7,7 @@
 
 use super::Admin;
 use super::together::Change;
-use super::types::{MessageType, TopicSpec};
+use super::types::TopicSpec;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
@@ -56,16 +56,14 @@ impl Admin {
         })
     }
 
-    /// Fixes a FIFO or compacted topic that was just created on these brokers, if all servers
+    /// Fixes a topic that was just created on these brokers, if all servers
     /// support that. Returns whether it is fixed.
     ///
     /// System topics stay as they are. Gateways put each on one broker, so its keys never move, and
     /// starting a gateway must not rule out a downgrade of that broker.
     pub(super) async fn fix_new(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
         let (name, queues) = (spec.name.as_str(), spec.write_queues);
-        let is_ordered = spec.message_type == MessageType::Fifo || spec.latest_per_key;
-        if !is_ordered || names::is_reserved(name) || !self.without_fixed_topics().await?.is_empty()
-        {
+        if names::is_reserved(name) || !self.without_fixed_topics().await?.is_empty() {
             return Ok(false);
         }
         let layout = Layout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());

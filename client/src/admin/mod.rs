@@ -30,6 +30,7 @@ pub use positions::QueuePosition;
 pub use preview::QueueReset;
 pub use settings::{BrokerReport, BrokerSetting};
 pub use timers::{PendingMessage, PendingMessages};
+pub(crate) use topics::NewQueues;
 pub use transactions::OpenTransaction;
 pub use types::{
     BrokerStatus, Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember,

@@ -12,10 +12,12 @@ use crate::route::{Queue, TopicRoute, unknown_topic};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::admin as wire;
+use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::latest::write_permission;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::{fnv1a, mix};
 use ringmq_schema::route::{QueryTopics, QueryTopicsAnswer, QueryTopicsArgs};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +30,14 @@ const VISIBLE_STEP: Duration = Duration::from_millis(20);
 
 const DELETE: &str = "delete topic";
 
+/// The queues of a topic that a send creates.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NewQueues {
+    OnEachBroker(u32),
+    /// The topic is fixed.
+    OnOneBroker(u32),
+}
+
 impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name
     /// servers show it. Succeeds if the topic already exists with the same settings. A topic for
@@ -36,10 +46,16 @@ impl Admin {
     /// A new FIFO or compacted topic is [fixed](Admin::fix_topic) if all servers support that. It
     /// has queues only on the brokers that are online and not drained.
     pub async fn create_topic(&self, spec: TopicSpec) -> Result<()> {
-        self.create_everywhere(spec).await
+        self.create_everywhere(spec, None).await
     }
 
-    fn create_everywhere(&self, spec: TopicSpec) -> BoxFuture<'_, Result<()>> {
+    /// With an `owner`, the topic is fixed and only that broker has queues. The others learn of it, so that it
+    /// is not taken for missing while the owner is offline.
+    fn create_everywhere<'a>(
+        &'a self,
+        spec: TopicSpec,
+        owner: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let operation = "create topic";
             let name = spec.name.as_str();
@@ -48,6 +64,7 @@ impl Admin {
             check_queues(operation, &spec)?;
             let brokers = self.brokers_of(operation, &spec).await?;
             let mut places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
+            places.retain(|place| owner.is_none_or(|owner| owner == *place));
             let before = self.routes().ask_route_once(self.acts_for().as_ref(), name).await;
             // Creating needs no permission to see the route.
             let is_new = match before {
@@ -70,7 +87,9 @@ impl Admin {
                 wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
             });
             let made = made.await?;
-            let is_fixed = is_new && self.fix_new(&spec, &made).await?;
+            let is_ordered =
+                spec.message_type == MessageType::Fifo || spec.latest_per_key || owner.is_some();
+            let is_fixed = is_new && is_ordered && self.fix_new(&spec, &made).await?;
             self.wait_visible(operation, &spec.name, |route| {
                 made.iter().all(|broker| route.master(broker).is_some())
                     && (route.layout.is_some() || !is_fixed)
@@ -129,7 +148,7 @@ impl Admin {
     }
 
     /// Creates a topic to which a message is sent, unless a broker is away: it may have the topic.
-    pub(crate) async fn create_by_sending(&self, topic: &str, queues: u32) -> Result<()> {
+    pub(crate) async fn create_by_sending(&self, topic: &str, queues: NewQueues) -> Result<()> {
         let mut away = self.brokers_away().await?;
         away.retain(|broker| broker.broker_id == 0);
         if !away.is_empty() {
@@ -142,11 +161,31 @@ impl Admin {
             );
             return Err(Error::new(ErrorKind::Unreachable, "send", text).on(topic));
         }
-        let spec = TopicSpec::new(topic).queues(queues).message_type(MessageType::Unspecified);
-        match self.create_topic(spec).await {
+        let spec = TopicSpec::new(topic).message_type(MessageType::Unspecified);
+        let created = match queues {
+            NewQueues::OnEachBroker(count) => self.create_topic(spec.queues(count)).await,
+            NewQueues::OnOneBroker(count) => self.create_on_one(spec.queues(count)).await,
+        };
+        match created {
             // Another client created it at the same moment, with its own settings.
             Err(error) if error.kind() == ErrorKind::Exists => Ok(()),
             created => created.map_err(|error| error.during("send")),
+        }
+    }
+
+    /// Creates a fixed topic on a broker that is not drained. Its name decides which: topics spread, and all
+    /// clients choose the same.
+    async fn create_on_one(&self, spec: TopicSpec) -> Result<()> {
+        let mut brokers: Vec<String> =
+            self.masters("send").await?.into_iter().map(|of| of.broker).collect();
+        brokers.sort_by_key(|broker| mix(fnv1a(format!("{}/{broker}", spec.name).as_bytes())));
+        loop {
+            let owner = brokers.pop();
+            match self.create_everywhere(spec.clone(), owner.as_deref()).await {
+                Err(error)
+                    if error.status() == Some(Status::NotWritable) && !brokers.is_empty() => {}
+                created => return created,
+            }
         }
     }
 

@@ -1,6 +1,7 @@
 //! Settings of a producer.
 
 use super::{Producer, create};
+use crate::admin::NewQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::compression::Compression;
@@ -39,6 +40,7 @@ pub(super) struct Settings {
     pub(super) idempotent: bool,
     pub(super) avoid_slow_brokers: bool,
     pub(super) any_type: bool,
+    pub(super) new_queues: NewQueues,
 }
 
 impl ProducerBuilder {
@@ -58,6 +60,7 @@ impl ProducerBuilder {
             idempotent: false,
             avoid_slow_brokers: false,
             any_type: false,
+            new_queues: NewQueues::OnEachBroker(ringmq_schema::limits::QUEUES_DEFAULT),
         };
         ProducerBuilder { client, settings, topics: Vec::new(), check: None }
     }
@@ -184,6 +187,12 @@ impl ProducerBuilder {
         self
     }
 
+    /// See [`ordered_topics`](crate::gateway::ordered_topics).
+    pub(crate) fn new_queues(mut self, queues: NewQueues) -> ProducerBuilder {
+        self.settings.new_queues = queues;
+        self
+    }
+
     /// See [`any_type`](crate::gateway::any_type).
     pub(crate) fn any_type(mut self, any_type: bool) -> ProducerBuilder {
         self.settings.any_type = any_type;
@@ -199,7 +208,7 @@ impl ProducerBuilder {
         Box::pin(async move {
             for topic in &self.topics {
                 let deadline = Instant::now() + self.client.inner.request_timeout();
-                create::find(&self.client, topic, deadline).await?;
+                create::find(&self.client, topic, self.settings.new_queues, deadline).await?;
                 self.client.inner.routes().get(topic).await?;
             }
             Ok(Producer::new(self.client, self.settings, self.check))

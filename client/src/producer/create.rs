@@ -5,28 +5,20 @@
 //!   that may have it;
 //! - a client never brings back a topic that was deleted while it ran.
 
+use crate::admin::NewQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::Patience;
-use ringmq_schema::{limits, names};
+use ringmq_schema::names;
 use std::time::Instant;
 
 /// Waits until it is known which brokers have a topic; they need not be there. Creates a topic that
-/// no broker has, if the brokers want that.
+/// no broker has, with these queues, if the brokers want that.
 pub(super) fn find<'a>(
     client: &'a Client,
     topic: &'a str,
-    deadline: Instant,
-) -> BoxFuture<'a, Result<()>> {
-    find_with(client, topic, limits::QUEUES_DEFAULT, deadline)
-}
-
-/// As [`find`]. A new topic gets this many queues on each broker.
-pub(super) fn find_with<'a>(
-    client: &'a Client,
-    topic: &'a str,
-    queues: u32,
+    queues: NewQueues,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
@@ -71,7 +63,7 @@ async fn known(client: &Client, topic: &str, deadline: Instant) -> Result<()> {
 async fn create(
     client: &Client,
     topic: &str,
-    queues: u32,
+    queues: NewQueues,
     deadline: Instant,
     unknown: &Error,
 ) -> Result<()> {

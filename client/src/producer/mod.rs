@@ -125,7 +125,7 @@ impl Producer {
                 Ok(Some(delivery)) => return Ok(delivery),
                 Ok(None) => {
                     let end = until.unwrap_or_else(|| Instant::now() + engine.settings.timeout);
-                    create::find(&self.inner.client, topic, end).await?;
+                    self.find_topic(topic, end).await?;
                     until = Some(end);
                 }
                 Err(error) => {
@@ -200,7 +200,7 @@ impl Producer {
         tokio::spawn(async move {
             let mut taken = Some(engine.window.hold(room));
             let sent = async {
-                create::find(&client, &message.topic, deadline).await?;
+                create::find(&client, &message.topic, engine.settings.new_queues, deadline).await?;
                 engine.accept(&message, &mut taken, true, Some(deadline))
             };
             if let Err(error) = sent.await {
@@ -252,7 +252,7 @@ impl Producer {
         loop {
             match engine.accept_batch(messages, &mut taken, deadline) {
                 Ok(Some(deliveries)) => return Ok(deliveries),
-                Ok(None) => create::find(&self.inner.client, topic, deadline).await?,
+                Ok(None) => self.find_topic(topic, deadline).await?,
                 Err(error) => {
                     drop(taken.take());
                     taken = Some(self.room_later(error, size, Some(deadline), topic).await?);
@@ -281,7 +281,8 @@ impl Producer {
 
     /// Waits until the topic is known, as a send does, which may create it.
     pub(crate) async fn find_topic(&self, topic: &str, deadline: Instant) -> Result<()> {
-        create::find(&self.inner.client, topic, deadline).await
+        create::find(&self.inner.client, topic, self.inner.engine.settings.new_queues, deadline)
+            .await
     }
 
     /// Waits until a topic is known, as the first send to it does. If that creates the topic
@@ -294,7 +295,13 @@ impl Producer {
         ringmq_schema::names::check_topic(topic)
             .map_err(|error| Error::invalid("send", error).on(topic))?;
         let deadline = Instant::now() + engine.settings.timeout;
-        create::find_with(&self.inner.client, topic, queues, deadline).await
+        create::find(
+            &self.inner.client,
+            topic,
+            crate::admin::NewQueues::OnEachBroker(queues),
+            deadline,
+        )
+        .await
     }
 
     pub(crate) fn client(&self) -> &Client {

@@ -339,7 +339,6 @@ impl Client {
                     continue;
                 }
             };
-            let limit = self.amqp.config.mqtt_send_timeout;
             let agent = if is_own { &self.amqp.own } else { &owner.identity.agent };
             let agent = Arc::clone(agent);
             if let Some(transaction) = incoming.transaction.clone() {
@@ -355,8 +354,9 @@ impl Client {
                 }
                 continue;
             }
+            let amqp = Arc::clone(&self.amqp);
             let taking = async move {
-                let taken = async { agent.patient(limit).await?.enqueue(message).await };
+                let taken = async { agent.patient(&amqp.config).await?.enqueue(message).await };
                 let taken = taken.await.map_err(Refusal::from);
                 (id, incoming, taken)
             };

@@ -68,6 +68,8 @@ pub(super) struct Outlet {
     demand: watch::Sender<Demand>,
     task: JoinHandle<()>,
     subscribed: Option<(Arc<Amqp>, Subscribed)>,
+    /// The queue that was made for this link.
+    temporary: Option<(Arc<Temporaries>, String)>,
     /// The group, the topic and the filter, for operators.
     shown: Option<(String, String, Filter)>,
 }
@@ -93,7 +95,10 @@ impl Resource {
         match self {
             Resource::Inlet(_) | Resource::Coordinator => Ok(()),
             Resource::Outlet(outlet) => {
-                let Outlet { demand, task, subscribed, .. } = *outlet;
+                let Outlet { demand, task, subscribed, temporary, .. } = *outlet;
+                if let Some((all, address)) = temporary {
+                    all.remove(&address);
+                }
                 drop(demand);
                 // A task that was ended from outside has nothing to tidy up.
                 let _ = task.await;
@@ -127,7 +132,7 @@ pub(super) async fn attach(
         Terminals { source, target, offered }
     };
     if attach.is_receiver {
-        let Some(source) = attach.source.as_deref().map(Terminus::source) else {
+        let Some(mut source) = attach.source.as_deref().map(Terminus::source) else {
             // This is how a client ends a subscription.
             let (group, source) = subscriptions::find(&amqp, &owner, &attach.name).await?;
             let terminals = Terminals { source, ..terminals(Vec::new()) };
@@ -136,8 +141,20 @@ pub(super) async fn attach(
         if let Some(refusal) = &attach.unsupported {
             return Err(refusal.clone());
         }
-        let outlet = consume(&amqp, &owner, &attach.name, &source).await?;
-        let Found { tap, held, subscribed } = outlet;
+        let (mut terminals, mut temporary) = (terminals(Vec::new()), None);
+        if source.is_dynamic {
+            let address = make_temporary(&amqp, &owner, source.kind).await?;
+            terminals.source.iter_mut().for_each(|source| source.address = Some(address.clone()));
+            temporary = Some((Arc::clone(&owner.temporaries), address.clone()));
+            source.address = Some(address);
+        }
+        // Only JMS clients name the kind of such an address.
+        if source.address.as_deref().and_then(temporary::tag).is_some() {
+            source.kind = source.kind.temporary();
+        }
+        let found = consume(&amqp, &owner, &attach.name, &source).await;
+        let Found { tap, held, subscribed } = found
+            .inspect_err(|_| temporary.iter().for_each(|(all, address)| all.remove(address)))?;
         let (demand, demanded) = watch::channel(Demand::default());
         let feeder = Feeder {
             id,
@@ -158,14 +175,12 @@ pub(super) async fn attach(
         };
         let shown = topic.map(|topic| (group, topic, subscriptions::filter(&owner, &source)));
         let subscribed = subscribed.map(|subscribed| (amqp, subscribed));
-        let outlet = Outlet { demand, task, subscribed, shown };
-        return Ok((terminals(Vec::new()), Resource::Outlet(Box::new(outlet))));
+        let outlet = Outlet { demand, task, subscribed, temporary, shown };
+        return Ok((terminals, Resource::Outlet(Box::new(outlet))));
     }
     match attach.target.as_deref().map(Target::of) {
         Some(Target::Place(target)) if target.is_dynamic => {
-            let temporary = Temporary::new(&amqp, target.kind).await?;
-            owner.temporaries.add(&temporary);
-            let address = temporary.address.clone();
+            let address = make_temporary(&amqp, &owner, target.kind).await?;
             let target = with_address(attach.target.clone(), &address);
             let terminals = Terminals { target, ..terminals(Vec::new()) };
             Ok((terminals, Resource::Temporary(owner.temporaries, address)))
@@ -182,18 +197,23 @@ pub(super) async fn attach(
     }
 }
 
+/// Returns the address of a new temporary destination.
+async fn make_temporary(amqp: &Amqp, owner: &Owner, kind: Kind) -> Result<String, Refusal> {
+    let temporary = Temporary::new(amqp, kind.temporary()).await?;
+    owner.temporaries.add(&temporary);
+    Ok(temporary.address.clone())
+}
+
 fn unsupported(what: &str) -> Refusal {
     Refusal::new(Condition::NotImplemented, format!("{what} is not supported"))
 }
 
 /// Finds a topic. Creates it if the brokers want that.
 async fn find_topic(amqp: &Amqp, owner: &Owner, topic: &str) -> Result<(), Refusal> {
-    let limit = amqp.config.mqtt_send_timeout;
-    let producer = owner.identity.agent.patient(limit).await?;
+    let producer = owner.identity.agent.patient(&amqp.config).await?;
     match producer.queues(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let client = &owner.identity.agent.client;
-            client.producer(NAME).topic(topic).build().await?;
+            owner.identity.agent.ordered(NAME, &amqp.config).topic(topic).build().await?;
             Ok(())
         }
         found => Ok(found.map(drop)?),

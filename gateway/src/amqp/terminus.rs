@@ -30,6 +30,13 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    pub(super) fn temporary(self) -> Kind {
+        match self {
+            Kind::Queue | Kind::TemporaryQueue => Kind::TemporaryQueue,
+            Kind::Topic | Kind::TemporaryTopic => Kind::TemporaryTopic,
+        }
+    }
+
     pub(super) fn named(name: &str) -> Option<Kind> {
         Some(match name {
             "queue" => Kind::Queue,

@@ -240,7 +240,7 @@ async fn producer<'a>(amqp: &Arc<Amqp>, agent: &'a Agent) -> ringmq::Result<&'a 
         }
     };
     let limit = amqp.config.mqtt_send_timeout;
-    let build = || agent.client.producer(GROUP).timeout(limit).transactional(check).build();
+    let build = || agent.ordered(GROUP, &amqp.config).timeout(limit).transactional(check).build();
     agent.transactional.get_or_try_init(build).await
 }
 

@@ -10,7 +10,7 @@
 //! broker is away, the keys stay as they were, and changes wait.
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use ringmq::{
     Admin, Client, ConsumeFrom, ErrorKind, Filter, Flush, Message, Producer, PullConsumer, Queue,
     Record, Result, SeekTo, TopicSpec,
@@ -46,6 +46,9 @@ pub struct Position {
     /// Its place in the queue.
     pub offset: u64,
 }
+
+/// Ends when a change is durable and this gateway has read it.
+pub type Writing = BoxFuture<'static, Result<Position>>;
 
 /// What a gateway keeps of a record.
 pub trait Value: Clone + Send + 'static {
@@ -238,7 +241,7 @@ impl<T: Value> Table<T> {
         value: impl Into<Bytes>,
     ) -> Result<Position> {
         let message = Message::new(Arc::clone(&self.topic), value);
-        self.send(message.key(key).group(other)).await
+        self.enqueue(message.key(key).group(other)).await?.await
     }
 
     /// Deletes a key.
@@ -248,14 +251,23 @@ impl<T: Value> Table<T> {
 
     /// Sets the value of a key to a message of the table's topic, which may have properties.
     pub async fn write(self: &Arc<Self>, key: &str, message: Message) -> Result<Position> {
-        self.send(message.key(key).group(key)).await
+        self.begin_write(key, message).await?.await
     }
 
-    async fn send(&self, message: Message) -> Result<Position> {
-        let receipt = self.producer.send(message.flush(Flush::Sync)).await?;
-        let position = Position { queue: (*receipt.queue).clone(), offset: receipt.offset };
-        self.read_up_to(&position.queue, position.offset + 1).await;
-        Ok(position)
+    /// Like `write`, but returns once the change has its place in the order of its key.
+    pub async fn begin_write(self: &Arc<Self>, key: &str, message: Message) -> Result<Writing> {
+        self.enqueue(message.key(key).group(key)).await
+    }
+
+    async fn enqueue(self: &Arc<Self>, message: Message) -> Result<Writing> {
+        let delivery = self.producer.enqueue(message.flush(Flush::Sync)).await?;
+        let table = Arc::clone(self);
+        Ok(Box::pin(async move {
+            let receipt = delivery.await?;
+            let position = Position { queue: (*receipt.queue).clone(), offset: receipt.offset };
+            table.read_up_to(&position.queue, position.offset + 1).await;
+            Ok(position)
+        }))
     }
 
     /// Waits until everything is read that was durable when this was called, at whichever gateway.

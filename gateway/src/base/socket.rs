@@ -4,9 +4,10 @@ use super::tls;
 use bytes::BytesMut;
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -16,6 +17,8 @@ pub(crate) const INPUT_BYTES: usize = 64 << 10;
 pub(crate) const SMALL_BYTES: usize = 512;
 /// The system asks a silent client after this time whether it is there. Clients may want no other way.
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// Connections that wait to be accepted: a fleet reconnects at once. The kernel caps it at `somaxconn`.
+const BACKLOG: u32 = 4_096;
 
 /// A connection with or without TLS. With one type for both, each protocol is compiled once, and a plain
 /// connection has no space for TLS.
@@ -24,6 +27,14 @@ pub(crate) type Stream = Box<dyn Duplex>;
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// Listens for clients.
+pub(crate) fn listen(at: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if at.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(cfg!(unix))?;
+    socket.bind(at)?;
+    socket.listen(BACKLOG)
+}
 
 /// What a client does, which must not take longer than this.
 pub(crate) async fn within<T>(

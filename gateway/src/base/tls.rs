@@ -35,6 +35,13 @@ pub(crate) fn acceptor(config: &Config) -> anyhow::Result<TlsAcceptor> {
     Ok(TlsAcceptor::from(Arc::new(server)))
 }
 
+/// The same for MQTT, whose browsers cannot upgrade a connection of HTTP/2.
+pub(crate) fn for_mqtt(acceptor: &TlsAcceptor) -> TlsAcceptor {
+    let mut server = ServerConfig::clone(acceptor.config());
+    server.alpn_protocols = vec![b"mqtt".to_vec(), b"http/1.1".to_vec()];
+    TlsAcceptor::from(Arc::new(server))
+}
+
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn own() -> anyhow::Result<Identity> {

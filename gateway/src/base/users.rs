@@ -7,7 +7,7 @@
 use super::{Base, NAME};
 use crate::config::Config;
 use ringmq::gateway::any_type;
-use ringmq::{Admin, Client, GroupAccess, Producer, Result};
+use ringmq::{Admin, Client, GroupAccess, Producer, ProducerBuilder, Result};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -49,11 +49,17 @@ impl Agent {
         }))
     }
 
-    /// The producer for clients that do not send again by themselves. It has this limit from its first use
-    /// on.
-    pub(crate) async fn patient(&self, limit: Duration) -> Result<&Producer> {
-        let build = || self.client.producer(NAME).timeout(limit).idempotent(true).build();
+    /// The producer for clients that do not send again by themselves.
+    pub(crate) async fn patient(&self, config: &Config) -> Result<&Producer> {
+        let build = || {
+            self.ordered(NAME, config).timeout(config.mqtt_send_timeout).idempotent(true).build()
+        };
         self.patient.get_or_try_init(build).await
+    }
+
+    /// Begins a producer for MQTT or AMQP, whose clients expect an order across a topic.
+    pub(crate) fn ordered(&self, name: &str, config: &Config) -> ProducerBuilder {
+        ringmq::gateway::ordered_topics(self.client.producer(name), config.created_queues)
     }
 
     /// Reads and commits for a group. Names come from clients: if there are `max`, one is forgotten.

@@ -8,11 +8,12 @@ use super::mailbox::{Mailbox, Waiting};
 use super::names;
 use super::packet::{Reason, Refusal, Wanted};
 use super::permissions;
-use super::publishing::{self, Storing};
+use super::publishing::{self, Storing, Turn};
 use super::retained;
 use super::session::{Asked, Limits, Session, Step};
 use super::sessions;
 use super::shared;
+use super::websocket;
 use super::wire::{Outgoing, TooLarge};
 use crate::base::listing::Listed;
 use crate::base::socket::{self, INPUT_BYTES, SMALL_BYTES, now_ms, read, write};
@@ -27,7 +28,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
@@ -39,9 +40,17 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Serves a connection until it ends. `needs_tls`: its port takes no others.
 pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
     let (address, limit) = (stream.peer_addr()?.ip(), mqtt.config.mqtt_connect_timeout);
-    let opened = socket::open(&mqtt.tls, (stream, needs_tls), limit).await?;
-    let Some(stream) = opened else { return Ok(()) };
-    run(mqtt, address, stream).await
+    let opened = socket::open(&mqtt.acceptor, (stream, needs_tls), limit).await?;
+    let Some(mut stream) = opened else { return Ok(()) };
+    let mut input = BytesMut::new();
+    match socket::within(limit, stream.read_u8()).await? {
+        // Boxed, so that other connections have no room for it.
+        websocket::FIRST => {
+            stream = socket::within(limit, websocket::accept(&mqtt.config, stream).boxed()).await?
+        }
+        first => input.extend([first]),
+    }
+    run(mqtt, address, (stream, input)).await
 }
 
 /// What became of a record of the session, and the step that waits for it.
@@ -51,7 +60,7 @@ type Noted = (Option<Step>, Result<(), Refusal>);
 enum Answered {
     Admitted(Result<Box<Admitted>, Refusal>),
     /// The message with this number is on its way.
-    Taken(u64, Result<Storing, Refusal>),
+    Taken(u64, Result<(Storing, Turn), Refusal>),
     Subscribed(Vec<Result<u8, Refusal>>),
     Unsubscribed(Vec<bool>, Result<(), Refusal>),
 }
@@ -78,6 +87,7 @@ struct Client {
     /// What is decided at the moment. The next packet is read afterwards.
     asking: Option<BoxFuture<'static, Answered>>,
     storing: FuturesUnordered<BoxFuture<'static, (u64, Result<(), Refusal>)>>,
+    turn: Turn,
     /// Records of the session that are on their way, and the step that waits for each.
     noting: FuturesOrdered<BoxFuture<'static, Noted>>,
     catching_up: Option<BoxFuture<'static, ()>>,
@@ -88,7 +98,11 @@ struct Client {
     listed: Option<Box<Listed>>,
 }
 
-async fn run(mqtt: Arc<Mqtt>, address: IpAddr, stream: socket::Stream) -> io::Result<()> {
+async fn run(
+    mqtt: Arc<Mqtt>,
+    address: IpAddr,
+    (stream, input): (socket::Stream, BytesMut),
+) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let limits = Limits::of(&mqtt.config);
     let mut client = Client {
@@ -97,6 +111,7 @@ async fn run(mqtt: Arc<Mqtt>, address: IpAddr, stream: socket::Stream) -> io::Re
         session: Session::new(limits),
         asking: None,
         storing: FuturesUnordered::new(),
+        turn: Turn::default(),
         noting: FuturesOrdered::new(),
         catching_up: None,
         joined: None,
@@ -104,7 +119,7 @@ async fn run(mqtt: Arc<Mqtt>, address: IpAddr, stream: socket::Stream) -> io::Re
         presence: None,
         listed: None,
     };
-    let served = client.exchange(&mut reader, &mut writer).await;
+    let served = client.exchange(&mut reader, &mut writer, input).await;
     let ended = client.session.ended().cloned();
     let id = client.joined.as_ref().map(|(_, mailbox)| format!("{:?}: ", mailbox.client()));
     // Boxed, so that open connections have no room for it.
@@ -121,8 +136,9 @@ impl Client {
         &mut self,
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
+        mut input: BytesMut,
     ) -> io::Result<()> {
-        let (mut input, mut room) = (BytesMut::new(), SMALL_BYTES);
+        let mut room = SMALL_BYTES;
         // The client sends nothing more, reads nothing more, and has all that was written.
         let (mut has_ended, mut is_deaf, mut is_flushed) = (false, false, true);
         let (mut heard, mut taken) = (Instant::now(), Instant::now());
@@ -318,10 +334,10 @@ impl Client {
             Asked::Store(number, publish) => {
                 let Some((identity, mailbox)) = &self.joined else { return };
                 let (mailbox, keeper) = (Arc::clone(mailbox), self.keeper.clone());
-                let identity = identity.clone();
+                let (identity, turn) = (identity.clone(), self.turn.clone());
                 let taking = async move {
                     let client = mailbox.client();
-                    let taken = publishing::take(&mqtt, &identity, client, keeper, publish);
+                    let taken = publishing::take(&mqtt, &identity, client, (keeper, turn), publish);
                     Answered::Taken(number, taken.await)
                 };
                 self.asking = Some(taking.boxed());
@@ -329,7 +345,12 @@ impl Client {
             Asked::Subscribe(filters) => {
                 let Some((identity, mailbox)) = self.joined.clone() else { return };
                 let keeper = self.keeper.clone();
-                let subscribing = subscribe(mqtt, identity, mailbox, keeper, filters);
+                // It gets what the client has retained before.
+                let subscribing = self
+                    .turn
+                    .clone()
+                    .come()
+                    .then(|()| subscribe(mqtt, identity, mailbox, keeper, filters));
                 self.asking = Some(subscribing.map(Answered::Subscribed).boxed());
             }
             Asked::Unsubscribe(filters) => {
@@ -367,7 +388,8 @@ impl Client {
                 self.session.admitted(Ok((&welcome, opened.numbers)));
             }
             Answered::Admitted(Err(refusal)) => self.session.admitted(Err(refusal)),
-            Answered::Taken(number, Ok(storing)) => {
+            Answered::Taken(number, Ok((storing, turn))) => {
+                self.turn = turn;
                 self.storing.push(storing.map(move |stored| (number, stored)).boxed());
             }
             Answered::Taken(number, Err(refusal)) => self.stored(number, Err(refusal)),

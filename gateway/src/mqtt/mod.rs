@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `wire.rs`, `packet.rs` | bytes, and the packets in them |
 //! | `session.rs` | one client as a state machine, without I/O |
-//! | `connection.rs` | its sockets, and what it asks of the cluster |
+//! | `connection.rs`, `websocket.rs` | its sockets, and what it asks of the cluster |
 //! | `names.rs`, `rules.rs` | names of topics and filters, and which RingMQ topic they belong to |
 //! | `admission.rs`, `permissions.rs` | which session a client has, and what it may do |
 //! | `sessions.rs`, `keeper.rs`, `record.rs` | sessions that outlive the connection, and the gateway |
@@ -44,6 +44,7 @@ mod shared;
 mod state;
 #[cfg(test)]
 mod tests;
+mod websocket;
 mod wire;
 
 pub(crate) use client_ids::watch_gateways;

@@ -7,17 +7,28 @@ use super::packet::{Publish, Reason, Refusal};
 use super::retained;
 use crate::base::socket::now_ms;
 use crate::base::users::Identity;
-use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, ready};
 use ringmq::{ErrorKind, Message};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 
 /// Pause before a broker is asked again for a message.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Ends when a message is stored.
 pub(crate) type Storing = BoxFuture<'static, Result<(), Refusal>>;
+
+/// Ends when the producer has all earlier messages of a connection. They may wait for their retained copies.
+#[derive(Clone, Default)]
+pub(crate) struct Turn(Option<Shared<oneshot::Receiver<()>>>);
+
+impl Turn {
+    pub(crate) async fn come(self) {
+        OptionFuture::from(self.0).await;
+    }
+}
 
 /// Why the cluster does not store a message.
 fn refused(error: ringmq::Error) -> Refusal {
@@ -41,15 +52,15 @@ fn message(mqtt: &Mqtt, client: &str, publish: Publish) -> Result<Message, Refus
     messages::stored(publish, &place, client, now_ms())
 }
 
-/// Gives a message to the producer, and keeps it if its publisher wants that. The order of these
-/// calls is that of the messages.
+/// Gives a message to the producer, and keeps it if its publisher wants that. Messages are stored
+/// in the order of their turns. Returns the next one.
 pub(crate) async fn take(
     mqtt: &Mqtt,
     identity: &Identity,
     client: &str,
-    keeper: Option<Arc<Keeper>>,
+    (keeper, turn): (Option<Arc<Keeper>>, Turn),
     publish: Publish,
-) -> Result<Storing, Refusal> {
+) -> Result<(Storing, Turn), Refusal> {
     let once = keeper.zip(publish.id.filter(|_| publish.qos > 1));
     let is_repeat = publish.is_repeat;
     let keeping = retained::check(mqtt, identity, client, &publish).await?;
@@ -62,19 +73,35 @@ pub(crate) async fn take(
         }
     }
     if was_stored {
-        return Ok(ready(Ok(())).boxed());
+        return Ok((ready(Ok(())).boxed(), turn));
     }
-    if let Some(keeping) = keeping {
-        keeping.keep().await.map_err(refused)?;
+    let producer = identity.agent.patient(&mqtt.config).await.map_err(refused)?;
+    let kept = OptionFuture::from(keeping.map(retained::Keeping::begin))
+        .await
+        .transpose()
+        .map_err(refused)?;
+    if kept.is_none() && turn.clone().come().now_or_never().is_some() {
+        let stored = producer.enqueue(message).await.map_err(refused)?;
+        return Ok((
+            stored.map(|stored| stored.map(drop).map_err(refused)).boxed(),
+            Turn::default(),
+        ));
     }
-    let producer = identity.agent.patient(mqtt.config.mqtt_send_timeout).await;
-    let stored = producer.map_err(refused)?.enqueue(message).await.map_err(refused)?;
-    Ok(stored.map(|stored| stored.map(drop).map_err(refused)).boxed())
+    let (producer, (passed, next)) = (producer.clone(), oneshot::channel());
+    let storing = async move {
+        turn.come().await;
+        OptionFuture::from(kept).await.transpose()?;
+        let stored = producer.enqueue(message).await?;
+        drop(passed);
+        stored.await.map(drop)
+    };
+    Ok((storing.map(|stored| stored.map_err(refused)).boxed(), Turn(Some(next.shared()))))
 }
 
 /// Publishes the will of a client.
 pub(crate) async fn will(mqtt: &Mqtt, identity: &Identity, client: &str, will: Publish) {
-    let published = async { take(mqtt, identity, client, None, will).await?.await }.await;
+    let published =
+        async { take(mqtt, identity, client, Default::default(), will).await?.0.await }.await;
     let figures = &mqtt.figures;
     let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
     count.fetch_add(1, Relaxed);

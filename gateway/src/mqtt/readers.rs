@@ -67,7 +67,7 @@ impl Reader {
 
 /// Begins at the end of a topic. Creates the topic if the brokers want that.
 async fn begin(mqtt: &Mqtt, topic: &Arc<str>) -> Result<PullConsumer> {
-    mqtt.client.producer(NAME).topic(&**topic).build().await?;
+    mqtt.own.ordered(NAME, &mqtt.config).topic(&**topic).build().await?;
     open(mqtt, topic, ConsumeFrom::Last).await
 }
 

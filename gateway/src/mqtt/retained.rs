@@ -15,7 +15,7 @@ use super::packet::{Publish, Reason, Refusal, Retained, Wanted};
 use super::permissions;
 use super::rules::Place;
 use super::shared::{self, Done, Feeder};
-use crate::base::compacted::{Found, Table, Value};
+use crate::base::compacted::{Found, Table, Value, Writing};
 use crate::base::socket::now_ms;
 use crate::base::users::Identity;
 use crate::config::Config;
@@ -77,9 +77,9 @@ pub(crate) struct Keeping {
 }
 
 impl Keeping {
-    /// Returns when the message is kept.
-    pub(crate) async fn keep(self) -> Result<()> {
-        self.table.write(&self.name, self.message).await.map(drop)
+    /// The order of these calls is that of the messages of a name.
+    pub(crate) async fn begin(self) -> Result<Writing> {
+        self.table.begin_write(&self.name, self.message).await
     }
 }
 

@@ -129,7 +129,7 @@ pub(crate) async fn subscribe(
     let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE);
     for topic in rules.topics(filter) {
         // Creates the topic if the brokers want that.
-        match mqtt.client.producer(NAME).topic(&*topic).build().await {
+        match mqtt.own.ordered(NAME, &mqtt.config).topic(&*topic).build().await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(refused(error)),
             Ok(_) => consumer = consumer.subscribe(&*topic, selected.clone()),

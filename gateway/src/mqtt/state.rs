@@ -37,6 +37,7 @@ type Readers = HashMap<Arc<str>, (Arc<Reader>, usize)>;
 /// See the module.
 pub(crate) struct Mqtt {
     base: Arc<Base>,
+    pub(crate) acceptor: tokio_rustls::TlsAcceptor,
     pub(crate) rules: Rules,
     pub(crate) retained: Store,
     pub(crate) sessions: Sessions,
@@ -64,6 +65,7 @@ impl Mqtt {
         let rules = Rules::read(&config.mqtt_topics);
         let id = unique().map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
         Ok(Mqtt {
+            acceptor: crate::base::tls::for_mqtt(&base.tls),
             rules: rules.map_err(|error| anyhow::anyhow!("mqtt_topics: {error}"))?,
             retained: Store::default(),
             sessions: Sessions::new(id.clone()),

@@ -9,6 +9,7 @@
 //! - an open port never changes its broker.
 
 use super::RocketMq;
+use crate::base::socket;
 use crate::rocketmq::layout::SHARDS_UNKNOWN;
 use crate::rocketmq::remoting::kv_config;
 use anyhow::Context;
@@ -166,7 +167,7 @@ impl RocketMq {
         let own = |port: u16| (SocketAddr::new(ip, port), Arc::clone(broker));
         if first == 0 {
             let (address, broker) = own(0);
-            let listener = TcpListener::bind(address).await.context("no port is free")?;
+            let listener = socket::listen(address).context("no port is free")?;
             let port = listener.local_addr()?.port();
             // The receiver lives as long as the gateway.
             let _ = self.listeners.send((listener, broker));
@@ -176,13 +177,12 @@ impl RocketMq {
         let port = number.checked_mul(PORT_STEP).and_then(|step| first.checked_add(step));
         let port = port.context("no port is left above broker_port")?;
         let (address, owner) = own(port);
-        let listener = TcpListener::bind(address)
-            .await
+        let listener = socket::listen(address)
             .with_context(|| format!("cannot listen on {address}: choose another broker_port"))?;
         open.insert(number);
         let _ = self.listeners.send((listener, owner));
         let (address, owner) = own(port.saturating_sub(VIP_STEP));
-        match TcpListener::bind(address).await {
+        match socket::listen(address) {
             Ok(listener) => drop(self.listeners.send((listener, owner))),
             Err(error) => tracing::warn!(
                 %error, %address, "clients with vipChannelEnabled cannot use a broker"

@@ -62,6 +62,38 @@ fn a_queue_is_a_topic_for_other_programs() {
 }
 
 #[test]
+fn a_queue_is_fifo_although_each_send_has_its_own_connection() {
+    let site = gateway_site(&[]);
+    let bodies: Vec<_> = (0..20).map(|number| number.to_string()).collect();
+    for body in &bodies {
+        let mut client = connect(&site, &format!("template-{body}"));
+        let queue = client.producer("work");
+        assert!(is(&client.send(queue, body, &[], None).unwrap(), ACCEPTED));
+        client.close();
+    }
+    let mut client = connect(&site, "listener");
+    client.consumer("work", 20);
+    bodies.iter().for_each(|body| assert_eq!(client.receive().unwrap().body, text(body)));
+    client.close();
+    site.end();
+}
+
+#[test]
+fn a_dynamic_receiver_gets_its_replies_through_any_gateway() {
+    let site = gateway_site(&[]).with_gateway(&[]);
+    let mut requester = connect(&site, "requester");
+    let address = requester.dynamic(1);
+    let mut replier = Amqp::connect(site.gateways[1].value("amqp").parse().unwrap(), "replier");
+    assert!(replier.filtered(&address, 1, Value::Null).is_err(), "it is the requester's own");
+    let replies = replier.producer(&address);
+    assert!(is(&replier.send(replies, "pong", &[], None).unwrap(), ACCEPTED));
+    assert_eq!(requester.receive().unwrap().body, text("pong"));
+    requester.close();
+    replier.close();
+    site.end();
+}
+
+#[test]
 fn messages_come_again_until_a_client_accepts_or_rejects_them() {
     let site = gateway_site(&[]);
     let mut client = connect(&site, "a");

@@ -9,6 +9,7 @@ mod mixed_groups;
 mod monitors;
 mod mqtt;
 mod mqtt_gateways;
+mod mqtt_order;
 mod mqtt_retained;
 mod mqtt_sessions;
 mod remoting;

@@ -81,7 +81,7 @@ fn a_client_that_was_away_gets_what_it_missed_also_from_another_gateway() {
 fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);
-    let flags = ["--mqtt-waiting-max=4", "--mqtt-unacknowledged-max=1"];
+    let flags = ["--mqtt-waiting-max=4", "--mqtt-unacknowledged-max=1", "--created-queues=8"];
     let gateways = [gateway(&site.namesrv(), &flags), gateway(&site.namesrv(), &flags)];
     let mut device = resumed(&gateways[0], Version::V5_0, "device", false);
     assert_eq!(device.subscribe("lamp/a", 1), 1);

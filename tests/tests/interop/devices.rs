@@ -1,8 +1,9 @@
-//! Eclipse Paho and the tools of mosquitto, as they are, with the gateway. The program is in
+//! Eclipse Paho, MQTT.js and the tools of mosquitto, as they are, with the gateway. The program is in
 //! `tests/interop/mqtt`.
 
 use super::{Rig, finish, restart};
 use ringmq::{ConsumeFrom, Filter, Message, Record};
+use ringmq_tests::browser::Browser;
 use ringmq_tests::certificates::Certificates;
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::say;
@@ -74,6 +75,49 @@ fn mosquittos_tools_use_tls_on_both_ports_and_nothing_else_on_that_for_tls() {
         assert_eq!(publish.status().unwrap().success(), works, "{name} {has_tls}");
     }
     assert_eq!(secured.terminate(), Some(0));
+    rig.end();
+}
+
+#[test]
+fn a_browser_uses_websocket_with_and_without_tls_from_allowed_pages() {
+    const SCRIPT: &str = "return (async () => {
+        const client = await mqtt.connectAsync(URL, { protocolVersion: VERSION, reconnectPeriod: 0 }, false);
+        const sizes = [0, 1, 2].map(qos => [qos, 1 + qos * 500000]), got = [];
+        const all = new Promise(done => client.on('message', (_, body, packet) =>
+            got.push([packet.qos, body.length]) === sizes.length && done()));
+        await client.subscribeAsync('page/#', { qos: 2 });
+        for (const [qos, size] of sizes) await client.publishAsync('page/a', 'x'.repeat(size), { qos });
+        await all;
+        await client.endAsync();
+        return got;
+    })().catch(() => 'refused')";
+    let rig = Rig::new();
+    let made = Certificates::new(&rig.site.folder().join("tls"), &[]);
+    let flag = |name: &str, file: &str| format!("--{name}={}", made.path(file).display());
+    let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
+    let flags = [&files[0], &files[1], "--http-listen=127.0.0.1:0", "--mqtt-origins=127.0.0.1"];
+    let gateway = gateway(&rig.site.namesrv(), &flags);
+    let modules = std::env::var_os("INTEROP_BROWSER").expect("run this by cargo xtask interop");
+    let library =
+        std::fs::read_to_string(Path::new(&modules).join("mqtt/dist/mqtt.min.js")).unwrap();
+    let browser = Browser::start(rig.site.folder());
+    let all = serde_json::json!([[0, 1], [1, 500_001], [2, 1_000_001]]);
+    for (host, expected) in [("127.0.0.1", all), ("localhost", "refused".into())] {
+        browser.open(&format!("http://{host}:{}/healthz", port(&gateway, "http")));
+        browser.run(&format!("{library}\n;window.mqtt = mqtt"));
+        for (scheme, name, version) in
+            [("ws", "mqtt", "4"), ("ws", "mqtt", "5"), ("wss", "mqtt", "4"), ("wss", "mqtts", "5")]
+        {
+            let url = format!("'{scheme}://127.0.0.1:{}/mqtt'", port(&gateway, name));
+            assert_eq!(
+                browser.run(&SCRIPT.replace("URL", &url).replace("VERSION", version)),
+                expected,
+                "{url} from {host}"
+            );
+        }
+    }
+    drop(browser);
+    assert_eq!(gateway.terminate(), Some(0));
     rig.end();
 }
 

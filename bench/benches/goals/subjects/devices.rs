@@ -58,7 +58,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let bed = Bed::start(place, &flags)?;
     let names = bed.namesrv.address("listen")?;
     // It stays where this thread is now: away from the broker.
-    let flags = [format!("--connections-max={files}")];
+    let flags = [format!("--connections-max={files}"), "--created-queues=8".to_owned()];
     let gateway = server::gateway_with(names, &flags)?;
     stay_on(Side::Broker)?;
     let at = gateway.address("mqtt")?;
