@@ -4,7 +4,6 @@ Each runs with both versions of MQTT. The Rust half is in tests/tests/interop/de
 """
 
 import queue
-import socket
 import sys
 
 import paho.mqtt.client as mqtt
@@ -21,13 +20,13 @@ VERSIONS = {"3.1.1": mqtt.MQTTv311, "5": mqtt.MQTTv5}
 class Device:
     """A client with a thread of its own."""
 
-    def __init__(self, version, name, will=None, lasting=False, port=PORTS[0]):
+    def __init__(self, version, name, will=None, lasting=False, port=PORTS[0], transport="tcp"):
         self.version = version
         self.messages, self.connected, self.subscribed = queue.Queue(), queue.Queue(), queue.Queue()
         self.disconnected = queue.Queue()
         clean = None if version == "5" else not lasting
         name = f"{name}-{version}"
-        self.client = mqtt.Client(CallbackAPIVersion.VERSION2, name, clean, protocol=VERSIONS[version])
+        self.client = mqtt.Client(CallbackAPIVersion.VERSION2, name, clean, protocol=VERSIONS[version], transport=transport)
         # At most as many as the gateway allows (mqtt_receive_max): this client does not look at that.
         self.client.max_inflight_messages_set(64)
         if will:
@@ -205,7 +204,7 @@ def reserved(version):
 
 
 def unsupported(version):
-    """MQTT 3.1, enhanced authentication and WebSocket are refused at once."""
+    """MQTT 3.1 and enhanced authentication are refused at once."""
     if version != "5":
         return
     method = Properties(PacketTypes.CONNECT)
@@ -218,11 +217,14 @@ def unsupported(version):
         client.loop_start()
         assert reasons.get(timeout=PATIENCE) == expected, protocol
         client.loop_stop()
-    try:
-        mqtt.Client(CallbackAPIVersion.VERSION2, transport="websockets").connect("127.0.0.1", PORTS[0])
-    except (mqtt.WebsocketConnectionError, socket.error):
-        return
-    raise AssertionError("a connection with WebSocket is taken")
+
+
+def websocket(version):
+    device = Device(version, "device", transport="websockets")
+    assert device.subscribe("websocket") == [1]
+    device.publish("websocket", b"x" * 100_000)
+    assert device.next().payload == b"x" * 100_000
+    device.leave()
 
 
 def take_over(version):
@@ -273,7 +275,7 @@ def restart(version):
 
 
 def main():
-    usual = (order, sizes, properties, will, retained, sessions, shared, same_id, reserved, unsupported)
+    usual = (order, sizes, properties, will, retained, sessions, shared, same_id, reserved, unsupported, websocket)
     known = {scenario.__name__: scenario for scenario in (*usual, restart, take_over)}
     # NAME:VERSION runs with one version.
     for word in sys.argv[2:] or [scenario.__name__ for scenario in usual]:

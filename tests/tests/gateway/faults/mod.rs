@@ -71,7 +71,11 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
         let (name, secret) = session::key(team);
         let topic =
             TopicSpec::new(team).queues(session::QUEUES).message_type(MessageType::Unspecified);
-        step("a user", &|set| set.runtime.block_on(admin.create_user(user.clone())));
+        step("a user", &|set| {
+            // An attempt that failed may have reached one broker.
+            drop(set.runtime.block_on(admin.delete_user(team)));
+            set.runtime.block_on(admin.create_user(user.clone()))
+        });
         step("a key", &|set| {
             let key = AccessKey::new(&name, &secret);
             // An attempt that failed may have reached one broker.
