@@ -70,6 +70,11 @@ impl Repairs {
         all.filter(|until_us| now.mono_us < **until_us).for_each(|until_us| *until_us = deadline);
     }
 
+    /// Whether any reader may be waiting.
+    pub(crate) fn has_waits(&self, now: Now) -> bool {
+        !self.ranges.is_empty() || !self.records.is_empty() || self.awaits_rows(now)
+    }
+
     fn until_us(&self, position: u64) -> Option<u64> {
         self.ranges.iter().find(|(range, _)| range.contains(&position)).map(|(_, until)| *until)
     }

@@ -145,9 +145,11 @@ impl Replicas {
     }
 
     /// Whether a replica may be offline. Only a controller knows which there are.
-    pub(crate) fn lacks_replica(&self) -> bool {
+    pub(crate) fn lacks_replica(&self, settings: &Replication, now: Now) -> bool {
+        // The connection of a slave that is frozen or cut off stays open.
+        let online = self.slaves.values().filter(|slave| !slave.is_silent(now, settings)).count();
         let others = self.page.get().roster.len().checked_sub(1);
-        others.is_none_or(|others| self.slaves.len() < others)
+        others.is_none_or(|others| online < others)
     }
 
     /// The first record of the epoch ends here.

@@ -528,6 +528,9 @@ impl<M: Memory> Shard<M> {
         self.cx.log.retry_segment(now, out);
         self.cx.log.mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers);
+        if self.cx.repairs.has_waits(now) {
+            self.note_slaves();
+        }
         self.scrubber.step(&mut self.cx, &self.replicas, out);
     }
 

@@ -55,7 +55,8 @@ impl<M: Memory> Shard<M> {
     pub(super) fn note_slaves(&mut self) {
         self.cx.oldest_slave = self.replicas.oldest_slave();
         self.cx.repairs.has_replicas = self.replicas.is_in_set();
-        self.cx.repairs.set_lacks_replica(self.replicas.lacks_replica(), self.cx.now);
+        let lacks = self.replicas.lacks_replica(&self.cx.config.replication, self.cx.now);
+        self.cx.repairs.set_lacks_replica(lacks, self.cx.now);
     }
 
     /// Writes the settings if a failover would change them. If it cannot, the next tick tries again.
