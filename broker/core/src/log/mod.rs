@@ -125,6 +125,7 @@ fn put(rows: &SegmentRows, header: &RecordHeader) -> Put {
 }
 
 /// Adds a record to the rows of its segment. The position in its header is set.
+#[inline(always)] // Each record passes here, and the call costs as much as the work.
 pub(crate) fn note(rows: &mut SegmentRows, slot: u32, header: &RecordHeader, record: &[u8]) -> Put {
     let put = put(rows, header);
     let (place, bytes) = (put.place, header.prefix.length.get());

@@ -87,7 +87,10 @@ impl<M: Memory> Context<M> {
             }
             delays.take(header.deliver_ms.get());
             all_flags |= flags;
-            check_body(count, &found)?;
+            // The payload has other fields too, so a shorter one cannot have too large a body.
+            if found.payload.len() > limits::BODY_BYTES_MAX {
+                check_body(count, &found)?;
+            }
             durable |= match flags & record::FLAG_FLUSH_MASK {
                 1 => true,
                 2 => false,
@@ -296,12 +299,9 @@ pub(crate) fn check_payloads(run: &[u8]) -> Handled {
     }
 }
 
-/// Checks that the body of a record is within its limit. The payload has other fields too, so it is
-/// parsed if it is longer than the largest body. A shorter one cannot have too large a body.
+/// Parses a record, and checks that its body is within the limit.
+#[cold]
 fn check_body(number: u32, record: &RecordRef<'_>) -> Handled {
-    if record.payload.len() <= limits::BODY_BYTES_MAX {
-        return Ok(());
-    }
     record.check_payload().map_err(|_| damaged(number))?;
     let message = record.message().map_err(|error| {
         let error = error.to_string();
