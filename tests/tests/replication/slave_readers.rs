@@ -7,7 +7,7 @@ use crate::replication::replicas::{
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
-use ringmq_tests::wait::{eventually_ok, until_ok};
+use ringmq_tests::wait::{until, until_ok};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -107,14 +107,15 @@ fn a_consumer_that_is_far_behind_reads_from_the_slave() {
         read(&mut consumer, &mut found, 5000).await;
         consumer.commit().await.unwrap();
         consumer.close(PATIENCE).await.unwrap();
+        // A consumer can be through before its client has learnt where the slave is.
+        until("the slave has sent old messages", async || {
+            let consumer = client.pull_consumer("").assign_topic(TOPIC, Filter::all());
+            let consumer = consumer.from(ConsumeFrom::First).max_waiting(20).max_records(20);
+            read(&mut consumer.build().await.unwrap(), &mut BTreeSet::new(), 5000).await;
+            set.running(1).metric("rocketmq_messages_out_total") > 0.0
+        })
+        .await;
         client.shutdown(PATIENCE).await.unwrap();
-    });
-    eventually_ok("the slave has sent old messages", || {
-        match set.running(1).metric("rocketmq_messages_out_total") {
-            // The consumer returns to the master when the slave has nothing more for it.
-            sent if sent > 0.0 => Ok(()),
-            sent => Err(format!("{sent}")),
-        }
     });
     end_with_equal_logs(set);
 }
