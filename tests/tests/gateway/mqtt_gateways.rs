@@ -19,7 +19,7 @@ use std::net::TcpStream;
 const QUICK: &str = "--mqtt-checkpoint-interval=400ms";
 
 /// Gateways that share their client ids. Until its first heartbeat is stored, a gateway admits clients
-/// without telling the others, and a claim that it writes late ends a newer connection.
+/// without telling the others.
 fn gateways<const N: usize>(site: &Site, flags: &[&str]) -> [Process; N] {
     let all = std::array::from_fn(|_| gateway(&site.namesrv(), flags));
     // The first client makes a gateway open the topic.
@@ -124,6 +124,28 @@ fn a_gateway_that_lags_does_not_close_the_newer_connection() {
         assert_eq!(reason(older), 0x8e);
         newer.leave();
     }
+    end([ahead, lagging], site);
+}
+
+#[test]
+fn a_claim_that_is_written_late_does_not_close_the_newer_connection() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [ahead, lagging] = gateways(&site, &[]);
+    // Without a will, a client is let in before its claim is written.
+    let older = Mqtt::connect(address(&lagging), Version::V5_0, "twin");
+    lagging.freeze();
+    let mut newer = Mqtt::connect(address(&ahead), Version::V5_0, "twin");
+    site.run(async |client| {
+        until("a claim is stored", async || {
+            let records = read_topic(&client, GATEWAY_TOPIC).await;
+            records.values().flatten().flat_map(Record::keys).any(|key| key.ends_with("/twin"))
+        })
+        .await;
+    });
+    lagging.thaw();
+    assert_eq!(reason(older), 0x8e);
+    newer.publish("state/twin", b"here");
     end([ahead, lagging], site);
 }
 

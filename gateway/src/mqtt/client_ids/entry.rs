@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering::{Greater, Less};
 use std::net::IpAddr;
 
 /// Begins the keys of connections.
@@ -44,6 +45,9 @@ pub(super) struct Entry {
     /// It was written a while after its client was let in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_late: bool,
+    /// When its client connected, in ms since 1970. The position of a late record does not tell that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) since_ms: Option<u64>,
 }
 
 impl Entry {
@@ -111,6 +115,9 @@ pub(super) struct Knowledge {
     pub(super) claimed: Option<u64>,
     /// Its client is let in, and its first record is not written yet.
     pub(super) is_deferred: bool,
+    /// As in its record.
+    pub(super) is_late: bool,
+    pub(super) since_ms: Option<u64>,
     /// The last record of the earlier connection. `None`: that has left nothing to do.
     pub(super) earlier: Option<Entry>,
     /// A late record of an earlier connection hides its own.
@@ -121,6 +128,8 @@ impl Knowledge {
     /// Takes the next record of the key. `own`: the holder of this connection.
     pub(super) fn read(&mut self, own: &str, offset: u64, record: Option<Entry>) {
         let is_newer = |entry: &Entry| entry.claimed.is_none() || entry.claimed > self.claimed;
+        let times = record.as_ref().and_then(|entry| entry.since_ms.zip(self.since_ms));
+        let connected = times.map(|(other_ms, own_ms)| other_ms.cmp(&own_ms));
         match record {
             Some(entry) if entry.holder == own => {
                 self.claimed.get_or_insert(offset);
@@ -129,9 +138,18 @@ impl Knowledge {
             Some(Entry { due_ms: None, claimed: None, is_late: false, .. }) if self.is_deferred => {
                 self.fate = Fate::Replaced;
             }
+            Some(Entry { due_ms: None, settled: None, .. })
+                if self.is_late && connected == Some(Greater) =>
+            {
+                self.fate = Fate::Replaced;
+            }
             record if self.claimed.is_none() => self.earlier = record,
             Some(entry) if entry.settled.as_deref() == Some(own) => self.fate = Fate::Settled,
-            Some(entry) if entry.due_ms.is_none() && is_newer(&entry) => {
+            Some(entry)
+                if entry.due_ms.is_none()
+                    && is_newer(&entry)
+                    && !(entry.is_late && connected == Some(Less)) =>
+            {
                 self.fate = self.fate.max(Fate::Replaced);
             }
             record => (self.earlier, self.is_hidden) = (record, true),
@@ -184,6 +202,26 @@ mod tests {
             let mut known = Knowledge { is_deferred: true, ..Knowledge::default() };
             known.read("b/1", 0, Some(Entry { is_late, ..Entry::default() }));
             assert_eq!(known.fate, fate);
+        }
+    }
+
+    #[test]
+    fn the_newer_connection_keeps_the_id_whichever_late_record_comes_first() {
+        let record = |holder: &str, since_ms| {
+            let (holder, since_ms) = (holder.to_owned(), Some(since_ms));
+            Entry { holder, since_ms, is_late: true, ..Entry::default() }
+        };
+        let (older, newer) = (record("a/1", 10), record("b/1", 11));
+        for log in [[&older, &newer], [&newer, &older]] {
+            let fates = [&older, &newer].map(|own| {
+                let since_ms = own.since_ms;
+                let mut known = Knowledge { is_late: true, since_ms, ..Knowledge::default() };
+                (0..)
+                    .zip(log)
+                    .for_each(|(at, read)| known.read(&own.holder, at, Some(read.clone())));
+                known.fate
+            });
+            assert_eq!(fates, [Fate::Replaced, Fate::Held]);
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - the newest record of an open connection has the id. An older connection ends when its gateway
-//!   reads that record;
+//!   reads that record. Only a record that is written late goes by the time of its connection;
 //! - the will of the older connection is published before the newer one is let in. Its own gateway
 //!   does that, or the newer connection if that gateway does not answer;
 //! - other gateways publish the wills of a gateway that died (`watch.rs`);
@@ -71,6 +71,14 @@ struct State {
     is_dirty: bool,
 }
 
+impl State {
+    /// The client is let in before its record is written.
+    fn mark_late(&mut self) {
+        self.known.is_late = true;
+        self.record.iter_mut().for_each(|record| record.is_late = true);
+    }
+}
+
 impl Presences {
     pub(crate) fn new(gateway: String) -> Presences {
         let (next, table, wanted, held) = Default::default();
@@ -99,8 +107,8 @@ impl Presences {
     ) -> Arc<Presence> {
         let will = will.map(|(will, delay)| Box::new(Will::new(will, delay, identity.address)));
         let key = entry::key(&identity.user, mailbox.client()).into();
-        let presence =
-            self.presence(key, Arc::downgrade(mailbox), Entry { will, ..Entry::default() });
+        let record = Entry { will, since_ms: Some(now_ms()), ..Entry::default() };
+        let presence = self.presence(key, Arc::downgrade(mailbox), record);
         if let Some(earlier) = self.held().insert(Arc::clone(&presence.key), Arc::clone(&presence))
         {
             earlier.update(|known| known.fate = known.fate.max(Fate::Replaced));
@@ -110,8 +118,9 @@ impl Presences {
 
     fn presence(&self, key: Arc<str>, mailbox: Weak<Mailbox>, record: Entry) -> Arc<Presence> {
         let holder = format!("{}/{}", self.gateway, self.next.fetch_add(1, Relaxed));
+        let known = Knowledge { since_ms: record.since_ms, ..Knowledge::default() };
         let record = Some(Entry { holder: holder.clone(), ..record });
-        let state = Mutex::new(State { record, is_dirty: true, ..State::default() });
+        let state = Mutex::new(State { known, record, is_dirty: true });
         Arc::new(Presence { key, holder, mailbox, state, changed: Notify::new() })
     }
 
@@ -251,7 +260,7 @@ impl Presence {
         let mut works = all.works.subscribe();
         let _ = timeout(PATIENCE, async { works.wait_for(Option::is_some).await.is_ok() }).await;
         if !all.works() {
-            return;
+            return self.state().mark_late();
         }
         let has_will = self.state().record.as_ref().is_some_and(|record| record.will.is_some());
         if !has_will && all.has_no_record(&self.key).await {
@@ -285,7 +294,7 @@ impl Presence {
     fn defer(self: &Arc<Self>, mqtt: &Arc<Mqtt>) {
         let mut state = self.state();
         (state.known.is_deferred, state.is_dirty) = (true, false);
-        state.record.iter_mut().for_each(|record| record.is_late = true);
+        state.mark_late();
         let (mqtt, presence) = (Arc::clone(mqtt), Arc::clone(self));
         tokio::spawn(async move {
             tokio::time::sleep(SHORT).await;
