@@ -90,6 +90,13 @@ impl Admin {
             let is_ordered =
                 spec.message_type == MessageType::Fifo || spec.latest_per_key || owner.is_some();
             let is_fixed = is_new && is_ordered && self.fix_new(&spec, &made).await?;
+            if is_new && owner.is_some() && !is_fixed {
+                tracing::warn!(
+                    topic = name,
+                    "the new topic is not fixed, so its order is not kept when it spreads to other \
+                     brokers: upgrade all servers to 0.3.0, then run `ringmq topic alter --fixed`"
+                );
+            }
             self.wait_visible(operation, &spec.name, |route| {
                 made.iter().all(|broker| route.master(broker).is_some())
                     && (route.layout.is_some() || !is_fixed)
