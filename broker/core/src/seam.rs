@@ -608,11 +608,20 @@ pub trait OtherReplicas {
     fn addresses(&mut self) -> Vec<String>;
     /// Asks one for a range of its log, as [`Action::AskReplica`] does. The error is for people.
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String>;
-    /// A round has left a range corrupt. Returns whether another round may help, after a pause: a
+    /// A round has not brought what is `awaited`. Returns whether another round may help, after a pause: a
     /// replica was offline, and the time to wait for it is not over. An error ends the start.
-    fn wait(&mut self) -> Result<bool, DiskError>;
+    fn wait(&mut self, awaited: Awaited) -> Result<bool, DiskError>;
     /// See [`Action::Report`].
     fn report(&mut self, finding: Finding);
+}
+
+/// What a master that starts waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Awaited {
+    /// A corrupt range within its log.
+    Range,
+    /// Its last write, which is torn or corrupt. A torn one is normal after a power failure, and no slave has it.
+    LastWrite,
 }
 
 /// There are no others.
@@ -626,7 +635,7 @@ impl OtherReplicas for NoReplicas {
     fn read(&mut self, _: &str, _: u64, _: u32) -> Result<Vec<u8>, String> {
         Err("there is no other replica".to_owned())
     }
-    fn wait(&mut self) -> Result<bool, DiskError> {
+    fn wait(&mut self, _: Awaited) -> Result<bool, DiskError> {
         Ok(false)
     }
     fn report(&mut self, _: Finding) {}

@@ -31,6 +31,7 @@ mod replicas;
 mod replies;
 mod retries;
 mod rules;
+mod salvage;
 mod scrub;
 mod segments;
 mod settings;

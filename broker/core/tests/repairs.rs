@@ -6,6 +6,7 @@ use crate::pop::{Asked, group};
 use crate::replicas::{LINK, Slave, settings, take};
 use crate::scrub::{Pair, read_all};
 use crate::timers::send;
+use ringmq_core::seam::Awaited;
 use ringmq_core::{DiskError, Finding, Input, Now, OtherReplicas, Replication, ShardConfig};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -15,7 +16,7 @@ use ringmq_schema::record::{self, HEADER_BYTES, Kind, UNIT_HEADER_BYTES, UnitHea
 
 const DELAY_MS: i64 = 30_000;
 
-fn master_config(epoch_id: u64) -> ShardConfig {
+pub(crate) fn master_config(epoch_id: u64) -> ShardConfig {
     let replication = Replication { epoch_id, replica_id: 900, ..Replication::default() };
     // Readers get nearly everything from the disk.
     ShardConfig { replication, tail_cache_bytes: 4096, delay_hold_ms: 0, ..config() }
@@ -48,7 +49,7 @@ fn all() -> Vec<u64> {
 }
 
 /// Positions of the records of a kind.
-fn positions(files: &Files, kind: Kind) -> Vec<u64> {
+pub(crate) fn positions(files: &Files, kind: Kind) -> Vec<u64> {
     let mut found = Vec::new();
     for file in files.0.borrow().values() {
         let mut rest = &file[..];
@@ -63,7 +64,7 @@ fn positions(files: &Files, kind: Kind) -> Vec<u64> {
     found
 }
 
-fn flip(files: &Files, position: u64) {
+pub(crate) fn flip(files: &Files, position: u64) {
     let mut byte = [0];
     files.read_at(position, &mut byte);
     files.write(position, &[byte[0] ^ 0x10]);
@@ -76,10 +77,10 @@ fn corrupt(files: &Files, kind: Kind, number: usize) {
 
 /// Replicas whose addresses are their numbers. They are offline for some rounds.
 #[derive(Default)]
-struct Others {
-    files: Vec<Files>,
-    offline_rounds: u32,
-    findings: Vec<Finding>,
+pub(crate) struct Others {
+    pub(crate) files: Vec<Files>,
+    pub(crate) offline_rounds: u32,
+    pub(crate) findings: Vec<Finding>,
 }
 
 impl OtherReplicas for Others {
@@ -98,7 +99,7 @@ impl OtherReplicas for Others {
         files.read_at(position, &mut range);
         Ok(range)
     }
-    fn wait(&mut self) -> Result<bool, DiskError> {
+    fn wait(&mut self, _: Awaited) -> Result<bool, DiskError> {
         let was_offline = self.offline_rounds > 0;
         self.offline_rounds -= u32::from(was_offline);
         Ok(was_offline)

@@ -10,6 +10,7 @@ use crate::control::set::other_replicas;
 use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::exchange::Handshake;
+use ringmq_core::seam::Awaited;
 use ringmq_core::{DamagedRange, DiskError, Finding, Input, OtherReplicas};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::Refusal;
@@ -41,7 +42,7 @@ pub(super) struct ReplicaSet<'a> {
     shard: u16,
     /// When the broker began to open its shards.
     begun: Instant,
-    /// In this round, a replica was offline or may be unknown.
+    /// In this round, a replica was offline, or none was known.
     lacks_response: bool,
     has_waited: bool,
 }
@@ -58,8 +59,7 @@ impl OtherReplicas for ReplicaSet<'_> {
         // It needs a runtime of its own, and this thread has one.
         let found = std::thread::scope(|scope| scope.spawn(|| other_replicas(config, dial)).join());
         let found = found.ok().and_then(Result::ok).unwrap_or_default();
-        // Only a controller knows all replicas: name servers forget slaves.
-        self.lacks_response = found.is_empty() || self.state.term.elected.is_none();
+        self.lacks_response = found.is_empty();
         found.into_iter().collect()
     }
 
@@ -70,17 +70,27 @@ impl OtherReplicas for ReplicaSet<'_> {
         })
     }
 
-    fn wait(&mut self) -> Result<bool, DiskError> {
+    fn wait(&mut self, awaited: Awaited) -> Result<bool, DiskError> {
         let config = &self.state.config;
-        if !self.lacks_response
-            || config.skip_unrepaired && self.begun.elapsed() >= config.repair_wait
-        {
+        let (may_help, what) = match awaited {
+            // Only a controller knows all replicas: name servers forget slaves.
+            Awaited::Range => (
+                self.lacks_response || self.state.term.elected.is_none(),
+                "the log has a corrupt range",
+            ),
+            // Without name servers, no slave would ever be found.
+            Awaited::LastWrite => (
+                self.lacks_response && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
+                "the last write of the log is torn or corrupt",
+            ),
+        };
+        if !may_help || config.skip_unrepaired && self.begun.elapsed() >= config.repair_wait {
             return Ok(false);
         }
         if !std::mem::replace(&mut self.has_waited, true) {
             tracing::warn!(
                 shard = self.shard,
-                "the log has a corrupt range, and no online replica has it intact. This master \
+                "{what}, and no online replica has it intact. This master \
                  waits: start the other replicas. If none has the range or will return with its \
                  disk, restart this broker with --skip-unrepaired=true, and it serves without the \
                  range after repair_wait"

@@ -999,8 +999,8 @@ impl<'a> ReplicateFetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(ReplicateFetchAnswer::VT_SEGMENT_BYTES, Some(0)).unwrap()}
   }
-  /// There is nothing to copy in this many bytes from `position` on: a hole or damage. Then there is
-  /// no run.
+  /// No whole unit lies in this many bytes from `position` on: a hole or damage. The run is empty, or
+  /// has all these bytes if some records in them are intact. Slaves of 0.2.0 ignore it.
   #[inline]
   pub fn gap_bytes(&self) -> u64 {
     // Safety:

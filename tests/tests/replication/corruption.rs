@@ -191,6 +191,34 @@ fn a_corrupt_master_waits_for_an_offline_replica_unless_the_loss_is_accepted() {
 }
 
 #[test]
+fn a_master_whose_last_write_is_corrupt_waits_for_its_slave() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "sync_master");
+    set.runtime().block_on(async {
+        let client = set.connect().await;
+        create_topic(&client).await;
+        send(&client, (0..30).map(|n| Message::new(TOPIC, body(n, 40)))).await;
+    });
+    set.kill(1);
+    set.kill(0);
+    flip(&set.options[0].data_dir, &body(29, 40));
+    let start = || {
+        let mut command = std::process::Command::new(binary("ringmq-broker"));
+        command.args(set.options[0].args());
+        let master = Process::spawn("master", command).unwrap();
+        eventually("it waits", || master.log().contains("--skip-unrepaired=true"));
+        master
+    };
+    // A restart does not end the wait.
+    start().kill();
+    damage::wait_until_unlocked(&set.options[0].data_dir);
+    let master = start();
+    set.start(1);
+    assert_eq!(master.value("broker"), SET);
+    consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() == 30);
+}
+
+#[test]
 fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
     const MESSAGES: u64 = 1000;
     const BYTES: usize = 1500;

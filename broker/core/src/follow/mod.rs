@@ -17,7 +17,8 @@
 //!
 //! Invariants:
 //! - it writes nothing of its own into the log;
-//! - a unit is checked whole, with its payloads, before it is written, and adjoins what is there;
+//! - a unit is checked whole, with its payloads, before it is written, and adjoins what is there. Only a range
+//!   that the master declares corrupt is written as it is, for its intact records;
 //! - every write is durable by itself, and only then reported to the master;
 //! - nothing is cut off before the replica page says so durably. After a crash, the next start
 //!   continues to cut.

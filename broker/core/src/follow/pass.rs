@@ -5,6 +5,7 @@
 //! lies above the last known watermark when the shard is opened.
 
 use crate::follow::Follower;
+use crate::log::salvage::{Salvage, Salvaged};
 use crate::log::{Segment, check_unit, is_of};
 use crate::position::LogPosition;
 use crate::reads::{Owner, ReadId};
@@ -209,6 +210,12 @@ impl<M: Memory> Follower<M> {
                 // A hole, or damage.
                 None => {
                     let after = from + BLOCK_BYTES as u64;
+                    let mut salvage = Salvage { position: from.0, end: from.0 + rest.len() as u64 };
+                    let has_record =
+                        matches!(salvage.next((from.0, rest), after.0), Salvaged::Record(_));
+                    if header.is_some() || has_record {
+                        self.readers.note_corrupt(segment, from);
+                    }
                     self.readers.lacks(from, after);
                     self.readers.suspect(from);
                     self.readers.skip_to(Some(segment), after);

@@ -228,6 +228,12 @@ impl<M: Memory> Readers<M> {
         self.shard.cx.reads.is_damaged(position.0);
     }
 
+    /// A corrupt unit begins at this position. A promotion must read its segment, to find its intact records.
+    pub(crate) fn note_corrupt(&mut self, segment: Segment, position: LogPosition) {
+        self.shard.cx.log.begin_copied(segment);
+        self.shard.cx.log.note_corrupt(position);
+    }
+
     /// Keeps units that are about to be taken in memory, if anyone fetches.
     pub(crate) fn keep(&mut self, range: (LogPosition, LogPosition), block: Option<&Rc<M::Block>>) {
         let cx = &mut self.shard.cx;

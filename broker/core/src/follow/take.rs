@@ -22,6 +22,8 @@ struct Write<B> {
     /// There is nothing to write between `position` and `next`. After a crash that looks like a torn
     /// tail, so it is done when the replica page says that the log goes on behind it.
     is_gap: bool,
+    /// The block is corrupt at the master. Once it is written, it counts as a gap.
+    is_corrupt: bool,
     /// Where the log continues after it.
     next: LogPosition,
     /// From the answer; the acknowledgement repeats it. `None`: that connection is closed.
@@ -69,7 +71,14 @@ impl<B: Block> Writes<B> {
         let is_done = block.is_none() && !is_gap;
         self.next_number += 1;
         let sent_us = Some(sent_us);
-        self.writes.push_back(Write { number, position, block, is_done, is_gap, next, sent_us });
+        let is_corrupt = false;
+        let write = Write { number, position, block, is_done, is_gap, is_corrupt, next, sent_us };
+        self.writes.push_back(write);
+    }
+
+    /// The block of the last answer is corrupt.
+    fn mark_corrupt(&mut self) {
+        self.writes.back_mut().expect("an answer was added").is_corrupt = true;
     }
 
     /// If a gap comes next: the end of what is durable after it.
@@ -122,7 +131,7 @@ impl<B: Block> Writes<B> {
 
     fn ended(&mut self, number: u64) {
         if let Some(write) = self.writes.iter_mut().find(|write| write.number == number) {
-            write.is_done = true;
+            (write.is_done, write.is_gap) = (!write.is_corrupt, write.is_corrupt);
         }
     }
 
@@ -152,27 +161,37 @@ impl<M: Memory> Follower<M> {
             return Err(format!("it sent position {position} where {} comes next", self.next));
         }
         let segment = self.segment_for(answer, out)?;
-        let (next, block) = if gap > 0 {
+        let next = if gap > 0 {
             if gap > segment.range().end - position || !gap.is_multiple_of(BLOCK_BYTES as u64) {
                 return Err(format!("a gap of {gap} bytes at {position} does not fit its segment"));
             }
-            (position + gap, None)
+            if !run.is_empty() && run.len() as u64 != gap {
+                return Err(format!("a gap of {gap} bytes at {position} comes with {}", run.len()));
+            }
+            position + gap
         } else {
             let (is_full, epoch) = self.check(segment, run)?;
-            let mut block = self.readers.allocate(run.len());
-            block.put(0, run);
             // With a unit of the next master it has everything that this one began with.
             self.has_crashed &= epoch == self.epoch;
             assert!(epoch >= self.epoch, "epochs never fall within a log");
             self.epoch = epoch;
-            let next = if is_full { segment.range().end } else { position + run.len() as u64 };
             self.figures.replicated_bytes += run.len() as u64;
             self.figures.unit_bytes += run.len() as u64;
-            (next, Some(Rc::new(block)))
+            if is_full { segment.range().end } else { position + run.len() as u64 }
         };
+        let block = (!run.is_empty()).then(|| {
+            let mut block = self.readers.allocate(run.len());
+            block.put(0, run);
+            Rc::new(block)
+        });
         self.next = next;
-        self.passing.push((position, next), block.clone());
-        self.writes.push(position, block, next, answer.sent_us());
+        self.writes.push(position, block.clone(), next, answer.sent_us());
+        if gap > 0 && block.is_some() {
+            // Readers read it back from the disk, like any other corrupt range.
+            self.writes.mark_corrupt();
+        } else {
+            self.passing.push((position, next), block);
+        }
         self.writes.submit(&self.segments, &mut out.actions);
         Ok(())
     }

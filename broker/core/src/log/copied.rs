@@ -1,7 +1,7 @@
 //! The log of a slave, as the tables for its readers see it. Units come written, durable, and below
 //! the watermark, so all ends of the log are one.
 
-use crate::index::NO_QUEUE;
+use crate::index::{Coverage, NO_QUEUE};
 use crate::log::ends::Ends;
 use crate::log::{Log, Put, Segment, note};
 use crate::position::LogPosition;
@@ -26,6 +26,12 @@ impl<M: Memory> Log<M> {
     pub(crate) fn note_copied(&mut self, slot: Option<u32>, record: &RecordRef<'_>) -> Put {
         self.turn_to(record.header.position.get());
         note(&mut self.rows, slot.unwrap_or(NO_QUEUE), record.header, record.bytes)
+    }
+
+    /// The rows lack the records of the corrupt unit at this position.
+    pub(crate) fn note_corrupt(&mut self, position: LogPosition) {
+        self.turn_to(position.0);
+        self.rows.coverage = Coverage::Partial;
     }
 
     /// All records of a unit were noted. The log continues at `next`.

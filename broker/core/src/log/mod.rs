@@ -20,6 +20,7 @@ pub(crate) mod gathered;
 pub(crate) mod recovery;
 pub mod replica_page;
 pub(crate) mod room;
+pub(crate) mod salvage;
 mod segments;
 pub(crate) mod tail;
 mod unit;

@@ -8,7 +8,7 @@
 //! Let W be the highest `flushed` in any valid unit, or the end of the last index if that is higher:
 //! an index is written only of what is durable, and must never outlive its records. The first damage at or above W is a torn tail,
 //! and the log is cut there. Damage below W lies inside the log: nothing is cut, the log continues
-//! at the next valid unit, and the range between is fenced. After a cut, units that survive in the
+//! at the next valid unit, and the range between is fenced; its intact records count. After a cut, units that survive in the
 //! torn tail are wiped. Then everything is synced, and the log continues in an epoch above every
 //! one seen. A unit of a lower epoch is never accepted after a higher one, so torn or recycled
 //! bytes never join the log (promise: prefix).
@@ -46,8 +46,18 @@ pub(crate) struct Recovered {
     pub(crate) torn_bytes: u64,
     /// Nothing confirms that the log ended there.
     pub(crate) is_end_guessed: bool,
+    /// A torn or corrupt write lies there, and was not cut off.
+    pub(crate) has_torn_tail: bool,
     /// Ranges of the log that are damaged.
     pub(crate) fenced: Vec<DamagedRange>,
+}
+
+/// What recovery does with the remains of a write behind the last valid unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TornTail {
+    Cut,
+    /// The log must be recovered again, with `Cut`, before it is written.
+    Keep,
 }
 
 /// Takes what recovery reads.
@@ -97,7 +107,7 @@ fn list(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenError> {
 pub(crate) fn recover(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    page: &Page,
+    (page, tail): (&Page, TornTail),
     replay: &mut dyn Replay,
 ) -> Result<Recovered, OpenError> {
     let segments = list(files)?;
@@ -144,6 +154,9 @@ pub(crate) fn recover(
                         if clean.is_some() && end < indexed_end { to.min(indexed_end) } else { to };
                     let range = DamagedRange { from: end, to, what };
                     replay.fenced(&range);
+                    scan.salvage(files, (*segment, &range), from, replay)?;
+                    // Records may be lost after the intact ones, too.
+                    replay.fenced(&range);
                     fenced.push(range);
                     end = to;
                 }
@@ -153,7 +166,9 @@ pub(crate) fn recover(
             replay.sealed(*segment, scan.epoch, files)?;
         }
     }
-    let torn_bytes = if torn { scan.cut(files, &segments, end)? } else { 0 };
+    let has_torn_tail =
+        torn && tail == TornTail::Keep && scan.has_remains(files, &segments, end)?;
+    let torn_bytes = if torn && !has_torn_tail { scan.cut(files, &segments, end)? } else { 0 };
     files.sync()?;
     let Scan { epoch, records, .. } = scan;
     let named = named.unwrap_or(0);
@@ -166,6 +181,7 @@ pub(crate) fn recover(
         records,
         torn_bytes,
         is_end_guessed: torn,
+        has_torn_tail,
         fenced,
     })
 }

@@ -1,6 +1,7 @@
 //! Sends write units to a slave: the newest from memory, older ones from the disk.
 
 use crate::context::Context;
+use crate::log::salvage::intact_records;
 use crate::log::{Segment, check_unit, is_of};
 use crate::position::LogPosition;
 use crate::reads::{Owner, ReadId};
@@ -20,7 +21,7 @@ const RETRY_US: u64 = 1_000_000;
 /// What an answer brings.
 struct Part<B> {
     slices: Vec<Slice<B>>,
-    /// Bytes that are left out: a hole, or damage.
+    /// Length of a hole, or of a corrupt range. The slices have the latter if a part of it is intact.
     gap: u64,
     /// Where the log continues after it.
     next: LogPosition,
@@ -242,5 +243,9 @@ fn whole_units<M: Memory>(
     }
     let starts = (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES);
     let after = starts.into_iter().find(|at| unit_at(*at).is_some()).unwrap_or(bytes.len());
-    Ok(Part { slices: Vec::new(), gap: after as u64, next: cursor + after as u64 })
+    // promise: repair. Otherwise its intact records would be lost with the last of the older disks.
+    let is_sent =
+        unit_at(0).is_some() || intact_records(cursor.0, &bytes[..after]).next().is_some();
+    let slices = if is_sent { vec![Slice { block, range: 0..after as u32 }] } else { Vec::new() };
+    Ok(Part { slices, gap: after as u64, next: cursor + after as u64 })
 }

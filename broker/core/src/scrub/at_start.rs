@@ -10,9 +10,11 @@ use crate::log::epochs::Epochs;
 use crate::log::recovery::Recovered;
 use crate::position::LogPosition;
 use crate::scrub::damage::Damage;
-use crate::scrub::repair::{Next, Repair};
+use crate::scrub::repair::{NOT_INTACT, Next, Repair};
 use crate::scrub::scan::{Log, Look, Scan, look};
-use crate::seam::{BLOCK_BYTES, DamagedRange, DiskError, Finding, LogFiles, OtherReplicas};
+use crate::seam::{
+    Awaited, BLOCK_BYTES, DamagedRange, DiskError, Finding, LogFiles, OtherReplicas,
+};
 
 /// Repairs the corrupt ranges that any replica has intact. Returns how many bytes were written.
 pub(crate) fn repair_log(
@@ -52,17 +54,32 @@ pub(crate) fn repair_log(
                 }
             }
         }
-        if left.is_empty() || !others.wait()? {
+        if left.is_empty() || !others.wait(Awaited::Range)? {
             failures.into_iter().for_each(|finding| others.report(finding));
             return Ok(bytes);
         }
     }
 }
 
-/// Takes back the units that this master wrote behind the recovered end, from the slaves that are online. A
-/// corrupt last unit looks like a torn write, and they would cut off their intact copies. Returns how many
-/// bytes were written.
+/// Takes back the units that this master wrote behind the recovered end. A corrupt last unit looks like a torn
+/// write, and the slaves would cut off their intact copies. If recovery has kept one, offline slaves are waited
+/// for. Returns how many bytes were written.
 pub(crate) fn repair_tail(
+    config: &ShardConfig,
+    (recovered, epochs): (&Recovered, &Epochs),
+    files: &mut dyn LogFiles,
+    others: &mut dyn OtherReplicas,
+) -> Result<u64, DiskError> {
+    loop {
+        let bytes = take_back(config, (recovered, epochs), files, others)?;
+        if bytes > 0 || !recovered.has_torn_tail || !others.wait(Awaited::LastWrite)? {
+            return Ok(bytes);
+        }
+    }
+}
+
+/// Asks each replica once for what it has behind the recovered end.
+fn take_back(
     config: &ShardConfig,
     (recovered, epochs): (&Recovered, &Epochs),
     files: &mut dyn LogFiles,
@@ -162,7 +179,12 @@ fn run(
                     repair.pass(to, epoch)
                 }
             }
-            Next::Hole { .. } => repair.give_up("has no intact copy either"),
+            Next::ReadOwn { position, bytes } => {
+                let mut own = vec![0; bytes as usize];
+                let read = files.read(position, &mut own);
+                repair.own_read(read.is_ok().then_some(&own))
+            }
+            Next::Hole { .. } => repair.give_up(NOT_INTACT),
             Next::End(result) => return Ok(result),
         };
     }

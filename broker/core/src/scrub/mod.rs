@@ -5,6 +5,7 @@
 //! | `scan` | reads one segment, and finds the ranges without whole units |
 //! | `damage` | the ranges that are damaged, until they are repaired |
 //! | `repair` | takes the units of a range from another replica |
+//! | `merge` | takes single records, where that replica has corruption too |
 //! | `at_start` | does that before a master builds its tables |
 //! | `regain` | tells the tables what is whole again |
 //!
@@ -22,6 +23,7 @@
 
 pub(crate) mod at_start;
 mod damage;
+mod merge;
 mod regain;
 mod repair;
 mod scan;
@@ -299,10 +301,18 @@ impl Scrubber {
         (read, result): (u64, Result<Rc<M::Block>, DiskError>),
         out: &mut Outbox<M::Block>,
     ) {
-        let Step::Scan(scan, is_read @ true) = &mut self.step else { return };
         if read != self.read {
             return;
         }
+        if let Step::Repair(repair) = &mut self.step
+            && !has_ended(cx)
+        {
+            let is_kept = cx.log.segment_of(repair.damage.range.from).is_some();
+            let own = result.ok().filter(|_| is_kept);
+            let next = repair.own_read(own.as_ref().map(|block| block.bytes()));
+            return self.repair_on(next, cx, out);
+        }
+        let Step::Scan(scan, is_read @ true) = &mut self.step else { return };
         *is_read = false;
         if cx.log.segment_of(scan.segment.base).is_none() {
             // It was deleted meanwhile.
@@ -334,7 +344,7 @@ impl Scrubber {
         }
     }
 
-    /// Units were written over a damaged range, or could not be. Returns where the log is whole again.
+    /// Units were written over a damaged range, or could not be. Returns what was written over.
     pub(crate) fn mended<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -351,9 +361,13 @@ impl Scrubber {
                 let from = repair.damage.range.from;
                 cx.repairs.forget(from..to);
                 regain::regain(cx, from, units);
-                self.repaired_bytes += units.len() as u64;
-                self.damages.shorten(from, to, epoch);
-                (repair.pass(to, epoch), Some(from..to))
+                let end = to.max(from + units.len() as u64);
+                if to > from {
+                    self.repaired_bytes += units.len() as u64;
+                    self.damages.shorten(from, to, epoch);
+                }
+                repair.has_written = true;
+                (repair.pass(to, epoch), Some(from..end))
             }
         };
         self.repair_on(next, cx, out);
@@ -373,6 +387,15 @@ impl Scrubber {
                 Next::Ask { position, bytes } => {
                     let address = repair.replica().to_owned();
                     out.actions.push(Action::AskReplica { address, position, bytes });
+                    return;
+                }
+                Next::ReadOwn { .. } if cx.log.segment_of(from).is_none() => {
+                    next = repair.own_read(None);
+                }
+                Next::ReadOwn { position, bytes } => {
+                    self.read += 1;
+                    let read = ReadId { owner: Owner::Scrubbing, number: self.read }.code();
+                    out.actions.push(Action::Read { read, position, bytes });
                     return;
                 }
                 Next::Mend { bytes } => {
@@ -411,13 +434,14 @@ impl Scrubber {
                 Some(Finding::Repaired { from, to, replica, was_replayed })
             }
         };
-        if repair.damage.is_certain && left > from {
+        let has_gained = left > from || repair.has_written;
+        if repair.damage.is_certain && has_gained {
             // It is read once more, so that its index has everything.
             self.urgent.insert(from);
         }
         out.actions.extend(finding.map(Action::Report));
         // A slave knows by itself when its tables are outdated.
-        if repair.damage.was_replayed && left > from && !cx.role.is_slave() {
+        if repair.damage.was_replayed && has_gained && !cx.role.is_slave() {
             let why = "a corrupt range was repaired and must be replayed".to_owned();
             out.actions.push(Action::Reopen { why });
         }

@@ -1,16 +1,17 @@
 //! Tells the tables what a repair has brought back.
 
 use crate::context::Context;
+use crate::log::salvage::intact_records;
 use crate::peer::QueueId;
 use crate::queue::Place;
 use crate::seam::Memory;
-use ringmq_schema::record::{self, Kind, RecordHeader, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{Kind, RecordHeader};
 
-/// These units are whole again, from `position` on.
+/// These bytes were written over a corrupt range, from `position` on.
 pub(super) fn regain<M: Memory>(cx: &mut Context<M>, position: u64, units: &[u8]) {
     let end = position + units.len() as u64;
     cx.reads.windows.forget(position, end);
-    let is_lacking = headers(units).any(|header| is_lacking(cx, header));
+    let is_lacking = intact_records(position, units).any(|found| is_lacking(cx, found.header));
     if is_lacking && let Some(segment) = cx.log.segment_of(position) {
         cx.indexes.note_lack(segment.base);
         cx.repairs.note_missing_rows(position, cx.now);
@@ -29,22 +30,4 @@ fn is_lacking<M: Memory>(cx: &Context<M>, header: &RecordHeader) -> bool {
         Some(Kind::Timer) => true,
         _ => false,
     }
-}
-
-/// The records of whole units.
-fn headers(units: &[u8]) -> impl Iterator<Item = &RecordHeader> {
-    let (mut at, mut end) = (0, 0);
-    std::iter::from_fn(move || {
-        loop {
-            if at >= end {
-                end = at + UnitHeader::read(units.get(at..)?)?.unit_bytes.get() as usize;
-                at += UNIT_HEADER_BYTES;
-            }
-            let (next, found) = record::read_one(units.get(..end)?, at).ok()?;
-            at = next;
-            if let Some(found) = found {
-                return Some(found.header);
-            }
-        }
-    })
 }

@@ -4,9 +4,11 @@
 //! - a unit is taken only if it is whole with its payloads, adjoins the one before it, ends where the
 //!   next whole one begins or earlier, and is of an epoch between theirs;
 //! - a replica is asked only if it has the same unit after the range, or a hole there: then both logs are
-//!   the same.
+//!   the same;
+//! - of a unit that the replica has corrupt too, the intact records are taken (`merge`).
 
 use crate::scrub::damage::Damage;
+use crate::scrub::merge::merge;
 use crate::scrub::scan::{Log, Look, look};
 use crate::seam::{BLOCK_BYTES, DiskError};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader};
@@ -15,6 +17,8 @@ use ringmq_schema::zerocopy::IntoBytes as _;
 /// Longest range in one request.
 const PART_BYTES: u64 = 4 << 20;
 const BLOCK: u64 = BLOCK_BYTES as u64;
+/// Why a replica cannot help.
+pub(super) const NOT_INTACT: &str = "has no intact copy either";
 
 /// See [`Repair::mended`].
 type Mended<'a> = (&'a [u8], u64, (u32, u64));
@@ -26,6 +30,8 @@ pub(super) enum Next {
     Ask { position: u64, bytes: u32 },
     /// Write this many bytes of [`Repair::held`] over the beginning of the range.
     Mend { bytes: usize },
+    /// Read this range of the own log, for [`Repair::own_read`].
+    ReadOwn { position: u64, bytes: u32 },
     /// The master has no units from the beginning of the range up to this position: it is a hole.
     Hole { to: u64 },
     /// Nothing is left, or nobody has it. The error says why.
@@ -38,7 +44,8 @@ enum Step {
     After,
     /// Units are received.
     Units,
-    /// This many bytes are being written. Then the log is whole up to `to`, which is in this epoch.
+    /// This many bytes are being written. Then the log is whole up to `to`, which is in this epoch. If `to`
+    /// is where they begin, they only have fewer corrupt records.
     Mends { bytes: usize, to: u64, epoch: (u32, u64) },
 }
 
@@ -57,13 +64,25 @@ pub(super) struct Repair {
     pub(super) held: Vec<u8>,
     /// A slave does not know all holes, so a corrupt range may include some.
     pub(super) may_have_holes: bool,
+    /// Anything was written.
+    pub(super) has_written: bool,
 }
 
 impl Repair {
     /// `replicas`: at least one.
     pub(super) fn new(log: Log, damage: Damage, replicas: Vec<String>) -> Repair {
         let (from, step) = (damage.range.from, Step::After);
-        Repair { log, damage, from, replicas, step, held: Vec::new(), may_have_holes: false }
+        let held = Vec::new();
+        Repair {
+            log,
+            damage,
+            from,
+            replicas,
+            step,
+            held,
+            may_have_holes: false,
+            has_written: false,
+        }
     }
 
     /// The replica that is asked.
@@ -143,8 +162,58 @@ impl Repair {
         }
         match is_short {
             true => self.ask(),
+            false if self.may_merge() => {
+                Next::ReadOwn { position: from, bytes: self.held.len() as u32 }
+            }
             false if self.damage.is_certain => self.pass_zeros(),
             false => self.pass_hole(),
+        }
+    }
+
+    /// Whether what the replica sent is corrupt, and no hole.
+    fn may_merge(&self) -> bool {
+        let (from, to) = (self.damage.range.from, self.damage.range.to);
+        let found = look(self.log, from, to, self.damage.epoch.0, &self.held);
+        let Look::Nothing { is_ours, .. } = found else { return false };
+        // A power failure may bring back some blocks of a hole, and so the header of a unit.
+        let length =
+            UnitHeader::read(&self.held).filter(|_| is_ours).map(|unit| unit.unit_bytes.get());
+        let first =
+            &self.held[..length.map_or(BLOCK_BYTES, |length| length as usize).min(self.held.len())];
+        let has_zeros = first.chunks_exact(BLOCK_BYTES).any(|block| block == [0; BLOCK_BYTES]);
+        match self.damage.is_certain {
+            true => is_ours || !(self.may_have_holes && has_zeros),
+            false => is_ours && !has_zeros,
+        }
+    }
+
+    /// The own copy of what the replica sent was read. `None`: it cannot be, and may have what the replica lacks.
+    pub(super) fn own_read(&mut self, own: Option<&[u8]>) -> Next {
+        let Some(own) = own.filter(|own| own.len() == self.held.len()) else {
+            return self.give_up(NOT_INTACT);
+        };
+        let (from, to, epoch) = (self.damage.range.from, self.damage.range.to, self.damage.epoch);
+        let mut merged = own.to_vec();
+        let fits = |header: &UnitHeader, epoch| {
+            let end = header.position.get() + u64::from(header.unit_bytes.get());
+            end <= to && self.fits(header, epoch, false)
+        };
+        let gained = merge((self.log, from), epoch, (&mut merged, &self.held), fits);
+        let is_whole = matches!(
+            look(self.log, from, to, epoch.0, &merged),
+            Look::Unit(header, is_last) if self.fits(&header, epoch, is_last)
+        );
+        match gained {
+            _ if is_whole => {
+                self.held = merged;
+                self.take_units()
+            }
+            Some((bytes, epoch)) => {
+                (self.held, self.step) = (merged, Step::Mends { bytes, to: from, epoch });
+                Next::Mend { bytes }
+            }
+            None if self.damage.is_certain => self.give_up(NOT_INTACT),
+            None => self.pass_hole(),
         }
     }
 
@@ -152,7 +221,7 @@ impl Repair {
     fn pass_zeros(&mut self) -> Next {
         let is_zero = |block: &&[u8]| self.may_have_holes && block.iter().all(|byte| *byte == 0);
         match self.held.chunks_exact(BLOCK_BYTES).take_while(is_zero).count() as u64 {
-            0 => self.give_up("has no intact copy either"),
+            0 => self.give_up(NOT_INTACT),
             blocks => Next::Hole { to: self.damage.range.from + blocks * BLOCK },
         }
     }
@@ -181,6 +250,10 @@ impl Repair {
 
     /// The range is whole up to this position, or is a hole up to it.
     pub(super) fn pass(&mut self, to: u64, epoch: (u32, u64)) -> Next {
+        if to == self.damage.range.from {
+            // Records were gained, but no unit. The next replica may have the others.
+            return self.give_up(NOT_INTACT);
+        }
         let bytes = ((to - self.damage.range.from) as usize).min(self.held.len());
         self.held.drain(..bytes);
         (self.damage.range.from, self.damage.epoch, self.step) = (to, epoch, Step::Units);

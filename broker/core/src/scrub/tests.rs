@@ -34,7 +34,10 @@ fn asked(is_certain: bool, sent: &[u8]) -> (Repair, Next) {
     assert_eq!(repair.begin(), Next::Ask { position: 6 * BLOCK, bytes: BLOCK_BYTES as u32 });
     let next = repair.answered(Ok(&unit(6, 1, (5, 50), false)));
     assert_eq!(next, Next::Ask { position: 2 * BLOCK, bytes: 4 * BLOCK_BYTES as u32 });
-    let next = repair.answered(Ok(sent));
+    let next = match repair.answered(Ok(sent)) {
+        Next::ReadOwn { bytes, .. } => repair.own_read(Some(&vec![0xff; bytes as usize])),
+        next => next,
+    };
     (repair, next)
 }
 
@@ -51,7 +54,12 @@ fn units_are_taken_that_adjoin_and_fit_those_around_them() {
 #[test]
 fn a_slave_passes_a_hole_before_a_corrupt_unit_and_a_master_does_not() {
     let sent = [vec![0; 3 * BLOCK_BYTES], unit(5, 1, (5, 50), false)].concat();
-    assert!(matches!(asked(true, &sent).1, Next::End(Err(_))));
+    // It takes the unit, and the range stays corrupt.
+    let (mut repair, next) = asked(true, &sent);
+    assert_eq!(next, Next::Mend { bytes: 4 * BLOCK_BYTES });
+    let (bytes, to, epoch) = repair.mended(Ok(())).unwrap();
+    assert_eq!((bytes[0], to), (0xff, 2 * BLOCK));
+    assert!(matches!(repair.pass(to, epoch), Next::End(Err(_))));
     let mut repair = Repair::new(LOG, damage(true), vec![String::new()]);
     repair.may_have_holes = true;
     repair.begin();
@@ -66,7 +74,7 @@ fn units_of_other_epochs_places_and_logs_are_not_taken() {
     let header = UnitHeader::new(4 * BLOCK_BYTES as u32, 2 * BLOCK, 4, 0, 0, LOG.id + 1, 0, 40);
     foreign[..UNIT_HEADER_BYTES].copy_from_slice(header.as_bytes());
     let mut torn = unit(2, 4, (4, 40), false);
-    torn[UNIT_HEADER_BYTES + 4] ^= 1;
+    torn[20] ^= 1;
     for (what, sent) in [
         ("an epoch before", unit(2, 4, (2, 20), false)),
         ("an epoch after", unit(2, 4, (6, 60), false)),

@@ -15,7 +15,7 @@ use crate::index::PageCache;
 use crate::left::Departures;
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
-use crate::log::recovery::{self, Recovered, check_first_block};
+use crate::log::recovery::{self, Recovered, TornTail, check_first_block};
 use crate::log::replica_page::{PageFile, Task};
 use crate::log::{Log, Resume};
 use crate::lookup::Lookups;
@@ -75,15 +75,15 @@ pub(crate) struct Parts {
     pub(crate) figures: Figures,
 }
 
-/// Reads the log of a master, and cuts off a torn tail.
+/// Reads the log of a master.
 fn read_log(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    page: &PageFile,
+    (page, tail): (&PageFile, TornTail),
     now: Now,
 ) -> Result<(Tables, Recovered), OpenError> {
     let mut tables = Tables::new(config, config.shard == HOME_SHARD, now);
-    let mut recovered = recovery::recover(config, files, &page.page, &mut tables)?;
+    let mut recovered = recovery::recover(config, files, (&page.page, tail), &mut tables)?;
     let fenced = std::mem::take(&mut recovered.fenced);
     recovered.fenced = tables.finish(fenced, &recovered.segments, recovered.snapshot);
     Ok((tables, recovered))
@@ -98,30 +98,30 @@ fn read_whole_log(
     page: &PageFile,
     now: Now,
 ) -> Result<(Tables, Recovered, u64), OpenError> {
-    let (mut tables, mut recovered) = read_log(config, files, page, now)?;
-    // Only the first reading sees the torn tail, and its epochs.
+    // A controller elects the longest log instead.
+    let asks_slaves = page.exists && page.page.leads && config.replication.elected.is_none();
+    // It may be an acknowledged write. A master that is restarted while it waits must find it again.
+    let tail = if asks_slaves && page.page.waits { TornTail::Keep } else { TornTail::Cut };
+    let (mut tables, mut recovered) = read_log(config, files, (page, tail), now)?;
+    // Only the reading that cuts the torn tail off sees it, and its epochs.
     let (torn_bytes, epoch) = (recovered.torn_bytes, recovered.epoch);
     if tables.remove_lacking_indexes((&recovered.segments, &recovered.fenced), files)? {
-        (tables, recovered) = read_log(config, files, page, now)?;
+        (tables, recovered) = read_log(config, files, (page, tail), now)?;
     }
     let mut repaired_bytes = 0;
     if page.exists && !recovered.fenced.is_empty() {
         let log = (&recovered, &tables.state.holes, &page.page.epochs);
         repaired_bytes = repair_log(config, log, files, others)?;
     }
-    // A controller elects the longest log instead.
-    if page.exists
-        && page.page.leads
-        && config.replication.elected.is_none()
-        && recovered.is_end_guessed
-    {
+    if asks_slaves && recovered.is_end_guessed {
         repaired_bytes += repair_tail(config, (&recovered, &page.page.epochs), files, others)?;
     }
-    if repaired_bytes > 0 {
-        (tables, recovered) = read_log(config, files, page, now)?;
+    if repaired_bytes > 0 || recovered.has_torn_tail {
+        (tables, recovered) = read_log(config, files, (page, TornTail::Cut), now)?;
     }
     recovery::end_clean_stop(config, files, &recovered.segments)?;
-    (recovered.torn_bytes, recovered.epoch) = (torn_bytes, epoch.max(recovered.epoch));
+    recovered.torn_bytes = torn_bytes.max(recovered.torn_bytes);
+    recovered.epoch = epoch.max(recovered.epoch);
     Ok((tables, recovered, repaired_bytes))
 }
 

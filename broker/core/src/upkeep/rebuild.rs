@@ -18,6 +18,7 @@ use crate::context::indexes::Indexes;
 use crate::hole::Hole;
 use crate::index::{Coverage, Indexed, StretchRow};
 use crate::log::gathered::Gathered;
+use crate::log::salvage::{Salvage, Salvaged};
 use crate::log::{Segment, check_unit, is_of};
 use crate::peer::QueueId;
 use crate::queue::Stretch;
@@ -25,7 +26,7 @@ use crate::reads::{Owner, ReadId};
 use crate::seam::{Action, BLOCK_BYTES, Block, DiskError, Memory, Now, Outbox};
 use crate::state::State;
 use crate::timers::Timers;
-use ringmq_schema::record::{self, HEADER_BYTES, Kind, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::record::{self, HEADER_BYTES, Kind, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -84,6 +85,8 @@ struct Work {
     gathered: Gathered,
     /// The last unit of the segment was read.
     is_sealed: bool,
+    /// The intact records of corrupt ranges were taken up to here.
+    salvaged: u64,
 }
 
 impl Mending {
@@ -176,8 +179,16 @@ impl Mending {
     ) {
         let (position, gathered) = (segment.base, Gathered::new(segment, &cx.config));
         let punched = punched_bytes(cx, segment.base);
-        let work =
-            Work { segment, is_shrinking, punched, position, epoch: 0, gathered, is_sealed: false };
+        let work = Work {
+            segment,
+            is_shrinking,
+            punched,
+            position,
+            epoch: 0,
+            gathered,
+            is_sealed: false,
+            salvaged: 0,
+        };
         self.read_segment(cx, Box::new(work), READ_BYTES, out);
     }
 
@@ -233,23 +244,18 @@ impl Mending {
         let mut at = 0;
         while at < bytes.len() {
             work.position = start + at as u64;
-            match unit_at(cx, work.position, work.segment, &bytes[at..]) {
-                // No valid unit begins here: this is damage, a hole, or space that a seal left
-                // unused.
-                None => {
-                    leave_out(cx, &mut work);
-                    at += BLOCK_BYTES;
-                }
-                Some(unit_bytes) => {
-                    let Some(unit) = bytes.get(at..at + unit_bytes) else {
-                        let more = READ_BYTES.max(unit_bytes as u64);
-                        self.read_segment(cx, work, more, out);
-                        return;
-                    };
-                    take_unit(cx, &mut work, unit);
-                    at += unit_bytes;
-                }
+            // Where no unit begins, there is damage, a hole, or space that a seal left unused.
+            let length = unit_at(cx, work.position, work.segment, &bytes[at..]);
+            let length = length.unwrap_or(BLOCK_BYTES);
+            let taken = match bytes.get(at..at + length) {
+                None => Err(length as u64),
+                Some(unit) if take_unit(cx, &mut work, unit) => Ok(()),
+                Some(_) => salvage(cx, &mut work, &bytes[at..], length),
+            };
+            if let Err(needed) = taken {
+                return self.read_segment(cx, work, READ_BYTES.max(needed), out);
             }
+            at += length;
         }
         work.position = start + bytes.len() as u64;
         self.read_segment(cx, work, READ_BYTES, out);
@@ -365,10 +371,16 @@ fn unit_at<M: Memory>(
     (is_ours && fits).then_some(length as usize)
 }
 
-/// No intact unit begins at the current position, so the new index may lack records.
-fn leave_out<M: Memory>(cx: &mut Context<M>, work: &mut Work) {
+/// No intact unit begins at the current position, so the new index may lack records. Takes the intact ones that
+/// begin in the first `length` of `bytes`. The error is the length that must be read for that.
+fn salvage<M: Memory>(
+    cx: &mut Context<M>,
+    work: &mut Work,
+    bytes: &[u8],
+    length: usize,
+) -> Result<(), u64> {
     if work.is_sealed || work.is_shrinking {
-        return;
+        return Ok(());
     }
     // A hole may have taken the last unit, and then unused space looks the same.
     let has_hole = work.punched > 0;
@@ -377,24 +389,43 @@ fn leave_out<M: Memory>(cx: &mut Context<M>, work: &mut Work) {
         cx.reads.is_damaged(work.position);
         cx.repairs.note_missing_rows(work.position, cx.now);
     }
+    let (start, hole) = (work.position, cx.state.holes.get(work.segment.base));
+    let end = hole.and_then(|hole| hole.next_from(start)).unwrap_or(work.segment.end());
+    let mut salvage = Salvage { position: work.salvaged, end };
+    loop {
+        let next = salvage.next((start, bytes), start + length as u64);
+        work.salvaged = salvage.position;
+        match next {
+            Salvaged::Record(found) => take_record(cx, work, &found),
+            Salvaged::Longer(end) => return Err((end - start).next_multiple_of(BLOCK_BYTES as u64)),
+            Salvaged::End => return Ok(()),
+        }
+    }
 }
 
-fn take_unit<M: Memory>(cx: &mut Context<M>, work: &mut Work, unit: &[u8]) {
-    let Some(header) = UnitHeader::read(unit) else { return };
+/// Takes the records of the unit at the current position. Returns whether it is intact.
+fn take_unit<M: Memory>(cx: &Context<M>, work: &mut Work, unit: &[u8]) -> bool {
+    let is_unit = unit_at(cx, work.position, work.segment, unit).is_some();
+    let Some(header) = UnitHeader::read(unit).filter(|_| is_unit) else { return false };
     let epoch = header.epoch.get();
-    let Ok(is_last) = check_unit(unit, true) else { return leave_out(cx, work) };
+    let Ok(is_last) = check_unit(unit, true) else { return false };
     work.is_sealed |= is_last;
     work.epoch = epoch;
     let mut at = UNIT_HEADER_BYTES;
     while at < unit.len() {
-        let Ok((next, found)) = record::read_one(unit, at) else { return };
+        let Ok((next, found)) = record::read_one(unit, at) else { break };
         if let Some(found) = found {
-            let header = found.header;
-            let is_message = header.prefix.kind == Kind::Message as u8;
-            let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-            let slot = if is_message { cx.state.queues.slot(id) } else { None };
-            work.gathered.take(slot, &found);
+            take_record(cx, work, &found);
         }
         at = next;
     }
+    true
+}
+
+fn take_record<M: Memory>(cx: &Context<M>, work: &mut Work, found: &RecordRef<'_>) {
+    let header = found.header;
+    let is_message = header.prefix.kind == Kind::Message as u8;
+    let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
+    let slot = if is_message { cx.state.queues.slot(id) } else { None };
+    work.gathered.take(slot, found);
 }

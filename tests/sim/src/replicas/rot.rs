@@ -1,7 +1,8 @@
 //! Bytes rot on the disk of one replica, and come back from another.
 //!
 //! A bit flips in a record of any kind, or a whole unit turns into garbage. If that is on a slave, an operator
-//! mostly makes it the master next, before it can know.
+//! mostly makes it the master next, before it can know. At times, other records of that unit rot on the other
+//! replicas.
 
 use super::World;
 use super::compare::unit_at;
@@ -12,7 +13,7 @@ use crate::disk::Disk;
 use crate::memory::SimBlock;
 use crate::random::Random;
 use ringmq_core::replicate::page::Page;
-use ringmq_core::seam::{BLOCK_BYTES, DiskError, Finding, Input, OtherReplicas};
+use ringmq_core::seam::{Awaited, BLOCK_BYTES, DiskError, Finding, Input, OtherReplicas};
 use ringmq_schema::record::{HEADER_BYTES, Kind, UNIT_HEADER_BYTES, UnitHeader, records};
 use ringmq_schema::zerocopy::IntoBytes as _;
 use std::collections::BTreeSet;
@@ -25,6 +26,8 @@ const UNITS_MAX: usize = 32;
 #[derive(Debug)]
 pub(super) struct Rot {
     random: Random,
+    /// Decides what rots on further replicas.
+    spread: Random,
     is_on: bool,
     /// Position and length of the unit that rotted last, until all replicas have it again.
     unit: Option<(u64, u64)>,
@@ -39,6 +42,7 @@ impl Rot {
     pub(super) fn new(is_on: bool, seed: u64) -> Rot {
         Rot {
             random: Random::new(seed),
+            spread: Random::new(!seed),
             is_on,
             unit: None,
             count: 0,
@@ -80,7 +84,7 @@ impl OtherReplicas for Others {
         Ok(range)
     }
 
-    fn wait(&mut self) -> Result<bool, DiskError> {
+    fn wait(&mut self, _: Awaited) -> Result<bool, DiskError> {
         self.is_waiting = self.disks.iter().any(Option::is_none);
         let (operation, reason) = ("repair".to_owned(), "a replica is offline".to_owned());
         if self.is_waiting { Err(DiskError { operation, reason }) } else { Ok(false) }
@@ -126,7 +130,8 @@ impl World {
             return Ok(());
         }
         let kind = *self.rot.random.pick(&Vec::from_iter(kinds));
-        let mut targets: Vec<Target> = targets.into_iter().filter(|t| t.0 == kind).collect();
+        let perishable = targets;
+        let mut targets: Vec<Target> = perishable.iter().filter(|t| t.0 == kind).cloned().collect();
         if self.rot.random.percent(50) {
             // The next start replays the newest ones.
             targets.drain(..targets.len().saturating_sub(3));
@@ -135,6 +140,8 @@ impl World {
         let (disk, random) = (&mut self.brokers[broker].disk, &mut self.rot.random);
         if random.percent(75) {
             disk.rot(unit.clone(), random.between(part.start, part.end - 1), random.below(8));
+            let rest = perishable.iter().filter(|target| target.2 == unit && target.1 != part);
+            self.rots_elsewhere(broker, rest);
         } else {
             let mut garbage = vec![0; (unit.end - unit.start) as usize];
             random.fill(&mut garbage);
@@ -149,6 +156,21 @@ impl World {
             self.later(self.master, 1, Happens::Stops);
         }
         Ok(())
+    }
+
+    /// Other parts of a unit may rot too, each on another replica than `first`.
+    fn rots_elsewhere<'a>(&mut self, first: usize, parts: impl Iterator<Item = &'a Target>) {
+        if !self.rot.spread.percent(40) {
+            return;
+        }
+        for (broker, target) in (0..self.brokers.len()).filter(|other| *other != first).zip(parts) {
+            if self.perishable(broker).iter().any(|own| own.2.end > target.2.end) {
+                let (random, (_, part, unit)) = (&mut self.rot.spread, target);
+                let (at, bit) = (random.between(part.start, part.end - 1), random.below(8));
+                self.brokers[broker].disk.rot(unit.clone(), at, bit);
+                self.trace(|| format!("{part:?} in {unit:?} rots at broker {broker}"));
+            }
+        }
     }
 
     /// What may rot on a disk: all replicas have it, and no start takes its loss for a torn tail.

@@ -4,8 +4,9 @@ use crate::config::ShardConfig;
 use crate::format::NEWER;
 use crate::log::error::OpenError;
 use crate::log::recovery::Replay;
+use crate::log::salvage::{Salvage, Salvaged, intact_records};
 use crate::log::{Segment, check_unit, is_of};
-use crate::seam::{BLOCK_BYTES, DiskError, LogFiles};
+use crate::seam::{BLOCK_BYTES, DamagedRange, DiskError, LogFiles};
 use ringmq_schema::record::{self, Kind, Prefix, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes as _};
 use std::collections::VecDeque;
@@ -137,6 +138,38 @@ impl Scan {
         }
         self.epoch = epoch;
         Ok(Found::Unit { bytes, seal })
+    }
+
+    /// Hands the intact records of a corrupt range to `replay`. They change the tables from position `from` on.
+    pub(crate) fn salvage(
+        &mut self,
+        files: &mut dyn LogFiles,
+        (segment, range): (Segment, &DamagedRange),
+        from: u64,
+        replay: &mut dyn Replay,
+    ) -> Result<(), DiskError> {
+        let block = BLOCK_BYTES as u64;
+        let (mut salvage, mut needed) = (Salvage { position: range.from, end: range.to }, 0);
+        while salvage.position < range.to {
+            let start = salvage.position / block * block;
+            let end = needed.max(start + WINDOW_BYTES as u64).min(range.to);
+            let bytes = self.window.get(files, segment, start, (end - start) as usize)?;
+            needed = loop {
+                match salvage.next((start, bytes), range.to) {
+                    // A snapshot that lacks a slice would pass for a whole one.
+                    Salvaged::Record(found) if found.header.prefix.kind == Kind::Snapshot as u8 => {
+                    }
+                    Salvaged::Record(found) => {
+                        self.records += 1;
+                        // One that depends on a lost record must not keep the broker from starting.
+                        let _ = replay.record(segment, &found, range.from >= from);
+                    }
+                    Salvaged::Longer(end) => break end.next_multiple_of(block),
+                    Salvaged::End => return Ok(()),
+                }
+            };
+        }
+        Ok(())
     }
 
     /// Whether a whole, valid unit begins at `position`.
@@ -292,6 +325,25 @@ impl Scan {
         }
         let ends_here = end < self.durable && self.durable < segment.end();
         Ok(if ends_here { self.durable } else { segment.end() })
+    }
+
+    /// Whether anything was written behind the last valid unit, which ends at `end`.
+    pub(crate) fn has_remains(
+        &mut self,
+        files: &mut dyn LogFiles,
+        segments: &VecDeque<Segment>,
+        end: u64,
+    ) -> Result<bool, OpenError> {
+        if self.look_ahead(files, segments, end)?.end > end {
+            return Ok(true);
+        }
+        // The header of the unit may be what is corrupt.
+        let Some(segment) = segments.iter().find(|s| s.base <= end && end < s.end()) else {
+            return Ok(false);
+        };
+        let length = (segment.end() - end).min(WINDOW_BYTES as u64) as usize;
+        let bytes = self.window.get(files, *segment, end, length)?;
+        Ok(intact_records(end, bytes).next().is_some())
     }
 
     /// Wipes the rest of a torn tail. Returns how many bytes of units were cut off.

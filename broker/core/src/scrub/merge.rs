@@ -1,0 +1,82 @@
+//! Merges two copies of a range that are both corrupt, record by record.
+//!
+//! Invariants:
+//! - only what is corrupt in the own copy is replaced, and only by what is intact in the other;
+//! - nothing is taken from where the logs have diverged.
+
+use crate::log::is_of;
+use crate::log::salvage::intact_records;
+use crate::scrub::scan::Log;
+use crate::seam::BLOCK_BYTES;
+use ringmq_schema::record::{self, Prefix, UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_schema::zerocopy::IntoBytes as _;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Number and id.
+type Epoch = (u32, u64);
+
+/// Copies into `own` what only `other` has intact. Both begin at `from`, after a unit of `epoch`. `fits` says
+/// whether a unit may follow one of an epoch. Returns the length of the blocks up to the last changed one, and
+/// the epoch there; `None`: nothing was gained.
+pub(super) fn merge(
+    (log, from): (Log, u64),
+    mut epoch: Epoch,
+    (own, other): (&mut [u8], &[u8]),
+    fits: impl Fn(&UnitHeader, Epoch) -> bool,
+) -> Option<(usize, Epoch)> {
+    let intact: BTreeSet<usize> = intact_records(from, own).map(|found| found.at).collect();
+    let mut records = intact_records(from, other).peekable();
+    let (mut gained, mut unit) = (None, 0..0);
+    for at in (0..own.len()).step_by(BLOCK_BYTES) {
+        let header_in = |bytes: &[u8]| {
+            let header = UnitHeader::read(&bytes[at..]).copied();
+            header.filter(|header| is_of(header, log.id, log.shard, from + at as u64))
+        };
+        let mut taken: Vec<Range<usize>> = Vec::new();
+        match (header_in(own), header_in(other)) {
+            (Some(a), Some(b)) if a.as_bytes() != b.as_bytes() => break,
+            (None, Some(header)) if !fits(&header, epoch) => break,
+            (None, None) => {}
+            (ours @ Some(header), _) | (ours @ None, Some(header)) => {
+                epoch = (header.epoch.get(), header.epoch_id.get());
+                unit = at..at + header.unit_bytes.get() as usize;
+                taken.extend(ours.is_none().then_some(at..at + UNIT_HEADER_BYTES));
+            }
+        }
+        while let Some(found) = records.next_if(|found| found.at < at + BLOCK_BYTES) {
+            if found.header.epoch.get() == epoch.0 && !intact.contains(&found.at) {
+                taken.push(found.at..found.at + found.bytes.len());
+            }
+        }
+        for part in taken {
+            own[part.clone()].copy_from_slice(&other[part.clone()]);
+            gained = Some((part.end.next_multiple_of(BLOCK_BYTES), epoch));
+        }
+        if unit.end == at + BLOCK_BYTES
+            && take_padding(&mut own[unit.clone()], &other[unit.clone()])
+        {
+            gained = Some((unit.end, epoch));
+        }
+    }
+    gained
+}
+
+/// Takes the prefix of the padding after a unit's last record, if only `other` has it.
+fn take_padding(own: &mut [u8], other: &[u8]) -> bool {
+    let mut at = UNIT_HEADER_BYTES;
+    while at < own.len()
+        && let Ok((next, Some(found))) = record::read_one(own, at)
+        && found.check_header().is_ok()
+    {
+        at = next;
+    }
+    let is_padding =
+        |unit: &[u8]| matches!(record::read_one(unit, at), Ok((end, None)) if end == unit.len());
+    let is_taken = !is_padding(own) && is_padding(other);
+    if is_taken {
+        let prefix = at..at + size_of::<Prefix>();
+        own[prefix.clone()].copy_from_slice(&other[prefix]);
+    }
+    is_taken
+}
