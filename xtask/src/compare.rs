@@ -82,6 +82,7 @@ fn lint() -> anyhow::Result<()> {
     let sources = root().join("tests/interop/compare");
     let mut ruff = Command::new(interop::install_python("python", &[PYTHON_LINTER])?);
     ruff.args(["-m", "ruff", "check", "--no-cache"]).arg(&sources);
+    ruff.arg(root().join("tests/interop/amqp"));
     crate::run(ruff)?;
     let modules = interop::install_node("eslint", &NODE_LINTER)?;
     let mut eslint = Command::new(modules.join(".bin/eslint"));

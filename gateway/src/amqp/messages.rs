@@ -56,6 +56,13 @@ const CONTENT_ENCODING: &str = "amqp.content-encoding";
 const EXPIRES: &str = "amqp.expires";
 /// Annotations that the gateway does not know.
 const ANNOTATIONS: &str = "amqp.annotations";
+const FOOTER: &str = "amqp.footer";
+const TO: &str = "amqp.to";
+/// What that is, if the sender said it.
+const TO_TYPE: &str = "amqp.to-type";
+const REPLY_GROUP: &str = "amqp.reply-to-group-id";
+/// Fields that the sender left out, and that every record has: `id`, `created` and `expires`.
+const ABSENT: &str = "amqp.absent";
 /// The connection that sent the message.
 const CONTAINER: &str = "amqp.container";
 
@@ -136,6 +143,16 @@ pub(super) fn stored(
     own.push((DELIVERY_MODE, Some(mode.to_owned())));
     own.push((PRIORITY, Some(header.priority.0.to_string())));
 
+    let absent = [
+        fields.message_id.is_none().then_some("id"),
+        fields.creation_time.is_none().then_some("created"),
+        (fields.absolute_expiry_time.is_none() && header.ttl.is_some()).then_some("expires"),
+    ];
+    let absent = absent.into_iter().flatten().collect::<Vec<_>>().join(" ");
+    own.push((ABSENT, Some(absent).filter(|absent| !absent.is_empty())));
+    own.push((TO, fields.to));
+    own.push((TO_TYPE, place(annotations, DESTINATION).map(str::to_owned)));
+    own.push((REPLY_GROUP, fields.reply_to_group_id));
     if let Some((id, kind)) = fields.message_id.map(properties::written_id) {
         message = message.id(id);
         own.push((ID, kind.map(str::to_owned)));
@@ -185,14 +202,24 @@ pub(super) fn stored(
     let is_known = |key: &Value| key.text().is_some_and(|key| known.contains(&key));
     let others: Pairs =
         sections.annotations.into_iter().filter(|(key, _)| !is_known(key)).collect();
-    let others = Some(others).filter(|others| !others.is_empty());
-    own.push((ANNOTATIONS, others.map(|o| URL_SAFE_NO_PAD.encode(Value::Map(o).bytes()))));
+    own.push((ANNOTATIONS, encoded(others)));
+    own.push((FOOTER, encoded(sections.footer)));
     for (key, value) in own {
         if let Some(value) = value {
             message = message.property(key, value);
         }
     }
     add_application(message, &sections.application)
+}
+
+/// A map as the text of a property. `None`: it is empty.
+fn encoded(pairs: Pairs) -> Option<String> {
+    (!pairs.is_empty()).then(|| URL_SAFE_NO_PAD.encode(Value::Map(pairs).bytes()))
+}
+
+fn decoded(text: Option<&&str>) -> Pairs {
+    let bytes = text.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
+    bytes.and_then(|bytes| codec::read(&bytes).ok()).unwrap_or_default()
 }
 
 /// Adds the properties of an application.
@@ -242,6 +269,7 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
     let of = |names: &[&str], name: &str| names.iter().position(|known| *known == name);
     let kind = of(&TYPE_NAMES, own.get(TYPE).copied().unwrap_or(usual));
     let mut annotations = vec![(MESSAGE_TYPE, kind)];
+    annotations.push((DESTINATION, own.get(TO_TYPE).and_then(|place| of(&PLACES, place))));
     if own.contains_key(REPLY_TO) {
         let place = of(&PLACES, own.get(REPLY_TYPE).copied().unwrap_or(PLACES[0]));
         annotations.push((REPLY_DESTINATION, place));
@@ -252,27 +280,27 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
     if let Some(at) = record.deliver_at() {
         annotations.insert(Value::symbol(DELIVERY_TIME), Value::Long(unix_ms(at)));
     }
-    let others = own.get(ANNOTATIONS).and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-    if let Some(Ok(others)) = others.map(|bytes| codec::read::<Pairs>(&bytes)) {
-        annotations.as_inner_mut().extend(others);
-    }
+    annotations.as_inner_mut().extend(decoded(own.get(ANNOTATIONS)));
+    let has = |field| own.get(ABSENT).is_none_or(|absent| absent.split(' ').all(|it| it != field));
     let correlation = own.get(CORRELATION_TYPE).copied();
     // In this topic, the tag is the destination.
     let tag = record.tag().filter(|_| record.topic() != TOPIC);
     let properties = Properties {
-        message_id: Some(properties::read_id(&record.id(), own.get(ID).copied())),
+        message_id: has("id").then(|| properties::read_id(&record.id(), own.get(ID).copied())),
         user_id: text(USER).map(|user| user.into_bytes().into()),
-        to: None,
+        to: text(TO),
         subject: tag.map(str::to_owned).or_else(|| text(SUBJECT)),
         reply_to: text(REPLY_TO),
         correlation_id: own.get(CORRELATION).map(|id| properties::read_id(id, correlation)),
         content_type: symbol(CONTENT_TYPE),
         content_encoding: symbol(CONTENT_ENCODING),
-        absolute_expiry_time: expires.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).into()),
-        creation_time: Some(unix_ms(record.born_at()).into()),
+        absolute_expiry_time: expires
+            .filter(|_| has("expires"))
+            .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).into()),
+        creation_time: has("created").then(|| unix_ms(record.born_at()).into()),
         group_id: text(GROUP),
         group_sequence: number(GROUP_SEQUENCE).map(|number| number as u32),
-        reply_to_group_id: None,
+        reply_to_group_id: text(REPLY_GROUP),
     };
     let types = own.get(TYPES).copied().unwrap_or_default();
     let is_own = |key: &str| key.starts_with(OWN) || key.starts_with(SYSTEM) || JMS.contains(&key);
@@ -280,7 +308,8 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
         (Value::string(key), properties::read(text, properties::type_of(types, key)))
     });
     let application = application.collect();
-    Some(Sections { header, annotations, properties, application, body }.bytes())
+    let footer = decoded(own.get(FOOTER));
+    Some(Sections { header, annotations, properties, application, body, footer }.bytes())
 }
 
 fn unix_ms(at: SystemTime) -> i64 {

@@ -1,9 +1,11 @@
 //! Typed properties of AMQP as the texts that RingMQ keeps, and back.
 
+use super::codec;
 use super::value::{Value, ValueExt};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fe2o3_amqp_types::messaging::MessageId;
+use std::borrow::Cow;
 
 /// Text of a value, and the letter of its type; `None` for texts.
 pub(super) fn written(value: &Value) -> (String, Option<char>) {
@@ -16,14 +18,17 @@ pub(super) fn written(value: &Value) -> (String, Option<char>) {
         Value::Float(value) => (value.0.to_string(), Some('f')),
         Value::Double(value) => (value.0.to_string(), Some('d')),
         Value::Binary(bytes) => (URL_SAFE_NO_PAD.encode(bytes), Some('x')),
-        Value::Uuid(bytes) => (uuid(bytes.as_inner()), None),
-        Value::Ulong(value) if i64::try_from(*value).is_err() => (value.to_string(), None),
-        // JMS has no other numbers.
-        value => match (value.text(), value.integer()) {
-            (Some(text), _) => (text.to_owned(), None),
-            (_, Some(number)) => (number.to_string(), Some('l')),
-            _ => (URL_SAFE_NO_PAD.encode(value.bytes()), Some('x')),
-        },
+        Value::Long(value) => (value.to_string(), Some('l')),
+        Value::String(text) => (text.clone(), None),
+        // JMS has none of the others.
+        Value::Ubyte(value) => (value.to_string(), Some('B')),
+        Value::Ushort(value) => (value.to_string(), Some('H')),
+        Value::Uint(value) => (value.to_string(), Some('I')),
+        Value::Ulong(value) => (value.to_string(), Some('L')),
+        Value::Timestamp(at) => (at.milliseconds().to_string(), Some('t')),
+        Value::Uuid(bytes) => (uuid(bytes.as_inner()), Some('u')),
+        Value::Symbol(text) => (text.as_str().to_owned(), Some('s')),
+        value => (URL_SAFE_NO_PAD.encode(value.bytes()), Some('e')),
     }
 }
 
@@ -39,6 +44,14 @@ pub(super) fn read(text: &str, kind: Option<char>) -> Value {
         Some('f') => text.parse::<f32>().ok().map(Value::from),
         Some('d') => text.parse::<f64>().ok().map(Value::from),
         Some('x') => URL_SAFE_NO_PAD.decode(text).ok().map(|bytes| Value::Binary(bytes.into())),
+        Some('B') => text.parse().ok().map(Value::Ubyte),
+        Some('H') => text.parse().ok().map(Value::Ushort),
+        Some('I') => text.parse().ok().map(Value::Uint),
+        Some('L') => text.parse().ok().map(Value::Ulong),
+        Some('t') => text.parse::<i64>().ok().map(|ms| Value::Timestamp(ms.into())),
+        Some('u') => read_uuid(text).map(|bytes| Value::Uuid(bytes.into())),
+        Some('s') => Some(Value::symbol(text)),
+        Some('e') => URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| codec::read(&bytes).ok()),
         _ => None,
     };
     value.unwrap_or_else(|| Value::string(text))
@@ -46,12 +59,18 @@ pub(super) fn read(text: &str, kind: Option<char>) -> Value {
 
 /// Types of properties, as in `amount:d count:i`.
 pub(super) fn write_types<'a>(types: impl Iterator<Item = (&'a str, char)>) -> String {
-    types.map(|(name, kind)| format!("{name}:{kind}")).collect::<Vec<_>>().join(" ")
+    types.map(|(name, kind)| format!("{}:{kind}", escaped(name))).collect::<Vec<_>>().join(" ")
 }
 
 /// The type of a property.
 pub(super) fn type_of(types: &str, name: &str) -> Option<char> {
-    types.split(' ').find_map(|one| one.strip_prefix(name)?.strip_prefix(':')?.chars().next())
+    let name = escaped(name);
+    types.split(' ').find_map(|one| one.strip_prefix(&*name)?.strip_prefix(':')?.parse().ok())
+}
+
+/// Spaces separate the types.
+fn escaped(name: &str) -> Cow<'_, str> {
+    if name.contains(' ') { name.replace(' ', "%20").into() } else { name.into() }
 }
 
 /// Text of an id, and its type unless it is a text.
@@ -101,6 +120,15 @@ mod tests {
             Value::from(f64::INFINITY),
             Value::string("ü: 1"),
             Value::Binary(vec![0, 255].into()),
+            Value::Ubyte(1),
+            Value::Ushort(2),
+            Value::Uint(3),
+            Value::Ulong(u64::MAX),
+            Value::Timestamp((-5_i64).into()),
+            Value::Uuid([9; 16].into()),
+            Value::symbol("s"),
+            Value::Char('ü'),
+            Value::Decimal32([1, 2, 3, 4].into()),
         ];
         for value in values {
             let (text, kind) = written(&value);
@@ -110,6 +138,8 @@ mod tests {
         assert_eq!(types, "a:i ab:d");
         let found = ["a", "ab", "b", ""].map(|name| type_of(&types, name));
         assert_eq!(found, [Some('i'), Some('d'), None, None]);
+        let types = write_types([("a b", 'i'), ("c:d", 'l')].into_iter());
+        assert_eq!(["a b", "b", "c"].map(|name| type_of(&types, name)), [Some('i'), None, None]);
         assert_eq!(read("many", Some('i')), Value::string("many"));
     }
 

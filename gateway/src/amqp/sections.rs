@@ -21,6 +21,7 @@ pub(super) struct Sections {
     pub(super) properties: Properties,
     pub(super) application: Pairs,
     pub(super) body: Body,
+    pub(super) footer: Pairs,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -42,6 +43,7 @@ const APPLICATION: u64 = 0x74;
 const DATA: u64 = 0x75;
 const SEQUENCE: u64 = 0x76;
 const VALUE: u64 = 0x77;
+const FOOTER: u64 = 0x78;
 /// Names of all sections, in the order of their numbers.
 const NAMES: [&str; 9] = [
     "amqp:header:list",
@@ -70,6 +72,7 @@ impl Sections {
                 ANNOTATIONS => found.annotations = map(inside)?,
                 PROPERTIES => found.properties = codec::read(section)?,
                 APPLICATION => found.application = map(inside)?,
+                FOOTER => found.footer = map(inside)?,
                 DATA | SEQUENCE | VALUE => {
                     let one =
                         if body_start.is_none() { plain(&payload, code, inside)? } else { None };
@@ -99,6 +102,7 @@ impl Sections {
             Body::Data(bytes) => codec::put(&mut out, &described(DATA, BinaryRef(bytes))),
             Body::Other(bytes) => out.extend_from_slice(bytes),
         }
+        put_map(&mut out, FOOTER, self.footer);
         out.freeze()
     }
 }
@@ -162,6 +166,7 @@ mod tests {
                 properties: Properties { subject: Some("s".to_owned()), ..Properties::default() },
                 application: [(Value::string("k"), Value::Int(7))].into_iter().collect(),
                 body,
+                footer: [(Value::symbol("f"), Value::Uint(1))].into_iter().collect(),
             };
             assert_eq!(Sections::read(sections.clone().bytes()), Ok(sections));
         }

@@ -1,8 +1,9 @@
-//! Apache Qpid JMS, as it is, with the gateway. The program is in `tests/interop/jms`.
+//! Apache Qpid JMS and Proton, as they are, with the gateway. The programs are in `tests/interop/jms` and `amqp`.
 
 use super::{Rig, Secured, clients, finish, is_grpc, restart};
 use ringmq::{ConsumeFrom, Filter, Message, Record, TopicSpec};
 use ringmq_tests::certificates::Certificates;
+use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::{PATIENCE, Process};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,6 +36,19 @@ fn run(address: &str, scenarios: &[&str]) {
 fn jms_programs_do_what_they_do_with_other_servers() {
     let rig = Rig::new();
     run(&amqp(rig.site.gateway()), &[]);
+    rig.end();
+}
+
+#[test]
+fn proton_gets_its_messages_unchanged_through_two_gateways() {
+    let rig = Rig::new();
+    let other = gateway(&rig.site.namesrv(), &[]);
+    let python = std::env::var_os("INTEROP_PYTHON").expect("run this by cargo xtask interop");
+    let mut command = Command::new(python);
+    command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/amqp/proton_client.py"));
+    command.args([amqp(rig.site.gateway()), amqp(&other)]).stdout(Stdio::piped());
+    finish(Path::new("proton"), command.spawn().unwrap(), |_| {});
+    assert_eq!(other.terminate(), Some(0));
     rig.end();
 }
 
