@@ -128,6 +128,8 @@ pub struct Config {
     pub mqtt_waiting_bytes_max: usize,
     /// Most MQTT clients that read the log at a time because they were too slow.
     pub mqtt_catching_up_max: usize,
+    /// Most memory for the offsets of MQTT topics, by which sessions find what they missed.
+    pub mqtt_index_bytes: usize,
     /// An MQTT client must say who it is within this time.
     pub mqtt_connect_timeout: Duration,
     /// Longest time for storing a message of an MQTT or AMQP client.
@@ -226,12 +228,13 @@ impl Default for Config {
             mqtt_waiting_max: 1_000,
             mqtt_waiting_bytes_max: 1 << 20,
             mqtt_catching_up_max: 64,
+            mqtt_index_bytes: 256 << 20,
             mqtt_connect_timeout: Duration::from_secs(5),
             mqtt_send_timeout: Duration::from_secs(30),
             mqtt_checkpoint_interval: Duration::from_secs(5),
             mqtt_drain_time: Duration::from_secs(10),
             mqtt_retained_max: 1_000_000,
-            mqtt_retained_bytes_max: 1 << 20,
+            mqtt_retained_bytes_max: 4 << 20,
             // As long as brokers keep messages.
             mqtt_session_expiry_max: Duration::from_secs(72 * 3600),
             mqtt_forget_retained: false,
@@ -359,6 +362,8 @@ keys! {
                                     MQTT client";
     mqtt_catching_up_max: usize, "Maximum number of lagging MQTT clients that catch up from the \
                                   log concurrently";
+    mqtt_index_bytes: Bytes, "Maximum memory for the index by which resumed MQTT sessions find the \
+                              messages that they missed";
     mqtt_connect_timeout: Duration, "Time within which an MQTT client must send CONNECT";
     mqtt_send_timeout: Duration, "Timeout for storing a message from an MQTT or AMQP client";
     mqtt_session_expiry_max: Duration, "Maximum session expiry interval of a persistent MQTT \

@@ -9,6 +9,7 @@
 //! A table is on one broker, so that its keys stay in their queues when other brokers come and go. While that
 //! broker is away, the keys stay as they were, and changes wait.
 
+use super::seek::{Seek, seek};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use ringmq::{
@@ -208,18 +209,24 @@ impl<T: Value> Table<T> {
         most: usize,
         wanted: impl Fn(&str) -> bool,
     ) -> (Vec<Found<T>>, Option<Arc<str>>) {
-        let state = self.state();
-        let begin = after.map_or(Bound::Included(prefix), Bound::Excluded);
-        let entries = state.entries.range::<str, _>((begin, Bound::Unbounded));
-        let mut entries = entries.take_while(|(key, _)| key.starts_with(prefix));
-        let (mut found, mut last) = (Vec::new(), None);
-        for (key, entry) in entries.by_ref().take(most) {
-            if wanted(key) {
-                found.push(state.found(key, entry));
-            }
-            last = Some(key);
-        }
-        let last = last.filter(|_| entries.next().is_some()).cloned();
+        self.search((prefix, after), most, |key| match key.starts_with(prefix) {
+            true if wanted(key) => Seek::Take,
+            true => Seek::Next,
+            false => Seek::End,
+        })
+    }
+
+    /// Like `page`, from `first` on, for a `judge` that can rule out ranges of keys.
+    pub(crate) fn search(
+        &self,
+        (first, after): (&str, Option<&str>),
+        most: usize,
+        judge: impl Fn(&str) -> Seek,
+    ) -> (Vec<Found<T>>, Option<Arc<str>>) {
+        let (state, mut found) = (self.state(), Vec::new());
+        let begin = after.map_or(Bound::Included(first), Bound::Excluded);
+        let take = |key, entry| found.push(state.found(key, entry));
+        let last = seek(&state.entries, (begin, most), judge, take);
         (found, last)
     }
 

@@ -36,6 +36,8 @@ pub(crate) struct Figures {
     pub(crate) mqtt_out: AtomicU64,
     /// Messages that a client did not get.
     pub(crate) mqtt_dropped: AtomicU64,
+    /// Messages that were read from the log for clients that resumed a session or lagged.
+    pub(crate) mqtt_reread: AtomicU64,
     /// Messages that have no name for MQTT clients.
     pub(crate) mqtt_unnamed: AtomicU64,
     /// Sessions of MQTT clients that continued on a new connection.
@@ -130,6 +132,12 @@ pub const METRICS: &[Metric] = &[
                a control character in the topic, or QoS 0 while the client was lagging.",
         is_counter: true,
         values: |figures| vec![(None, figures.mqtt_dropped.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_reread",
+        help: "Messages read from the log for MQTT clients that resumed a session or were lagging.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_reread.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_unnamed",

@@ -19,6 +19,7 @@ pub(crate) mod invisible;
 pub(crate) mod listing;
 pub(crate) mod metrics;
 pub(crate) mod passwords;
+pub(crate) mod seek;
 pub(crate) mod socket;
 pub(crate) mod stalls;
 pub(crate) mod tls;

@@ -28,12 +28,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
 /// How long a connection is read that another one has replaced.
 const LAST_WORDS: Duration = Duration::from_millis(20);
+/// How long a connection that the gateway has ended waits for its client to close it.
+const LINGER: Duration = Duration::from_millis(500);
 /// Pause before the log is read again after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -124,10 +126,24 @@ async fn run(
     let id = client.joined.as_ref().map(|(_, mailbox)| format!("{:?}: ", mailbox.client()));
     // Boxed, so that open connections have no room for it.
     client.leave().boxed().await;
+    if ended.is_some() && served.is_ok() {
+        linger(reader.unsplit(writer)).boxed().await;
+    }
     match ended {
         Some(refusal) => Err(io::Error::other(format!("{}{refusal}", id.unwrap_or_default()))),
         None => served,
     }
+}
+
+/// Lets the client read why its connection ends. Closing a socket with unread bytes resets the connection, and
+/// the client's system then discards the DISCONNECT.
+async fn linger(mut stream: socket::Stream) {
+    let closing = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    // The connection ends either way.
+    let _ = socket::within(LINGER, closing).await;
 }
 
 impl Client {

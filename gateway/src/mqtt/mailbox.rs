@@ -16,7 +16,7 @@ use crate::base::metrics::Figures;
 use ringmq::Queue;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -62,6 +62,8 @@ struct Resumed {
     until: u64,
     /// Messages before that may have been sent by a gateway that died.
     is_unsure: bool,
+    /// It has caught up, and fallen behind again because it gets more than it reads.
+    is_lagging: bool,
 }
 
 /// What came of an offer.
@@ -217,8 +219,8 @@ impl Mailbox {
             drop(inner);
             return shared::finish(Some(done));
         }
-        // A copy that comes again on the next connection would not have the same packet id.
-        let qos = wanted.qos.min(delivery.qos).min(1);
+        // A session that continues gets all of them again, if it has not acknowledged all.
+        let qos = wanted.qos.min(delivery.qos).min(if inner.is_lasting { 1 } else { 2 });
         let (numbers, done) = (wanted.number.into_iter().collect(), Some(done));
         inner.push(Waiting { delivery, qos, numbers, retain: true, is_repeat: false, done });
         self.came.notify_one();
@@ -250,6 +252,9 @@ impl Mailbox {
             (Offered::Full, 0) => drop(figures.mqtt_dropped.fetch_add(1, Relaxed)),
             (Offered::Full, _) => {
                 inner.at.insert(delivery.queue.clone(), At::Behind(delivery.offset));
+                if let Some(resumed) = inner.resumed.get_mut(&delivery.queue) {
+                    resumed.is_lagging = true;
+                }
                 self.came.notify_one();
             }
         }
@@ -266,7 +271,9 @@ impl Mailbox {
             let first = place.owed.first().map_or(next, |first| next.min(*first));
             inner.at.insert(queue.clone(), At::Behind(first));
             inner.owed.insert(queue.clone(), place.owed.clone());
-            inner.resumed.insert(queue, Resumed { next, until: u64::MAX, is_unsure });
+            inner
+                .resumed
+                .insert(queue, Resumed { next, until: u64::MAX, is_unsure, is_lagging: false });
         }
     }
 
@@ -337,6 +344,19 @@ impl Mailbox {
         let next = later.or_else(|| inner.at.iter().find_map(behind))?;
         inner.caught_up = Some(next.0.clone());
         Some(next)
+    }
+
+    /// The filters by which a session that continues finds what it has missed in a queue. `None`: it does not.
+    pub(crate) fn missed_filters(&self, queue: &Queue) -> Option<Vec<String>> {
+        let is_resuming = self.lock().resumed.get(queue).is_some_and(|it| !it.is_lagging);
+        is_resuming.then(|| self.filters())
+    }
+
+    /// No subscription matches the messages at these offsets.
+    pub(crate) fn pass(&self, queue: &Queue, offsets: Range<u64>) {
+        if let Some(owed) = self.lock().owed.get_mut(queue) {
+            owed.retain(|offset| !offsets.contains(offset));
+        }
     }
 
     /// A queue exists no more: its messages are lost for everybody.

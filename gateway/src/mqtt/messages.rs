@@ -25,6 +25,8 @@ const RETAIN: &str = "mqtt.retain";
 const CLIENT: &str = "mqtt.client";
 /// When nobody wants the message any more, in ms since 1970.
 const EXPIRES: &str = "mqtt.expires";
+/// Numbers of the user properties whose own names look like those of repeated ones, as in `0 3`.
+const LITERAL: &str = "mqtt.literal";
 const TEXT: &str = "mqtt.utf8";
 const CONTENT_TYPE: &str = "mqtt.content-type";
 const RESPONSE_TOPIC: &str = "mqtt.response-topic";
@@ -98,8 +100,8 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
     ];
     let own = own.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
     let mut all: Vec<(String, String)> = own.collect();
-    let mut names = HashSet::new();
-    for (key, value) in user {
+    let (mut names, mut literal) = (HashSet::new(), Vec::new());
+    for (number, (key, value)) in user.into_iter().enumerate() {
         // Names may repeat in MQTT, and not in RingMQ.
         let mut unused = key.clone();
         let mut count = 1;
@@ -107,7 +109,13 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
             count += 1;
             unused = format!("{key}#{count}");
         }
+        if count == 1 && repeated(&key).is_some() {
+            literal.push(number.to_string());
+        }
         all.push((unused, value));
+    }
+    if !literal.is_empty() {
+        all.push((LITERAL.to_owned(), literal.join(" ")));
     }
     Ok(all)
 }
@@ -166,6 +174,9 @@ impl Delivery {
 
     fn read_properties(&mut self, all: &[(&str, &str)]) {
         let known = &mut self.properties;
+        let literal =
+            all.iter().find(|(key, _)| *key == LITERAL).map_or("", |(_, numbers)| numbers);
+        let is_literal = |number| literal.split(' ').any(|one| one.parse() == Ok(number));
         for (key, value) in all {
             let text = || Some((*value).to_owned());
             match *key {
@@ -181,6 +192,9 @@ impl Delivery {
                 RESPONSE_TOPIC => known.response_topic = text(),
                 CORRELATION => known.correlation = URL_SAFE_NO_PAD.decode(value).ok(),
                 key if key.starts_with(OWN) || key.starts_with(SYSTEM) => {}
+                key if is_literal(known.user.len()) => {
+                    known.user.push((key.to_owned(), (*value).to_owned()));
+                }
                 key => known.user.push((unrepeated(key, all).to_owned(), (*value).to_owned())),
             }
         }
@@ -209,10 +223,13 @@ impl Delivery {
 
 /// The name that was repeated: `k#2` follows a `k`.
 fn unrepeated<'a>(key: &'a str, all: &[(&str, &str)]) -> &'a str {
-    let repeated = key.rsplit_once('#').filter(|(name, count)| {
-        count.parse::<u16>().is_ok_and(|count| count > 1) && all.iter().any(|(key, _)| key == name)
-    });
-    repeated.map_or(key, |(name, _)| name)
+    repeated(key).filter(|name| all.iter().any(|(key, _)| key == name)).unwrap_or(key)
+}
+
+/// `k`, for a name like `k#2`.
+fn repeated(key: &str) -> Option<&str> {
+    let (name, count) = key.rsplit_once('#')?;
+    count.parse::<u16>().is_ok_and(|count| count > 1).then_some(name)
 }
 
 #[cfg(test)]
@@ -231,7 +248,15 @@ mod tests {
             content_type: Some("text/plain".to_owned()),
             response_topic: Some("answers".to_owned()),
             correlation: Some(vec![0, 255, 1]),
-            user: vec![pair("k", "1"), pair("region", "eu"), pair("k", "2"), pair("a#b", "3")],
+            user: vec![
+                pair("k", "1"),
+                pair("region", "eu"),
+                pair("k", "2"),
+                pair("a#b", "3"),
+                pair("k#3", "4"),
+                pair("k#2", "5"),
+                pair("k", "6"),
+            ],
         };
         let mut written = written(sent.clone(), 5_000).unwrap();
         written.extend([pair(QOS, "0"), pair(CLIENT, "c"), pair("RMQ_SYS_ID", "x")]);

@@ -12,6 +12,7 @@
 //! | `qos2.rs` | quality of service 2 over several connections |
 //! | `messages.rs`, `publishing.rs` | messages in both directions, and how they are stored |
 //! | `state.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
+//! | `index.rs` | where the messages are that a session has missed |
 //! | `shared.rs` | subscriptions that several clients share |
 //! | `retained.rs` | messages that are kept for later subscribers |
 //!
@@ -26,6 +27,7 @@
 mod admission;
 mod client_ids;
 mod connection;
+mod index;
 mod keeper;
 mod mailbox;
 mod messages;

@@ -3,6 +3,7 @@
 //! A name has levels with a slash between them. In a filter, `+` stands for any one level, and `#` at the
 //! end for any number of them, none included.
 
+use crate::base::seek::Seek;
 use std::collections::HashMap;
 
 /// Limits of names and filters.
@@ -95,6 +96,38 @@ pub(crate) fn matches(filter: &str, name: &str) -> bool {
             _ => return false,
         }
     }
+}
+
+/// What all names begin with that a filter matches.
+pub(crate) fn literal(filter: &str) -> &str {
+    let end = filter.find(['+', '#']).unwrap_or(filter.len());
+    let literal = &filter[..end];
+    // `a/#` matches `a`, too.
+    if filter[end..].starts_with('#') { literal.trim_end_matches('/') } else { literal }
+}
+
+/// Whether a filter matches a name, or else where its next match can be among sorted names.
+pub(crate) fn seek(filter: &str, name: &str) -> Seek {
+    if matches(filter, name) {
+        return Seek::Take;
+    }
+    let (mut wanted, mut at) = (filter.split('/'), 0);
+    for level in name.split('/') {
+        let above = &name[..at];
+        match wanted.next() {
+            Some("#") => break,
+            Some(one) if one == "+" || one == level => at += level.len() + 1,
+            other => {
+                // Matches below `above` are this name, or lie below it. Other names may sort between the two.
+                let own = other.map(|one| [format!("{above}{one}"), format!("{above}{one}/")]);
+                let next = own.into_iter().flatten().find(|next| **next > *name);
+                // `0` follows the slash.
+                let beyond = || above.strip_suffix('/').map(|above| format!("{above}0"));
+                return next.or_else(beyond).map_or(Seek::End, Seek::From);
+            }
+        }
+    }
+    Seek::Next
 }
 
 /// Whether some name matches both filters.
@@ -196,7 +229,10 @@ impl<T> Tree<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
+    use std::cell::Cell;
+    use std::collections::{BTreeMap, BTreeSet};
+    use std::ops::Bound;
+    use std::sync::Arc;
 
     #[test]
     fn filters_match_as_the_standard_says() {
@@ -255,6 +291,37 @@ mod tests {
                 let covered = filters.iter().filter(|other| covers(other, one));
                 covered.for_each(|other| assert!(expected.contains(other), "{other} {one}"));
             }
+        }
+    }
+
+    #[test]
+    fn a_search_finds_what_matching_each_name_finds() {
+        let three = |parts: &[&str]| {
+            let mut all: Vec<String> = parts.iter().map(|part| (*part).to_owned()).collect();
+            for _ in 0..2 {
+                let longer = all
+                    .iter()
+                    .flat_map(|one| parts.iter().map(move |part| format!("{one}/{part}")));
+                all.extend(longer.collect::<Vec<_>>());
+            }
+            all
+        };
+        let names = three(&["", "$s", "a", "a-", "a0", "b"]).into_iter();
+        let names: BTreeMap<Arc<str>, ()> = names.map(|name| (name.into(), ())).collect();
+        let filters = three(&["", "$s", "a", "a0", "b", "+", "#"]);
+        for filter in filters.iter().filter(|filter| check_wildcards(filter).is_ok()) {
+            let (mut found, judged) = (Vec::new(), Cell::new(0));
+            let judge = |name: &str| {
+                judged.set(judged.get() + 1);
+                seek(filter, name)
+            };
+            let begin = (Bound::Included(literal(filter)), usize::MAX);
+            crate::base::seek::seek(&names, begin, judge, |name, ()| found.push(name));
+            assert!(
+                found.iter().copied().eq(names.keys().filter(|name| matches(filter, name))),
+                "{filter}"
+            );
+            assert!(filter != "+/a/b" || judged.get() < names.len() / 4, "{judged:?}");
         }
     }
 

@@ -5,6 +5,7 @@
 //! client misses nothing that was acknowledged to a publisher afterwards.
 
 use super::Mqtt;
+use super::index::Indexes;
 use crate::base::NAME;
 use ringmq::{ConsumeFrom, ErrorKind, Filter, PullConsumer, Queue, Result};
 use std::collections::HashMap;
@@ -29,6 +30,7 @@ pub(crate) struct Reader {
     task: OnceCell<AbortHandle>,
     /// The next offset of each queue.
     next: Mutex<HashMap<Queue, u64>>,
+    pub(crate) indexes: Arc<Indexes>,
 }
 
 impl Drop for Reader {

@@ -194,8 +194,8 @@ impl Subscribing {
             let (page, last) = if names::is_exact(filter) {
                 (table.find(filter).into_iter().collect(), None)
             } else {
-                let matches = |name: &str| names::matches(filter, name);
-                table.page(literal(filter), after.as_deref(), PAGE, matches)
+                let begin = (names::literal(filter), after.as_deref());
+                table.search(begin, PAGE, |name| names::seek(filter, name))
             };
             if !page.is_empty() || last.is_some() {
                 *choosing = None;
@@ -258,26 +258,4 @@ async fn whole(
         found = table.find(&key).filter(|found| found.position != position);
     }
     Ok(None)
-}
-
-/// What all names begin with that a filter matches.
-fn literal(filter: &str) -> &str {
-    let end = filter.find(['+', '#']).unwrap_or(filter.len());
-    let literal = &filter[..end];
-    // `a/#` matches `a`, too.
-    if filter[end..].starts_with('#') { literal.trim_end_matches('/') } else { literal }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_filter_matches_begins_with_its_literal_part() {
-        for (filter, expected) in
-            [("#", ""), ("a/#", "a"), ("a/+/b", "a/"), ("+/a", ""), ("a//#", "a")]
-        {
-            assert_eq!(literal(filter), expected, "{filter}");
-        }
-    }
 }

@@ -203,6 +203,17 @@ impl Session {
                 Err(refusal) => self.ended = Some(refusal),
             }
         }
+        // Messages may wait for a broker for longer than the client waits for a PINGRESP.
+        while self.stage == Stage::Open
+            && !self.is_over()
+            && let Some(mut small) = take_small(input)
+        {
+            match self.wire.take(&mut small).map(|packet| self.decide(packet?)) {
+                Ok(None) => {}
+                Ok(asked) => return asked,
+                Err(refusal) => self.ended = Some(refusal),
+            }
+        }
         None
     }
 
@@ -506,6 +517,13 @@ impl Session {
     pub(crate) fn will_delay(&self) -> Option<u32> {
         self.will
     }
+}
+
+/// Takes the next packet if it is a PINGREQ or an acknowledgement, and is there as a whole.
+fn take_small(input: &mut BytesMut) -> Option<BytesMut> {
+    let &[first, length @ ..0x80, ..] = &input[..] else { return None };
+    let bytes = 2 + usize::from(length);
+    (matches!(first >> 4, 4..=7 | 12) && bytes <= input.len()).then(|| input.split_to(bytes))
 }
 
 /// Sorts packet ids so that the oldest is the last: some clients hand a message to their program when

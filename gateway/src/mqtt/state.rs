@@ -1,6 +1,7 @@
 //! What the connections of MQTT clients share: who is connected, who subscribes to what, and the readers.
 
 use super::client_ids::Presences;
+use super::index::{PULL_MAX, Pull};
 use super::mailbox::{Mailbox, Room};
 use super::messages::Delivery;
 use super::names::Tree;
@@ -17,8 +18,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::ops::Deref;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::Semaphore;
@@ -44,6 +45,8 @@ pub(crate) struct Mqtt {
     pub(crate) presences: Presences,
     /// Clients that catch up at a time.
     pub(crate) catching_up: Semaphore,
+    /// Memory of the readers' indexes.
+    pub(crate) index_bytes: Arc<AtomicUsize>,
     room: Room,
     next: AtomicU64,
     clients: Mutex<HashMap<Client, Arc<Mailbox>>>,
@@ -71,6 +74,7 @@ impl Mqtt {
             sessions: Sessions::new(id.clone()),
             presences: Presences::new(id),
             catching_up: Semaphore::new(config.mqtt_catching_up_max),
+            index_bytes: Arc::default(),
             room: Room {
                 messages: config.mqtt_waiting_max,
                 bytes: config.mqtt_waiting_bytes_max,
@@ -263,8 +267,7 @@ impl Mqtt {
     pub(crate) fn places(&self, mailbox: &Mailbox) -> Places {
         let mut places = Places::new();
         for topic in self.topics(&mailbox.filters()) {
-            let reader = self.readers().get(&topic).map(|(reader, _)| Arc::clone(reader));
-            if let Some(reader) = reader {
+            if let Some(reader) = self.reader(&topic) {
                 places.extend(mailbox.places(&topic, &reader.next()));
             }
         }
@@ -357,7 +360,12 @@ impl Mqtt {
         let mut next = reader.next();
         for record in records {
             match next.get_mut(record.queue()) {
-                Some(next) => *next = record.offset() + 1,
+                Some(next) => {
+                    if record.offset() < *next {
+                        reader.indexes.forget(record.queue());
+                    }
+                    *next = record.offset() + 1;
+                }
                 None => drop(next.insert(record.queue().clone(), record.offset() + 1)),
             }
             let Some(name) = self.name(record) else {
@@ -377,19 +385,38 @@ impl Mqtt {
         }
     }
 
-    /// Reads the log for a client that was too slow for the shared reader.
+    fn reader(&self, topic: &str) -> Option<Arc<Reader>> {
+        self.readers().get(topic).map(|(reader, _)| Arc::clone(reader))
+    }
+
+    /// Passes over what a session has missed from this offset on, and does not want.
+    async fn skip(&self, mailbox: &Mailbox, queue: &Queue, offset: u64) -> Option<Pull> {
+        let reader = self.reader(&queue.topic)?;
+        // A subscription that is added meanwhile begins here at the earliest.
+        let shared = reader.next().get(queue).copied().filter(|shared| offset < *shared)?;
+        let filters = mailbox.missed_filters(queue)?;
+        let pull = reader.indexes.find(self, (queue, offset..shared), &filters).await?;
+        mailbox.pass(queue, offset..pull.offset);
+        Some(pull)
+    }
+
+    /// Reads the log for a client that was offline, or too slow for the shared reader.
     pub(crate) async fn catch_up(
         mqtt: &Mqtt,
         mailbox: &Mailbox,
         queue: &Queue,
         offset: u64,
     ) -> ringmq::Result<()> {
-        /// Messages of one answer.
-        const MOST: usize = 256;
+        let pull = mqtt.skip(mailbox, queue, offset).await;
+        let Pull { offset, count } = pull.unwrap_or(Pull { offset, count: PULL_MAX });
+        if count == 0 {
+            mqtt.hand_over(mailbox, queue, Vec::new(), (offset, u64::MAX));
+            return Ok(());
+        }
         // The semaphore is never closed.
         let _place = mqtt.catching_up.acquire().await;
         let (records, (next_offset, end), dropped) =
-            match mqtt.admin.pull(queue, offset, MOST).await {
+            match mqtt.admin.pull(queue, offset, count).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     mailbox.give_up(queue);
                     return Ok(());
@@ -404,13 +431,24 @@ impl Mqtt {
                 }
             };
         mqtt.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
+        mqtt.figures.mqtt_reread.fetch_add(records.len() as u64, Relaxed);
         let named = |record: &Record| Some(Arc::new(Delivery::read(record, mqtt.name(record)?)));
-        let read: Vec<_> = records.iter().filter_map(named).collect();
-        let reader = mqtt.readers().get(&queue.topic).map(|(reader, _)| Arc::clone(reader));
-        let Some(reader) = reader else {
+        let read = records.iter().filter_map(named).collect();
+        mqtt.hand_over(mailbox, queue, read, (next_offset, end));
+        Ok(())
+    }
+
+    /// Gives a client what was read for it up to `next_offset`, in a queue that ends at `end`.
+    fn hand_over(
+        &self,
+        mailbox: &Mailbox,
+        queue: &Queue,
+        read: Vec<Arc<Delivery>>,
+        (next_offset, end): (u64, u64),
+    ) {
+        let Some(reader) = self.reader(&queue.topic) else {
             // The client has no subscription to the topic any more.
-            mailbox.give_up(queue);
-            return Ok(());
+            return mailbox.give_up(queue);
         };
         let next = reader.next();
         // A reader that began while the queue's broker was offline does not know the queue. It will not
@@ -418,6 +456,5 @@ impl Mqtt {
         let unknown = if next_offset < end { end } else { 0 };
         let shared = next.get(queue).copied().unwrap_or(unknown);
         mailbox.catch_up(queue, read, next_offset, shared);
-        Ok(())
     }
 }

@@ -393,6 +393,15 @@ fn each_limit_holds() {
 }
 
 #[test]
+fn a_client_whose_messages_wait_for_a_broker_gets_its_pingresp() {
+    let config = Config { mqtt_receive_max: 2, ..Config::default() };
+    let mut pair = Pair::connected(Version::V5_0, &config);
+    (0..2).for_each(|_| drop(pair.publish("a", Qos::AtLeastOnce, false)));
+    assert_eq!(pair.send(v5_0::Pingreq::builder().build()), None);
+    assert!(matches!(pair.read()[..], [Packet::V5_0Pingresp(_)]));
+}
+
+#[test]
 fn a_client_gets_no_larger_packets_and_no_more_messages_than_it_wants() {
     let mut pair = Pair::new(Version::V5_0, &Config::default());
     let props = vec![

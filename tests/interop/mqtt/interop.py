@@ -125,7 +125,7 @@ def retained(version):
     late = Device(version, "late")
     assert late.subscribe(f"retained/{version}/+", 2) == [2]
     came = late.next()
-    assert (came.topic, came.payload, came.retain, came.qos) == (f"retained/{version}/a", b"new", True, 1), came
+    assert (came.topic, came.payload, came.retain, came.qos) == (f"retained/{version}/a", b"new", True, 2), came
     device.publish(f"retained/{version}/b", "now")
     came = late.next()
     assert (came.payload, came.retain) == (b"now", False), came

@@ -7,6 +7,7 @@ use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::eventually;
+use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 
 const VERSIONS: [Version; 2] = [Version::V3_1_1, Version::V5_0];
@@ -100,6 +101,65 @@ fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
     let mut got = bodies(&mut device, 80);
     got.sort();
     assert_eq!(got, [["missed"; 40], ["new"; 40]].concat());
+    site.end();
+}
+
+#[test]
+fn a_fleet_that_reconnects_reads_the_log_once() {
+    const DEVICES: usize = 40;
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let gateways = ["--mqtt-index-bytes=1MiB", "--mqtt-index-bytes=2KiB"]
+        .map(|flag| gateway(&site.namesrv(), &[flag, "--http-listen=127.0.0.1:0"]));
+    let id = |number| format!("device-{number}");
+    // It keeps the reader of the topic, as other clients would.
+    let mut services = gateways
+        .each_ref()
+        .map(|at| Mqtt::connect(address(at), Version::V5_0, &id(at.pid() as usize + DEVICES)));
+    services.iter_mut().for_each(|service| assert_eq!(service.subscribe("replies", 1), 1));
+    for number in 0..DEVICES {
+        let mut device = resumed(&gateways[0], Version::V5_0, &id(number), false);
+        assert_eq!(device.subscribe(&format!("lamps/{number}/#"), 1), 1);
+        device.leave();
+    }
+    // With an index that is full, sessions read the rest of the log themselves.
+    for (at, gateway) in gateways.iter().enumerate() {
+        let expected: Vec<_> = (0..10).map(|round| format!("{at}.{round}")).collect();
+        for body in &expected {
+            let service = &mut services[at];
+            (0..DEVICES)
+                .for_each(|n| service.begin_publish(&format!("lamps/{n}/on"), 1, body.as_bytes()));
+            (0..DEVICES).for_each(|_| assert_eq!(service.acknowledged(), Some(0)));
+        }
+        services[at].publish("replies", b"last");
+        for service in &mut services {
+            assert_eq!(bodies(service, 1), ["last"]);
+        }
+        for number in 0..DEVICES {
+            let mut device = resumed(gateway, Version::V5_0, &id(number), true);
+            assert_eq!(bodies(&mut device, expected.len()), expected);
+            device.leave();
+        }
+    }
+    let [indexed, full] = gateways.map(|at| at.metric("ringmq_gateway_mqtt_messages_reread_total"));
+    assert!(indexed <= (3 * 10 * DEVICES) as f64 && full > 3.0 * indexed, "{indexed} {full}");
+    site.end();
+}
+
+#[test]
+fn a_client_that_exceeds_the_receive_maximum_is_told_so() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let gateway = gateway(&site.namesrv(), &["--mqtt-receive-max=2"]);
+    let mut device = std::net::TcpStream::connect(address(&gateway)).unwrap();
+    let mut sent = b"\x10\x0e\0\x04MQTT\x05\x02\0\0\0\0\x01c".to_vec();
+    // Messages with QoS 2 that are never released: more than the gateway reads at once.
+    (1..=20_000_u16)
+        .for_each(|id| sent.extend([&b"\x34\x06\0\x01a"[..], &id.to_be_bytes(), &[0]].concat()));
+    device.write_all(&sent).unwrap();
+    let mut got = Vec::new();
+    device.read_to_end(&mut got).unwrap();
+    assert!(got.windows(3).any(|bytes| matches!(bytes, [0xe0, _, 0x93])), "{got:?}");
     site.end();
 }
 
