@@ -200,6 +200,7 @@ impl Connection {
                         {
                             self.gateway = Some(Registered::new(&self.shared.gateways, address));
                         }
+                        self.gateway.iter().for_each(Registered::hear);
                         answer_gateway(&parsed, registered, &mut self.out);
                         self.input.advance(length);
                         answered = true;

@@ -3,7 +3,7 @@
 //! RocketMQ's clients look for a name server at the port of ours. Their first byte is 0, since they
 //! begin with the length of a frame; ours begin with `RMQ1`. A gateway registers with a line of text
 //! on a connection, or as a server of the cluster with a request, and counts as alive while the
-//! connection is open.
+//! connection is open. One that has stopped its heartbeats gets no clients while another one sends them.
 //!
 //! Invariant: a connection is only passed on to the machine from which a gateway registered, so
 //! nobody can make this server connect elsewhere.
@@ -13,10 +13,10 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Begins the line of a gateway. The port follows at which it takes RocketMQ's clients.
 const GATEWAY: &[u8] = b"GATEWAY ";
@@ -29,10 +29,31 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 /// How often a silent connection is tried, so that one whose peer vanished ends.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
+/// A gateway that has missed three heartbeats is frozen, or cut off.
+const SILENCE: Duration = Duration::from_secs(7);
+
+/// One registration.
+#[derive(Debug)]
+struct Gateway {
+    address: SocketAddr,
+    /// Its last heartbeat. Gateways of 0.2.0 without a cluster key send none.
+    heard: Mutex<Option<Instant>>,
+}
+
+impl Gateway {
+    fn heard(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.heard.lock().expect("nothing panics with it locked")
+    }
+
+    fn is_silent(&self) -> bool {
+        self.heard().is_some_and(|heard| heard.elapsed() > SILENCE)
+    }
+}
+
 /// The gateways that are registered.
 #[derive(Debug, Default)]
 pub(crate) struct Gateways {
-    live: Mutex<Vec<SocketAddr>>,
+    live: Mutex<Vec<Arc<Gateway>>>,
     /// Takes turns among them.
     turn: AtomicUsize,
     missed: AtomicBool,
@@ -70,7 +91,7 @@ impl First {
 }
 
 impl Gateways {
-    fn live(&self) -> MutexGuard<'_, Vec<SocketAddr>> {
+    fn live(&self) -> MutexGuard<'_, Vec<Arc<Gateway>>> {
         self.live.lock().expect("nothing panics with it locked")
     }
 
@@ -94,15 +115,17 @@ impl Gateways {
         keep_alive(stream.socket());
         stream.write_all(ANSWER).await?;
         stream.flush().await?;
-        let _registered = Registered::new(self, address);
-        let mut waste = [0; 64];
-        while stream.read(&mut waste).await? > 0 {}
+        let registered = Registered::new(self, address);
+        let mut heartbeats = [0; 64];
+        while stream.read(&mut heartbeats).await? > 0 {
+            registered.hear();
+        }
         Ok(())
     }
 
     /// Passes a connection on, with the bytes that came so far, until it ends.
     pub(crate) async fn pass_on(&self, stream: &mut Stream, first: &[u8]) -> io::Result<()> {
-        let mut gateway = self.connect().await?;
+        let (mut gateway, address) = self.connect().await?;
         for stream in [stream.socket(), &gateway] {
             stream.set_nodelay(true)?;
             keep_alive(stream);
@@ -110,11 +133,32 @@ impl Gateways {
         let (from, to) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
         gateway.write_all(proxy_line(from, to).as_bytes()).await?;
         gateway.write_all(first).await?;
-        copy_bidirectional(stream, &mut gateway).await.map(drop)
+        let replaced = async {
+            while self.choices().contains(&address) || !self.is_registered(address) {
+                sleep(SILENCE / 4).await;
+            }
+        };
+        tokio::select! {
+            copied = copy_bidirectional(stream, &mut gateway) => copied.map(drop),
+            // The client connects again.
+            () = replaced => Ok(()),
+        }
     }
 
-    async fn connect(&self) -> io::Result<TcpStream> {
-        let mut live = self.live().clone();
+    fn is_registered(&self, address: SocketAddr) -> bool {
+        self.live().iter().any(|gateway| gateway.address == address)
+    }
+
+    /// The gateways that may get clients: the silent ones only if all are.
+    fn choices(&self) -> Vec<SocketAddr> {
+        let live = self.live();
+        let are_all_silent = live.iter().all(|gateway| gateway.is_silent());
+        let chosen = live.iter().filter(|gateway| are_all_silent || !gateway.is_silent());
+        chosen.map(|gateway| gateway.address).collect()
+    }
+
+    async fn connect(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        let mut live = self.choices();
         if !live.is_empty() {
             let turn = self.turn.fetch_add(1, Relaxed) % live.len();
             live.rotate_left(turn);
@@ -122,7 +166,7 @@ impl Gateways {
         let mut failed = ErrorKind::NotConnected.into();
         for address in live {
             match timeout(CONNECT_LIMIT, TcpStream::connect(address)).await {
-                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Ok(stream)) => return Ok((stream, address)),
                 Ok(Err(error)) => failed = error,
                 Err(_) => failed = ErrorKind::TimedOut.into(),
             }
@@ -132,27 +176,30 @@ impl Gateways {
 }
 
 /// A gateway on the list, for as long as this lives.
-pub(crate) struct Registered(Arc<Gateways>, SocketAddr);
+pub(crate) struct Registered(Arc<Gateways>, Arc<Gateway>);
 
 impl Registered {
     pub(crate) fn new(gateways: &Arc<Gateways>, address: SocketAddr) -> Registered {
-        gateways.live().push(address);
+        let gateway = Arc::new(Gateway { address, heard: Mutex::default() });
+        gateways.live().push(Arc::clone(&gateway));
         tracing::info!(%address, "RocketMQ's clients are passed on to a gateway");
-        Registered(Arc::clone(gateways), address)
+        Registered(Arc::clone(gateways), gateway)
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        self.1
+        self.1.address
+    }
+
+    /// A heartbeat came.
+    pub(crate) fn hear(&self) {
+        *self.1.heard() = Some(Instant::now());
     }
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        let mut live = self.0.live();
         // Another connection may have registered the same address.
-        if let Some(at) = live.iter().position(|address| *address == self.1) {
-            live.swap_remove(at);
-        }
+        self.0.live().retain(|gateway| !Arc::ptr_eq(gateway, &self.1));
     }
 }
 

@@ -4,7 +4,7 @@
 //! Others, which name servers only take without access control, open a connection for it.
 //!
 //! The gateway counts as alive while its connection is open. The name server answers the first line
-//! with one of its own, and says nothing more.
+//! with one of its own, and says nothing more. The gateway then sends an empty line as its heartbeat.
 
 use crate::base::Base;
 use ringmq_tls::{Connector, Stream};
@@ -147,6 +147,12 @@ async fn register(
         return Err(io::Error::new(io::ErrorKind::Unsupported, "it knows no gateways"));
     }
     tracing::info!(server, "the name server passes RocketMQ's clients on to the gateway");
-    // It ends when either side does.
-    stream.read(&mut answer).await.map(drop)
+    loop {
+        stream.write_all(b"\n").await?;
+        stream.flush().await?;
+        // It ends when either side does.
+        if let Ok(ended) = timeout(PAUSE, stream.read(&mut answer)).await {
+            return ended.map(drop);
+        }
+    }
 }

@@ -138,6 +138,30 @@ fn a_name_server_passes_clients_on_to_the_ip_on_which_a_gateway_listens() {
 }
 
 #[test]
+fn a_name_server_takes_its_clients_from_a_frozen_gateway() {
+    let site = site();
+    let namesrv = site.namesrv().parse().unwrap();
+    let mut clients = Vec::new();
+    eventually("both gateways have clients", || {
+        let mut client = Remoting::connect(namesrv);
+        if client.try_call(CLUSTER, &[], b"", &mut Vec::new()).is_some() {
+            clients.push((client.broker_of("t"), client));
+        }
+        clients.iter().any(|(gateway, _)| *gateway != clients[0].0)
+    });
+    // The first and the last client are at different gateways, and the one at the frozen gateway is closed.
+    site.gateways[0].freeze();
+    let ends = [0, clients.len() - 1];
+    let answered =
+        ends.map(|at| clients[at].1.try_call(CLUSTER, &[], b"", &mut Vec::new()).is_some());
+    assert_ne!(answered[0], answered[1]);
+    let other = clients[ends[usize::from(answered[1])]].0;
+    (0..4).for_each(|_| assert_eq!(Remoting::connect(namesrv).broker_of("t"), other));
+    site.gateways[0].thaw();
+    site.end();
+}
+
+#[test]
 fn a_commit_can_go_back_but_does_not_undo_a_reset_at_any_gateway() {
     let site = site();
     let [mut first, mut second] = [0, 1].map(|gateway| consumer(&site, gateway, "c"));
