@@ -498,6 +498,11 @@ impl Clients {
             .cloned()
     }
 
+    /// A remoting connection on which the client with this id consumes for a group.
+    pub(crate) fn consumer_link(&self, id: &str, group: &str) -> Option<Arc<Link>> {
+        self.lock().by_id.get(id)?.links(group).next().cloned()
+    }
+
     /// The connections that claim to produce for a group, with their users. Nobody has checked that.
     pub(crate) fn producers(&self, group: &str) -> Vec<(Line, Sender)> {
         let all = self.lock();

@@ -13,7 +13,10 @@ use std::collections::BTreeMap;
 const SEND: i64 = 310;
 const HEARTBEAT: i64 = 34;
 const ROUTE: i64 = 105;
+const RUNNING_INFO: i64 = 307;
+const CONSUME_DIRECTLY: i64 = 309;
 const OK: i64 = 0;
+const NOT_ONLINE: i64 = 206;
 const NO_PERMISSION: i64 = 16;
 
 /// An access key and its secret.
@@ -235,6 +238,19 @@ fn a_check_back_goes_only_to_a_user_that_may_publish_the_transaction() {
     for _ in 0..2 {
         assert_eq!(stored(&owner.answer(CHECK, b"").body)[0].body, b"secret");
     }
+    // Nor is a question about a consumer passed on to a client that is not one of that group.
+    cluster.ok(&["acl", "create", "other", "--allow", "subscribe", "--group", "other"]);
+    let about = [("consumerGroup", "other"), ("clientId", "host@2"), ("msgId", "a")];
+    assert_eq!(
+        signed(&mut owner, &owner_key, HEARTBEAT, &[], br#"{"clientID":"host@2"}"#).code,
+        OK
+    );
+    eventually("the consumer is not online", || {
+        let code = signed(&mut other, &other_key, CONSUME_DIRECTLY, &about, b"").code;
+        assert!([NO_PERMISSION, NOT_ONLINE].contains(&code), "{code}");
+        code == NOT_ONLINE
+    });
+    assert_eq!(signed(&mut other, &other_key, RUNNING_INFO, &about, b"").code, NO_PERMISSION);
     other.end();
     assert_eq!(other.read(), None);
 }

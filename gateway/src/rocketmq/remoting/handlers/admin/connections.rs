@@ -173,7 +173,7 @@ pub(super) async fn running(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (group, id) = (fields.text("consumerGroup")?, fields.text("clientId")?);
     call.check_group(group)?;
-    if let Some(link) = call.rocketmq.clients.link(id, None) {
+    if let Some(link) = call.rocketmq.clients.consumer_link(id, group) {
         return pass_on(&link, request::GET_CONSUMER_RUNNING_INFO, fields.clone(), b"").await;
     }
     let clients = consumers_of(call, group).await?;
@@ -211,10 +211,12 @@ pub(super) async fn running(call: &Call) -> Answered {
 pub(super) async fn consume(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (id, message) = (fields.text("clientId")?, fields.text("msgId")?);
-    let Some(link) = call.rocketmq.clients.link(id, None) else {
+    let group = fields.text("consumerGroup")?;
+    call.check_group(group)?;
+    let Some(link) = call.rocketmq.clients.consumer_link(id, group) else {
         let text = format!(
-            "no client {id} with the remoting protocol is connected to this gateway, and others \
-             cannot be told to consume a message"
+            "no consumer {id} of group {group} with the remoting protocol is connected to this gateway, \
+             and others cannot be told to consume a message"
         );
         return Err(Refusal::new(answer::CONSUMER_NOT_ONLINE, text));
     };
@@ -248,7 +250,7 @@ pub(super) async fn offsets(call: &Call) -> Answered {
     let mut tables = Vec::new();
     for client in consumers_of(call, group).await? {
         let id = id_of(&client);
-        let Some(link) = call.rocketmq.clients.link(id, None) else { continue };
+        let Some(link) = call.rocketmq.clients.consumer_link(id, group) else { continue };
         if only.is_some_and(|only| only != id) {
             continue;
         }
