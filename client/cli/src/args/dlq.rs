@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use ringmq::MessageId;
+use std::convert::Infallible;
 
 /// `dlq`.
 #[derive(Debug, Subcommand)]
@@ -34,7 +35,7 @@ pub struct Resend {
     /// The group
     pub group: String,
     /// Unique ids of the messages, if not --all
-    #[arg(value_name = "ID", conflicts_with = "all")]
+    #[arg(value_name = "ID", conflicts_with = "all", value_parser = |id: &str| Ok::<_, Infallible>(MessageId::of(id)))]
     pub ids: Vec<MessageId>,
     /// Send all dead letters that the group has now
     #[arg(long)]

@@ -44,7 +44,11 @@ pub fn read(path: &Path) -> io::Result<Read> {
     let was_durable =
         |from: &usize| record_at(&bytes[*from..]).is_some_and(|(durable, _)| durable > at as u64);
     if let Some(next) = (at + 1..bytes.len()).find(was_durable) {
-        let text = format!("{} is corrupt between byte {at} and byte {next}", path.display());
+        let text = format!(
+            "{} is corrupt between byte {at} and byte {next}. If the other name servers run, replace \
+             this one: give it an empty data directory, and a new number in `controller` and `peers`",
+            path.display()
+        );
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
     Ok(Read { records, len: at as u64 })

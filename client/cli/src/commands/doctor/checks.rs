@@ -140,12 +140,14 @@ fn away(facts: &Facts, found: &mut Findings) {
         }
         // A slave is one replica of a set that stays.
         let which = match (broker.broker_id, facts.has_elections) {
-            (0, _) | (_, None) => broker.broker.clone(),
-            (slave, Some(_)) => format!("{} --number {}", broker.broker, slave - 1),
+            (0, _) => Some(broker.broker.clone()),
+            (slave, Some(_)) => Some(format!("{} --number {}", broker.broker, slave - 1)),
+            (_, None) => None,
         };
+        let forget = which.map(|which| format!("; `ringmq cluster forget {which}` removes it"));
         let advice = format!(
-            "start it again, its messages are still there; `ringmq cluster forget {which}` \
-             removes it. If it runs, its log says what it waits for"
+            "start it again, its messages are still there{}. If it runs, its log says what it waits for",
+            forget.unwrap_or_default()
         );
         found.add(urgency, &name, text, advice, "RingmqBrokerAway");
     }
