@@ -124,6 +124,51 @@ fn a_new_replica_gets_the_intact_messages_of_a_corrupt_unit() {
     }
 }
 
+/// A `sync_master` and its slave at the moment of a crash. Their last write has the messages 20 to 39.
+fn crashed() -> (Pair, [Files; 2]) {
+    let mut pair = pair(0);
+    let mut config = master_config(5002);
+    config.replication.waits = true;
+    pair.master = Desk::open_at(config, pair.master.files.clone(), pair.master.now);
+    pair.restart_slave(0);
+    pair.pass(2_000);
+    let (topic, page) = (pair.topic, pair.slave.files.2.borrow().clone());
+    pair.master.produce(topic, 0, &run(topic, 0, 20, 20, 1_000), 20, Flush::Sync);
+    pair.master.handle(Input::TurnEnd);
+    pair.pass(50);
+    let files = [&pair.master.files, &pair.slave.files].map(|files| files.deep_copy());
+    // The slave's page is written a moment later.
+    *files[1].2.borrow_mut() = page;
+    (pair, files)
+}
+
+#[test]
+fn a_last_write_that_is_corrupt_on_every_replica_is_put_together() {
+    for leads in [0, 1] {
+        let (pair, files) = crashed();
+        let messages = positions(&files[0], Kind::Message);
+        (0..2).for_each(|replica| flip(&files[replica], messages[25 + replica] + PLACES[3]));
+        // Both start as slaves, as they do with a controller.
+        let slaves = files.each_ref().map(|files| Slave::open(files.clone(), pair.master.now));
+        assert!(slaves[leads].follower.view().end <= messages[20], "it looks torn");
+        let others = vec![files[1 - leads].clone()];
+        assert_eq!(served(files[leads].clone(), others, &pair), all_but(&[], 1));
+    }
+}
+
+#[test]
+fn a_slave_cuts_its_torn_tail_off_before_it_replicates() {
+    let (mut pair, [_, files]) = crashed();
+    flip(&files, positions(&files, Kind::Message)[25] + PLACES[3]);
+    pair.slave.files = files;
+    pair.restart_slave(0);
+    pair.pass(100);
+    assert!(pair.slave.wants_reopening);
+    pair.restart_slave(0);
+    pair.pass(1_000);
+    assert_copied(&pair.master, &pair.slave);
+}
+
 #[test]
 fn a_rebuilt_index_has_the_intact_messages_of_a_corrupt_unit() {
     for place in [-8, 60] {

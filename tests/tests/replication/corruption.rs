@@ -219,6 +219,45 @@ fn a_master_whose_last_write_is_corrupt_waits_for_its_slave() {
 }
 
 #[test]
+fn a_master_that_is_restored_from_a_backup_destroys_nothing() {
+    for is_slave_online in [true, false] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut set = replica_set(folder.path(), "sync_master");
+        let (own, backup) = (set.options[0].data_dir.clone(), folder.path().join("backup"));
+        let client = set.runtime().block_on(set.connect());
+        set.runtime().block_on(async {
+            create_topic(&client).await;
+            send(&client, (0..30).map(|n| Message::new(TOPIC, body(n, 40)))).await;
+            let mut copy = std::process::Command::new(binary("ringmq"));
+            assert!(
+                copy.args(["log", "copy"]).args([&own, &backup]).output().unwrap().status.success()
+            );
+            send(&client, (30..40).map(|n| Message::new(TOPIC, body(n, 40)))).await;
+        });
+        set.kill(0);
+        damage::wait_until_unlocked(&own);
+        damage::copy(&backup, &own);
+        if is_slave_online {
+            let started = Process::try_start(SET, "ringmq-broker", &set.options[0].args());
+            assert!(
+                started.as_ref().is_err_and(|why| why.contains("cluster promote")),
+                "{started:?}"
+            );
+        } else {
+            set.kill(1);
+            set.start(0);
+            set.start(1);
+            eventually("it refuses", || set.running(1).log().contains("their last copy"));
+            set.kill(0);
+        }
+        set.runtime().block_on(until_ok("the slave is promoted", async || {
+            client.admin().promote(SET, Some(1), true).await.map_err(|error| error.to_string())
+        }));
+        consume(set.namesrv().parse().unwrap(), "g", TOPIC, |got| got.len() == 40);
+    }
+}
+
+#[test]
 fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
     const MESSAGES: u64 = 1000;
     const BYTES: usize = 1500;

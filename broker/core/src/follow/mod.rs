@@ -93,6 +93,8 @@ pub struct Follower<M: Memory> {
     promises: Promises,
     /// It led before this start, may have lost what was not durable, and has nothing of another master yet.
     has_crashed: bool,
+    /// The remains of a write lie behind its log. They are cut off when a master has no more use for them.
+    has_torn_tail: bool,
     /// Where the log of the last master ended when it was greeted, unless an earlier such end was reached.
     catch_up_to: Option<LogPosition>,
     /// When a master last sent a part of the log or a heartbeat.
@@ -305,8 +307,11 @@ impl<M: Memory> Follower<M> {
         match self.link {
             Link::Cuts => {
                 assert_ne!(self.page.page.task, Task::None, "the page records the truncation");
-                let why = "its log has diverged from the master's".to_owned();
-                out.actions.push(Action::Reopen { why });
+                let why = match self.page.page.task == Task::Cut(self.next.0) {
+                    true => "an incomplete write is truncated",
+                    false => "its log has diverged from the master's",
+                };
+                out.actions.push(Action::Reopen { why: why.to_owned() });
             }
             Link::Prepares => self.begin_copying(out),
             Link::Away | Link::Asked | Link::Copies => {}

@@ -32,7 +32,7 @@ impl<M: Memory> Follower<M> {
         let mut page = PageFile::open(files, ids)?;
         let has_crashed = page.exists && page.page.leads;
         let cut_bytes = finish_cut(&mut page, files)?;
-        let Copied { segments, end, epoch, torn_bytes, last_hole } =
+        let Copied { segments, end, epoch, torn_bytes, has_torn_tail, last_hole } =
             recover_copy(&config, files, &page.page)?;
         let end = LogPosition(end);
         // All of it was synced, and from here on every unit is the master's.
@@ -66,6 +66,7 @@ impl<M: Memory> Follower<M> {
             page_due_us: 0,
             promises,
             has_crashed,
+            has_torn_tail,
             catch_up_to: None,
             served_us: now.mono_us,
             disk_has_room: true,

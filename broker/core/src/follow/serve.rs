@@ -70,7 +70,8 @@ impl<M: Memory> Follower<M> {
         let segment_at = |position: LogPosition| {
             segments.iter().find(|s| s.ready && s.range().contains(&position)).copied()
         };
-        let (read, end) = ((self.next_read, asker), self.writes.flushed());
+        let end = if self.has_torn_tail { LogPosition::MAX } else { self.writes.flushed() };
+        let read = (self.next_read, asker);
         if let Err(refused) = self.ranges.ask(read, table, segment_at, end, out) {
             self.refuse_with(asker, refused, out);
         }

@@ -106,15 +106,22 @@ impl<M: Memory> Follower<M> {
         let epochs = Epochs::read(answer.epochs().iter().flatten().copied());
         self.check_epoch(&epochs)?;
         let (from, end) = (LogPosition(answer.from()), self.next);
+        // What was acknowledged last is above the watermark. And a shard that has nothing more than the backup
+        // is needed as a whole, if this replica is promoted for another one that has.
+        let is_restored = self.page.page.waits && epochs.is_restored(&self.page.page.epochs);
         let watermark = self.watermark().min(end);
         // A log without a segment has nothing to remove.
         let is_empty = self.segments.is_empty();
         if !is_empty && (answer.anew() || from < end) {
             let shared = if answer.anew() { LogPosition(answer.end()) } else { from };
-            let lacks = format!(
-                "it has the log up to {shared} only, but messages were acknowledged up to {watermark}"
-            );
-            if shared < watermark && !self.promises.may_lose {
+            let lacks = match is_restored {
+                true => "it was restored from a backup, and may lack messages".to_owned(),
+                false => format!(
+                    "it has the log up to {shared} only, but messages were acknowledged up to {watermark}"
+                ),
+            };
+            let is_loss = is_restored || shared < watermark;
+            if is_loss && !self.promises.may_lose {
                 let (set, replica) = (&self.config.broker, self.config.replication.replica);
                 return Err(format!(
                     "{lacks}. This replica may have their last copy, and keeps it unless the \
@@ -125,7 +132,7 @@ impl<M: Memory> Follower<M> {
                 ));
             }
             self.truncate(if answer.anew() { Task::Anew(from.0) } else { Task::Cut(from.0) }, out);
-            if shared < watermark {
+            if is_loss {
                 return Err(format!(
                     "{lacks}. An operator accepted their loss: they are discarded"
                 ));
@@ -134,6 +141,10 @@ impl<M: Memory> Follower<M> {
         }
         if from != end && !is_empty {
             return Err(format!("it would send from {from} on, and this log ends at {end}"));
+        }
+        if self.has_torn_tail {
+            self.truncate(Task::Cut(end.0), out);
+            return Ok(());
         }
         if is_empty {
             self.next = from;

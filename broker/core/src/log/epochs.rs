@@ -56,6 +56,12 @@ impl Epochs {
         self.0.iter().rfind(|epoch| epoch.start <= position).copied().filter(|epoch| epoch.id != 0)
     }
 
+    /// Whether this log was restored from a backup: that has no epochs, and the `other` replica knows who wrote it.
+    pub(crate) fn is_restored(&self, other: &Epochs) -> bool {
+        let [Epoch { id: 0, .. }, next, ..] = self.0[..] else { return false };
+        other.at(LogPosition(next.start.0.saturating_sub(1))).is_some()
+    }
+
     /// Notes that an epoch begins. What was known of later ones is void.
     pub fn begin(&mut self, epoch: Epoch) {
         self.0.retain(|known| known.number < epoch.number && known.start <= epoch.start);

@@ -49,6 +49,18 @@ pub enum OpenError {
         /// What it had begun.
         what: &'static str,
     },
+    /// A master without a controller has less of the log than one of its slaves.
+    #[error(
+        "the replica at {replica} has messages after position {end}, where this log ends. \
+         Make it the master with `ringmq cluster promote`, and then start this broker again. To serve \
+         without those messages, start it with --skip-unrepaired=true"
+    )]
+    Behind {
+        /// Address of that replica.
+        replica: String,
+        /// End of this log.
+        end: u64,
+    },
     /// The log begins after position 0, and no unit names a whole snapshot.
     #[error(
         "the log begins at position {start}, and the snapshot of the earlier state is corrupt or \

@@ -11,10 +11,8 @@ use crate::log::recovery::Recovered;
 use crate::position::LogPosition;
 use crate::scrub::damage::Damage;
 use crate::scrub::repair::{NOT_INTACT, Next, Repair};
-use crate::scrub::scan::{Log, Look, Scan, look};
-use crate::seam::{
-    Awaited, BLOCK_BYTES, DamagedRange, DiskError, Finding, LogFiles, OtherReplicas,
-};
+use crate::scrub::scan::{Log, Scan};
+use crate::seam::{Awaited, DamagedRange, DiskError, Finding, LogFiles, OtherReplicas};
 
 /// Repairs the corrupt ranges that any replica has intact. Returns how many bytes were written.
 pub(crate) fn repair_log(
@@ -59,61 +57,6 @@ pub(crate) fn repair_log(
             return Ok(bytes);
         }
     }
-}
-
-/// Takes back the units that this master wrote behind the recovered end. A corrupt last unit looks like a torn
-/// write, and the slaves would cut off their intact copies. If recovery has kept one, offline slaves are waited
-/// for. Returns how many bytes were written.
-pub(crate) fn repair_tail(
-    config: &ShardConfig,
-    (recovered, epochs): (&Recovered, &Epochs),
-    files: &mut dyn LogFiles,
-    others: &mut dyn OtherReplicas,
-) -> Result<u64, DiskError> {
-    loop {
-        let bytes = take_back(config, (recovered, epochs), files, others)?;
-        if bytes > 0 || !recovered.has_torn_tail || !others.wait(Awaited::LastWrite)? {
-            return Ok(bytes);
-        }
-    }
-}
-
-/// Asks each replica once for what it has behind the recovered end.
-fn take_back(
-    config: &ShardConfig,
-    (recovered, epochs): (&Recovered, &Epochs),
-    files: &mut dyn LogFiles,
-    others: &mut dyn OtherReplicas,
-) -> Result<u64, DiskError> {
-    let log = Log { id: config.log_id, shard: u32::from(config.shard) };
-    // A replica may have any other epoch from another master.
-    let Some(own) = epochs.at(LogPosition::MAX).filter(|own| own.start.0 <= recovered.end) else {
-        return Ok(0);
-    };
-    let (mut end, mut bytes) = (recovered.end, 0);
-    for replica in others.addresses() {
-        let (from, mut wanted) = (end, BLOCK_BYTES as u64);
-        while let Some(segment) = recovered.segments.iter().find(|s| s.base <= end && end < s.end())
-            && let Ok(unit) = others.read(&replica, end, wanted as u32)
-        {
-            match look(log, end, segment.end(), own.number, &unit) {
-                Look::Longer(length) if length > wanted => wanted = length,
-                Look::Unit(header, is_last)
-                    if (header.epoch.get(), header.epoch_id.get()) == (own.number, own.id) =>
-                {
-                    files.mend(end, &unit)?;
-                    bytes += wanted;
-                    end = if is_last { segment.end() } else { end + wanted };
-                    wanted = BLOCK_BYTES as u64;
-                }
-                _ => break,
-            }
-        }
-        if end > from {
-            others.report(Finding::Repaired { from, to: end, replica, was_replayed: false });
-        }
-    }
-    Ok(bytes)
 }
 
 /// The corrupt ranges of a segment, with the units around them. The log ends at `end`.

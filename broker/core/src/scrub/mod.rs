@@ -7,6 +7,7 @@
 //! | `repair` | takes the units of a range from another replica |
 //! | `merge` | takes single records, where that replica has corruption too |
 //! | `at_start` | does that before a master builds its tables |
+//! | `tail` | takes back the end of the log that a master has lost |
 //! | `regain` | tells the tables what is whole again |
 //!
 //! Sealed segments are read one after the other at a low speed, round and round. A segment in which
@@ -27,6 +28,7 @@ mod merge;
 mod regain;
 mod repair;
 mod scan;
+pub(crate) mod tail;
 #[cfg(test)]
 mod tests;
 

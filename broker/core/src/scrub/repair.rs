@@ -15,7 +15,7 @@ use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::IntoBytes as _;
 
 /// Longest range in one request.
-const PART_BYTES: u64 = 4 << 20;
+pub(super) const PART_BYTES: u64 = 4 << 20;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Why a replica cannot help.
 pub(super) const NOT_INTACT: &str = "has no intact copy either";
@@ -181,10 +181,7 @@ impl Repair {
         let first =
             &self.held[..length.map_or(BLOCK_BYTES, |length| length as usize).min(self.held.len())];
         let has_zeros = first.chunks_exact(BLOCK_BYTES).any(|block| block == [0; BLOCK_BYTES]);
-        match self.damage.is_certain {
-            true => is_ours || !(self.may_have_holes && has_zeros),
-            false => is_ours && !has_zeros,
-        }
+        (is_ours || self.damage.is_certain) && !(self.may_have_holes && has_zeros)
     }
 
     /// The own copy of what the replica sent was read. `None`: it cannot be, and may have what the replica lacks.

@@ -27,7 +27,8 @@ use crate::replicate::Replicas;
 use crate::replicate::cut::finish_cut;
 use crate::replies::Replies;
 use crate::scrub::Scrubber;
-use crate::scrub::at_start::{repair_log, repair_tail};
+use crate::scrub::at_start::repair_log;
+use crate::scrub::tail::{check_newest, repair_tail};
 use crate::seam::{
     BLOCK_BYTES, DamagedRange, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
 };
@@ -98,10 +99,10 @@ fn read_whole_log(
     page: &PageFile,
     now: Now,
 ) -> Result<(Tables, Recovered, u64), OpenError> {
-    // A controller elects the longest log instead.
-    let asks_slaves = page.exists && page.page.leads && config.replication.elected.is_none();
+    // Neither a controller nor an operator has compared this log with the others.
+    let leads_again = (page.page.leads || !page.exists) && config.replication.elected.is_none();
     // It may be an acknowledged write. A master that is restarted while it waits must find it again.
-    let tail = if asks_slaves && page.page.waits { TornTail::Keep } else { TornTail::Cut };
+    let tail = if page.exists && page.page.waits { TornTail::Keep } else { TornTail::Cut };
     let (mut tables, mut recovered) = read_log(config, files, (page, tail), now)?;
     // Only the reading that cuts the torn tail off sees it, and its epochs.
     let (torn_bytes, epoch) = (recovered.torn_bytes, recovered.epoch);
@@ -113,11 +114,16 @@ fn read_whole_log(
         let log = (&recovered, &tables.state.holes, &page.page.epochs);
         repaired_bytes = repair_log(config, log, files, others)?;
     }
-    if asks_slaves && recovered.is_end_guessed {
-        repaired_bytes += repair_tail(config, (&recovered, &page.page.epochs), files, others)?;
+    if recovered.has_torn_tail || leads_again && page.exists && recovered.is_end_guessed {
+        let waits = leads_again && recovered.has_torn_tail;
+        repaired_bytes +=
+            repair_tail(config, (&recovered, &page.page.epochs), waits, files, others)?;
     }
     if repaired_bytes > 0 || recovered.has_torn_tail {
         (tables, recovered) = read_log(config, files, (page, TornTail::Cut), now)?;
+    }
+    if leads_again && config.replication.waits && !config.replication.skips_unrepaired {
+        check_newest(config, (&recovered, &page.page.epochs), others)?;
     }
     recovery::end_clean_stop(config, files, &recovered.segments)?;
     recovered.torn_bytes = torn_bytes.max(recovered.torn_bytes);

@@ -4,6 +4,9 @@
 //! The units of such a log say up to where it was durable on the *master's* disk. So this replica's
 //! own page decides between a torn tail, which is cut off, and damage. What follows damage stays:
 //! the slave copies it again over what is there.
+//!
+//! In a set that waits for its slaves, what looks torn may be an acknowledged write that is corrupt here. It is
+//! kept until a master has started, which may need its intact records.
 
 use super::{find_named, list, scan::Found, scan::Scan};
 use crate::config::ShardConfig;
@@ -25,6 +28,8 @@ pub(crate) struct Copied {
     /// Epoch of the last unit.
     pub(crate) epoch: u32,
     pub(crate) torn_bytes: u64,
+    /// A torn or corrupt write lies at `end`. It must be cut off before the log is written.
+    pub(crate) has_torn_tail: bool,
     /// A position just inside the last record of a hole that was read; 0: there was none.
     pub(crate) last_hole: u64,
 }
@@ -91,19 +96,21 @@ pub(crate) fn recover_copy(
     let last = ends_without_unit.then(|| page.epochs.at(LogPosition(end - 1))).flatten();
     let epoch = scan.epoch.max(last.map_or(0, |epoch| epoch.number));
     let is_torn = scan.durable_end(files, &segments, end)? <= end;
-    let torn_bytes = if is_torn { scan.cut(files, &segments, end)? } else { 0 };
+    let has_torn_tail = is_torn && page.waits && scan.has_remains(files, &segments, end)?;
+    let is_cut = is_torn && !has_torn_tail;
+    let torn_bytes = if is_cut { scan.cut(files, &segments, end)? } else { 0 };
     if let Some(last) = segments.iter().find(|s| s.base <= end && end < s.end()) {
         // After a clean stop as master it covers a part of the segment.
         files.remove_index(last.base)?;
     }
-    if is_torn {
+    if is_cut {
         // Segments that were made ahead may have another length at the next master.
         while let Some(surplus) = segments.pop_back_if(|segment| segment.base >= end) {
             files.remove_segment(surplus.base)?;
         }
     }
     files.sync()?;
-    Ok(Copied { segments, end, epoch, torn_bytes, last_hole: replay.0.min(end) })
+    Ok(Copied { segments, end, epoch, torn_bytes, has_torn_tail, last_hole: replay.0.min(end) })
 }
 
 /// What [`replay_copy`] read.
