@@ -606,6 +606,10 @@ pub trait LogFiles {
 pub trait OtherReplicas {
     /// Their addresses, including those that are offline. A round of requests begins with this.
     fn addresses(&mut self) -> Vec<String>;
+    /// Whether the last round found that a controller elects the master of the set.
+    fn has_controller(&self) -> bool {
+        false
+    }
     /// Asks one for a range of its log, as [`Action::AskReplica`] does. The error is for people.
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String>;
     /// A round has not brought what is `awaited`. Returns whether another round may help, after a pause: a

@@ -215,15 +215,16 @@ async fn report_empty_disk(config: &BrokerConfig, dial: &Dial, servers: &[String
     }
 }
 
-/// Returns the addresses of the other replicas that name servers know, including offline ones.
+/// Returns the addresses of the other replicas that name servers know, including offline ones, and
+/// whether a controller knows the set.
 pub(crate) fn other_replicas(
     config: &BrokerConfig,
     dial: &Dial,
-) -> anyhow::Result<BTreeSet<String>> {
-    let mut replicas = run(find(config, dial))?.replicas;
+) -> anyhow::Result<(BTreeSet<String>, bool)> {
+    let Set { mut replicas, is_governed, .. } = run(find(config, dial))?;
     replicas.extend(config.master.clone());
     replicas.retain(|address| Some(address) != config.advertise.as_ref());
-    Ok(replicas)
+    Ok((replicas, is_governed))
 }
 
 /// Brokers with the name of this one.

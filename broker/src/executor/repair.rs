@@ -45,11 +45,19 @@ pub(super) struct ReplicaSet<'a> {
     /// In this round, a replica was offline, or none was known.
     lacks_response: bool,
     has_waited: bool,
+    has_controller: bool,
 }
 
 impl ReplicaSet<'_> {
     pub(super) fn new(state: &BrokerState, shard: u16, begun: Instant) -> ReplicaSet<'_> {
-        ReplicaSet { state, shard, begun, lacks_response: false, has_waited: false }
+        ReplicaSet {
+            state,
+            shard,
+            begun,
+            lacks_response: false,
+            has_waited: false,
+            has_controller: false,
+        }
     }
 }
 
@@ -58,9 +66,13 @@ impl OtherReplicas for ReplicaSet<'_> {
         let (config, dial) = (&self.state.config, &self.state.dial);
         // It needs a runtime of its own, and this thread has one.
         let found = std::thread::scope(|scope| scope.spawn(|| other_replicas(config, dial)).join());
-        let found = found.ok().and_then(Result::ok).unwrap_or_default();
-        self.lacks_response = found.is_empty();
+        let (found, has_controller) = found.ok().and_then(Result::ok).unwrap_or_default();
+        (self.lacks_response, self.has_controller) = (found.is_empty(), has_controller);
         found.into_iter().collect()
+    }
+
+    fn has_controller(&self) -> bool {
+        self.has_controller
     }
 
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {

@@ -36,6 +36,9 @@ const FAULTS: &[(u64, &str)] = &[
     (43059, "a slave served readers from a hole whose record it had lost with its last segment"),
     (45647, "the judge took a segment that the master had deleted for a common one"),
     (47313, "a master that was cut off took its silent slave for online, and skipped a timer"),
+    (43150, "a master that crashed as it was promoted took an unacknowledged write for its loss"),
+    (36463, "the judge took the truncation of a torn tail for one of a common log"),
+    (35920, "the judge missed the intact messages in the remains of a hole"),
     (47534, "a slave took the remains of a hole at its master for a corrupt unit"),
 ];
 /// A planted bug must be found within so many seeds.

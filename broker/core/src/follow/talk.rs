@@ -127,8 +127,9 @@ impl<M: Memory> Follower<M> {
                     "{lacks}. This replica may have their last copy, and keeps it unless the \
                      controller says that an operator accepted their loss. To serve them, and \
                      discard what the current master has stored since, run `ringmq cluster \
-                     failover {set} --to {replica} --accept-loss`, or `ringmq cluster promote` if \
-                     there is no controller"
+                     failover {set} --to {replica} --accept-loss`, or, if there is no \
+                     controller, stop that master and run `ringmq cluster promote {set} --number \
+                     {replica} --force`"
                 ));
             }
             self.truncate(if answer.anew() { Task::Anew(from.0) } else { Task::Cut(from.0) }, out);

@@ -52,7 +52,8 @@ pub enum OpenError {
     /// A master without a controller has less of the log than one of its slaves.
     #[error(
         "the replica at {replica} has messages after position {end}, where this log ends. \
-         Make it the master with `ringmq cluster promote`, and then start this broker again. To serve \
+         Make it the master with `ringmq cluster promote`, and then start this broker again: \
+         with an empty directory, if this one is a backup made with `ringmq log copy`. To serve \
          without those messages, start it with --skip-unrepaired=true"
     )]
     Behind {

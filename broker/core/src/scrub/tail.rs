@@ -62,13 +62,19 @@ pub(crate) fn check_newest(
     let (end, shard) = (recovered.end, u32::from(config.shard));
     let has_segment = recovered.segments.back().is_some_and(|last| end < last.end());
     let taken = last_epoch(recovered, epochs).filter(|_| has_segment && recovered.is_end_guessed);
+    let begun = epochs.last().map_or(0, |last| last.number).max(recovered.epoch.saturating_sub(1));
     let is_newer = |header: &UnitHeader| {
         // The units of an older epoch were cut off here.
         is_of(header, config.log_id, shard, end)
-            && header.epoch.get() >= recovered.epoch.saturating_sub(1)
+            && header.epoch.get() >= begun
             && taken.is_none_or(|epoch| !is_in(header, epoch))
     };
-    for replica in others.addresses() {
+    let replicas = others.addresses();
+    // A controller compares the logs, and waits for this replica meanwhile.
+    if others.has_controller() {
+        return Ok(());
+    }
+    for replica in replicas {
         let block = others.read(&replica, end, BLOCK_BYTES as u32).unwrap_or_default();
         if UnitHeader::read(&block).is_some_and(is_newer) {
             return Err(OpenError::Behind { replica, end });

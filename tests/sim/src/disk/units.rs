@@ -115,6 +115,15 @@ impl Disk {
         self.beside.rotten.iter().any(|unit| unit.start < range.end && range.start < unit.end)
     }
 
+    /// The intact message at a position. It may lie in what is left of a unit.
+    fn message_at(&self, position: u64, bytes: u32) -> Option<(QueueKey, u64)> {
+        let found = record::read_one(self.bytes(position, u64::from(bytes))?, 0).ok()?.1?;
+        found.check_header().and(found.check_payload()).ok()?;
+        let header = found.header;
+        let queue = (header.topic.get(), header.queue.get());
+        (header.position.get() == position).then_some((queue, header.offset.get()))
+    }
+
     /// Compares the index of a segment with the segment. Returns the topics of which it leaves out messages.
     pub fn compare_index(&self, base: u64, index: &[u8]) -> Result<BTreeSet<u32>, String> {
         let rows = read_rows(index).map_err(|error| format!("index {base}: {error}"))?;
@@ -127,7 +136,7 @@ impl Disk {
             for (entry, offset) in entries.zip(queue.first_offset..) {
                 let at = base + u64::from(entry.place) * ringmq_core::index::PLACE_BYTES;
                 let said = ((queue.id.topic, queue.id.queue), offset);
-                let found = lie.remove(&at);
+                let found = lie.remove(&at).or_else(|| self.message_at(at, entry.bytes));
                 // On a full disk a hole may come first, to make space for the index.
                 let block = at - at % ringmq_core::seam::BLOCK_BYTES as u64;
                 let is_in_hole = found.is_none() && self.beside.punched.contains(&block);

@@ -196,6 +196,8 @@ impl World {
             return Ok(());
         }
         let figures = self.brokers[slave].core.as_ref().map(|core| core.figures());
+        // A torn tail is cut off once there is a master, with the whole units behind it.
+        let figures = figures.filter(|figures| unit_at(before, figures.flushed).is_some());
         match figures.filter(|figures| figures.cut_bytes > 0 && figures.flushed < common) {
             None => Ok(()),
             Some(figures) => violation(format!(
