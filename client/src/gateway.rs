@@ -5,7 +5,8 @@
 pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
 pub use crate::request::slot::{ReplySlot, send_reply};
 
-use crate::{Message, ProducerBuilder, Record};
+use crate::{Message, ProducerBuilder, Record, SimpleConsumerBuilder};
+use std::sync::Arc;
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
 pub fn lenient(message: Message) -> Message {
@@ -20,6 +21,17 @@ pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
 /// The topics that this producer creates are fixed, and have this many queues on one broker.
 pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
     producer.new_queues(crate::admin::NewQueues::OnOneBroker(queues))
+}
+
+/// Chooses the queue of a message by this text instead of its message group, except in FIFO and
+/// compacted topics.
+pub fn placed_by(message: Message, text: impl Into<Arc<str>>) -> Message {
+    Message { placed_by: Some(text.into()), ..message }
+}
+
+/// Messages with the same value of this property stay with the consumer that got the first of them.
+pub fn binds_by(consumer: SimpleConsumerBuilder, property: &'static str) -> SimpleConsumerBuilder {
+    consumer.binds_by(property)
 }
 
 /// How often the broker has asked for the transaction of this half message, up to 255.

@@ -80,6 +80,8 @@ pub struct Message {
     pub(crate) keys: Vec<String>,
     pub(crate) properties: Vec<(String, String)>,
     pub(crate) group: Option<String>,
+    /// Chooses the queue instead of `group`, unless the topic depends on that.
+    pub(crate) placed_by: Option<Arc<str>>,
     pub(crate) flag: i32,
     pub(crate) deliver_ms: i64,
     /// `deliver_ms` was calculated from a delay, which passes by the broker's clock.
@@ -116,6 +118,7 @@ impl Message {
             keys: Vec::new(),
             properties: Vec::new(),
             group: None,
+            placed_by: None,
             flag: 0,
             deliver_ms: 0,
             relative: false,

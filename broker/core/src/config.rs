@@ -228,6 +228,8 @@ pub struct ShardConfig {
     pub pop_unwanted: usize,
     /// Most messages that are popped, or left to other filters, of all groups and queues together.
     pub pops_in_flight: usize,
+    /// Most lanes that are bound to consumers. Above it, the least recently used binding ends.
+    pub pop_bindings: usize,
     /// All shards of the broker together read this many bytes a second of full segments, to find damage;
     /// 0: only where damage was met.
     pub scrub_rate: u64,
@@ -367,6 +369,7 @@ impl ShardConfig {
             transaction_checks: 15,
             pop_in_flight: 10_000,
             pop_unwanted: 10_000,
+            pop_bindings: 100_000,
             pops_in_flight: 1_000_000,
             scrub_rate: 10 << 20,
             waiting_fetches: 65_536,

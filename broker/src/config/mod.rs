@@ -255,6 +255,9 @@ settings! {
     /// Maximum number of popped, unacknowledged messages per shard across all groups and queues,
     /// including messages kept for other filters.
     max_pops_in_flight: usize = 1_000_000;
+    /// Maximum number of JMS message groups per shard that are bound to a consumer. Above it, the
+    /// least recently used one may move to another consumer.
+    max_pop_bindings: usize = 100_000;
     /// Maximum number of concurrent log writes per shard.
     units_in_flight: usize = 8;
     /// Size up to which a log write counts as small for small_units_in_flight.
@@ -657,6 +660,7 @@ impl BrokerConfig {
             transaction_checks: self.max_transaction_checks as u32,
             pop_in_flight: self.max_pop_in_flight,
             pop_unwanted: self.max_pop_unwanted,
+            pop_bindings: self.max_pop_bindings,
             pops_in_flight: self.max_pops_in_flight,
             scrub_rate: self.scrub_rate.0,
             waiting_fetches: self.max_waiting_fetches,

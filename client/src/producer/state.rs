@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::pool::Key;
 use crate::route::{Queue, TopicRoute};
+use ringmq_schema::admin::MessageType;
 use ringmq_schema::build::RecordBuilder;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub(super) struct Topic {
     every_lane: Vec<usize>,
     /// The key of a message chooses its queue, as a message group does.
     goes_by_key: bool,
+    /// It promises an order for each message group.
+    is_fifo: bool,
     cursor: usize,
     /// Lane that plain messages, or one-way messages, stay on while its batch fills.
     current: [Option<usize>; CLASSES],
@@ -113,12 +116,18 @@ impl State {
             lanes: Vec::new(),
             every_lane: Vec::new(),
             goes_by_key: false,
+            is_fifo: false,
             // Producers that start together should not all begin with the same queue.
             cursor: select::of_group(topic, usize::MAX) ^ std::process::id() as usize,
             current: [None; CLASSES],
         });
         known.targets = select::targets(&route);
         known.goes_by_key = route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
+        known.is_fifo = route
+            .brokers
+            .iter()
+            .chain(&route.away)
+            .any(|on| on.message_type == MessageType::Fifo.0);
         known.route = route;
         known.current = [None; CLASSES];
         known.lanes = vec![[None; CLASSES]; known.targets.len()];
@@ -151,7 +160,9 @@ impl State {
         }
         // The messages of a key in a table topic are like those of a message group.
         let key = message.keys.first().filter(|_| topic.goes_by_key);
-        if let Some(group) = message.group.as_ref().or(key) {
+        let placed_by =
+            message.placed_by.as_deref().filter(|_| !topic.is_fifo && !topic.goes_by_key);
+        if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
             let at = select::of_group(group, topic.targets.len());
             return Ok(Some(topic.lane(lanes, at, Class::Ordered)));
         }

@@ -1099,6 +1099,7 @@ impl<'a> Pop<'a> {
   pub const VT_WAIT_MS: ::flatbuffers::VOffsetT = 22;
   pub const VT_KEEP_UNWANTED: ::flatbuffers::VOffsetT = 24;
   pub const VT_END_WAITING: ::flatbuffers::VOffsetT = 26;
+  pub const VT_BINDS_BY: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1111,6 +1112,7 @@ impl<'a> Pop<'a> {
   ) -> ::flatbuffers::WIPOffset<Pop<'bldr>> {
     let mut builder = PopBuilder::new(_fbb);
     builder.add_start(args.start);
+    if let Some(x) = args.binds_by { builder.add_binds_by(x); }
     builder.add_wait_ms(args.wait_ms);
     builder.add_invisible_ms(args.invisible_ms);
     builder.add_max_bytes(args.max_bytes);
@@ -1219,6 +1221,15 @@ impl<'a> Pop<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Pop::VT_END_WAITING, Some(false)).unwrap()}
   }
+  /// Name of a property. Messages of a queue with the same value go to the connection that got the first of them, in
+  /// order. A broker that does not know this field hands them out to any.
+  #[inline]
+  pub fn binds_by(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Pop::VT_BINDS_BY, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Pop<'_> {
@@ -1239,6 +1250,7 @@ impl ::flatbuffers::Verifiable for Pop<'_> {
      .visit_field::<u32>("wait_ms", Self::VT_WAIT_MS, false)?
      .visit_field::<bool>("keep_unwanted", Self::VT_KEEP_UNWANTED, false)?
      .visit_field::<bool>("end_waiting", Self::VT_END_WAITING, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("binds_by", Self::VT_BINDS_BY, false)?
      .finish();
     Ok(())
   }
@@ -1256,6 +1268,7 @@ pub struct PopArgs<'a> {
     pub wait_ms: u32,
     pub keep_unwanted: bool,
     pub end_waiting: bool,
+    pub binds_by: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for PopArgs<'a> {
   #[inline]
@@ -1273,6 +1286,7 @@ impl<'a> Default for PopArgs<'a> {
       wait_ms: 0,
       keep_unwanted: false,
       end_waiting: false,
+      binds_by: None,
     }
   }
 }
@@ -1331,6 +1345,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PopBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Pop::VT_END_WAITING, end_waiting, false);
   }
   #[inline]
+  pub fn add_binds_by(&mut self, binds_by: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Pop::VT_BINDS_BY, binds_by);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PopBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PopBuilder {
@@ -1360,6 +1378,7 @@ impl ::core::fmt::Debug for Pop<'_> {
       ds.field("wait_ms", &self.wait_ms());
       ds.field("keep_unwanted", &self.keep_unwanted());
       ds.field("end_waiting", &self.end_waiting());
+      ds.field("binds_by", &self.binds_by());
       ds.finish()
   }
 }

@@ -51,7 +51,7 @@ impl<B: Block> Poppers<B> {
 pub(super) fn end_for<M: Memory>(cx: &Context<M>, at: usize, taking: &Taking<'_, M::Block>) -> u64 {
     let queue = cx.state.queues.at(taking.wanted(at).slot);
     let is_sql = matches!(taking.parked.filter, Some(Filter::Sql(_)));
-    let by_index = !taking.is_fifo && !is_sql && taking.parked.leaves.is_none();
+    let by_index = !taking.has_lanes() && !is_sql && taking.parked.leaves.is_none();
     if taking.parked.may_wait && by_index { queue.next } else { queue.visible }
 }
 

@@ -10,7 +10,6 @@ use crate::context::records::{came_to, kept_record, prepare_record};
 use crate::filter::{Filter, Sql};
 use crate::pop::Piece;
 use crate::pop::dead::bury;
-use crate::pop::fresh::lane_of;
 use crate::pop::missed::note_missed;
 use crate::pop::parked::{Parked, Poppers, Wanted};
 use crate::pop::receipts::wake_if_held_back;
@@ -151,6 +150,9 @@ impl<B: Block> Poppers<B> {
         let is_fifo = settings.is_some_and(|s| s.message_type == MessageType::Fifo.0);
         let order = self.order_of(cx, parked);
         let (now_ms, nonce) = (cx.state.pops.now_ms(now), cx.state.pops.new_nonce());
+        if parked.binds_by.is_some() {
+            self.bindings.keep(parked.asker.connection, now_ms);
+        }
         let mut taking = Taking::new(parked, ops, now_ms, nonce, is_fifo);
         let group = cx.state.registry.group(taking.parked.group);
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
@@ -163,7 +165,10 @@ impl<B: Block> Poppers<B> {
             if queue.visible < queue.next {
                 cx.sync_wanted = cx.log.appended();
             }
-            if !wanted.failed && self.take_expired(cx, at, &mut taking, out) {
+            if !wanted.failed
+                && self.take_expired(cx, at, &mut taking, out)
+                && self.take_bound(cx, at, &mut taking)
+            {
                 self.take_fresh(cx, at, &mut taking);
             }
             // What this queue needs is read ahead: while others have enough messages, no pop would
@@ -215,12 +220,19 @@ impl<B: Block> Poppers<B> {
         loop {
             let Some(flights) = cx.state.pops.get(group, id) else { return false };
             let room = taking.room();
+            let is_open = |flight: &Flight| self.is_open(at, flight.lane, taking);
             let expired: Vec<(u64, Flight)> = match &taking.parked.leaves {
                 _ if room == 0 => Vec::new(),
-                Some(filter) => {
-                    flights.to_examine(filter, taking.now_ms, EXAMINED_AT_ONCE).collect()
-                }
-                None => flights.expired(taking.now_ms).take(room).collect(),
+                Some(filter) => flights
+                    .to_examine(filter, taking.now_ms)
+                    .filter(|(_, it)| is_open(it))
+                    .take(EXAMINED_AT_ONCE)
+                    .collect(),
+                None => flights
+                    .expired(taking.now_ms)
+                    .filter(|(_, it)| is_open(it))
+                    .take(room)
+                    .collect(),
             };
             if expired.is_empty() {
                 return true;
@@ -238,7 +250,7 @@ impl<B: Block> Poppers<B> {
                 let slice = match find_wanted(cx, at, offset, filter, taking) {
                     Record::There(slice) => slice,
                     Record::Unwanted => {
-                        pass_over(cx, at, offset, flight, taking);
+                        self.pass_over(cx, at, offset, flight, taking);
                         continue;
                     }
                     Record::Gone => {
@@ -251,11 +263,13 @@ impl<B: Block> Poppers<B> {
                 let was_left = flight.is_left();
                 let flights = cx.state.pops.get(group, id);
                 // The message group of a message that was left is not known before.
-                let is_new = flight.lane == 0 && taking.is_fifo && !is_dead;
-                let lane = if is_new { lane_of(&slice) } else { flight.lane };
+                let is_new = flight.lane == 0 && taking.has_lanes() && !is_dead;
+                let lane = if is_new { taking.lane_of(&slice) } else { flight.lane };
                 let flight = Flight { lane, ..flight };
-                if lane != 0 && flights.is_some_and(|f| f.is_taken_before(lane, offset)) {
-                    note_pop(cx, at, Op::Out { offset, flight }, taking);
+                let is_behind =
+                    lane != 0 && flights.is_some_and(|f| f.is_taken_before(lane, offset));
+                if is_behind || !self.is_open(at, lane, taking) {
+                    self.hold_back(cx, at, (offset, flight), taking);
                     continue;
                 }
                 if is_dead {
@@ -296,34 +310,42 @@ impl<B: Block> Poppers<B> {
         cx.figures.popped_again += u64::from(attempt > 1);
         note_pop(cx, at, Op::Out { offset, flight }, taking);
         self.note_available(until_ms);
+        if flight.lane != 0 {
+            self.take_lane(cx, taking.lane(at, flight.lane), (offset, &piece), taking);
+        }
         let queue = taking.wanted(at).id.queue;
         taking.got.records.push(Popped::new(offset, nonce, until_ms, queue, attempt, 0));
         taking.got.pieces.push(piece);
         true
     }
-}
 
-/// Leaves an available message to other filters, or is done with it if there are none.
-fn pass_over<M: Memory>(
-    cx: &mut Context<M>,
-    at: usize,
-    offset: u64,
-    flight: Flight,
-    taking: &mut Taking<'_, M::Block>,
-) {
-    let (group, id) = (taking.parked.group, taking.wanted(at).id);
-    if taking.parked.leaves.is_none() {
-        wake_if_held_back(cx, group, id);
-        return note_pop(cx, at, Op::Done { offset }, taking);
-    }
-    if flight.lane != 0 {
-        // It must not hold back others of its message group that are wanted, and still comes before
-        // those that are left, too.
-        let flight = Flight { lane: 0, until_ms: i64::MIN, ..flight };
-        note_pop(cx, at, Op::Out { offset, flight }, taking);
-    }
-    if let Some(filter) = &taking.parked.leaves {
-        cx.state.pops.leaves(group, id, offset, filter);
+    /// Leaves an available message to other filters, or is done with it if there are none.
+    pub(super) fn pass_over<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut Context<M>,
+        at: usize,
+        offset: u64,
+        flight: Flight,
+        taking: &mut Taking<'_, M::Block>,
+    ) {
+        let (group, id) = (taking.parked.group, taking.wanted(at).id);
+        if taking.parked.leaves.is_none() {
+            wake_if_held_back(cx, group, id);
+            return note_pop(cx, at, Op::Done { offset }, taking);
+        }
+        if flight.lane != 0 {
+            // A consumer that wants the message can take over its lane.
+            if self.bindings.unbind(taking.lane(at, flight.lane)) {
+                self.note_available(taking.now_ms);
+            }
+            // It must not hold back others of its message group that are wanted, and still comes before
+            // those that are left, too.
+            let flight = Flight { lane: 0, until_ms: i64::MIN, ..flight };
+            note_pop(cx, at, Op::Out { offset, flight }, taking);
+        }
+        if let Some(filter) = &taking.parked.leaves {
+            cx.state.pops.leaves(group, id, offset, filter);
+        }
     }
 }
 
@@ -362,7 +384,7 @@ pub(crate) fn find_record<M: Memory>(
 }
 
 /// Finds the record of an offset if a filter wants it.
-fn find_wanted<M: Memory>(
+pub(super) fn find_wanted<M: Memory>(
     cx: &mut Context<M>,
     at: usize,
     offset: u64,

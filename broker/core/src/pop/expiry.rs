@@ -77,6 +77,7 @@ impl<B: Block> Poppers<B> {
             queues: vec![Wanted { id, slot, start: FIRST, failed: false }],
             filter: None,
             leaves: None,
+            binds_by: None,
             max_records: 0,
             max_bytes: 0,
             invisible_ms: 0,

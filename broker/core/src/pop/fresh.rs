@@ -1,5 +1,5 @@
-//! Hands out new messages to a group: from `next` on, without those that the filter leaves out. In
-//! a FIFO topic a message is held back while another of its message group is in flight.
+//! Hands out new messages to a group: from `next` on, without those that the filter leaves out. A
+//! message is held back while its lane is with another consumer (`lanes.rs`).
 
 use crate::context::Context;
 use crate::filter::Filter;
@@ -10,13 +10,11 @@ use crate::pop::collect::{Need, Record, Taking, WORK_MAX, is_wanted, note_pop, r
 use crate::pop::missed::note_missed;
 use crate::pop::parked::Poppers;
 use crate::queue::locate::{Located, locate, position};
-use crate::seam::{Block, Memory, Slice};
+use crate::seam::{Block, Memory};
 use crate::state::State;
 use crate::state::flights::{Flight, Flights};
 use crate::state::ops::Op;
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::{fnv1a, mix};
-use ringmq_schema::record;
 use std::rc::Rc;
 
 /// Most messages that one step holds back: each is read for its message group.
@@ -24,8 +22,6 @@ const HELD_BACK_MAX: u32 = 1_024;
 /// After this many messages without a hand-out the position is logged. Fewer are examined again
 /// after a restart.
 const LOG_NEXT_AFTER: u64 = 1_000;
-/// Messages of a queue that have no message group share this lane.
-const LANE_OF_QUEUE: u64 = 1;
 
 /// The next messages that a group wants of a queue.
 struct Ahead {
@@ -133,12 +129,11 @@ impl<B: Block> Poppers<B> {
                         continue;
                     }
                 }
-                let lane = if taking.is_fifo { lane_of(&slice) } else { 0 };
+                let lane = if taking.has_lanes() { taking.lane_of(&slice) } else { 0 };
                 let flight = Flight::held_back(lane);
-                let flights = if lane == 0 { None } else { cx.state.pops.get(group, id) };
-                if flights.is_some_and(|flights| flights.is_taken(lane)) {
+                if lane != 0 && !self.may_append(cx, at, lane, taking) {
                     taking.held_back += 1;
-                    note_pop(cx, at, Op::Out { offset, flight }, taking);
+                    self.hold_back(cx, at, (offset, flight), taking);
                 } else if !self.hand_out(cx, at, offset, flight, Piece::There(slice), taking) {
                     return offset;
                 }
@@ -146,7 +141,7 @@ impl<B: Block> Poppers<B> {
             left.for_each(|offset| self.leave(cx, at, offset, taking));
             next = end;
             match why {
-                Stop::Enough if !taking.is_fifo || taking.held_back < HELD_BACK_MAX => {}
+                Stop::Enough if taking.held_back < HELD_BACK_MAX => {}
                 Stop::Enough | Stop::CutShort => {
                     taking.got.is_cut_short = true;
                     return next;
@@ -253,15 +248,4 @@ fn look_ahead<M: Memory>(
         }
     }
     ahead
-}
-
-/// The lane of a message: the hash of its message group. Two groups with the same hash wait for
-/// each other.
-pub(super) fn lane_of<B: Block>(slice: &Slice<B>) -> u64 {
-    let found = record::read_one(slice.bytes(), 0).ok().and_then(|(_, found)| found);
-    let message = found.and_then(|found| found.message().ok());
-    match message.and_then(|message| message.group()).filter(|group| !group.is_empty()) {
-        Some(group) => mix(fnv1a(group.as_bytes())).max(LANE_OF_QUEUE + 1),
-        None => LANE_OF_QUEUE,
-    }
 }

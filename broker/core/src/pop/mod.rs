@@ -15,10 +15,12 @@
 //! queues.
 
 mod ahead;
+mod bindings;
 mod collect;
 mod dead;
 mod expiry;
 mod fresh;
+mod lanes;
 mod missed;
 pub(crate) mod parked;
 pub(crate) mod receipts;
@@ -42,6 +44,7 @@ use crate::state::ops::{Op, OpWriter};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{
     FETCH_BYTES_MAX, INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, LONG_POLL_MS_MAX, POP_RECORDS_MAX,
+    PROPERTIES_BYTES_MAX,
 };
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::pop::{Pop, PopAnswer, PopAnswerArgs, PopMissed, Popped};
@@ -131,6 +134,14 @@ impl<B: Block> Poppers<B> {
             );
             return Err(refuse(Status::BadRequest, text));
         }
+        let binds_by = request.binds_by();
+        if let Some(name) = binds_by.filter(|name| name.len() > PROPERTIES_BYTES_MAX) {
+            let text = format!(
+                "binds_by has {} bytes, and no property has more than {PROPERTIES_BYTES_MAX}",
+                name.len()
+            );
+            return Err(refuse(Status::BadRequest, text));
+        }
         let filter = pop_filter(cx, &request)?;
         let mut queues = Vec::new();
         let leaves = filter.as_ref().filter(|_| request.keep_unwanted()).map(Filter::name);
@@ -148,6 +159,7 @@ impl<B: Block> Poppers<B> {
             queues,
             filter,
             leaves,
+            binds_by: binds_by.map(Box::from),
             max_records: request.max_records() as usize,
             max_bytes: u64::from(request.max_bytes())
                 .min(cx.config.fetch_bytes.min(FETCH_BYTES_MAX) as u64),

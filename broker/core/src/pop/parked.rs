@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::filter::Filter;
 use crate::peer::QueueId;
 use crate::pop::Answer;
+use crate::pop::bindings::Bindings;
 use crate::pop::expiry::Burials;
 use crate::pop::missed::Missed;
 use crate::queue::Waiter;
@@ -40,6 +41,8 @@ pub(crate) struct Parked<B> {
     pub(crate) filter: Option<Filter>,
     /// Name of the filter, if what it does not want stays available for others.
     pub(super) leaves: Option<Rc<str>>,
+    /// Name of the property whose value binds messages to the connection.
+    pub(super) binds_by: Option<Box<str>>,
     pub(crate) max_records: usize,
     pub(crate) max_bytes: u64,
     pub(super) invisible_ms: i64,
@@ -82,6 +85,7 @@ pub(crate) struct Poppers<B> {
     /// By group and topic: the filter of the last pop, if it had one.
     filters: BTreeMap<(u32, u32), Filter>,
     pub(super) burials: Burials,
+    pub(super) bindings: Bindings,
     next: u64,
 }
 
@@ -95,6 +99,7 @@ impl<B> Default for Poppers<B> {
             rotation: 0,
             filters: BTreeMap::new(),
             burials: Burials::default(),
+            bindings: Bindings::default(),
             next: 0,
         }
     }
@@ -173,6 +178,10 @@ impl<B: Block> Poppers<B> {
         parked.alone = false;
         (parked.block, parked.first) = (None, None);
         let now_ms = cx.state.pops.now_ms(cx.now);
+        if parked.binds_by.is_some() {
+            let wait_ms = parked.due_us.saturating_sub(cx.now.mono_us) / 1000;
+            self.bindings.keep(parked.asker.connection, now_ms + wait_ms as i64);
+        }
         for wanted in &mut parked.queues {
             wanted.failed = false;
             let waiting = &mut cx.state.queues.at_mut(wanted.slot).waiting;
@@ -183,8 +192,8 @@ impl<B: Block> Poppers<B> {
         for wanted in &parked.queues {
             let flights = cx.state.pops.get(parked.group, wanted.id);
             if let Some(until_ms) = flights.and_then(|flights| parked.earliest_ms(flights)) {
-                // A message that is available but was not handed out waits for the disk, or for
-                // room.
+                // A message that is available but was not handed out waits for the disk, for
+                // room, or for the holder of its lane.
                 let is_over = until_ms <= now_ms;
                 let alarm_ms = if is_over { now_ms + ALARM_PAUSE_MS } else { until_ms };
                 self.note_available(alarm_ms);
@@ -308,6 +317,9 @@ impl<B: Block> Poppers<B> {
             if let Some(parked) = self.parked.remove(&pop) {
                 self.end(cx, pop, parked);
             }
+        }
+        if self.bindings.close(connection) {
+            self.note_available(cx.state.pops.now_ms(cx.now));
         }
     }
 

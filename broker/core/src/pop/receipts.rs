@@ -7,6 +7,7 @@
 
 use crate::context::Context;
 use crate::peer::QueueId;
+use crate::pop::bindings::Lane;
 use crate::pop::parked::Poppers;
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Block, Memory, Outbox};
@@ -76,6 +77,11 @@ impl<B: Block> Poppers<B> {
                     cx.state.pops.apply(group, id, op);
                     ops.add(id, op);
                     self.note_available(until_ms);
+                    let lane = Lane { group, queue: id, hash: flight.lane };
+                    match request.invisible_ms() {
+                        0 => self.offer_to_holder(cx, lane, receipt.offset()),
+                        _ => self.bindings.renewed(lane, cx.state.pops.now_ms(now)),
+                    }
                     Changed::new(nonce, until_ms, Status::Ok.code(), 0, 0)
                 }
             });

@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! - a message below `next` is in flight, or done for ever;
-//! - in a lane (a message group of a FIFO topic) only the first message in flight can be handed
-//!   out: the others wait for it;
+//! - in a lane only the first message in flight is available to all: the others wait for it, or
+//!   go to the consumer that has it (`crate::pop::lanes`);
 //! - nonces grow, so the receipt of an earlier hand-out never fits a later one;
 //! - time only moves forward, also from one start to the next, even if the wall clock is set back:
 //!   no message is redelivered early, and none stays away for too long.
@@ -115,10 +115,12 @@ impl Flights {
     }
 
     /// Number of messages that can be handed out again, or wait for another of their lane. Its cost
-    /// grows with those that can be handed out.
+    /// grows with the messages in flight.
     pub(crate) fn back(&self, now_ms: i64) -> usize {
-        let expired = self.due.range(..=(now_ms, u64::MAX)).count();
-        expired + self.flights.len() - self.due.len()
+        match self.holds_back() {
+            true => self.flights.values().filter(|flight| flight.until_ms <= now_ms).count(),
+            false => self.due.range(..=(now_ms, u64::MAX)).count(),
+        }
     }
 
     /// When the next message can be handed out.
@@ -132,15 +134,14 @@ impl Flights {
         expired.filter_map(|(_, offset)| Some((*offset, *self.flights.get(offset)?)))
     }
 
-    /// The same, but at most `most`, and only those that this filter has not left yet.
+    /// The same, but only those that this filter has not left yet.
     pub(crate) fn to_examine(
         &self,
         filter: &Rc<str>,
         now_ms: i64,
-        most: usize,
     ) -> impl Iterator<Item = (u64, Flight)> + '_ {
-        let found = self.passed.to_examine(filter, &self.due, now_ms, most);
-        found.into_iter().filter_map(|(_, offset)| Some((offset, *self.flights.get(&offset)?)))
+        let found = self.passed.to_examine(filter, &self.due, now_ms);
+        found.filter_map(|(_, offset)| Some((offset, *self.flights.get(&offset)?)))
     }
 
     /// When there is a message that this filter has not left yet.
@@ -178,6 +179,12 @@ impl Flights {
     pub(crate) fn is_taken_before(&self, lane: u64, offset: u64) -> bool {
         let first = self.lanes.get(&lane).and_then(|lane| lane.first());
         first.is_some_and(|first| *first < offset)
+    }
+
+    /// The first message of a lane that is in flight, from this offset on.
+    pub(crate) fn in_lane(&self, lane: u64, from: u64) -> Option<(u64, Flight)> {
+        let offset = *self.lanes.get(&lane)?.range(from..).next()?;
+        Some((offset, *self.flights.get(&offset)?))
     }
 
     /// Whether a message waits for another of its lane.

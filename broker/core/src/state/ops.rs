@@ -7,7 +7,7 @@
 //! 2 Begin  u64 next: the group begins here, or was set back; nothing is in flight
 //! 3 Next   u64 next: messages below it are in flight or done
 //! 4 Out    u64 first offset, u32 count, i64 until, u64 nonce, u16 attempt
-//! 5 Lane   u64 offset, i64 until, u64 nonce, u16 attempt, u64 lane: as Out, of a FIFO topic
+//! 5 Lane   u64 offset, i64 until, u64 nonce, u16 attempt, u64 lane: as Out, in a lane
 //! 6 Done   u64 first offset, u32 count
 //! ```
 

@@ -58,17 +58,16 @@ impl Passed {
         self.0.iter().find(|marks| marks.filter == *filter)
     }
 
-    /// Up to `most` messages that a filter has to examine, in the order in which it gets them.
-    pub(super) fn to_examine(
-        &self,
+    /// The messages that a filter has to examine, in the order in which it gets them.
+    pub(super) fn to_examine<'a>(
+        &'a self,
         filter: &Rc<str>,
-        due: &BTreeSet<Due>,
+        due: &'a BTreeSet<Due>,
         now_ms: i64,
-        most: usize,
-    ) -> Vec<Due> {
+    ) -> Box<dyn Iterator<Item = Due> + 'a> {
         match self.find(filter) {
-            Some(marks) => marks.left(due, now_ms).take(most).collect(),
-            None => due.range(..=(now_ms, u64::MAX)).take(most).copied().collect(),
+            Some(marks) => Box::new(marks.left(due, now_ms)),
+            None => Box::new(due.range(..=(now_ms, u64::MAX)).copied()),
         }
     }
 
@@ -88,16 +87,12 @@ impl Passed {
             Some(at) => self.0.remove(at),
             None => Marks { filter: Rc::clone(filter), to: [None; 2], again: BTreeSet::new() },
         };
-        if !marks.again.remove(&place) {
-            // The mark moves only over messages that were examined.
-            let next = match marks.to[kind(place)] {
-                Some(to) => due.range((Excluded(to), Unbounded)).next(),
-                None if place < TIMED => due.first(),
-                None => due.range(TIMED..).next(),
-            };
-            if next == Some(&place) {
-                marks.to[kind(place)] = Some(place);
-            }
+        let to = &mut marks.to[kind(place)];
+        if !marks.again.remove(&place) && to.is_none_or(|to| to < place) {
+            // Messages in between were not examined: they wait for the holders of their lanes.
+            let first = if place < TIMED { Unbounded } else { Included(TIMED) };
+            marks.again.extend(due.range((to.map_or(first, Excluded), Excluded(place))));
+            *to = Some(place);
         }
         if self.0.len() >= FILTERS_MAX {
             self.0.remove(0);

@@ -1,6 +1,7 @@
 //! Pops: receipts, invisible times, message groups, and what a restart keeps of them.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+mod bound;
 mod endings;
 mod random;
 mod receipts;
@@ -65,6 +66,7 @@ pub(crate) struct Asked<'a> {
     /// An expression instead of tags.
     pub(crate) sql: Option<&'a str>,
     pub(crate) keep_unwanted: bool,
+    pub(crate) binds_by: Option<&'a str>,
 }
 
 impl Asked<'_> {
@@ -72,14 +74,27 @@ impl Asked<'_> {
         let (max, invisible_ms, wait_ms) = (32, 30_000, 0);
         let (sql, keep_unwanted) = (None, false);
         let start = FIRST;
-        Asked { group, topic, max, invisible_ms, wait_ms, start, tags: &[], sql, keep_unwanted }
+        Asked {
+            group,
+            topic,
+            max,
+            invisible_ms,
+            wait_ms,
+            start,
+            tags: &[],
+            sql,
+            keep_unwanted,
+            binds_by: None,
+        }
     }
 
     pub(crate) fn send(self, desk: &mut Desk) -> u64 {
         desk.send(Opcode::Pop, &[], |fbb| {
             let tags = Some(fbb.create_vector(self.tags));
             let sql = self.sql.map(|text| fbb.create_string(text));
+            let binds_by = self.binds_by.map(|name| fbb.create_string(name));
             let args = PopArgs {
+                binds_by,
                 group: self.group,
                 topic: self.topic,
                 start: self.start,

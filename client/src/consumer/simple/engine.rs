@@ -301,6 +301,7 @@ impl Engine {
         let called = connection.call(request, wait + self.asker.limit, |fbb| {
             let tags = place.filter.hashes().map(|hashes| fbb.create_vector(&hashes));
             let sql = place.filter.sql_text().map(|text| fbb.create_string(text));
+            let binds_by = self.settings.binds_by.map(|name| fbb.create_string(name));
             let args = PopArgs {
                 group: begun.group_id,
                 topic: place.topic_id,
@@ -314,6 +315,7 @@ impl Engine {
                 wait_ms: wait.as_millis() as u32,
                 keep_unwanted,
                 end_waiting: max_records == 0,
+                binds_by,
             };
             Pop::create(fbb, &args)
         });

@@ -40,6 +40,7 @@ pub struct SimpleConsumerBuilder {
     from: ConsumeFrom,
     invisible: Duration,
     keep_unwanted: bool,
+    binds_by: Option<&'static str>,
     on_missed: OnMissed,
 }
 
@@ -70,6 +71,7 @@ struct Settings {
     from: ConsumeFrom,
     invisible: Duration,
     keep_unwanted: bool,
+    binds_by: Option<&'static str>,
     on_missed: OnMissed,
 }
 
@@ -85,6 +87,7 @@ impl SimpleConsumerBuilder {
             from,
             invisible,
             keep_unwanted,
+            binds_by: None,
             on_missed,
         }
     }
@@ -111,6 +114,11 @@ impl SimpleConsumerBuilder {
     pub fn keep_unwanted(mut self, keep: bool) -> SimpleConsumerBuilder {
         self.keep_unwanted = keep;
         self
+    }
+
+    /// See [`crate::gateway::binds_by`].
+    pub(crate) fn binds_by(self, property: &'static str) -> SimpleConsumerBuilder {
+        SimpleConsumerBuilder { binds_by: Some(property), ..self }
     }
 
     /// Where the group starts in queues from which it has consumed nothing yet. Default: after the
@@ -141,9 +149,16 @@ impl SimpleConsumerBuilder {
             let subscriptions = check(&self.group, &self.subscriptions)?;
             check_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
             let SimpleConsumerBuilder { client, group, from, invisible, on_missed, .. } = self;
-            let keep_unwanted = self.keep_unwanted;
-            let mut settings =
-                Settings { group, subscriptions, from, invisible, keep_unwanted, on_missed };
+            let (keep_unwanted, binds_by) = (self.keep_unwanted, self.binds_by);
+            let mut settings = Settings {
+                group,
+                subscriptions,
+                from,
+                invisible,
+                keep_unwanted,
+                binds_by,
+                on_missed,
+            };
             let subscribed = settings.subscriptions.iter().map(|s| (&*s.topic, &*s.filter));
             let _role = client.inner.pool().registrations.consumes(&settings.group, subscribed);
             if keep_unwanted {
