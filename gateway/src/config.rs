@@ -108,6 +108,8 @@ pub struct Config {
     pub mqtt_origins: String,
     /// Queues of a topic that an MQTT or AMQP client creates. They are on one broker.
     pub created_queues: u32,
+    /// Which MQTT messages stay in order in a topic with several queues.
+    pub mqtt_order: MqttOrder,
     /// Longest packet of an MQTT client.
     pub mqtt_packet_bytes_max: usize,
     /// Longest name or filter of an MQTT client.
@@ -217,13 +219,14 @@ impl Default for Config {
             mqtt_topics: "#=mqtt".to_owned(),
             mqtt_origins: "localhost;127.0.0.1;[::1]".to_owned(),
             created_queues: 1,
+            mqtt_order: MqttOrder::Topic,
             // A message of the largest size, and what is sent with it.
             mqtt_packet_bytes_max: (4 << 20) + (64 << 10),
             mqtt_topic_bytes_max: 1_024,
             mqtt_topic_levels_max: 32,
             mqtt_client_id_bytes_max: 256,
             mqtt_subscriptions_max: 1_000,
-            mqtt_receive_max: 64,
+            mqtt_receive_max: 256,
             mqtt_unacknowledged_max: 1_024,
             mqtt_waiting_max: 1_000,
             mqtt_waiting_bytes_max: 1 << 20,
@@ -347,6 +350,8 @@ keys! {
                            separated by semicolons, or *; ignored if every client needs a password";
     created_queues: u32, "Number of queues of a topic that an MQTT or AMQP client creates. They are \
                           on one broker; only with 1 do all messages stay in order";
+    mqtt_order: MqttOrder, "Which MQTT messages stay in order in a topic with several queues: those \
+                            of an MQTT topic (topic), or those of a client (publisher)";
     mqtt_packet_bytes_max: Bytes, "Maximum size of an MQTT packet";
     mqtt_topic_bytes_max: Bytes, "Maximum length of an MQTT topic name or topic filter";
     mqtt_topic_levels_max: usize, "Maximum number of levels in an MQTT topic name or topic filter";
@@ -448,6 +453,34 @@ plain! { String u16 u32 u64 usize bool SocketAddr }
 
 fn parse<T: FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, String> {
     text.trim().parse().map_err(|error: T::Err| error.to_string())
+}
+
+/// What chooses the queue of an MQTT message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MqttOrder {
+    /// Its MQTT topic.
+    Topic,
+    /// The user and client ID of its publisher.
+    Publisher,
+}
+
+impl Setting for MqttOrder {
+    type Kept = MqttOrder;
+
+    fn read(text: &str) -> Result<MqttOrder, String> {
+        match text.trim() {
+            "topic" => Ok(MqttOrder::Topic),
+            "publisher" => Ok(MqttOrder::Publisher),
+            _ => Err("expected topic or publisher".to_owned()),
+        }
+    }
+
+    fn show(kept: &MqttOrder) -> String {
+        match kept {
+            MqttOrder::Topic => "topic".to_owned(),
+            MqttOrder::Publisher => "publisher".to_owned(),
+        }
+    }
 }
 
 impl Setting for Option<IpAddr> {

@@ -22,9 +22,9 @@ pub mod program;
 mod rocketmq;
 mod server;
 
-#[doc(hidden)]
-pub use base::compacted;
 pub use base::metrics::{METRICS, Metric};
-pub use config::Config;
+#[doc(hidden)]
+pub use base::{compacted, homes};
+pub use config::{Config, MqttOrder};
 pub use rocketmq::mirror;
 pub use server::{Running, run, start};

@@ -347,6 +347,15 @@ impl Amqp {
         self.transfer(handle, &payload, transaction)
     }
 
+    /// Sends a text with a `JMSXGroupID`.
+    pub fn send_in_group(&mut self, handle: u32, body: &str, group: &str) -> Option<Value> {
+        let (mut payload, mut fields) = (Vec::new(), vec![Null; 10]);
+        fields.push(text(group));
+        list(0x73, &fields).put(&mut payload);
+        Of(0x77, Box::new(text(body))).put(&mut payload);
+        self.transfer(handle, &payload, None)
+    }
+
     fn transfer(
         &mut self,
         handle: u32,

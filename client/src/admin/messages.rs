@@ -240,7 +240,10 @@ impl Admin {
     async fn sets_with(&self, topic: Option<&str>) -> Result<Vec<String>> {
         let names: BTreeSet<String> = if let Some(topic) = topic {
             let route = self.route(topic).await.map_err(|error| error.during(GET))?;
-            route.brokers.iter().chain(&route.away).map(|on| on.broker.to_string()).collect()
+            let known = route.brokers.iter().chain(&route.away).map(|on| &on.broker);
+            // The layout also names those that have been offline since the name servers started.
+            let laid_out = route.layout().into_iter().flatten().map(|(broker, _)| broker);
+            known.chain(laid_out).map(ToString::to_string).collect()
         } else {
             let (connected, away) = self.query_cluster().await?;
             connected.into_iter().chain(away).map(|status| status.broker).collect()

@@ -5,6 +5,7 @@ mod cluster;
 mod controller;
 mod count;
 mod fixed;
+mod gone;
 mod group_spec;
 mod groups;
 mod lag;
@@ -23,6 +24,7 @@ mod users;
 
 pub use clients::{ClientSubscription, ConnectedClient, Membership};
 pub use controller::{BrokerSetStatus, ControllerServer, ControllerStatus, ReplicaStatus};
+pub use gone::Gone;
 pub use group_spec::{GroupSettings, GroupSpec, RetryPauses};
 pub use messages::{FoundMessages, KeyQuery};
 pub use overview::{QueueProgress, TopicFigures};

@@ -5,10 +5,10 @@ use super::runtime::Runtime;
 use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
     BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, FoundMessages,
-    GroupDescription, GroupSettings, GroupSpec, KeyQuery, LagBounds, MessageRef, MessageTrace,
-    OpenTransaction, PendingMessages, Pulled, Queue, QueueLag, QueuePosition, QueueProgress,
-    QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo, ShardStatus, StoredMessageId,
-    TopicDescription, TopicFigures, TopicRoute, TopicSpec,
+    Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery, LagBounds, MessageRef,
+    MessageTrace, OpenTransaction, PendingMessages, Pulled, Queue, QueueLag, QueuePosition,
+    QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo, ShardStatus,
+    StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,6 +55,7 @@ waiting! { Admin {
     fn brokers_want_topics(self: &Self) -> Result<bool>;
     fn describe_topic(self: &Self, topic: &str) -> Result<Vec<TopicDescription>>;
     fn route(self: &Self, topic: &str) -> Result<TopicRoute>;
+    fn gone(self: &Self, queue: &Queue) -> Result<Option<Gone>>;
     fn topics_of(self: &Self, broker: &str) -> Result<Vec<TopicDescription>>;
     fn topic_stats(self: &Self, topic: &str) -> Result<Vec<QueueStats>>;
 

@@ -251,7 +251,8 @@ impl Client {
                     self.listed = amqp.listing.add(&open.container, self.address, protocol);
                 }
                 let (container, temporaries) = (open.container.into(), Arc::default());
-                self.owner = Some(Owner { identity, container, temporaries });
+                let sender = format!("{}/{}", identity.user, self.address).into();
+                self.owner = Some(Owner { identity, container, sender, temporaries });
                 self.peer.opened(claimed.map(|claim| self.claim = claim));
             }
             Asked::Attach(id, attach) => {

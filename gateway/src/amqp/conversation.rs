@@ -67,7 +67,8 @@ pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
         }
         Asked::Store(id, incoming) => {
             let bytes = incoming.payload.len();
-            let origin = Origin { container: "c", group: "g", user: "", tag: None };
+            let origin =
+                Origin { container: "c", group: "g", sender: "s".into(), user: "", tag: None };
             let stored = Sections::read(incoming.payload).map_err(Refusal::from);
             let stored = stored.and_then(|it| messages::stored(it, &Arc::from("t"), &origin, 1));
             let state = match stored.and_then(|_| done()) {

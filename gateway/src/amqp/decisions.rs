@@ -11,6 +11,7 @@ use super::Amqp;
 use super::outgoing::Receipt;
 use super::refusal::{Condition, Refusal};
 use crate::base::compacted::{Found, Table};
+use crate::base::homes;
 use futures_util::StreamExt;
 use futures_util::stream;
 use ringmq::{ErrorKind, ReceiptHandle, Result, StoredMessageId, Transaction};
@@ -188,11 +189,8 @@ impl Decisions {
 
     /// The table, if there is one.
     async fn existing(&self, amqp: &Amqp) -> Result<Option<&Arc<Table>>> {
-        if !self.table.initialized() {
-            match amqp.admin.route(TOPIC).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                route => drop(route?),
-            }
+        if !self.table.initialized() && !homes::exists(&amqp.admin, TOPIC).await? {
+            return Ok(None);
         }
         self.table(amqp).await.map(Some)
     }

@@ -29,6 +29,8 @@ pub(super) struct Owner {
     pub(super) identity: Identity,
     /// The id of the client.
     pub(super) container: Arc<str>,
+    /// Its user and address, which stay the same if it opens a connection for each message.
+    pub(super) sender: Arc<str>,
     pub(super) temporaries: Arc<Temporaries>,
 }
 
@@ -315,7 +317,7 @@ async fn pop(
     let is_queue = matches!(from, ConsumeFrom::First);
     let consumer = owner.identity.agent.client.simple_consumer(group).subscribe(topic, filter);
     let consumer = consumer.invisible_for(INVISIBLE).from(from).keep_unwanted(is_queue);
-    Ok(consumer.build().await?)
+    Ok(ringmq::gateway::binds_by(consumer, messages::GROUP).build().await?)
 }
 
 /// The message for the cluster. The gateway itself sends those for temporary destinations: users have no
@@ -341,6 +343,12 @@ pub(super) fn message(
     // JMS promises an order for the messages of a session.
     let group = format!("{}/{}", owner.container, id.channel);
     let user = &*owner.identity.user;
-    let origin = Origin { container: &owner.container, group: &group, user, tag };
+    let origin = Origin {
+        container: &owner.container,
+        group: &group,
+        sender: Arc::clone(&owner.sender),
+        user,
+        tag,
+    };
     Ok((messages::stored(sections, &topic, &origin, now_ms())?, tag.is_some()))
 }

@@ -30,7 +30,7 @@ const REPLY_TO: &str = "JMSReplyTo";
 const PRIORITY: &str = "JMSPriority";
 const TIMESTAMP: &str = "JMSTimestamp";
 const DELIVERY_MODE: &str = "JMSDeliveryMode";
-const GROUP: &str = "JMSXGroupID";
+pub(super) const GROUP: &str = "JMSXGroupID";
 const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
 const USER: &str = "JMSXUserID";
 /// Names that belong to JMS, and not to applications.
@@ -81,6 +81,8 @@ pub(super) struct Origin<'a> {
     pub(super) container: &'a str,
     /// Its messages stay in order.
     pub(super) group: &'a str,
+    /// Chooses the queue of messages without a group of their own.
+    pub(super) sender: Arc<str>,
     /// Who may say who the user is; empty without access control.
     pub(super) user: &'a str,
     /// The tag belongs to the destination, and is not the type that the application gave the message.
@@ -157,12 +159,13 @@ pub(super) fn stored(
         message = message.id(id);
         own.push((ID, kind.map(str::to_owned)));
     }
-    // Whoever proved who he is cannot say that he is somebody else.
-    let user = match fields.user_id {
-        Some(user) if origin.user.is_empty() => String::from_utf8(user.into_vec()).ok(),
-        Some(_) => Some(origin.user.to_owned()),
-        None => None,
-    };
+    // Consumers trust it. Some clients always send the field, and leave it empty.
+    let claimed = fields.user_id.as_deref().filter(|user| !user.is_empty());
+    if !origin.user.is_empty() && claimed.is_some_and(|user| user != origin.user.as_bytes()) {
+        let text = format!("the user-id of the message is not its sender, {}", origin.user);
+        return Err(Refusal::new(Condition::Unauthorized, text));
+    }
+    let user = fields.user_id.and_then(|user| String::from_utf8(user.into_vec()).ok());
     own.push((USER, user));
     if let Some(subject) = fields.subject {
         match origin.tag {
@@ -191,6 +194,9 @@ pub(super) fn stored(
     own.push((TIMESTAMP, Some(born_ms.to_string())));
     let group = fields.group_id;
     message = message.group(group.as_deref().unwrap_or(origin.group));
+    if group.is_none() {
+        message = ringmq::gateway::placed_by(message, Arc::clone(&origin.sender));
+    }
     own.push((GROUP, group));
     own.push((GROUP_SEQUENCE, fields.group_sequence.map(|number| number.to_string())));
     if let Some(at) = annotation(annotations, DELIVERY_TIME)
@@ -334,4 +340,24 @@ fn body(record: &Record, form: Option<&str>) -> (Body, &'static str) {
 fn is_text(bytes: &[u8]) -> bool {
     let is_printed = |letter: char| !letter.is_control() || letter.is_whitespace();
     std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_printed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_authenticated_sender_cannot_name_another_user() {
+        let send = |user, claimed: &[u8]| {
+            let mut payload = b"\0\x53\x73\xc0".to_vec();
+            let length = claimed.len() as u8;
+            payload.extend([length + 4, 2, 0x40, 0xa0, length]);
+            payload.extend([claimed, b"\0\x53\x77\x40"].concat());
+            let origin = Origin { container: "c", group: "g", sender: "s".into(), user, tag: None };
+            let sections = Sections::read(payload.into()).unwrap();
+            stored(sections, &"t".into(), &origin, 1).err().map(|refusal| refusal.condition)
+        };
+        assert_eq!(send("shop", b"root"), Some(Condition::Unauthorized));
+        assert_eq!([send("shop", b"shop"), send("shop", b""), send("", b"root")], [None; 3]);
+    }
 }

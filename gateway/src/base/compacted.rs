@@ -7,27 +7,24 @@
 //!   that others wrote to the key before.
 //!
 //! A table is on one broker, so that its keys stay in their queues when other brokers come and go. While that
-//! broker is away, the keys stay as they were, and changes wait.
+//! broker is away, the keys stay as they were, and changes wait. If it loses the topic or is given up
+//! (`homes.rs`), the table continues in a new topic, empty.
 
+use super::homes::{self, Home};
 use super::seek::{Seek, seek};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use ringmq::{
-    Admin, Client, ConsumeFrom, ErrorKind, Filter, Flush, Message, Producer, PullConsumer, Queue,
-    Record, Result, SeekTo, TopicSpec,
+    Admin, Client, ConsumeFrom, Filter, Flush, Message, Producer, PullConsumer, Queue, Record,
+    Result, SeekTo,
 };
-use ringmq_schema::error::Status;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
-/// Queues of a table.
-const QUEUES: u32 = 8;
-/// Values that were replaced are kept for this long: a gateway reads all of them when it starts.
-const RETENTION: Duration = Duration::from_secs(3_600);
 /// Name under which tables are written.
 const PRODUCER: &str = "ringmq-gateway";
 /// Longest wait for records. Afterwards it is only asked again.
@@ -48,8 +45,10 @@ pub struct Position {
     pub offset: u64,
 }
 
-/// Ends when a change is durable and this gateway has read it.
-pub type Writing = BoxFuture<'static, Result<Position>>;
+/// Ends when a change is durable.
+pub type Writing = BoxFuture<'static, Result<Reading>>;
+/// Ends when this gateway has read a change that is durable.
+pub type Reading = BoxFuture<'static, Position>;
 
 /// What a gateway keeps of a record.
 pub trait Value: Clone + Send + 'static {
@@ -96,7 +95,8 @@ struct Entry<T> {
 
 struct State<T> {
     entries: BTreeMap<Arc<str>, Entry<T>>,
-    /// Queues of which something was read, and the next offset of each.
+    /// The topic's queues, and the next offset of each. Also those of a broker that is offline: without
+    /// them, keys would seem to be missing.
     queues: Vec<(Queue, u64)>,
 }
 
@@ -106,13 +106,13 @@ type Observer<T> = Box<dyn Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync>;
 /// See the module.
 pub struct Table<T = Bytes> {
     topic: Arc<str>,
-    queues: Vec<Queue>,
     admin: Admin,
     producer: Producer,
     state: Mutex<State<T>>,
     /// Tells that more was read.
     read: watch::Sender<()>,
     changes: broadcast::Sender<Change<T>>,
+    renewed: watch::Sender<()>,
     observer: OnceLock<Observer<T>>,
     follower: OnceLock<AbortHandle>,
     /// When the last refresh began that has ended.
@@ -137,37 +137,43 @@ impl<T: Value> Table<T> {
     /// Creates the topic if it does not exist, reads it to its end, and follows it from then on. Each change
     /// has this much time to become durable.
     pub async fn open(client: &Client, topic: &str, limit: Duration) -> Result<Arc<Table<T>>> {
-        create(client, topic).await?;
-        let route = client.admin().route(topic).await?;
-        // Also those of a broker that is away: without them, keys would seem to be missing.
-        let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
-        let queues = masters.flat_map(|on| {
-            (0..on.read_queues).map(|id| Queue::new(topic, Arc::clone(&on.broker), id))
-        });
-        let queues = queues.collect();
+        let home = homes::find_or_create(&client.admin(), topic).await?;
         let producer = client.producer(PRODUCER).timeout(limit).idempotent(true);
         let table = Arc::new(Table {
             topic: topic.into(),
-            queues,
             admin: client.admin(),
             producer: producer.build().await?,
-            state: Mutex::new(State { entries: BTreeMap::new(), queues: Vec::new() }),
+            state: Mutex::new(State::new(Vec::new())),
             read: watch::Sender::new(()),
             changes: broadcast::Sender::new(CHANGES),
+            renewed: watch::Sender::new(()),
             observer: OnceLock::new(),
             follower: OnceLock::new(),
             refreshed: tokio::sync::Mutex::default(),
         });
-        let ends = table.ends().await?;
-        let consumer = client.pull_consumer("").assign_topic(topic, Filter::all());
-        let mut consumer = consumer.from(ConsumeFrom::First).build().await?;
-        while ends.iter().any(|(queue, end)| table.state().next(queue) < *end) {
-            let records = consumer.poll(OPENING_POLL).await?;
-            table.take(&records, consumer.positions());
-        }
-        let task = tokio::spawn(follow(Arc::downgrade(&table), consumer));
+        let loaded = table.load(client, home).await?;
+        let task = tokio::spawn(follow(Arc::downgrade(&table), client.clone(), loaded));
         let _ = table.follower.set(task.abort_handle());
         Ok(table)
+    }
+
+    /// Forgets all keys, and reads the topic at this home to its end.
+    async fn load(&self, client: &Client, home: Home) -> Result<(Home, PullConsumer)> {
+        *self.state() = State::new(home.queues(&self.topic));
+        let ends = self.ends().await?;
+        let consumer = client.pull_consumer("").assign_topic(&*self.topic, Filter::all());
+        let mut consumer = consumer.from(ConsumeFrom::First).build().await?;
+        while ends.iter().any(|(queue, end)| self.state().next(queue) < *end) {
+            let records = consumer.poll(OPENING_POLL).await?;
+            self.take(&records, consumer.positions());
+        }
+        Ok((home, consumer))
+    }
+
+    /// Changes when the topic was replaced by another. Offsets of the two cannot be compared, and
+    /// whoever still needs a key has to write it again.
+    pub(crate) fn renewals(&self) -> watch::Receiver<()> {
+        self.renewed.subscribe()
     }
 
     /// Where the queues end. Fails while their broker is away.
@@ -176,7 +182,8 @@ impl<T: Value> Table<T> {
             let end = self.admin.find_offset(&queue, SeekTo::Last).await?;
             Ok((queue, end))
         };
-        try_join_all(self.queues.iter().cloned().map(end)).await
+        let queues: Vec<_> = self.state().queues.iter().map(|(queue, _)| queue.clone()).collect();
+        try_join_all(queues.into_iter().map(end)).await
     }
 
     fn state(&self) -> MutexGuard<'_, State<T>> {
@@ -248,7 +255,7 @@ impl<T: Value> Table<T> {
         value: impl Into<Bytes>,
     ) -> Result<Position> {
         let message = Message::new(Arc::clone(&self.topic), value);
-        self.enqueue(message.key(key).group(other)).await?.await
+        Ok(self.enqueue(message.key(key).group(other)).await?.await?.await)
     }
 
     /// Deletes a key.
@@ -258,7 +265,7 @@ impl<T: Value> Table<T> {
 
     /// Sets the value of a key to a message of the table's topic, which may have properties.
     pub async fn write(self: &Arc<Self>, key: &str, message: Message) -> Result<Position> {
-        self.begin_write(key, message).await?.await
+        Ok(self.begin_write(key, message).await?.await?.await)
     }
 
     /// Like `write`, but returns once the change has its place in the order of its key.
@@ -268,12 +275,14 @@ impl<T: Value> Table<T> {
 
     async fn enqueue(self: &Arc<Self>, message: Message) -> Result<Writing> {
         let delivery = self.producer.enqueue(message.flush(Flush::Sync)).await?;
-        let table = Arc::clone(self);
+        let (table, mut renewed) = (Arc::clone(self), self.renewals());
         Ok(Box::pin(async move {
             let receipt = delivery.await?;
             let position = Position { queue: (*receipt.queue).clone(), offset: receipt.offset };
-            table.read_up_to(&position.queue, position.offset + 1).await;
-            Ok(position)
+            Ok(Box::pin(async move {
+                table.read_up_to(&position.queue, position.offset + 1, &mut renewed).await;
+                position
+            }) as Reading)
         }))
     }
 
@@ -283,21 +292,24 @@ impl<T: Value> Table<T> {
         let mut refreshed = self.refreshed.lock().await;
         // One that began after this call did it for this one, too.
         if refreshed.is_none_or(|begun| begun < asked) {
-            let begun = Instant::now();
+            let (begun, mut renewed) = (Instant::now(), self.renewals());
             for (queue, end) in self.ends().await? {
-                self.read_up_to(&queue, end).await;
+                self.read_up_to(&queue, end, &mut renewed).await;
             }
             *refreshed = Some(begun);
         }
         Ok(())
     }
 
-    /// Waits until everything before this offset is read.
-    async fn read_up_to(&self, queue: &Queue, end: u64) {
+    /// Waits until everything before this offset is read, or until the topic that replaces the offset's is.
+    async fn read_up_to(&self, queue: &Queue, end: u64, renewed: &mut watch::Receiver<()>) {
         let mut read = self.read.subscribe();
         while self.state().next(queue) < end {
-            // The sender is here.
-            let _ = read.changed().await;
+            // The senders are here.
+            tokio::select! {
+                _ = read.changed() => {}
+                _ = renewed.changed() => return renewed.mark_changed(),
+            }
         }
     }
 
@@ -352,6 +364,11 @@ impl<T: Value> Table<T> {
 }
 
 impl<T: Clone> State<T> {
+    fn new(queues: Vec<Queue>) -> State<T> {
+        let queues = queues.into_iter().map(|queue| (queue, 0)).collect();
+        State { entries: BTreeMap::new(), queues }
+    }
+
     /// The number of a queue here.
     fn queue(&mut self, queue: &Queue) -> usize {
         let known = self.queues.iter().position(|(known, _)| known == queue);
@@ -392,29 +409,38 @@ impl<T: Clone> State<T> {
     }
 }
 
-async fn create(client: &Client, topic: &str) -> Result<()> {
+/// Reads what comes, and reads the topic anew whenever it is elsewhere, for as long as the table exists.
+async fn follow<T: Value>(table: Weak<Table<T>>, client: Client, opened: (Home, PullConsumer)) {
+    let (mut home, mut consumer) = opened;
+    let Some(topic) = table.upgrade().map(|table| Arc::clone(&table.topic)) else { return };
     let admin = client.admin();
-    match admin.route(topic).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        known => return known.map(drop),
-    }
-    // All gateways choose the same broker: the first one that is not drained.
-    let masters = admin.brokers().await?.into_iter().filter(|broker| broker.broker_id == 0);
-    let mut masters = masters.map(|broker| broker.broker).collect::<BTreeSet<_>>().into_iter();
     loop {
-        let spec = TopicSpec::new(topic).queues(QUEUES).latest_per_key().retention(RETENTION);
-        let spec = masters.next().into_iter().fold(spec, TopicSpec::on_broker);
-        match admin.create_topic(spec).await {
-            // Another gateway was quicker.
-            Err(error) if error.kind() == ErrorKind::Exists => return Ok(()),
-            Err(error) if error.status() == Some(Status::NotWritable) && masters.len() > 0 => {}
-            created => return created,
+        tokio::select! {
+            () = read(&table, &mut consumer) => return,
+            () = homes::left(&admin, &topic, &home) => {}
         }
+        let was = home.brokers().collect::<Vec<_>>().join(", ");
+        (home, consumer) = loop {
+            let Some(table) = table.upgrade() else { return };
+            let loading =
+                async { table.load(&client, homes::find_or_create(&admin, &topic).await?).await };
+            match loading.await {
+                Ok(loaded) => {
+                    table.renewed.send_replace(());
+                    break loaded;
+                }
+                Err(error) => tracing::warn!(%error, %topic, "a compacted topic cannot be opened"),
+            }
+            drop(table);
+            tokio::time::sleep(PAUSE).await;
+        };
+        let is = home.brokers().collect::<Vec<_>>().join(", ");
+        tracing::warn!(%topic, was, is, "a compacted topic was replaced: what it lacks is lost");
     }
 }
 
-/// Reads what comes, for as long as the table exists.
-async fn follow<T: Value>(table: Weak<Table<T>>, mut consumer: PullConsumer) {
+/// Returns when the table does not exist any more.
+async fn read<T: Value>(table: &Weak<Table<T>>, consumer: &mut PullConsumer) {
     loop {
         let polled = consumer.poll(POLL).await;
         let Some(table) = table.upgrade() else { return };
@@ -435,7 +461,7 @@ mod tests {
 
     #[test]
     fn of_two_queues_the_later_record_counts() {
-        let mut state = State { entries: BTreeMap::new(), queues: Vec::new() };
+        let mut state = State::new(Vec::new());
         let key = "k".into();
         let mut set = |queue, seconds, value: Option<u32>| {
             let stored_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);

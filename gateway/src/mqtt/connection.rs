@@ -22,6 +22,7 @@ use bytes::BytesMut;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
+use ringmq::ErrorKind;
 use std::cell::Cell;
 use std::io;
 use std::net::IpAddr;
@@ -38,6 +39,8 @@ const LAST_WORDS: Duration = Duration::from_millis(20);
 const LINGER: Duration = Duration::from_millis(500);
 /// Pause before the log is read again after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The same for a broker that the name servers do not know. It may never return.
+const LONG_PAUSE: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it ends. `needs_tls`: its port takes no others.
 pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
@@ -283,7 +286,8 @@ impl Client {
             let reading = async move {
                 if let Err(error) = Mqtt::catch_up(&mqtt, &mailbox, &queue, offset).await {
                     tracing::debug!(%error, "the log cannot be read for an MQTT client");
-                    tokio::time::sleep(PAUSE).await;
+                    let is_unknown = error.kind() == ErrorKind::NotFound;
+                    mailbox.pause(&queue.broker, if is_unknown { LONG_PAUSE } else { PAUSE });
                 }
             };
             self.catching_up = Some(reading.boxed());

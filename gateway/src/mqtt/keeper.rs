@@ -117,6 +117,11 @@ impl Keeper {
         self.state().claimed.get_or_insert(offset);
     }
 
+    /// The table continues in another topic, which has no record of this connection.
+    pub(crate) fn unclaim(&self) {
+        self.state().claimed = None;
+    }
+
     /// Whether a record at this offset is newer than the first one of this connection.
     pub(crate) fn is_after(&self, offset: u64) -> bool {
         self.state().claimed.is_some_and(|claimed| offset > claimed)

@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use std::ops::{Bound, Range};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// A message for a client, as its subscriptions want it.
@@ -83,6 +84,8 @@ struct Inner {
     at: BTreeMap<Queue, At>,
     /// The last queue from which the log was read.
     caught_up: Option<Queue>,
+    /// Brokers whose logs could not be read a moment ago.
+    paused: HashSet<Arc<str>>,
     /// The session outlives the connection.
     is_lasting: bool,
     /// What the client has not acknowledged, in sessions that last.
@@ -335,15 +338,29 @@ impl Mailbox {
             return None;
         }
         let behind = |(queue, at): (&Queue, &At)| match at {
-            At::Behind(offset) => Some((queue.clone(), *offset)),
-            At::Ahead(_) => None,
+            At::Behind(offset) if !inner.paused.contains(&queue.broker) => {
+                Some((queue.clone(), *offset))
+            }
+            _ => None,
         };
-        // One after the other: a queue that cannot be read holds up no other.
+        // One after the other: a long backlog holds up no other queue.
         let after = inner.caught_up.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let later = inner.at.range((after, Bound::Unbounded)).find_map(behind);
         let next = later.or_else(|| inner.at.iter().find_map(behind))?;
         inner.caught_up = Some(next.0.clone());
         Some(next)
+    }
+
+    /// Leaves the queues of a broker out of [`Mailbox::behind`] for a time. Those of others go on.
+    pub(crate) fn pause(self: &Arc<Self>, broker: &Arc<str>, time: Duration) {
+        self.lock().paused.insert(Arc::clone(broker));
+        let (mailbox, broker) = (Arc::downgrade(self), Arc::clone(broker));
+        tokio::spawn(async move {
+            tokio::time::sleep(time).await;
+            let Some(mailbox) = mailbox.upgrade() else { return };
+            mailbox.lock().paused.remove(&broker);
+            mailbox.came.notify_one();
+        });
     }
 
     /// The filters by which a session that continues finds what it has missed in a queue. `None`: it does not.

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ringmq::{Flush, Message, Queue, Record};
 use ringmq_schema::limits::PROPERTIES_MAX;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 /// Begins the names of properties that only gateways write.
@@ -100,16 +100,16 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
     ];
     let own = own.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
     let mut all: Vec<(String, String)> = own.collect();
-    let (mut names, mut literal) = (HashSet::new(), Vec::new());
+    let (mut names, mut counts, mut literal) = (HashSet::new(), HashMap::new(), Vec::new());
     for (number, (key, value)) in user.into_iter().enumerate() {
         // Names may repeat in MQTT, and not in RingMQ.
         let mut unused = key.clone();
-        let mut count = 1;
+        let count = counts.entry(key.clone()).or_insert(1);
         while !names.insert(unused.clone()) {
-            count += 1;
+            *count += 1;
             unused = format!("{key}#{count}");
         }
-        if count == 1 && repeated(&key).is_some() {
+        if *count == 1 && repeated(&key).is_some() {
             literal.push(number.to_string());
         }
         all.push((unused, value));

@@ -2,6 +2,7 @@
 
 use super::Mqtt;
 use super::mailbox::Mailbox;
+use super::names;
 use super::packet::{Reason, Refusal};
 use super::shared;
 use crate::base::users::Identity;
@@ -25,6 +26,10 @@ pub(crate) async fn check_filter(
     identity: &Identity,
     filter: &str,
 ) -> Result<(), Refusal> {
+    if names::is_reserved(shared::plain(filter)) {
+        let text = format!("{filter} would get nothing: there are no topics that begin with $");
+        return Err(Refusal::new(Reason::NotAuthorized, text));
+    }
     if identity.user.is_empty() {
         return Ok(());
     }

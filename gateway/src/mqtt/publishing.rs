@@ -7,6 +7,7 @@ use super::packet::{Publish, Reason, Refusal};
 use super::retained;
 use crate::base::socket::now_ms;
 use crate::base::users::Identity;
+use crate::config::MqttOrder;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, ready};
 use ringmq::{ErrorKind, Message};
 use std::sync::Arc;
@@ -43,13 +44,17 @@ fn refused(error: ringmq::Error) -> Refusal {
 }
 
 /// The message for the cluster.
-fn message(mqtt: &Mqtt, client: &str, publish: Publish) -> Result<Message, Refusal> {
+fn message(mqtt: &Mqtt, user: &str, client: &str, publish: Publish) -> Result<Message, Refusal> {
     let name = publish.name.clone();
     let place = mqtt.rules.place(&name).ok_or_else(|| {
         let text = format!("no mapping from MQTT topic {name} to a topic: see mqtt_topics");
         Refusal::new(Reason::BadName, text)
     })?;
-    messages::stored(publish, &place, client, now_ms())
+    let message = messages::stored(publish, &place, client, now_ms())?;
+    Ok(match mqtt.config.mqtt_order {
+        MqttOrder::Topic => message,
+        MqttOrder::Publisher => ringmq::gateway::placed_by(message, format!("{user}/{client}")),
+    })
 }
 
 /// Gives a message to the producer, and keeps it if its publisher wants that. Messages are stored
@@ -64,7 +69,7 @@ pub(crate) async fn take(
     let once = keeper.zip(publish.id.filter(|_| publish.qos > 1));
     let is_repeat = publish.is_repeat;
     let keeping = retained::check(mqtt, identity, client, &publish).await?;
-    let mut message = message(mqtt, client, publish)?;
+    let mut message = message(mqtt, &identity.user, client, publish)?;
     let mut was_stored = false;
     if let Some((keeper, id)) = &once {
         was_stored = is_repeat && is_stored(mqtt, keeper, message.topic(), *id).await?;
@@ -90,10 +95,13 @@ pub(crate) async fn take(
     let (producer, (passed, next)) = (producer.clone(), oneshot::channel());
     let storing = async move {
         turn.come().await;
-        OptionFuture::from(kept).await.transpose()?;
+        let reading = OptionFuture::from(kept).await.transpose()?;
         let stored = producer.enqueue(message).await?;
         drop(passed);
-        stored.await.map(drop)
+        drop(stored.await?);
+        // The next message of its client is checked against the limit with this one.
+        OptionFuture::from(reading).await;
+        Ok(())
     };
     Ok((storing.map(|stored| stored.map_err(refused)).boxed(), Turn(Some(next.shared()))))
 }

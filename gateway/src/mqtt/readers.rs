@@ -10,7 +10,7 @@ use crate::base::NAME;
 use ringmq::{ConsumeFrom, ErrorKind, Filter, PullConsumer, Queue, Result};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::sync::OnceCell;
 use tokio::task::AbortHandle;
 
@@ -18,6 +18,8 @@ use tokio::task::AbortHandle;
 const POLL: Duration = Duration::from_secs(30);
 /// Pause before a topic that does not exist, or cannot be read, is tried again.
 const PAUSE: Duration = Duration::from_secs(1);
+/// A broker's clock may be this far behind.
+const CLOCK_SKEW: Duration = Duration::from_secs(60);
 /// Messages that are fetched ahead of the clients.
 const WAITING_MAX: usize = 1_024;
 /// Their bytes, for each queue.
@@ -86,12 +88,13 @@ async fn read(
     topic: Arc<str>,
     mut consumer: Option<PullConsumer>,
 ) {
+    let since = SystemTime::now() - CLOCK_SKEW;
     loop {
         let Some(open_consumer) = &mut consumer else {
             tokio::time::sleep(PAUSE).await;
             let Some(mqtt) = mqtt.upgrade() else { return };
-            // The topic is new, and nobody has seen its messages.
-            consumer = open(&mqtt, &topic, ConsumeFrom::First).await.ok();
+            // The topic is new, or the name servers knew nothing of its offline broker.
+            consumer = open(&mqtt, &topic, ConsumeFrom::Time(since)).await.ok();
             continue;
         };
         let polled = open_consumer.poll(POLL).await;

@@ -396,7 +396,7 @@ pub(crate) async fn look_after(mqtt: Arc<Mqtt>) {
     };
     let (mut changes, mut due) = (table.changes(), Instant::now());
     follow_all(&mqtt, table);
-    let (mut read, mut looked) = (BTreeMap::new(), None);
+    let (mut read, mut looked, mut renewals) = (BTreeMap::new(), None, table.renewals());
     loop {
         tokio::select! {
             change = changes.recv() => match change {
@@ -404,6 +404,7 @@ pub(crate) async fn look_after(mqtt: Arc<Mqtt>) {
                 Err(RecvError::Lagged(_)) => follow_all(&mqtt, table),
                 Err(RecvError::Closed) => return,
             },
+            Ok(()) = renewals.changed() => save_all(&mqtt),
             () = sleep_until(due) => {
                 due = Instant::now() + interval;
                 write_checkpoint(&mqtt, table, &mut read);
@@ -436,18 +437,30 @@ fn follow(mqtt: &Arc<Mqtt>, key: &Arc<str>, offset: u64, value: Option<Bytes>) {
         }
         // The session will be stored when it is open.
         Some(_) if !keeper.is_open() => return,
-        Some(_) => {
-            // The earlier connection was late.
-            let mqtt = Arc::clone(mqtt);
-            tokio::spawn(async move {
-                if let Err(refusal) = keeper.save(&mqtt).await {
-                    keeper.mailbox.end(refusal);
-                }
-            });
-            return;
-        }
+        // The earlier connection was late.
+        Some(_) => return save_soon(mqtt, keeper),
     };
     keeper.lose(lost);
+}
+
+/// Writes the sessions of connected clients into a topic that has replaced theirs.
+fn save_all(mqtt: &Arc<Mqtt>) {
+    let held: Vec<_> = mqtt.sessions.held().values().cloned().collect();
+    for keeper in held {
+        keeper.unclaim();
+        if keeper.is_open() {
+            save_soon(mqtt, keeper);
+        }
+    }
+}
+
+fn save_soon(mqtt: &Arc<Mqtt>, keeper: Arc<Keeper>) {
+    let mqtt = Arc::clone(mqtt);
+    tokio::spawn(async move {
+        if let Err(refusal) = keeper.save(&mqtt).await {
+            keeper.mailbox.end(refusal);
+        }
+    });
 }
 
 /// Writes where the sessions are. `read`: where the readers were the last time. Nobody waits for it.

@@ -18,7 +18,8 @@ use crate::base::invisible::{INVISIBLE, until_settled};
 use crate::base::metrics::Figures;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
-use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Received, SimpleConsumer};
+use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received, SimpleConsumer};
+use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -38,6 +39,11 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 const BUSY: Duration = Duration::from_millis(100);
 /// Most messages of a subscription that are with one client.
 const HELD_MAX: usize = 32;
+/// The note of a group that keeps nothing for its next member.
+const NO_BACKLOG: &str = "MQTT shared subscription with QoS 0: new members skip its backlog";
+
+/// The first offset of each queue that a member gets.
+type Begin = HashMap<Queue, u64>;
 
 /// Who waits until a client has a message. If this is dropped, somebody gets the message again.
 #[derive(Debug)]
@@ -119,12 +125,8 @@ pub(crate) async fn subscribe(
     let refused = |error: Error| Refusal::new(Reason::Unspecified, error.to_string());
     let (name, filter) = parts(&wanted.filter).unwrap_or_default();
     let group = group(name, filter);
-    let spec = GroupSpec::new(&*group).max_attempts(u16::MAX);
-    match mqtt.admin.create_group(spec).await {
-        Err(error) if error.kind() != ErrorKind::Exists => return Err(refused(error)),
-        _ => {}
-    }
     let rules = &mqtt.rules;
+    let begin = join(mqtt, &group, &rules.topics(filter), wanted.qos).await.map_err(refused)?;
     let selected = selected(rules, filter);
     let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE);
     for topic in rules.topics(filter) {
@@ -137,10 +139,36 @@ pub(crate) async fn subscribe(
     }
     let consumer = Closing(consumer.from(ConsumeFrom::Last).build().await.map_err(refused)?);
     let (mqtt, mailbox) = (Arc::downgrade(mqtt), Arc::downgrade(mailbox));
-    Ok(Feeder(tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone())).abort_handle()))
+    Ok(Feeder(tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone(), begin)).abort_handle()))
 }
 
-async fn feed(mqtt: Weak<Mqtt>, mailbox: Weak<Mailbox>, consumer: Closing, wanted: Wanted) {
+/// Creates the group if it is new. Returns the offsets before which a new member gets nothing.
+async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq::Result<Begin> {
+    let spec = GroupSpec::new(group).max_attempts(u16::MAX);
+    let first = if qos == 0 { spec.clone().note(NO_BACKLOG) } else { spec.clone() };
+    match mqtt.admin.create_group(first).await {
+        Err(error) if error.kind() != ErrorKind::Exists => return Err(error),
+        _ => {}
+    }
+    // Before the note is read: a member with QoS 1 that joins afterwards is owed only later messages.
+    let ends = join_all(topics.iter().map(|topic| mqtt.admin.topic_stats(topic))).await;
+    let settings = mqtt.admin.group_settings(group).await?;
+    if settings.get(group).is_none_or(|settings| settings.note != NO_BACKLOG) {
+        return Ok(Begin::new());
+    }
+    if qos > 0 {
+        mqtt.admin.alter_group(spec).await?;
+    }
+    Ok(ends.into_iter().flatten().flatten().map(|of| (of.queue, of.max_offset)).collect())
+}
+
+async fn feed(
+    mqtt: Weak<Mqtt>,
+    mailbox: Weak<Mailbox>,
+    consumer: Closing,
+    wanted: Wanted,
+    begin: Begin,
+) {
     let takes = mailbox.upgrade().map_or(1, |mailbox| mailbox.room.unacknowledged);
     let room = Arc::new(Semaphore::new(takes.clamp(1, HELD_MAX)));
     loop {
@@ -160,7 +188,8 @@ async fn feed(mqtt: Weak<Mqtt>, mailbox: Weak<Mailbox>, consumer: Closing, wante
         let (Some(mqtt), Some(mailbox)) = (mqtt.upgrade(), mailbox.upgrade()) else { return };
         let mut unwanted = Vec::new();
         for one in received {
-            let name = mqtt.name(one.record());
+            let is_old = begin.get(one.queue()).is_some_and(|begin| one.offset() < *begin);
+            let name = mqtt.name(one.record()).filter(|_| !is_old);
             let Some(name) = name.filter(|name| names::matches(plain(&wanted.filter), name)) else {
                 unwanted.push(one.ack());
                 continue;

@@ -418,7 +418,8 @@ impl Mqtt {
         let (records, (next_offset, end), dropped) =
             match mqtt.admin.pull(queue, offset, count).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    mailbox.give_up(queue);
+                    let Ok(Some(gone)) = mqtt.admin.gone(queue).await else { return Err(error) };
+                    mailbox.give_up(gone.queue());
                     return Ok(());
                 }
                 Err(error) => {

@@ -9,9 +9,9 @@
 //! - an open port never changes its broker.
 
 use super::RocketMq;
+use crate::base::kv_config;
 use crate::base::socket;
 use crate::rocketmq::layout::SHARDS_UNKNOWN;
-use crate::rocketmq::remoting::kv_config;
 use anyhow::Context;
 use ringmq::{ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};

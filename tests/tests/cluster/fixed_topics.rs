@@ -68,7 +68,7 @@ fn is_on(queue: Option<&Queue>, broker: &str) -> bool {
 }
 
 /// Runs `ringmq`. Returns whether it succeeded, its output and its messages.
-fn ringmq(site: &Site, line: &str) -> (bool, String, String) {
+pub(crate) fn ringmq(site: &Site, line: &str) -> (bool, String, String) {
     let mut command = Command::new(binary("ringmq"));
     let output = command.args(["--namesrv", &site.namesrv()]).args(line.split(' ')).output();
     let (output, text) = (output.unwrap(), |bytes| String::from_utf8(bytes).unwrap());

@@ -3,7 +3,7 @@
 mod bad_input;
 mod bad_luck;
 mod crashes;
-mod fixed_topics;
+pub(crate) mod fixed_topics;
 mod frozen;
 mod killed;
 mod moves;

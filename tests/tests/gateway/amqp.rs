@@ -63,7 +63,11 @@ fn a_queue_is_a_topic_for_other_programs() {
 
 #[test]
 fn a_queue_is_fifo_although_each_send_has_its_own_connection() {
-    let site = gateway_site(&[]);
+    is_fifo(gateway_site(&[]));
+    is_fifo(gateway_site(&["--created-queues=8"]));
+}
+
+fn is_fifo(site: Site) {
     let bodies: Vec<_> = (0..20).map(|number| number.to_string()).collect();
     for body in &bodies {
         let mut client = connect(&site, &format!("template-{body}"));
@@ -75,6 +79,41 @@ fn a_queue_is_fifo_although_each_send_has_its_own_connection() {
     client.consumer("work", 20);
     bodies.iter().for_each(|body| assert_eq!(client.receive().unwrap().body, text(body)));
     client.close();
+    site.end();
+}
+
+#[test]
+fn a_message_group_stays_with_one_consumer_at_any_gateway_until_that_leaves() {
+    let site = gateway_site(&[]).with_gateway(&[]);
+    let mut listeners: Vec<_> = (0..4)
+        .map(|number| {
+            let address = site.gateways[number % 2].value("amqp").parse().unwrap();
+            let mut listener = Amqp::connect(address, &format!("listener-{number}"));
+            let link = listener.consumer("work", u32::from(number == 0));
+            (listener, link)
+        })
+        .collect();
+    let mut sender = connect(&site, "sender");
+    let queue = sender.producer("work");
+    let mut send = |number: u32| {
+        assert!(is(&sender.send_in_group(queue, &number.to_string(), "a").unwrap(), ACCEPTED));
+    };
+    let (mut first, link) = listeners.remove(0);
+    send(0);
+    let mut got = vec![first.receive().unwrap()];
+    // The others wait for messages before it does.
+    listeners.iter_mut().for_each(|(other, link)| other.flow(*link, 0, 100, false));
+    (1..20).for_each(&mut send);
+    first.flow(link, 1, 100, false);
+    // It acknowledges none of them, as in a transaction.
+    got.extend((1..20).map(|_| first.receive().unwrap()));
+    (0..).zip(&got).for_each(|(number, one)| assert_eq!(one.body, text(&number.to_string())));
+    got[..10].iter().for_each(|one| first.settle(one.delivery, ACCEPTED, None));
+    let (mut next, _) = listeners.remove(0);
+    listeners.into_iter().for_each(|(other, _)| other.close());
+    (20..60).for_each(&mut send);
+    first.close();
+    (10..60).for_each(|number| assert_eq!(next.receive().unwrap().body, text(&number.to_string())));
     site.end();
 }
 

@@ -274,7 +274,7 @@ fn operators_see_clients_of_mqtt_and_jms() {
     end([one], site);
 }
 
-fn two_brokers(folder: &tempfile::TempDir) -> Site {
+pub(crate) fn two_brokers(folder: &tempfile::TempDir) -> Site {
     Site::of(folder.path(), &["a", "b"], &["--auto-create-topics", "true"])
 }
 

@@ -14,7 +14,12 @@ fn connect(gateway: &Process, client: &str) -> Mqtt {
 
 #[test]
 fn a_publishers_messages_keep_their_order_across_names_and_retain_flags() {
-    let site = gateway_site(&[]).with_gateway(&[]);
+    keeps_order(&[]);
+    keeps_order(&["--created-queues=8", "--mqtt-order=publisher"]);
+}
+
+fn keeps_order(flags: &[&str]) {
+    let site = gateway_site(flags).with_gateway(flags);
     let mut host = connect(&site.gateways[1], "host");
     assert_eq!(host.subscribe("#", 1), 1);
     let mut node = connect(site.gateway(), "node");

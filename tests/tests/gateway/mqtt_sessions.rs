@@ -6,7 +6,7 @@ use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::wait::{eventually, until};
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 
@@ -245,6 +245,34 @@ fn a_session_is_handed_over_when_its_client_is_lost_while_a_record_is_written() 
     site.broker().thaw();
     eventually("the connection has ended", || one.metric("ringmq_gateway_connections") == 0.0);
     assert_eq!(one.terminate(), Some(0));
+    site.end();
+}
+
+#[test]
+fn a_shared_subscription_keeps_a_backlog_only_if_it_had_qos_1() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder).with_gateway(&[]).with_gateway(&[]);
+    let mut service = Mqtt::connect(address(site.gateway()), Version::V5_0, "service");
+    assert_eq!(service.subscribe("$SYS/#", 0), 0x87, "nothing would ever come");
+    let mut expected = Vec::new();
+    for (round, qos) in [0, 0, 1, 0].into_iter().enumerate() {
+        let mut worker = Mqtt::connect(address(&site.gateways[round % 2]), Version::V5_0, "worker");
+        assert_eq!(worker.subscribe("$share/workers/jobs", qos), qos);
+        service.publish("jobs", b"new");
+        expected.push("new");
+        assert_eq!(bodies(&mut worker, expected.len()), expected, "round {round}");
+        worker.leave();
+        site.run(async |client| {
+            let is_member =
+                |it: &ringmq::ConnectedClient| it.through.is_none() && it.consumes("mqtt");
+            until("it has left", async || {
+                !client.admin().clients().await.unwrap().iter().any(is_member)
+            })
+            .await
+        });
+        service.publish("jobs", b"old");
+        expected = if qos == 1 { vec!["old"] } else { Vec::new() };
+    }
     site.end();
 }
 

@@ -292,6 +292,9 @@ pub enum ClusterVerb {
         /// Only this replica of the replica set, as `cluster controller` shows it
         #[arg(long, value_name = "N")]
         number: Option<u32>,
+        /// Forget it even if it has the gateways' state; MQTT sessions and retained messages are lost
+        #[arg(long, conflicts_with = "number")]
+        force: bool,
     },
 }
 

@@ -1,6 +1,7 @@
 //! `cluster`.
 
 use ringmq::{Admin, BrokerStatus, ErrorKind, ReplicaStatus, ShardStatus, SlaveStatus};
+use ringmq_gateway::homes;
 use serde::Serialize;
 
 use super::doctor::Known;
@@ -68,15 +69,14 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             }
             Ok(())
         }
-        ClusterVerb::Forget { broker, number } => {
-            let (name, forgotten) = match number {
+        ClusterVerb::Forget { broker, number, force } => {
+            let name = match number {
                 Some(number) => {
-                    let forgotten = admin.forget_replica(broker, *number).await;
-                    (format!("replica {number} of {broker}"), forgotten)
+                    admin.forget_replica(broker, *number).await.map_err(no_broker)?;
+                    format!("replica {number} of {broker}")
                 }
-                None => (broker.clone(), admin.forget_broker(broker).await),
+                None => forget(broker, *force, &admin).await.map(|()| broker.clone())?,
             };
-            forgotten.map_err(no_broker)?;
             if !global.quiet {
                 eprintln!("{name} is forgotten until it connects again");
                 if let Some(topics) = fixed::Survey::of(&admin).await.missing.get(broker) {
@@ -89,6 +89,27 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             Ok(())
         }
     }
+}
+
+/// Forgets a whole replica set.
+async fn forget(broker: &str, force: bool, admin: &Admin) -> Result<(), Failure> {
+    let topics = homes::topics_on(admin, broker).await;
+    if !topics.is_empty() && !force {
+        let message = format!("{broker} has the gateways' state: {}", topics.join(", "));
+        let advice = "start it again, or move its data directory to another host; with --force, \
+                      MQTT sessions and retained messages are lost, and gateways start anew";
+        return Err(Failure::new(message, advice));
+    }
+    match admin.forget_broker(broker).await {
+        // Name servers also forget by themselves, and gateways do not.
+        Err(error) if error.kind() == ringmq::ErrorKind::NotFound && !topics.is_empty() => {}
+        forgotten => forgotten.map_err(no_broker)?,
+    }
+    // Without a master nothing can be changed, and a broker that takes this name has no such topics.
+    if !topics.is_empty() && admin.brokers().await?.iter().any(|other| other.broker_id == 0) {
+        homes::give_up(admin, &topics).await?;
+    }
+    Ok(())
 }
 
 /// What to try when a broker has another name.
@@ -115,6 +136,13 @@ async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failu
             let topics = fixed::named(&topics);
             eprintln!(
                 "it still accepts messages of fixed topics, which need this broker: {topics}"
+            );
+        }
+        let topics = homes::topics_on(admin, broker).await.join(", ");
+        if !topics.is_empty() {
+            eprintln!(
+                "warning: it keeps the gateways' state, which does not move ({topics}). Without \
+                 it, MQTT sessions and retained messages are lost: move its data directory instead"
             );
         }
     }

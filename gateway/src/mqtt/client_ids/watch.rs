@@ -50,7 +50,19 @@ pub(crate) async fn watch_gateways(mqtt: Arc<Mqtt>) {
             look(&mqtt, &table, &mut seen).await;
         }
     };
-    tokio::join!(beat(&mqtt, &table, interval), watching);
+    let renewing = async {
+        let mut renewals = table.renewals();
+        while renewals.changed().await.is_ok() {
+            // The next beat writes their records into the new topic.
+            let held: Vec<_> = mqtt.presences.held().values().cloned().collect();
+            for presence in held {
+                let mut state = presence.state();
+                (state.known.claimed, state.is_dirty) = (None, !state.known.is_deferred);
+                state.mark_late();
+            }
+        }
+    };
+    tokio::join!(beat(&mqtt, &table, interval), watching, renewing);
 }
 
 async fn open(mqtt: &Arc<Mqtt>, interval: Duration) -> Arc<Table> {

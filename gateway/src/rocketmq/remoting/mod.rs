@@ -9,12 +9,10 @@
 //! | `consuming.rs` | what a connection's requests have shown about its consumers |
 //! | `order.rs` | which requests of a connection wait for its commits |
 //! | `samples.rs` | counters at the times when tools asked, for rates |
-//! | `kv_config.rs` | settings of RocketMQ's tools that brokers keep |
 
 pub(super) mod connection;
 mod consuming;
 mod handlers;
-pub(super) mod kv_config;
 pub(super) mod locks;
 mod order;
 mod proxy_protocol;

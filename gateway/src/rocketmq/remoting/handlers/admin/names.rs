@@ -1,9 +1,9 @@
 //! What tools ask name servers beside topics.
 
 use super::super::{Answer, Answered, Call, Refusal};
+use crate::base::kv_config;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
-use crate::rocketmq::remoting::kv_config;
 use serde_json::json;
 
 /// Begins the namespaces of pairs that gateways store for themselves.

@@ -1,5 +1,6 @@
-//! Pairs of keys and values that RocketMQ's tools set: order settings of topics, how groups consume, and
-//! whatever users keep there. Each key belongs to a namespace.
+//! Pairs of keys and values. RocketMQ's tools set order settings of topics, how groups consume, and
+//! whatever users keep there; gateways keep the ports of brokers and the brokers of their topics. Each key
+//! belongs to a namespace.
 //!
 //! RocketMQ has them in files of its name servers and brokers. Here, each pair is the note of a group
 //! without members. So brokers store it and spread it, the newest change counts, and all gateways see
@@ -53,6 +54,35 @@ pub(crate) async fn create(admin: &Admin, pair: [&str; 3]) -> Result<()> {
     admin.create_group(spec_of(pair)).await
 }
 
+/// Sets the value of a key.
+pub(crate) async fn put(admin: &Admin, pair: [&str; 3]) -> Result<()> {
+    let spec = spec_of(pair);
+    match admin.alter_group(spec.clone()).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            match admin.create_group(spec.clone()).await {
+                // Somebody else set it at the same moment.
+                Err(error) if error.kind() == ErrorKind::Exists => admin.alter_group(spec).await,
+                created => created,
+            }
+        }
+        altered => altered,
+    }
+}
+
+/// Deletes a key, if it is there.
+pub(crate) async fn delete(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<()> {
+    match admin.delete_group(&group_of(namespace, key)).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        deleted => deleted,
+    }
+}
+
+/// The value of a key.
+pub(crate) async fn get(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<Option<String>> {
+    let mut groups = admin.group_settings(&group_of(namespace, key)).await?.into_values();
+    Ok(groups.find_map(|it| serde_json::from_str::<Pair>(&it.note).ok()).map(|pair| pair.value))
+}
+
 /// Reads all pairs that the user of `admin` may see.
 pub(crate) async fn read(admin: &Admin) -> Result<Table> {
     let mut table = Table::new();
@@ -88,19 +118,7 @@ impl Pairs {
 
     /// Sets a value with the rights of the user of `admin`.
     pub(crate) async fn put(&self, (own, admin): (&Admin, &Admin), pair: [&str; 3]) -> Result<()> {
-        let spec = spec_of(pair);
-        match admin.alter_group(spec.clone()).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                match admin.create_group(spec.clone()).await {
-                    // Somebody else set it at the same moment.
-                    Err(error) if error.kind() == ErrorKind::Exists => {
-                        admin.alter_group(spec).await?
-                    }
-                    created => created?,
-                }
-            }
-            altered => altered?,
-        }
+        put(admin, pair).await?;
         self.refresh(own).await
     }
 
@@ -110,10 +128,7 @@ impl Pairs {
         (own, admin): (&Admin, &Admin),
         [namespace, key]: [&str; 2],
     ) -> Result<()> {
-        match admin.delete_group(&group_of(namespace, key)).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            deleted => deleted?,
-        }
+        delete(admin, [namespace, key]).await?;
         self.refresh(own).await
     }
 }
