@@ -317,9 +317,7 @@ impl Shared {
         opening: Opening,
     ) -> BoxFuture<'a, Result<Arc<Connection>>> {
         Box::pin(async move {
-            let mut moves = self.moves.subscribe();
             loop {
-                moves.mark_unchanged();
                 let Some(Located { cluster, address }) = self.located(broker, slave) else {
                     let text = "the name servers have not named this broker";
                     return Err(Error::new(ErrorKind::Unreachable, "connect", text).on(&**broker));
@@ -327,12 +325,6 @@ impl Shared {
                 let mut opening = opening.clone();
                 opening.expected =
                     Some(Identity { cluster, broker: Arc::clone(broker), broker_id: slave });
-                let moved = async {
-                    while self.located(broker, slave).is_some_and(|now| now.address == address) {
-                        // The sender lives as long as `self`.
-                        let _ = moves.changed().await;
-                    }
-                };
                 tokio::select! {
                     opened = Connection::open(Arc::clone(&address), opening) => {
                         if opened.is_err() {
@@ -340,10 +332,19 @@ impl Shared {
                         }
                         return opened;
                     }
-                    () = moved => {}
+                    () = self.leaves(broker, slave, &address) => {}
                 }
             }
         })
+    }
+
+    /// Returns when a broker is not at this address any more.
+    pub(crate) async fn leaves(&self, broker: &str, slave: u32, address: &str) {
+        let mut moves = self.moves.subscribe();
+        while self.located(broker, slave).is_some_and(|now| *now.address == *address) {
+            // The sender lives as long as `self`.
+            let _ = moves.changed().await;
+        }
     }
 
     /// Whether a connection leads to the known address of its broker.

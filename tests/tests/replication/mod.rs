@@ -7,3 +7,4 @@ mod promoted;
 mod replicas;
 mod settings;
 mod slave_readers;
+mod waiting_pops;

@@ -80,6 +80,8 @@ type Slot = Arc<tokio::sync::Mutex<Option<Arc<Connection>>>>;
 struct Begun {
     /// Id of the group there.
     group_id: u32,
+    /// The start of the broker to which this applies.
+    instance: u64,
     /// The broker knows where queues ended when the group began in the topic.
     has_begun: bool,
 }
@@ -195,7 +197,9 @@ impl Engine {
 
     /// Begins the group at a place.
     async fn begin(&self, place: &Place) -> Result<Begun> {
-        if let Some(begun) = self.lock().begun.get(&place.key()) {
+        if let Some(begun) = self.lock().begun.get(&place.key())
+            && begun.instance == place.instance
+        {
             return Ok(*begun);
         }
         let group_id = self.asker.group_id(&place.broker, &self.settings.group).await?;
@@ -213,7 +217,7 @@ impl Engine {
                 }
             }
         }
-        let begun = Begun { group_id, has_begun };
+        let begun = Begun { group_id, instance: place.instance, has_begun };
         self.ask(place, begun, &queues, 0, Duration::ZERO).await?;
         self.lock().begun.insert(place.key(), begun);
         Ok(begun)
@@ -254,8 +258,7 @@ impl Engine {
         // Checked after opening: either `stop` sees the connection, or this sees that the consumer
         // is closed.
         if let Some(earlier) = slot.replace(Arc::clone(&connection)) {
-            let text = "the broker has moved to another address";
-            earlier.close(Error::new(ErrorKind::Unknown, "receive", text));
+            earlier.close(moved());
         }
         if self.lock().is_closed {
             connection.close(Error::closed("receive"));
@@ -273,7 +276,16 @@ impl Engine {
         wait: Duration,
     ) -> Result<Answer> {
         let connection = self.connection(place).await?;
-        self.ask_on(&connection, place, begun, queues, max_records, wait).await
+        let address = connection.address();
+        tokio::select! {
+            biased;
+            answer = self.ask_on(&connection, place, begun, queues, max_records, wait) => answer,
+            // A master that hangs would keep the request until its time is over.
+            () = self.asker.pool.leaves(&place.broker, 0, &address) => {
+                connection.close(moved());
+                Err(moved().on(place.name()))
+            }
+        }
     }
 
     /// A request for no messages ends the long polls on its connection.
@@ -750,6 +762,10 @@ impl Engine {
             }
         })
     }
+}
+
+fn moved() -> Error {
+    Error::new(ErrorKind::Unknown, "receive", "the broker has moved to another address")
 }
 
 impl Closing for Engine {

@@ -22,12 +22,13 @@ pub(super) struct Place {
     pub(super) queues: BTreeMap<u32, Arc<Queue>>,
 }
 
-/// Identifies a place.
-pub(super) type PlaceKey = (Arc<str>, u64, u32, u16);
+/// Identifies a place, also across restarts and failovers: a request that waits for the old master
+/// goes on to the new one, and would overtake a second request there.
+pub(super) type PlaceKey = (Arc<str>, u32, u16);
 
 impl Place {
     pub(super) fn key(&self) -> PlaceKey {
-        (Arc::clone(&self.broker), self.instance, self.topic_id, self.shard)
+        (Arc::clone(&self.broker), self.topic_id, self.shard)
     }
 
     /// Where this group's acknowledgements go.

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     fn place() -> PlaceKey {
-        ("broker-a".into(), 1, 1, 0)
+        ("broker-a".into(), 1, 0)
     }
 
     #[test]
