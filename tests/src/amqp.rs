@@ -423,6 +423,12 @@ impl Amqp {
         self.say(list(0x15, &fields), &[]);
     }
 
+    /// Says that a message is `undeliverable-here`.
+    pub fn decline(&mut self, delivery: u32) {
+        let state = list(0x27, &[Bool(true), Bool(true)]);
+        self.say(list(0x15, &[Bool(true), Uint(delivery), Uint(delivery), Bool(true), state]), &[]);
+    }
+
     /// A link for transactions.
     pub fn coordinator(&mut self) -> u32 {
         let target = list(0x30, &[]);

@@ -114,6 +114,7 @@ impl Feeder {
         for consumed in self.held.take_consumed(&mut received) {
             leave_out(consumed).await;
         }
+        self.held.pass_on_declined(&mut received).await;
         // Before the first waits for the client: then nothing is lost when the link ends.
         let mut outgoing = Vec::with_capacity(received.len());
         for message in received {

@@ -18,7 +18,8 @@ use crate::base::NAME;
 use crate::base::invisible::INVISIBLE;
 use crate::base::socket::now_ms;
 use crate::base::users::Identity;
-use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumer};
+use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumerBuilder};
+use ringmq_schema::names::DEAD_LETTER_PREFIX;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -242,9 +243,22 @@ async fn consume(
             let (topic, group) = source.queue()?;
             let filter = subscriptions::filter(owner, source);
             filter.check()?;
-            find_topic(amqp, owner, &topic).await?;
+            let consumer = pop(owner, &topic, &group, filter.clone(), ConsumeFrom::First);
+            match find_topic(amqp, owner, &topic).await {
+                // The first dead letter creates its topic.
+                Err(refusal)
+                    if refusal.condition == Condition::NotFound
+                        && topic.starts_with(DEAD_LETTER_PREFIX)
+                        && !source.is_copy =>
+                {
+                    let (tap, held) =
+                        (Tap::Awaited(Box::new(consumer)), popped(amqp, owner, &topic, &group));
+                    return Ok(Found { tap, held, subscribed: None });
+                }
+                found => found?,
+            }
             // Also for those who only look: the group begins with the first message.
-            let consumer = pop(owner, &topic, &group, filter.clone(), ConsumeFrom::First).await?;
+            let consumer = consumer.build().await?;
             if source.is_copy {
                 Tap::Pop(consumer).close().await;
                 let tap = Tap::browse(amqp, agent, &topic, &group, filter);
@@ -273,7 +287,7 @@ async fn consume(
             }
             let subscribed = subscriptions::subscribe(amqp, owner, link, source).await?;
             let group = &subscribed.group;
-            let consumer = pop(owner, &topic, group, filter, ConsumeFrom::Last).await?;
+            let consumer = pop(owner, &topic, group, filter, ConsumeFrom::Last).build().await?;
             let held = popped(amqp, owner, &topic, group);
             Ok(Found { tap: Tap::Pop(consumer), held, subscribed: Some(subscribed) })
         }
@@ -306,18 +320,18 @@ fn popped(amqp: &Arc<Amqp>, owner: &Owner, topic: &str, group: &str) -> Arc<Held
 
 /// Consumes for a group. What a selector leaves out stays in a queue for others, and not in a subscription: its
 /// consumers have one selector.
-async fn pop(
+fn pop(
     owner: &Owner,
     topic: &str,
     group: &str,
     filter: Filter,
     from: ConsumeFrom,
-) -> Result<SimpleConsumer, Refusal> {
+) -> SimpleConsumerBuilder {
     // Only a queue begins with its first message.
     let is_queue = matches!(from, ConsumeFrom::First);
     let consumer = owner.identity.agent.client.simple_consumer(group).subscribe(topic, filter);
     let consumer = consumer.invisible_for(INVISIBLE).from(from).keep_unwanted(is_queue);
-    Ok(ringmq::gateway::binds_by(consumer, messages::GROUP).build().await?)
+    ringmq::gateway::binds_by(consumer, messages::GROUP)
 }
 
 /// The message for the cluster. The gateway itself sends those for temporary destinations: users have no

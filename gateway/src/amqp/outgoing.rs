@@ -15,6 +15,8 @@ pub(crate) enum Ending {
     Released,
     /// It could not be processed, and is delivered again.
     Failed,
+    /// This consumer does not want it again. Others may.
+    Elsewhere,
     /// Nobody can process it.
     Buried,
     /// Its transaction was rolled back. Like `Failed`, and tells when others can have it.
@@ -34,7 +36,8 @@ impl Ending {
     pub(super) fn of(state: &State) -> Ending {
         match state {
             State::Accepted => Ending::Accepted,
-            State::Rejected(_) | State::Modified { undeliverable: true, .. } => Ending::Buried,
+            State::Rejected(_) => Ending::Buried,
+            State::Modified { undeliverable: true, .. } => Ending::Elsewhere,
             State::Modified { failed: true, .. } => Ending::Failed,
             _ => Ending::Released,
         }

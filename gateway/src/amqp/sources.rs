@@ -7,7 +7,8 @@ use super::unsettled::Taken;
 use crate::base::corrupt;
 use crate::base::users::Agent;
 use ringmq::{
-    ConsumeFrom, Filter, GroupAccess, PullConsumer, Queue, Record, Result, SeekTo, SimpleConsumer,
+    ConsumeFrom, ErrorKind, Filter, GroupAccess, PullConsumer, Queue, Record, Result, SeekTo,
+    SimpleConsumer, SimpleConsumerBuilder,
 };
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use tokio::sync::mpsc;
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// How often it is looked whether a temporary queue is read to its end.
 const CATCHING_UP: Duration = Duration::from_millis(10);
+/// How often it is looked whether a topic exists.
+const AWAITING: Duration = Duration::from_secs(1);
 /// Messages that are fetched ahead of a client.
 const WAITING_MAX: usize = 256;
 /// Their bytes, for each queue.
@@ -27,6 +30,8 @@ const WAITING_BYTES: usize = 1 << 20;
 pub(super) enum Tap {
     /// Those of a group, which are shared with its other members.
     Pop(SimpleConsumer),
+    /// The same, once the topic exists.
+    Awaited(Box<SimpleConsumerBuilder>),
     /// All of a topic from now on, without a group.
     Read(Box<Reading>),
     /// A look at those that a group has not consumed.
@@ -117,6 +122,18 @@ impl Tap {
     /// Returns the next messages, at most `max`, or none after `wait`. Dropping the future loses nothing.
     pub(super) async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<Taken>> {
         match self {
+            Tap::Awaited(builder) => {
+                match builder.clone().build().await {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        tokio::time::sleep(wait.min(AWAITING)).await;
+                    }
+                    built => {
+                        *self = Tap::Pop(built?);
+                        return Box::pin(self.receive(max, wait)).await;
+                    }
+                }
+                Ok(Vec::new())
+            }
             Tap::Pop(consumer) => {
                 let mut received = consumer.receive(max, wait).await?;
                 // Messages that others gave back come in the order in which they did so.
@@ -132,7 +149,7 @@ impl Tap {
     pub(super) fn consumer(&self) -> Option<SimpleConsumer> {
         match self {
             Tap::Pop(consumer) => Some(consumer.clone()),
-            Tap::Read(_) | Tap::Browse(_) => None,
+            Tap::Awaited(_) | Tap::Read(_) | Tap::Browse(_) => None,
         }
     }
 
@@ -144,7 +161,7 @@ impl Tap {
                 reading.give_back();
                 reading.consumer.close(CLOSE_LIMIT).await
             }
-            Tap::Browse(_) => Ok(()),
+            Tap::Awaited(_) | Tap::Browse(_) => Ok(()),
         };
         if let Err(error) = closed {
             tracing::debug!(%error, "messages will be redelivered after their invisible time");

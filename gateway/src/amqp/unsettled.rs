@@ -9,7 +9,7 @@ use super::outgoing::{Done, Ending, Receipt};
 use crate::base::invisible::until_settled;
 use crate::base::socket::now_ms;
 use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
@@ -20,6 +20,8 @@ use tokio::task::JoinHandle;
 const COMMITTING: Duration = Duration::from_secs(60);
 /// A client gives messages back together, and each has a task of its own: all of them are there after this time.
 const TOGETHER: Duration = Duration::from_millis(2);
+/// Pause before a message is offered again that reached a client which has declined it.
+const DECLINED: Duration = Duration::from_millis(200);
 /// What the last error of a dead letter says.
 const ERROR: &str = "a JMS client gave it up";
 
@@ -57,7 +59,14 @@ pub(super) enum Owner {
 }
 
 /// Messages to give back, by queue and offset, and whether they count as an attempt.
-type Unwanted = BTreeMap<(Arc<str>, u32, u64), (ReceiptHandle, bool)>;
+type Unwanted = BTreeMap<Place, (ReceiptHandle, bool)>;
+/// The broker, queue and offset of a message.
+type Place = (Arc<str>, u32, u64);
+
+fn place_of(handle: &ReceiptHandle) -> Place {
+    let (queue, offset) = handle.place();
+    (Arc::clone(handle.broker()), queue, offset)
+}
 
 /// Messages of one link that its client has not settled.
 pub(super) struct Held {
@@ -70,14 +79,16 @@ pub(super) struct Held {
     unwanted: Mutex<Unwanted>,
     /// Locked while one is given back.
     returning: tokio::sync::Mutex<()>,
+    /// Those that the client does not want again.
+    declined: Mutex<BTreeSet<Place>>,
 }
 
 impl Held {
     pub(super) fn new(owner: Owner, most: usize) -> Arc<Held> {
         let most = most.clamp(1, u32::MAX as usize / 8);
         let places = Arc::new(Semaphore::new(most));
-        let (settled, unwanted, returning) = Default::default();
-        Arc::new(Held { owner, most: most as u32, places, settled, unwanted, returning })
+        let (settled, unwanted, returning, declined) = Default::default();
+        Arc::new(Held { owner, most: most as u32, places, settled, unwanted, returning, declined })
     }
 
     /// From how many earlier attempts on a message is near to becoming a dead letter.
@@ -114,6 +125,30 @@ impl Held {
         let consumed = amqp.decisions.consumed(name, &again);
         let is_consumed = |one: &mut Taken| handle(one).is_some_and(|it| consumed.contains(&it));
         messages.extract_if(.., is_consumed).collect()
+    }
+
+    /// Notes that the client does not want a message again, unless it has declined too many.
+    fn decline(&self, handle: &ReceiptHandle) -> bool {
+        let mut declined = self.declined.lock().expect("nothing panics with it locked");
+        declined.len() < self.most as usize && declined.insert(place_of(handle))
+    }
+
+    /// Leaves the messages to others that the client has declined. Each time counts as an attempt, so one
+    /// that nobody takes becomes a dead letter.
+    pub(super) async fn pass_on_declined(&self, messages: &mut Vec<Taken>) {
+        let Owner::Group { group, .. } = &self.owner else { return };
+        let passed: Vec<Taken> = {
+            let declined = self.declined.lock().expect("nothing panics with it locked");
+            let is_declined = |one: &mut Taken| matches!(one, Taken::Popped(it) if !declined.is_empty() && declined.contains(&place_of(&it.handle())));
+            messages.extract_if(.., is_declined).collect()
+        };
+        for message in passed {
+            if let Taken::Popped(received) = message
+                && let Err(error) = group.hide(&received.handle(), DECLINED).await
+            {
+                tracing::debug!(%error, "a declined message is redelivered after its invisible time");
+            }
+        }
     }
 
     /// Waits until the client settles a message.
@@ -157,7 +192,7 @@ impl Held {
     /// Gives a message that belongs to nobody back to the client, if it wants that.
     fn give_back(&self, record: Record, attempts: u32, ending: Ending) {
         let attempts = match ending {
-            Ending::Accepted | Ending::Buried => return,
+            Ending::Accepted | Ending::Buried | Ending::Elsewhere => return,
             // A gateway that dies takes the client with it, and all that only the client has.
             Ending::Promised(promise) => return drop(promise.send(None)),
             Ending::Released => attempts,
@@ -177,8 +212,7 @@ impl Held {
         handle: &ReceiptHandle,
         is_attempt: bool,
     ) -> Result<()> {
-        let (queue, offset) = handle.place();
-        let place = (Arc::clone(handle.broker()), queue, offset);
+        let place = place_of(handle);
         self.unwanted().insert(place.clone(), (handle.clone(), is_attempt));
         tokio::time::sleep(TOGETHER).await;
         let _turn = self.returning.lock().await;
@@ -216,7 +250,10 @@ impl Held {
                 let _ = done.send(());
                 returned
             }
-            Ending::Buried => bury(amqp, group, topic, &handle).await,
+            Ending::Elsewhere if self.decline(&handle) => {
+                self.return_to(group, &handle, true).await
+            }
+            Ending::Buried | Ending::Elsewhere => bury(amqp, group, topic, &handle).await,
             Ending::Promised(promise) => {
                 let handle = group.hide(&handle, COMMITTING).await?;
                 let receipt = Receipt { group: Arc::clone(name), handle };

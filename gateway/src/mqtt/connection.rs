@@ -480,7 +480,7 @@ async fn subscribe(
         let subscribed = async {
             let mut wanted = wanted?;
             permissions::check_filter(&mqtt, &identity, &wanted.filter).await?;
-            wanted.since = mqtt.since(&mailbox);
+            wanted.since = mqtt.since(&mailbox, &wanted.filter).await;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
             let qos = Mqtt::subscribe(&mqtt, &mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {

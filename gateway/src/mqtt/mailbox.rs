@@ -476,8 +476,9 @@ impl Inner {
         let is_own = delivery.publisher.as_deref() == Some(client);
         let wants = |wanted: &&Wanted| {
             let is_older = || {
-                let since = &wanted.since;
-                !since.is_empty() && since.get(&delivery.queue.to_string()) > Some(&delivery.offset)
+                // The offsets nearly always decide, without the name of the queue.
+                let mut later = wanted.since.iter().filter(|(_, since)| **since > delivery.offset);
+                later.any(|(queue, _)| *queue == delivery.queue.to_string())
             };
             names::matches(&wanted.filter, &delivery.name)
                 && !(is_own && wanted.no_local)

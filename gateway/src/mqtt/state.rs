@@ -168,11 +168,19 @@ impl Mqtt {
         users
     }
 
-    /// Where a new subscription begins in the queues in which its client still has older messages to get.
-    pub(crate) fn since(&self, mailbox: &Mailbox) -> BTreeMap<String, u64> {
-        let (places, mut read) = (self.places(mailbox), self.read());
-        read.retain(|queue, next| places.get(queue).is_some_and(|place| place.next < *next));
-        read
+    /// Where a new subscription begins in the queues in which its client or the reader is not there yet.
+    pub(crate) async fn since(&self, mailbox: &Mailbox, filter: &str) -> BTreeMap<String, u64> {
+        let mut since = BTreeMap::new();
+        for topic in self.topics(&[filter.to_owned()]) {
+            let Some(reader) = self.reader(&topic) else { continue };
+            let ends = reader.ends(&self.admin).await;
+            let places = mailbox.places(&topic, &reader.next());
+            let ends = ends.into_iter().map(|(queue, end)| (queue.to_string(), end));
+            since.extend(
+                ends.filter(|(queue, end)| places.get(queue).is_some_and(|at| at.next < *end)),
+            );
+        }
+        since
     }
 
     /// Adds a subscription, once its messages are read.

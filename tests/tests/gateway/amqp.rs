@@ -159,6 +159,32 @@ fn messages_come_again_until_a_client_accepts_or_rejects_them() {
 }
 
 #[test]
+fn a_declined_message_goes_to_another_consumer_or_to_the_dead_letters() {
+    let site = gateway_site(&[]);
+    let [mut picky, mut other, mut operator] =
+        ["picky", "other", "operator"].map(|id| connect(&site, id));
+    // There is no dead letter yet.
+    operator.consumer("%DLQ%work", 1);
+    let queue = picky.producer("work");
+    picky.consumer("work", 10);
+    picky.send(queue, "for another", &[], None).unwrap();
+    let declined = picky.receive().unwrap();
+    other.consumer("work", 1);
+    picky.decline(declined.delivery);
+    let taken = other.receive().unwrap();
+    assert_eq!(taken.body, text("for another"));
+    other.settle(taken.delivery, ACCEPTED, None);
+    other.close();
+    picky.send(queue, "for nobody", &[], None).unwrap();
+    let declined = picky.receive().unwrap();
+    picky.decline(declined.delivery);
+    assert_eq!(operator.receive().unwrap().body, text("for nobody"));
+    picky.send(queue, "next", &[], None).unwrap();
+    assert_eq!(picky.receive().unwrap().body, text("next"));
+    site.end();
+}
+
+#[test]
 fn a_message_that_kills_its_consumers_becomes_the_only_dead_letter() {
     let site = gateway_site(&[]);
     site.run(async |service| {

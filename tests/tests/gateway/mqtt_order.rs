@@ -43,6 +43,24 @@ fn keeps_order(flags: &[&str]) {
 }
 
 #[test]
+fn a_subscription_gets_nothing_older_from_a_gateway_that_lags() {
+    let site = gateway_site(&[]).with_gateway(&[]);
+    let (mut service, slow) = (connect(site.gateway(), "service"), &site.gateways[1]);
+    let mut device = connect(slow, "device");
+    assert_eq!(device.subscribe("other", 1), 1);
+    slow.freeze();
+    for _ in 0..100 {
+        (0..50).for_each(|_| service.begin_publish("command", 1, b"old"));
+        (0..50).for_each(|_| assert_eq!(service.acknowledged(), Some(0)));
+    }
+    slow.thaw();
+    assert_eq!(device.subscribe("command", 1), 1);
+    service.publish("command", b"new");
+    assert_eq!(device.arrived().unwrap().body, b"new");
+    site.end();
+}
+
+#[test]
 fn a_created_topic_keeps_its_one_queue_through_a_drain_and_an_outage() {
     let folder = tempfile::tempdir().unwrap();
     let brokers = ["broker-a", "broker-b"];
