@@ -144,6 +144,8 @@ impl Foreign {
                             continue;
                         }
                         Err(error) if error.kind() == ErrorKind::NotFound => {
+                            // The name servers may only have missed its broker, which has the locks.
+                            access.client.admin().gone(queue).await?.ok_or(error)?;
                             absent.insert(&queue.topic)
                         }
                         Err(error) => return Err(error),
