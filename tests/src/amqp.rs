@@ -461,3 +461,103 @@ impl Amqp {
         self.hear(0x18);
     }
 }
+
+/// What [`Amqp::poll`] has found.
+#[derive(Debug)]
+pub enum Event {
+    /// Nothing that concerns a message.
+    Nothing,
+    /// The outcome of these deliveries of the client, and whether it is *accepted*.
+    Settled(std::ops::RangeInclusive<u32>, bool),
+    /// A message for the client.
+    Message(Received),
+}
+
+/// For tests with faults: nothing here panics when the gateway fails. `None`: the connection has ended, or
+/// the gateway has refused or was silent.
+impl Amqp {
+    /// Connects as a user, and opens link 0 to a queue. Each step waits at most `limit`.
+    pub fn try_link(
+        address: SocketAddr,
+        (container, user, password): (&str, &str, &str),
+        (queue, is_receiver): (&str, bool),
+        limit: std::time::Duration,
+    ) -> Option<Amqp> {
+        let stream = TcpStream::connect_timeout(&address, limit).ok()?;
+        stream.set_read_timeout(Some(limit)).and_then(|()| stream.set_nodelay(true)).ok()?;
+        let mut amqp = Amqp { stream, handles: 1, deliveries: 0, early: VecDeque::new() };
+        amqp.exchange_headers(b"AMQP\x03\x01\0\0")?;
+        let response = Bytes(format!("\0{user}\0{password}").into());
+        amqp.say_as(1, list(0x41, &[symbol("PLAIN"), response]), &[]);
+        (amqp.skip_to(0x44)?.field(0) == &Uint(0)).then_some(())?;
+        amqp.exchange_headers(b"AMQP\0\x01\0\0")?;
+        amqp.say(list(0x10, &[text(container)]), &[]);
+        amqp.say(list(0x11, &[Null, Uint(0), Uint(5_000), Uint(5_000)]), &[]);
+        let end = |kind, is_queue: bool| list(kind, &[if is_queue { text(queue) } else { Null }]);
+        let (source, target) = (end(0x28, is_receiver), end(0x29, !is_receiver));
+        let fields = [text("link-0"), Uint(0), Bool(is_receiver), Null, Null, source, target];
+        amqp.say(list(0x12, &fields), &[]);
+        (amqp.skip_to(0x12)?.field(if is_receiver { 5 } else { 6 }) != &Null).then_some(())?;
+        if !is_receiver {
+            // A sender needs credit.
+            amqp.skip_to(0x13)?;
+        }
+        Some(amqp)
+    }
+
+    fn exchange_headers(&mut self, header: &[u8; 8]) -> Option<()> {
+        self.stream.write_all(header).and_then(|()| self.stream.read_exact(&mut [0; 8])).ok()
+    }
+
+    /// The fields of the next frame of this kind.
+    fn skip_to(&mut self, wanted: u64) -> Option<Value> {
+        std::iter::from_fn(|| self.next()).find(|frame| frame.0 == wanted).map(|frame| frame.1)
+    }
+
+    /// Sends a durable text, and returns the number of the delivery without waiting.
+    pub fn begin_send(&mut self, handle: u32, body: &str) -> u32 {
+        let (number, mut payload) = (self.deliveries, Vec::new());
+        self.deliveries += 1;
+        list(0x70, &[Bool(true)]).put(&mut payload);
+        Of(0x77, Box::new(text(body))).put(&mut payload);
+        let tag = Bytes(number.to_be_bytes().to_vec());
+        self.say(list(0x14, &[Uint(handle), Uint(number), tag, Uint(0), Bool(false)]), &payload);
+        number
+    }
+
+    /// Waits at most `limit` for a frame. The end of a link or session counts as that of the connection.
+    pub fn poll(&mut self, limit: std::time::Duration) -> Option<Event> {
+        use std::io::ErrorKind::{Interrupted, WouldBlock};
+        self.stream.set_read_timeout(Some(limit)).ok()?;
+        let peeked = self.stream.peek(&mut [0]);
+        self.stream.set_read_timeout(Some(PATIENCE)).ok()?;
+        if peeked.is_err_and(|error| matches!(error.kind(), WouldBlock | Interrupted)) {
+            return Some(Event::Nothing);
+        }
+        match self.next()? {
+            transfer @ (0x14, ..) => {
+                self.early.push_back(transfer);
+                self.receive().map(Event::Message)
+            }
+            (0x15, fields, _) => {
+                let Uint(first) = fields.field(1) else { panic!("a disposition has a number") };
+                let last = if let Uint(last) = fields.field(2) { last } else { first };
+                Some(Event::Settled(*first..=*last, matches!(fields.field(4), Of(ACCEPTED, _))))
+            }
+            (0x16..=0x18, ..) => None,
+            _ => Some(Event::Nothing),
+        }
+    }
+
+    /// Closes link 0 and then the connection, as JMS does. Returns the messages that came meanwhile.
+    pub fn try_close(mut self) -> Vec<Received> {
+        self.say(list(0x16, &[Uint(0), Bool(true)]), &[]);
+        let begun = std::time::Instant::now();
+        let events = std::iter::from_fn(|| self.poll(PATIENCE));
+        let message = |event| if let Event::Message(it) = event { Some(it) } else { None };
+        let late = events.take_while(|_| begun.elapsed() < PATIENCE).filter_map(message).collect();
+        self.say(list(0x18, &[]), &[]);
+        self.skip_to(0x18);
+        late
+    }
+}

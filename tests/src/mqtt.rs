@@ -341,3 +341,139 @@ impl Mqtt {
         assert_eq!(self.read(), None, "the gateway closes the connection");
     }
 }
+
+/// A packet of a [`Socket`]. Codes from 0x80 on are errors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs)] // The names are those of the specification.
+pub enum Control {
+    Connack { code: u8, is_present: bool },
+    Publish { id: u16, qos: u8, is_duplicate: bool, topic: String, body: String },
+    Puback { id: u16, code: u8 },
+    Pubrec { id: u16, code: u8 },
+    Pubrel { id: u16 },
+    Pubcomp { id: u16 },
+    Subscribe { id: u16, filter: String, qos: u8 },
+    Suback { id: u16, code: u8 },
+    Unsubscribe { id: u16, filter: String },
+    Unsuback { id: u16 },
+    Pingreq,
+    Pingresp,
+    Disconnect { code: u8 },
+}
+
+/// A connection for tests with faults: it does not panic when its gateway fails, and it neither responds
+/// nor resends. The session state is the caller's. It shares no code with the gateway.
+#[derive(Debug)]
+pub struct Socket {
+    stream: TcpStream,
+    is_5: bool,
+    input: Vec<u8>,
+}
+
+fn prefixed(text: &str) -> Vec<u8> {
+    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// Splits a variable byte integer off, and as many bytes as it says. `None`: some are missing.
+fn split_sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (digits, rest) = bytes.split_at(bytes.iter().position(|byte| *byte < 0x80)? + 1);
+    let length = digits.iter().rev().fold(0, |all, byte| all << 7 | usize::from(byte & 0x7f));
+    rest.split_at_checked(length)
+}
+
+impl Socket {
+    /// Sends a CONNECT for a persistent session, and returns without waiting for the CONNACK.
+    pub fn connect(
+        address: SocketAddr,
+        version: Version,
+        client: &str,
+        (user, password): (&str, &str),
+    ) -> Option<Socket> {
+        let stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
+        stream.set_nodelay(true).ok()?;
+        let is_5 = version == Version::V5_0;
+        // The version, flags for a user and a password, a keep alive of 60 s, and the session expiry.
+        let header: &[u8] = if is_5 {
+            &[5, 0xc0, 0, 60, 5, 0x11, 0xff, 0xff, 0xff, 0xff]
+        } else {
+            &[4, 0xc0, 0, 60]
+        };
+        let payload = [client, user, password].map(prefixed).concat();
+        let mut socket = Socket { stream, is_5, input: Vec::new() };
+        socket.write(0x10, &[&prefixed("MQTT"), header, &payload]);
+        Some(socket)
+    }
+
+    fn write(&mut self, first: u8, parts: &[&[u8]]) {
+        let rest = parts.concat();
+        assert!(rest.len() < 0x80, "the length of a packet takes one byte");
+        // The other side may have closed: the next poll says so.
+        let _ = self.stream.write_all(&[&[first, rest.len() as u8], &rest[..]].concat());
+    }
+
+    /// Sends a packet. Messages have QoS 1 or 2.
+    pub fn send(&mut self, packet: &Control) {
+        let properties: &[u8] = if self.is_5 { &[0] } else { &[] };
+        match packet {
+            Control::Publish { id, qos, is_duplicate, topic, body } => self.write(
+                0x30 | u8::from(*is_duplicate) << 3 | qos << 1,
+                &[&prefixed(topic), &id.to_be_bytes(), properties, body.as_bytes()],
+            ),
+            Control::Puback { id, code: 0 } => self.write(0x40, &[&id.to_be_bytes()]),
+            Control::Pubrec { id, code: 0 } => self.write(0x50, &[&id.to_be_bytes()]),
+            Control::Pubrel { id } => self.write(0x62, &[&id.to_be_bytes()]),
+            Control::Pubcomp { id } => self.write(0x70, &[&id.to_be_bytes()]),
+            Control::Subscribe { id, filter, qos } => {
+                self.write(0x82, &[&id.to_be_bytes(), properties, &prefixed(filter), &[*qos]]);
+            }
+            Control::Unsubscribe { id, filter } => {
+                self.write(0xa2, &[&id.to_be_bytes(), properties, &prefixed(filter)]);
+            }
+            Control::Pingreq => self.write(0xc0, &[]),
+            Control::Disconnect { code: 0 } => self.write(0xe0, &[]),
+            other => panic!("this client sends no {other:?}"),
+        }
+    }
+
+    /// The packets that have come, after waiting at most `limit`. `None`: the connection has ended.
+    pub fn poll(&mut self, limit: std::time::Duration) -> Option<Vec<Control>> {
+        use std::io::ErrorKind::{Interrupted, WouldBlock};
+        let mut buffer = [0; 4096];
+        self.stream.set_read_timeout(Some(limit)).ok()?;
+        match self.stream.read(&mut buffer) {
+            Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => {}
+            read => self.input.extend(&buffer[..read.ok().filter(|bytes| *bytes > 0)?]),
+        }
+        let mut packets = Vec::new();
+        while let Some((packet, rest)) = self.input.get(1..).and_then(split_sized) {
+            packets.push(self.decode(self.input[0], packet));
+            self.input = rest.to_vec();
+        }
+        Some(packets)
+    }
+
+    fn decode(&self, first: u8, packet: &[u8]) -> Control {
+        let number = |bytes: &[u8]| u16::from_be_bytes([bytes[0], bytes[1]]);
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let code = |at: usize| packet.get(at).copied().unwrap_or(0);
+        match first >> 4 {
+            2 => Control::Connack { code: code(1), is_present: code(0) == 1 },
+            3 => {
+                let (qos, is_duplicate) = (first >> 1 & 3, first & 8 > 0);
+                let (topic, rest) = packet[2..].split_at(number(packet).into());
+                let (id, rest) = if qos > 0 { (number(rest), &rest[2..]) } else { (0, rest) };
+                let body = if self.is_5 { split_sized(rest).expect("properties").1 } else { rest };
+                Control::Publish { id, qos, is_duplicate, topic: text(topic), body: text(body) }
+            }
+            4 => Control::Puback { id: number(packet), code: code(2) },
+            5 => Control::Pubrec { id: number(packet), code: code(2) },
+            6 => Control::Pubrel { id: number(packet) },
+            7 => Control::Pubcomp { id: number(packet) },
+            9 => Control::Suback { id: number(packet), code: code(packet.len() - 1) },
+            11 => Control::Unsuback { id: number(packet) },
+            13 => Control::Pingresp,
+            14 => Control::Disconnect { code: code(0) },
+            other => panic!("a server sends no packet of type {other}"),
+        }
+    }
+}

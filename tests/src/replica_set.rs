@@ -255,8 +255,6 @@ impl ReplicaSet {
                     format!("--listen={}", slot.address),
                     format!("--namesrv={}", self.namesrv()),
                     format!("--grpc-port={GRPC_PORT}"),
-                    "--mqtt-port=0".to_owned(),
-                    "--amqp-port=0".to_owned(),
                 ];
                 ("ringmq-gateway", [&own[..], &slot.flags].concat())
             }

@@ -1,10 +1,13 @@
 //! What the clients of a fault run have observed, and which promises that breaks.
 
-use super::TEAMS;
+use super::amqp::judge::{SHARED, SOLE};
+use super::{TEAMS, amqp, mqtt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Instant;
 
+/// A team and a client id.
+pub(super) type Client = (&'static str, &'static str);
 /// A team, a broker and the number of a queue.
 pub(super) type Place = (&'static str, &'static str, u32);
 
@@ -31,6 +34,8 @@ pub(super) struct Ledger {
     pub(super) done: BTreeMap<(&'static str, &'static str), u64>,
     /// What a team got of another's.
     pub(super) leaks: Vec<String>,
+    pub(super) mqtt: mqtt::judge::Journal,
+    pub(super) amqp: amqp::judge::Journal,
 }
 
 #[derive(Default)]
@@ -42,15 +47,28 @@ pub(super) struct Verdict {
     pub(super) overlaps: Vec<String>,
     leaks: Vec<String>,
     /// What has not worked again after the faults.
-    stuck: Option<String>,
+    pub(super) stuck: Vec<String>,
+    pub(super) duplicates: Vec<String>,
+    /// MQTT messages from before or after a subscription.
+    pub(super) unsubscribed: Vec<String>,
+    /// Persistent sessions that were not present again.
+    pub(super) forgotten: Vec<String>,
+    pub(super) violations: Vec<String>,
+    /// How much of each kind of MQTT and AMQP traffic was checked, and of which a team had too little.
+    checked: BTreeMap<&'static str, usize>,
+    too_few: Vec<String>,
 }
+
+/// What else the teams with a password do: by remoting, MQTT and AMQP.
+const OF_USERS: [&str; 9] =
+    ["send", "check", "reply", "publish", "lamp-1", "lamp-2", "transfer", SOLE, SHARED];
 
 /// The consumers that each message of a team must reach.
 fn consumers(team: &str) -> &'static [&'static str] {
     if team == "grpc" { &["receive"] } else { &["orderly", "pop"] }
 }
 
-fn parts(body: &str) -> (&str, u64) {
+pub(super) fn parts(body: &str) -> (&str, u64) {
     body.split_once(':').map_or((body, 0), |(team, number)| (team, number.parse().unwrap_or(0)))
 }
 
@@ -72,8 +90,7 @@ impl Ledger {
     /// Whether each team has done everything again since then.
     pub(super) fn flows_since(&self, before: &Ledger) -> Result<(), String> {
         for team in TEAMS {
-            let others: &[&str] =
-                if team == "grpc" { &["send"] } else { &["send", "check", "reply"] };
+            let others: &[&str] = if team == "grpc" { &["send"] } else { &OF_USERS };
             for what in consumers(team).iter().chain(others) {
                 if self.done.get(&(team, what)) <= before.done.get(&(team, what)) {
                     return Err(format!("{what} of team {team}"));
@@ -83,10 +100,11 @@ impl Ledger {
         Ok(())
     }
 
-    /// `before`: the ledger when the faults had ended.
-    pub(super) fn verdict(&self, before: &Ledger) -> Verdict {
+    /// `before`: the ledger when the faults had ended. `least`: the messages of each kind that a team
+    /// must have had by MQTT and AMQP.
+    pub(super) fn verdict(&self, before: &Ledger, least: usize) -> Verdict {
         let (acknowledged, tenures) = (self.acknowledged.len(), self.tenures.len());
-        let (leaks, stuck) = (self.leaks.clone(), self.flows_since(before).err());
+        let (leaks, stuck) = (self.leaks.clone(), Vec::from_iter(self.flows_since(before).err()));
         let mut verdict = Verdict { acknowledged, tenures, leaks, stuck, ..Verdict::default() };
         for body in self.acknowledged.keys() {
             let lacks =
@@ -124,29 +142,55 @@ impl Ledger {
                 ));
             }
         }
+        self.mqtt.judge(least, &mut verdict);
+        self.amqp.judge(least, &mut verdict);
         verdict
     }
 }
 
 impl Verdict {
-    fn findings(&self) -> [(&'static str, &[String]); 5] {
+    /// A team has had `count` of a kind, and needs `least`.
+    pub(super) fn count(&mut self, team: &str, kind: &'static str, count: usize, least: usize) {
+        *self.checked.entry(kind).or_default() += count;
+        self.too_few.extend((count < least).then(|| format!("{team}: {count} of {least} {kind}")));
+    }
+
+    /// Whether waiting longer could not improve it.
+    pub(super) fn is_final(&self) -> bool {
+        self.lost.is_empty() && self.stuck.is_empty()
+    }
+
+    pub(super) fn has_enough(&self) -> Result<(), String> {
+        self.too_few.first().cloned().map_or(Ok(()), Err)
+    }
+
+    fn findings(&self) -> [(&'static str, &[String]); 10] {
         [
             ("lost", &self.lost),
             ("out of order", &self.out_of_order),
             ("with two orderly consumers", &self.overlaps),
             ("leaked", &self.leaks),
-            ("stuck", self.stuck.as_slice()),
+            ("stuck", &self.stuck),
+            ("twice with QoS 2", &self.duplicates),
+            ("outside a subscription", &self.unsubscribed),
+            ("forgotten sessions", &self.forgotten),
+            ("protocol violations", &self.violations),
+            ("too few", &self.too_few),
         ]
     }
 
-    pub(super) fn is_clean(&self) -> bool {
-        self.findings().iter().all(|(_, found)| found.is_empty())
+    /// The kinds of what was found.
+    pub(super) fn kinds(&self) -> Vec<&'static str> {
+        self.findings().iter().filter(|(_, found)| !found.is_empty()).map(|it| it.0).collect()
     }
 }
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} acknowledged, {} locks", self.acknowledged, self.tenures)?;
+        for (kind, count) in &self.checked {
+            write!(f, ", {count} {kind}")?;
+        }
         for (name, found) in self.findings() {
             write!(f, ", {} {name}", found.len())?;
             if !found.is_empty() {
@@ -155,4 +199,13 @@ impl fmt::Display for Verdict {
         }
         Ok(())
     }
+}
+
+#[test]
+fn a_run_without_traffic_or_with_a_leak_fails() {
+    let mut ledger = Ledger::default();
+    ledger.saw("red", SOLE, "blue:1");
+    let verdict = ledger.verdict(&Ledger::default(), 15);
+    assert_eq!(verdict.kinds(), ["leaked", "stuck", "too few"]);
+    assert_eq!(verdict.too_few.len(), 2 * verdict.checked.len(), "each kind of each user");
 }

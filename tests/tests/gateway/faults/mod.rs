@@ -1,12 +1,16 @@
-//! RocketMQ's protocols under seeded faults: two gateways, two replica sets and three name servers are
-//! killed, stopped, frozen and restarted, while teams with equal client ids produce and consume.
+//! RocketMQ's protocols, MQTT and AMQP 1.0 under seeded faults: two gateways, two replica sets and three
+//! name servers are killed, stopped, frozen and restarted, while teams with equal client ids produce and
+//! consume.
 //!
 //! `RINGMQ_GATEWAY_SEED` is the first seed, `RINGMQ_GATEWAY_RUNS` the number of runs, and
 //! `RINGMQ_GATEWAY_SECONDS` the length of each. A seed fixes the faults but not the scheduling.
+//! `TEST_LOG=warn` shows the packets of the MQTT and AMQP clients.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+mod amqp;
 mod judge;
+mod mqtt;
 mod session;
 mod traffic;
 
@@ -16,7 +20,7 @@ use ringmq::{MessageType, TopicSpec};
 use ringmq_tests::random::Random;
 use ringmq_tests::replica_set::{ReplicaSet, Server};
 use ringmq_tests::{rounds, say};
-use session::{Planted, World};
+use session::{BROKERS, PASSWORD, Planted, World};
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -24,6 +28,11 @@ use std::time::{Duration, Instant};
 /// Teams of remoting clients, and the one whose gRPC clients sign nothing. Their topics and groups begin
 /// with their names.
 const TEAMS: [&str; 3] = ["red", "blue", "grpc"];
+/// The teams that log in with a password, and use MQTT and AMQP too.
+const USERS: [&str; 2] = ["red", "blue"];
+/// The messages of each kind that a user has had by MQTT and AMQP before the first fault. In the end, it
+/// needs one for every two seconds of faults.
+const WARM_UP: usize = 15;
 /// Servers that are down at a time, unless all are.
 const DOWN_MAX: usize = 3;
 /// A lock from before the start of a broker may hold for a minute.
@@ -43,7 +52,15 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
                     "--transaction-check-interval=2s",
                     "--max-transaction-checks=1000",
                 ],
-                Server::Gateway(_) => &["--lock-time=6s", "--anonymous-user=grpc"],
+                Server::Gateway(_) => &[
+                    "--lock-time=6s",
+                    "--anonymous-user=grpc",
+                    "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
+                     blue/one/#=blue-one;blue/many/#=blue-many",
+                    // A subscriber that lags for seconds has to catch up from the log.
+                    "--mqtt-waiting-max=4",
+                    "--mqtt-unacknowledged-max=8",
+                ],
             },
         );
     }
@@ -57,7 +74,7 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
     };
     let has_both =
         |set: &ReplicaSet| set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == 6);
-    let root = UserSpec::new("root").password("a long password").administrator(true);
+    let root = UserSpec::new("root").password(PASSWORD).administrator(true);
     step("the first user", &|set| {
         ringmq_tests::wait::eventually("all brokers register", || has_both(set));
         set.runtime.block_on(admin.create_user(root.clone()))
@@ -65,7 +82,7 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
     for team in TEAMS {
         let (rule, own) = (Rule::allow([Action::Publish, Action::Subscribe]), format!("{team}*"));
         let user = UserSpec::new(team)
-            .password("a long password")
+            .password(PASSWORD)
             .rule(rule.clone().topics(&own))
             .rule(rule.groups(&own));
         let (name, secret) = session::key(team);
@@ -83,6 +100,16 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
             set.runtime.block_on(admin.create_access_key(team, &key))
         });
         step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
+    }
+    for (team, broker) in USERS.into_iter().zip(BROKERS) {
+        let spec = |name| TopicSpec::new(format!("{team}-{name}"));
+        let single = |name| spec(name).queues(1).on_broker(broker);
+        let many = spec("many").queues(session::QUEUES);
+        for (name, topic) in [("one", single("one")), ("jms", single("jms")), ("many", many)] {
+            step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
+            let name = format!("{team}-{name}");
+            step("a fixed topic", &|set| set.runtime.block_on(admin.fix_topic(&name)));
+        }
     }
     set
 }
@@ -139,8 +166,20 @@ fn run(
     std::thread::scope(|scope| {
         let _ends = world.ending();
         traffic::start(scope, &world, &mut random);
+        // The faults of a seed do not depend on the clients.
+        let mut for_clients = Random::new(!seed);
+        mqtt::start(scope, &world, &mut for_clients);
+        amqp::start(scope, &world, &mut for_clients);
         set.wait("each kind of traffic flows", |_| world.ledger().flows_since(&Ledger::default()));
+        if planted.is_none() {
+            set.wait("enough traffic is checked", |_| {
+                world.ledger().verdict(&Ledger::default(), WARM_UP).has_enough()
+            });
+        }
+        let faults_at = Instant::now();
         faults(&mut set, &mut random, &world);
+        let least = faults_at.elapsed().as_secs() as usize / 2;
+        world.is_calm.store(true, Relaxed);
         let (before, begun) = (world.ledger().clone(), Instant::now());
         let mut wait = |is_done: &dyn Fn(&Ledger) -> bool| {
             while !is_done(&world.ledger()) && begun.elapsed() < healing {
@@ -150,9 +189,9 @@ fn run(
         };
         wait(&|ledger| ledger.flows_since(&before).is_ok());
         world.produces.store(false, Relaxed);
-        wait(&|ledger| ledger.verdict(&before).lost.is_empty());
+        wait(&|ledger| ledger.verdict(&before, least).is_final());
         assert!(!set.log().contains("panicked"), "a server has panicked");
-        world.ledger().verdict(&before)
+        world.ledger().verdict(&before, least)
     })
 }
 
@@ -167,7 +206,7 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
         let verdict =
             run(seed, None, HEALING, |set, random, _| faults = trouble(set, random, length));
         say(format_args!("gateway faults: seed {seed}, {length:?}, {faults} faults: {verdict}"));
-        verdict.is_clean()
+        verdict.kinds().is_empty()
     };
     let mut clean = 0;
     for some in seeds.chunks(AT_A_TIME) {

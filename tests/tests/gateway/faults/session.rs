@@ -2,7 +2,7 @@
 //! only by its address.
 
 use super::super::signatures::{Key, with_signature};
-use super::judge::Ledger;
+use super::judge::{Client, Ledger};
 use ringmq_tests::random::Random;
 use ringmq_tests::remoting::{Answer, Remoting};
 use ringmq_tests::replica_set::{ReplicaSet, SECOND_SET, SET, Server};
@@ -18,6 +18,7 @@ pub(super) const BROKERS: [&str; 2] = [SET, SECOND_SET];
 pub(super) const QUEUES: u32 = 2;
 /// As RocketMQ's clients have it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PASSWORD: &str = "a long password";
 const HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// A fault of a gateway, as its clients would see it.
@@ -37,6 +38,8 @@ pub(super) struct World {
     name_servers: [SocketAddr; 3],
     ledger: Mutex<Ledger>,
     pub(super) produces: AtomicBool,
+    /// The faults have ended. Clients then keep their connections, so that one which is stuck shows.
+    pub(super) is_calm: AtomicBool,
     goes_on: AtomicBool,
     planted: Option<Planted>,
     pub(super) is_planted: AtomicBool,
@@ -59,6 +62,7 @@ impl World {
             name_servers: Server::NAMES.map(|server| set.address(server)),
             ledger: Mutex::default(),
             produces: AtomicBool::new(true),
+            is_calm: AtomicBool::new(false),
             goes_on: AtomicBool::new(true),
             planted,
             is_planted: AtomicBool::new(false),
@@ -72,6 +76,10 @@ impl World {
 
     pub(super) fn ending(&self) -> Ending<'_> {
         Ending(self)
+    }
+
+    pub(super) fn is_calm(&self) -> bool {
+        self.is_calm.load(Relaxed)
     }
 
     /// Pauses, and returns whether the run goes on.
@@ -89,6 +97,19 @@ impl World {
     /// Whether the planted fault has struck so often that it must have done harm.
     pub(super) fn has_struck(&self) -> bool {
         self.strikes.load(Relaxed) >= 40
+    }
+}
+
+/// With `TEST_LOG`, shows what a client does, at the time of day that the servers log.
+pub(super) fn trace((team, id): Client, what: std::fmt::Arguments<'_>) {
+    if std::env::var_os("TEST_LOG").is_some() {
+        let ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
+        eprintln!(
+            "[{team} {id}] {:02}:{:02}.{:03} {what}",
+            ms / 60_000 % 60,
+            ms / 1000 % 60,
+            ms % 1000
+        );
     }
 }
 
