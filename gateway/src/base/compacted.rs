@@ -2,7 +2,8 @@
 //! a gateway, and each has them in memory.
 //!
 //! Invariants:
-//! - all records of a key are in one queue, and their order there decides;
+//! - all records of a key are in one queue, and their order there decides. A table can have a rule by
+//!   which a late record is ignored ([`Table::open_fenced`]);
 //! - a change returns when it is durable and this gateway has read it. So the gateway then knows everything
 //!   that others wrote to the key before.
 //!
@@ -103,11 +104,15 @@ struct State<T> {
 /// Is called with a key, the offset of its record, its value so far, and its new value.
 type Observer<T> = Box<dyn Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync>;
 
+/// Whether a new value, the second, replaces the one that a key has.
+type Replaces<T> = fn(&T, &T) -> bool;
+
 /// See the module.
 pub struct Table<T = Bytes> {
     topic: Arc<str>,
     admin: Admin,
     producer: Producer,
+    replaces: Replaces<T>,
     state: Mutex<State<T>>,
     /// Tells that more was read.
     read: watch::Sender<()>,
@@ -137,12 +142,24 @@ impl<T: Value> Table<T> {
     /// Creates the topic if it does not exist, reads it to its end, and follows it from then on. Each change
     /// has this much time to become durable.
     pub async fn open(client: &Client, topic: &str, limit: Duration) -> Result<Arc<Table<T>>> {
+        Table::open_fenced(client, topic, limit, |_, _| true).await
+    }
+
+    /// Like `open`, but a key keeps its value unless `replaces` allows the new one. Receivers of changes
+    /// get both. Compaction keeps the last record, so the value has to be written again after an ignored one.
+    pub(crate) async fn open_fenced(
+        client: &Client,
+        topic: &str,
+        limit: Duration,
+        replaces: Replaces<T>,
+    ) -> Result<Arc<Table<T>>> {
         let home = homes::find_or_create(&client.admin(), topic).await?;
         let producer = client.producer(PRODUCER).timeout(limit).idempotent(true);
         let table = Arc::new(Table {
             topic: topic.into(),
             admin: client.admin(),
             producer: producer.build().await?,
+            replaces,
             state: Mutex::new(State::new(Vec::new())),
             read: watch::Sender::new(()),
             changes: broadcast::Sender::new(CHANGES),
@@ -348,7 +365,10 @@ impl<T: Value> Table<T> {
             let entry = |value| Entry { value, queue, offset, stored_at: record.stored_at() };
             let is_followed = self.changes.receiver_count() > 0;
             let told = value.clone().filter(|_| is_followed);
-            if state.set(&key, queue, record.stored_at(), value.map(entry)) && is_followed {
+            let both = state.entries.get(&key).zip(value.as_ref());
+            let is_fenced = both.is_some_and(|(old, new)| !(self.replaces)(&old.value, new));
+            let is_news = is_fenced || state.set(&key, queue, record.stored_at(), value.map(entry));
+            if is_news && is_followed {
                 let position = Position { queue: record.queue().clone(), offset };
                 // Whoever followed may be gone by now.
                 let _ = self.changes.send(Change { key, position, value: told });

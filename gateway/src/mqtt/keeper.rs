@@ -5,7 +5,8 @@
 //!   come together share one record;
 //! - a session that is left stays here until that is durable. So each checkpoint of this gateway knows where
 //!   the session is;
-//! - whoever lost the session writes nothing, unless the next holder waits for it.
+//! - whoever lost the session writes nothing, unless the next holder waits for it. A record that was
+//!   on its way is ignored, and its client hears nothing of it.
 
 use super::Mqtt;
 use super::mailbox::Mailbox;
@@ -20,8 +21,16 @@ use ringmq::MessageId;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+/// How long the earlier connection of a client may take to hand its session over.
+pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
+/// For this long after a record was begun that counts, no other connection serves the client: it would wait
+/// for the hand-over. The rest of that time is for the message to be stored.
+const LEASE: Duration = Duration::from_secs(HAND_OVER.as_secs() / 2);
+/// Writes to renew the lease. With a slow broker, each may take longer than the lease.
+const RENEWALS_MAX: usize = 3;
 
 /// Who has the session now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +44,10 @@ pub(crate) enum Lost {
 #[derive(Default)]
 struct State {
     name: String,
+    generation: u64,
+    sequence: u64,
+    /// When the last write began whose record counted.
+    confirmed: Option<Instant>,
     expiry: u32,
     once: Once,
     /// While the client is not connected: its subscriptions, and where it is.
@@ -98,6 +111,24 @@ impl Keeper {
     /// Takes over from an earlier connection at this gateway.
     pub(crate) fn follow(&self, earlier: Arc<Keeper>) {
         self.state().earlier = Some(earlier);
+    }
+
+    /// The last connection at this gateway that has claimed the session, until this one takes over.
+    pub(crate) fn earlier(&self) -> Option<Arc<Keeper>> {
+        let earlier = self.state().earlier.clone()?;
+        let has_claimed = earlier.state().generation > 0;
+        if has_claimed { Some(earlier) } else { earlier.earlier() }
+    }
+
+    /// Takes a generation above this one, and above that of the earlier connection.
+    pub(crate) fn succeed(&self, generation: u64) {
+        let earlier = self.earlier().map_or(0, |earlier| earlier.state().generation);
+        self.state().generation = generation.max(earlier) + 1;
+    }
+
+    /// Whether a record of another connection is ignored after one of this connection.
+    pub(crate) fn fences(&self, stored: &Stored) -> bool {
+        (1..=self.state().generation).contains(&stored.generation)
     }
 
     /// Continues what a record says.
@@ -172,8 +203,11 @@ impl Keeper {
             Some((subscriptions, _)) => subscriptions.clone(),
             None => self.mailbox.subscriptions(),
         };
+        state.sequence += 1;
         Stored {
             holder: self.holder.clone(),
+            generation: state.generation,
+            sequence: state.sequence,
             is_connected,
             after: None,
             at_ms: now_ms(),
@@ -187,15 +221,47 @@ impl Keeper {
         }
     }
 
-    /// Writes a record.
+    /// Writes a record. Fails with [`Reason::TakenOver`] if it does not count.
     pub(crate) async fn write(&self, stored: &Stored) -> Result<(), Refusal> {
+        let begun = Instant::now();
         let written = self.table.put(&self.key, stored.bytes()).await;
         let position = written.map_err(|error| {
             Refusal::new(Reason::Unavailable, format!("the session cannot be stored: {error}"))
         })?;
         self.claimed(position.offset);
+        self.check_holder(position.offset).await?;
+        self.state().confirmed = Some(begun);
         self.state().once.written(&stored.once);
         self.received().1 = stored.received;
+        Ok(())
+    }
+
+    /// Fails if a later connection has the session. `offset`: of the record that was just written.
+    async fn check_holder(&self, offset: u64) -> Result<(), Refusal> {
+        let Some(found) = self.table.find(&self.key) else { return Ok(()) };
+        let generation = self.state().generation;
+        let is_later = |it: &Stored| it.holder != self.holder && it.generation >= generation;
+        let Some(later) = Stored::read(&found.value).filter(is_later) else { return Ok(()) };
+        let is_wanted = later.after.as_ref() == Some(&self.holder);
+        self.lose(if is_wanted { Lost::Wanted } else { Lost::Gone });
+        // Compaction would keep the ignored record. Whoever waits for the session writes next anyway.
+        if found.position.offset < offset
+            && !is_wanted
+            && let Err(error) = self.table.put(&self.key, found.value).await
+        {
+            tracing::warn!(%error, "an outdated record of an MQTT session is not overwritten");
+        }
+        Err(Refusal::new(Reason::TakenOver, "another connection has the session"))
+    }
+
+    /// Makes sure that no other connection serves the client at the moment.
+    pub(crate) async fn confirm(&self, mqtt: &Mqtt) -> Result<(), Refusal> {
+        for _ in 0..RENEWALS_MAX {
+            if self.state().confirmed.is_some_and(|at| at.elapsed() < LEASE) {
+                break;
+            }
+            self.save(mqtt).await?;
+        }
         Ok(())
     }
 
@@ -300,7 +366,10 @@ impl Keeper {
         }
         let left = match stored.expiry {
             0 => self.table.delete(&self.key).await.map(drop).map_err(|error| error.to_string()),
-            _ => self.write(&stored).await.map_err(|refusal| refusal.to_string()),
+            _ => match self.write(&stored).await {
+                Err(refusal) if refusal.reason != Reason::TakenOver => Err(refusal.to_string()),
+                _ => Ok(()),
+            },
         };
         if let Err(error) = &left {
             tracing::warn!(%error, client = self.mailbox.client(), "an MQTT session is handed over later");

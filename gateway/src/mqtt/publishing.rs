@@ -74,6 +74,8 @@ pub(crate) async fn take(
     if let Some((keeper, id)) = &once {
         was_stored = is_repeat && is_stored(mqtt, keeper, message.topic(), *id).await?;
         if !was_stored {
+            // The client may have sent it again elsewhere, while this gateway was frozen.
+            keeper.confirm(mqtt).await?;
             message = message.id(keeper.message_id(*id, is_repeat).to_string());
         }
     }

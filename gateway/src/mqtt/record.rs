@@ -5,11 +5,13 @@
 //! - of a session's record and the checkpoint of its gateway, the newer one says where the session is. Each
 //!   record names the last checkpoint that was begun before it;
 //! - a client had, or does not want, everything before a [`Place`] that it does not owe an answer for;
+//! - a record that arrives late does not replace one of a later connection ([`Version`]);
 //! - unknown fields are ignored and missing ones have defaults, so that gateways of several versions work
 //!   side by side.
 
 use super::packet::Wanted;
 use super::qos2::Once;
+use bytes::Bytes;
 use ringmq::Queue;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,12 +56,40 @@ pub(crate) fn queue(name: &str) -> Option<Queue> {
     Some(Queue::new(topic, broker, id.parse().ok()?))
 }
 
+/// Orders the records of a session. A gateway that was frozen, or waited for a broker, may write one
+/// long after its client has gone on elsewhere.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Version {
+    pub(crate) holder: String,
+    pub(crate) generation: u64,
+    pub(crate) sequence: u64,
+}
+
+impl Version {
+    /// Of two connections with the same generation, the one that wrote first has the session.
+    pub(crate) fn replaces(&self, known: &Version) -> bool {
+        let is_next = self.holder == known.holder && self.sequence >= known.sequence;
+        self.generation == 0 || self.generation > known.generation || is_next
+    }
+}
+
+/// Whether the second record of a key replaces the first. Checkpoints always do.
+pub(crate) fn replaces(known: &Bytes, new: &Bytes) -> bool {
+    let read = |bytes| serde_json::from_slice::<Version>(bytes).unwrap_or_default();
+    read(new).replaces(&read(known))
+}
+
 /// The record of a session.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Stored {
     /// The connection that has the session, or had it last: its gateway, and its number there.
     pub(crate) holder: String,
+    /// Rises with each holder. Gateways of 0.2.0 write none, and their records always count.
+    pub(crate) generation: u64,
+    /// Rises with each record of the holder.
+    pub(crate) sequence: u64,
     pub(crate) is_connected: bool,
     /// The holder who is to hand the session over.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,6 +111,11 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
+    pub(crate) fn version(&self) -> Version {
+        let (generation, sequence) = (self.generation, self.sequence);
+        Version { holder: self.holder.clone(), generation, sequence }
+    }
+
     /// The gateway that has the session, or had it last.
     pub(crate) fn gateway(&self) -> &str {
         self.holder.split_once('/').map_or("", |(gateway, _)| gateway)
@@ -178,6 +213,21 @@ mod tests {
         // Its gateway was there for longer.
         stored.is_connected = true;
         assert!(!stored.has_ended(5_000, 14_999) && stored.has_ended(5_000, 15_000));
+    }
+
+    #[test]
+    fn a_late_record_does_not_replace_a_newer_one() {
+        let record = |holder: &str, generation, sequence| {
+            Stored { holder: holder.to_owned(), generation, sequence, ..Stored::default() }.bytes()
+        };
+        let known = record("b/1", 5, 3);
+        for new in [record("b/1", 5, 3), record("b/1", 5, 4), record("a/2", 6, 1)] {
+            assert!(replaces(&known, &new), "{new:?}");
+        }
+        for late in [record("b/1", 5, 2), record("a/1", 4, 9), record("a/2", 5, 9)] {
+            assert!(!replaces(&known, &late), "{late:?}");
+        }
+        assert!(replaces(&known, &r#"{"holder":"released/1"}"#.into()));
     }
 
     #[test]

@@ -2,13 +2,13 @@
 //! a table that all of them read ([`super::record`]).
 //!
 //! Invariants:
-//! - the newest record that claims a session says which connection has it. Whoever reads such a record of
-//!   another one ends its own connection, and hands the session over if that is wanted;
+//! - the claim with the highest generation says which connection has a session. Whoever reads such a record
+//!   of another one ends its own connection, and hands the session over if that is wanted;
 //! - a client is let in when its session is claimed durably, and is where the earlier connection left it. If
 //!   that does not answer, the session is where the last checkpoint says, and messages may come twice.
 
 use super::Mqtt;
-use super::keeper::{Keeper, Lost};
+use super::keeper::{HAND_OVER, Keeper, Lost};
 use super::mailbox::Mailbox;
 use super::packet::{Connect, Reason, Refusal};
 use super::permissions;
@@ -32,8 +32,6 @@ use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// How long the earlier connection of a client may take to hand its session over.
-const HAND_OVER: Duration = Duration::from_secs(2);
 /// Pause before the table is tried again.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Sessions and checkpoints that ended this long ago are deleted. Clocks may differ.
@@ -89,7 +87,7 @@ impl Stored {
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    fn read(bytes: &Bytes) -> Option<Stored> {
+    pub(crate) fn read(bytes: &Bytes) -> Option<Stored> {
         let read = serde_json::from_slice(bytes);
         read.inspect_err(|error| tracing::warn!(%error, "an MQTT session cannot be read")).ok()
     }
@@ -117,7 +115,7 @@ impl Sessions {
 
     async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table>, Refusal> {
         let limit = mqtt.config.mqtt_send_timeout;
-        let open = || Table::open(&mqtt.client, MQTT_SESSION_TOPIC, limit);
+        let open = || Table::open_fenced(&mqtt.client, MQTT_SESSION_TOPIC, limit, record::replaces);
         let table = self.table.get_or_try_init(open).await.map_err(unavailable)?;
         self.opened.notify_one();
         Ok(table)
@@ -143,7 +141,11 @@ impl Sessions {
     fn forget(&self, keeper: &Arc<Keeper>) {
         let mut held = self.held();
         if held.get(&keeper.key).is_some_and(|current| Arc::ptr_eq(current, keeper)) {
-            held.remove(&keeper.key);
+            // A session that it never took over still has to be handed over, and be in checkpoints.
+            match keeper.earlier() {
+                Some(earlier) => held.insert(Arc::clone(&keeper.key), earlier),
+                None => held.remove(&keeper.key),
+            };
         }
     }
 
@@ -261,8 +263,18 @@ async fn claim(
     let (table, key) = (&keeper.table, &keeper.key);
     let mut changes = table.changes();
     let read = |value: Option<Bytes>| value.as_ref().and_then(Stored::read);
+    let current = read(table.get(key));
+    // Without a predecessor, the time ranks it above late records of a session that was deleted.
+    let generation = current.as_ref().map(|it| it.generation).filter(|it| *it > 0);
+    keeper.succeed(generation.unwrap_or_else(now_ms));
+    // The client may have been at another gateway since.
+    let is_current = |handed: &Stored| {
+        let is_older = |it: &Stored| (1..handed.generation).contains(&it.generation);
+        current.as_ref().is_none_or(|it| it.holder == handed.holder || is_older(it))
+    };
+    let handed = handed.filter(is_current);
     let was_handed = handed.is_some();
-    let mut known = handed.or_else(|| read(table.get(key))).filter(|_| !is_new);
+    let mut known = handed.or(current).filter(|_| !is_new);
     if let Some(known) = &mut known {
         go_on(table, key, known);
     }
@@ -271,7 +283,9 @@ async fn claim(
     let is_elsewhere =
         |stored: &&Stored| stored.is_connected && stored.gateway() != mqtt.sessions.gateway;
     let after = known.as_ref().filter(is_elsewhere).map(|stored| stored.holder.clone());
-    keeper.write(&Stored { after: after.clone(), ..keeper.record(mqtt, true) }).await?;
+    let written = keeper.write(&Stored { after: after.clone(), ..keeper.record(mqtt, true) }).await;
+    // If another claim came first, the client has to connect again.
+    written.map_err(|refusal| Refusal { reason: Reason::Unavailable, ..refusal })?;
     let newest = read(table.get(key));
     if newest.is_some_and(|newest| newest.is_connected && newest.holder != keeper.holder) {
         // The client was even quicker.
@@ -287,7 +301,10 @@ async fn claim(
         if stored.as_ref().is_some_and(|stored| stored.holder == keeper.holder) {
             break;
         }
-        last = stored;
+        let both = stored.as_ref().zip(last.as_ref());
+        if both.is_none_or(|(stored, last)| stored.version().replaces(&last.version())) {
+            last = stored;
+        }
     }
     let Some(mut last) = last else {
         return Ok(if was_known { Left::Ended } else { Left::Nothing });
@@ -432,8 +449,8 @@ fn follow(mqtt: &Arc<Mqtt>, key: &Arc<str>, offset: u64, value: Option<Bytes>) {
     let lost = match stored {
         None => Lost::Gone,
         Some(stored) if stored.holder == keeper.holder => return,
-        Some(Stored { is_connected: true, after, .. }) => {
-            if after.as_ref() == Some(&keeper.holder) { Lost::Wanted } else { Lost::Gone }
+        Some(stored) if stored.is_connected && !keeper.fences(&stored) => {
+            if stored.after.as_ref() == Some(&keeper.holder) { Lost::Wanted } else { Lost::Gone }
         }
         // The session will be stored when it is open.
         Some(_) if !keeper.is_open() => return,

@@ -9,6 +9,7 @@ mod lost_brokers;
 mod mixed_groups;
 mod monitors;
 mod mqtt;
+mod mqtt_fencing;
 mod mqtt_gateways;
 mod mqtt_order;
 mod mqtt_retained;
