@@ -170,12 +170,17 @@ fn run(
         let mut for_clients = Random::new(!seed);
         mqtt::start(scope, &world, &mut for_clients);
         amqp::start(scope, &world, &mut for_clients);
-        set.wait("each kind of traffic flows", |_| world.ledger().flows_since(&Ledger::default()));
-        if planted.is_none() {
-            set.wait("enough traffic is checked", |_| {
-                world.ledger().verdict(&Ledger::default(), WARM_UP).has_enough()
-            });
-        }
+        let is_warm = |ledger: &Ledger| {
+            let nothing = Ledger::default();
+            ledger.flows_since(&nothing)?;
+            ledger.verdict(&nothing, if planted.is_some() { 0 } else { WARM_UP }).has_enough()
+        };
+        ringmq_tests::wait::within(HEALING, "each kind of traffic flows", || {
+            set.supervise();
+            // A verdict takes time, in which the clients wait for the ledger.
+            sleep(Duration::from_millis(200));
+            is_warm(&world.ledger())
+        });
         let faults_at = Instant::now();
         faults(&mut set, &mut random, &world);
         let least = faults_at.elapsed().as_secs() as usize / 2;
