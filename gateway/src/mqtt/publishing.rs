@@ -9,6 +9,7 @@ use crate::base::socket::now_ms;
 use crate::base::users::Identity;
 use crate::config::MqttOrder;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, ready};
+use futures_util::stream::{self, StreamExt};
 use ringmq::{ErrorKind, Message};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +18,9 @@ use tokio::sync::oneshot;
 
 /// Pause before a broker is asked again for a message.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Look-ups in flight for a message that is sent again. Each reconnect adds about six, and a client that
+/// waits too long for them reconnects.
+const LOOK_UPS_MAX: usize = 32;
 
 /// Ends when a message is stored.
 pub(crate) type Storing = BoxFuture<'static, Result<(), Refusal>>;
@@ -124,18 +128,23 @@ pub(crate) async fn will(mqtt: &Mqtt, identity: &Identity, client: &str, will: P
 /// earlier connection. Waits while the broker is away that may have it.
 async fn is_stored(mqtt: &Mqtt, keeper: &Keeper, topic: &str, id: u16) -> Result<bool, Refusal> {
     let begun = Instant::now();
-    let mut candidates = keeper.candidates(id).into_iter().peekable();
-    while let Some((number, message)) = candidates.peek() {
-        match mqtt.admin.message(Some(topic), *message).await {
-            Ok(_) => {
-                keeper.found(id, *number);
-                return Ok(true);
+    let look_up = |(number, message)| async move {
+        loop {
+            match mqtt.admin.message(Some(topic), message).await {
+                Ok(_) => return Ok(Some(number)),
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                Err(error) if begun.elapsed() > mqtt.config.mqtt_send_timeout => {
+                    return Err(refused(error));
+                }
+                Err(_) => tokio::time::sleep(PAUSE).await,
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => drop(candidates.next()),
-            Err(error) if begun.elapsed() > mqtt.config.mqtt_send_timeout => {
-                return Err(refused(error));
-            }
-            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    };
+    let mut looked_up = stream::iter(keeper.candidates(id)).map(look_up).buffered(LOOK_UPS_MAX);
+    while let Some(found) = looked_up.next().await {
+        if let Some(number) = found? {
+            keeper.found(id, number);
+            return Ok(true);
         }
     }
     Ok(false)
