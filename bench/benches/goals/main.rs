@@ -35,6 +35,7 @@ mod subjects {
     mod cpu;
     mod devices;
     mod filter;
+    mod fleet;
     mod idle;
     mod latency;
     mod load;
@@ -125,6 +126,8 @@ mod subjects {
         Routes(routes::Options),
         /// Devices with MQTT at a gateway
         Devices(devices::Options),
+        /// MQTT sessions that reconnect at once, and retained publishes, against mosquitto
+        Fleet(fleet::Options),
         /// A gateway with ten times the topics or clients of another
         Scale(scale::Options),
     }
@@ -161,6 +164,7 @@ mod subjects {
                 Subject::Rocketmq(options) => rocketmq::run(place, options),
                 Subject::Routes(options) => routes::run(options),
                 Subject::Devices(options) => devices::run(place, options),
+                Subject::Fleet(options) => fleet::run(place, options),
                 Subject::Scale(options) => scale::run(place, options),
             }
         }

@@ -7,6 +7,8 @@ pub mod cold;
 pub mod consumer;
 pub mod cpus;
 pub mod lanes;
+pub mod mosquitto;
+pub mod mqtt;
 pub mod open_loop;
 pub mod place;
 pub mod process;

@@ -1,9 +1,27 @@
-//! CPU, memory and open files of a process.
+//! CPU, memory, open files and the lifetime of a process.
 
 use anyhow::Context as _;
 use ringmq_bench::cpu::cpu_seconds;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
+use std::process::Child;
+
+/// A program that ends with its owner.
+pub struct Owned(pub Child);
+
+impl Drop for Owned {
+    fn drop(&mut self) {
+        // One that has ended already is none to end.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A free port on the loopback, for a server that cannot take port 0.
+pub fn free_address() -> anyhow::Result<SocketAddr> {
+    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
+}
 
 /// Lets this program, and those that it starts, open this many files, or as many as the host allows. Returns how
 /// many.

@@ -1,14 +1,14 @@
 //! RocketMQ's Java client, and a cluster for it: RocketMQ, or RingMQ with a gateway.
 
 use super::place::Place;
-use super::process::cpu_of_process;
+use super::process::{Owned, cpu_of_process, free_address};
 use super::server::{self, Server};
 use anyhow::{Context as _, ensure};
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 
 /// Builds `bench/rocketmq` with Maven, which also gets RocketMQ. Returns the class path.
 pub fn program() -> anyhow::Result<String> {
@@ -24,21 +24,10 @@ pub fn program() -> anyhow::Result<String> {
 /// A cluster, and the client that uses it.
 pub struct Side {
     servers: Vec<Server>,
-    java: Vec<Java>,
+    java: Vec<Owned>,
     names: SocketAddr,
-    client: (Java, ChildStdin, BufReader<ChildStdout>),
+    client: (Owned, ChildStdin, BufReader<ChildStdout>),
     _folder: tempfile::TempDir,
-}
-
-/// A program that ends with its owner.
-struct Java(Child);
-
-impl Drop for Java {
-    fn drop(&mut self) {
-        // One that has ended already is none to end.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn java(program: &str, home: &Path, memory: &str, class: &str) -> Command {
@@ -49,10 +38,6 @@ fn java(program: &str, home: &Path, memory: &str, class: &str) -> Command {
     java.arg(format!("-Duser.home={}", home.display())).args(["-cp", program, class]);
     java.env("ROCKETMQ_HOME", home).current_dir(home).stderr(Stdio::null());
     java
-}
-
-fn free() -> anyhow::Result<SocketAddr> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
 }
 
 impl Side {
@@ -73,7 +58,7 @@ impl Side {
     pub fn rocketmq(place: &Place, program: &str) -> anyhow::Result<Side> {
         let folder = place.folder()?;
         let home = folder.path();
-        let (names, broker, shown) = (free()?, free()?, home.display());
+        let (names, broker, shown) = (free_address()?, free_address()?, home.display());
         let of_names = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
         let of_broker = format!(
             "brokerName=b\nnamesrvAddr={names}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\n\
@@ -85,7 +70,7 @@ impl Side {
             fs::write(home.join(name), settings)?;
             let mut java = java(program, home, memory, class);
             let java = java.arg("-c").arg(home.join(name)).stdout(Stdio::null()).spawn();
-            anyhow::Ok(Java(java.context("starting java")?))
+            anyhow::Ok(Owned(java.context("starting java")?))
         };
         let servers = vec![
             start("names", "org.apache.rocketmq.namesrv.NamesrvStartup", "256m", of_names)?,
@@ -97,7 +82,7 @@ impl Side {
     fn new(
         folder: tempfile::TempDir,
         servers: Vec<Server>,
-        programs: Vec<Java>,
+        programs: Vec<Owned>,
         names: SocketAddr,
         program: &str,
     ) -> anyhow::Result<Side> {
@@ -106,7 +91,7 @@ impl Side {
         let mut client = client.spawn().context("starting java")?;
         let orders = client.stdin.take().context("piped")?;
         let answers = BufReader::new(client.stdout.take().context("piped")?);
-        let client = (Java(client), orders, answers);
+        let client = (Owned(client), orders, answers);
         Ok(Side { servers, java: programs, names, client, _folder: folder })
     }
 

@@ -5,19 +5,18 @@
 
 use crate::rig::bed::{Bed, runtime};
 use crate::rig::cpus::{Side, stay_on};
+use crate::rig::mqtt;
 use crate::rig::place::Place;
 use crate::rig::process::allow_files;
 use crate::rig::server::{self, Server};
 use anyhow::ensure;
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 
-/// Connections from one address: each has a port of its own.
-const FROM_ONE_ADDRESS: usize = 10_000;
 /// Files of the gateway and of this program beside those of the devices.
 const FILES: usize = 1_000;
 /// By then the gateway has finished what belongs to connecting.
@@ -101,11 +100,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
 
 /// Connects a device of version 3.1.1.
 async fn connect(at: SocketAddr, number: usize) -> anyhow::Result<TcpStream> {
-    let host = 2 + number / FROM_ONE_ADDRESS;
-    let socket = TcpSocket::new_v4()?;
-    socket.bind((Ipv4Addr::new(127, 0, 0, host as u8), 0).into())?;
-    let mut stream = socket.connect(at).await?;
-    stream.set_nodelay(true)?;
+    let mut stream = mqtt::open(at, number).await?;
     let name = format!("device-{number}");
     let length = name.len() as u8;
     let head = [0x10, 12 + length, 0, 4, b'M', b'Q', b'T', b'T', 4, 2, 0, 0, 0, length];
