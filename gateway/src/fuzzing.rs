@@ -1,55 +1,67 @@
-//! What the fuzz targets in `tests/fuzz` call.
+//! The decoders without a cluster, for the fuzz targets in `tests/fuzz` and for counting their
+//! instructions (`tests/tests/faults/decoders`).
+//!
+//! The `read_` functions have the default limits. Their input arrives in pieces of `piece_bytes`, and
+//! they return an error if some of it is refused.
 
-use crate::amqp;
 use crate::config::Config;
-use crate::mqtt::{Asked, Limits as MqttLimits, Numbers, Refusal, Session, Welcome};
 use crate::rocketmq::codec::frame::{self, Limits};
+use crate::rocketmq::codec::properties;
 use crate::rocketmq::mirror::records;
+use crate::{amqp, mqtt};
 use bytes::{Bytes, BytesMut};
+use ringmq::Message;
 
-/// Reads all frames.
-pub fn read_frames(bytes: &[u8]) {
-    let mut input = BytesMut::from(bytes);
-    let limits = Limits { frame_bytes: 1 << 20, header_bytes: 4096 };
-    while let Ok(Some(_)) = frame::take(&mut input, limits) {}
+/// Reads all frames of the remoting protocol, and the properties of their messages.
+pub fn read_frames(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
+    let (config, mut input) = (Config::default(), BytesMut::new());
+    let limits =
+        Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
+    for piece in bytes.chunks(piece_bytes) {
+        input.extend_from_slice(piece);
+        while let Some(frame) = frame::take(&mut input, limits)? {
+            let text = frame.header.fields.get("properties").unwrap_or_default();
+            let add = |message, (key, value)| properties::add(message, key, value);
+            drop(properties::read(text).fold(Message::new("t", frame.body), add));
+        }
+    }
+    Ok(())
 }
 
 /// Reads all stored messages.
-pub fn read_messages(bytes: &[u8]) {
+pub fn read_messages(bytes: &[u8]) -> Result<(), String> {
     let mut input = Bytes::copy_from_slice(bytes);
-    while let Ok(Some(_)) = records::take(&mut input) {}
+    while records::take(&mut input)?.is_some() {}
+    Ok(())
 }
 
 /// Reads a message of a client with gRPC.
-pub fn read_grpc(bytes: &[u8]) {
-    crate::rocketmq::grpc::decode(bytes);
+pub fn read_grpc(bytes: &[u8]) -> Result<(), String> {
+    crate::rocketmq::grpc::decode(bytes)
+}
+
+/// Serves a client of MQTT, and converts its messages.
+pub fn read_mqtt(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
+    let mut conversation = mqtt::Conversation::new(&Config::default(), &[]);
+    bytes.chunks(piece_bytes).try_for_each(|piece| conversation.hear(piece))
+}
+
+/// The same over WebSocket, from the request for the upgrade on.
+pub fn read_websocket(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
+    mqtt::converse_over_websocket(bytes, piece_bytes)
+}
+
+/// Serves a client of AMQP, and converts its messages.
+pub fn read_amqp(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
+    amqp::read(bytes, piece_bytes)
 }
 
 /// Serves a client of MQTT that sends these bytes: everything that it asks for succeeds, or is refused
 /// where a bit of its own bytes says so.
 pub fn converse(bytes: &[u8]) {
-    let limits = MqttLimits::of(&Config { mqtt_packet_bytes_max: 1 << 16, ..Config::default() });
-    let (mut session, mut input) = (Session::new(limits), BytesMut::from(bytes));
-    let mut turn = 0;
-    while let Some(asked) = session.take(&mut input) {
-        turn += 1;
-        let is_refused = bytes.get(turn).is_some_and(|byte| byte & 1 == 1);
-        let ended = || if is_refused { Err(Refusal::quota()) } else { Ok(()) };
-        match asked {
-            Asked::Admit(_) => {
-                let welcome = Welcome::default();
-                session.admitted(ended().map(|()| (&welcome, Numbers::default())));
-            }
-            Asked::Note(step) => session.noted(step),
-            Asked::Store(number, _) => session.stored(number, ended()),
-            Asked::Subscribe(filters) => {
-                let results = filters.into_iter().map(|wanted| Ok(wanted?.qos.min(1)));
-                session.subscribed(&results.collect::<Vec<_>>());
-            }
-            Asked::Unsubscribe(filters) => session.unsubscribed(&vec![is_refused; filters.len()]),
-        }
-        session.output().clear();
-    }
+    let config = Config { mqtt_packet_bytes_max: 1 << 16, ..Config::default() };
+    // Either result is right.
+    let _ = mqtt::Conversation::new(&config, bytes).hear(bytes);
 }
 
 /// Serves a client of AMQP that sends these bytes after it was let in, as [`converse`] does.

@@ -31,6 +31,21 @@ pub(crate) fn converse(first: &[u8], bytes: &[u8]) {
     }
 }
 
+/// Serves a client whose bytes arrive in pieces of this size. Fails at the first thing that is refused.
+pub(crate) fn read(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
+    let (mut peer, mut input) = (Peer::new(Limits::of(&Config::default())), BytesMut::new());
+    for piece in bytes.chunks(piece_bytes) {
+        input.extend_from_slice(piece);
+        while let Some(asked) = peer.take(&mut input) {
+            if let Some(refusal) = answer(&mut peer, asked, false) {
+                return Err(refusal.to_string());
+            }
+            peer.output().clear();
+        }
+    }
+    peer.refusal().map_or(Ok(()), |refusal| Err(refusal.to_string()))
+}
+
 /// Reads these bytes as a value and as a message, and writes them again, as the gateway does with
 /// what it stores.
 pub(crate) fn recode(bytes: &[u8]) {
@@ -38,8 +53,8 @@ pub(crate) fn recode(bytes: &[u8]) {
     let _ = Sections::read(Bytes::copy_from_slice(bytes)).map(Sections::bytes);
 }
 
-/// Answers what a connection asks for.
-pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
+/// Answers what a connection asks for. Returns why a message is not stored.
+pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) -> Option<Refusal> {
     let refusal = || Refusal::new(Condition::NotAllowed, "a bit says so");
     let done = || if is_refused { Err(refusal()) } else { Ok(()) };
     match asked {
@@ -71,12 +86,11 @@ pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
                 Origin { container: "c", group: "g", sender: "s".into(), user: "", tag: None };
             let stored = Sections::read(incoming.payload).map_err(Refusal::from);
             let stored = stored.and_then(|it| messages::stored(it, &Arc::from("t"), &origin, 1));
-            let state = match stored.and_then(|_| done()) {
-                Ok(()) => State::Accepted,
-                Err(refusal) => State::Rejected(Some(refusal)),
-            };
+            let refusal = stored.and_then(|_| done()).err();
+            let state = refusal.clone().map_or(State::Accepted, |it| State::Rejected(Some(it)));
             let (delivery, is_settled) = (incoming.delivery, incoming.is_settled);
             peer.stored(id, Answer { delivery, is_settled, bytes, state });
+            return refusal;
         }
         Asked::Spoil(..) => {}
         Asked::Promise(_, ending, done) => Outgoing { payload: Bytes::new(), done }.end(ending),
@@ -84,4 +98,5 @@ pub(super) fn answer(peer: &mut Peer, asked: Asked, is_refused: bool) {
         Asked::End(channel) => peer.ended(channel),
         Asked::Close => peer.closed(),
     }
+    None
 }

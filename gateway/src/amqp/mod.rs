@@ -53,6 +53,6 @@ mod unsettled;
 mod value;
 
 pub(crate) use client::serve;
-pub(crate) use conversation::{converse, recode};
+pub(crate) use conversation::{converse, read, recode};
 pub(crate) use state::Amqp;
 pub(crate) use transactions::take_over;

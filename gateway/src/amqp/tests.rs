@@ -52,7 +52,7 @@ impl Client {
         while let Some(asked) = self.peer.take(&mut self.input) {
             match asked {
                 Asked::Store(_, incoming) if self.is_slow => self.stored.push(incoming),
-                asked => answer(&mut self.peer, asked, false),
+                asked => drop(answer(&mut self.peer, asked, false)),
             }
         }
         self.peer.pump();

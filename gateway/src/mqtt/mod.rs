@@ -15,6 +15,7 @@
 //! | `index.rs` | where the messages are that a session has missed |
 //! | `shared.rs` | subscriptions that several clients share |
 //! | `retained.rs` | messages that are kept for later subscribers |
+//! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
 //!
 //! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
 //!
@@ -27,6 +28,7 @@
 mod admission;
 mod client_ids;
 mod connection;
+mod conversation;
 mod index;
 mod keeper;
 mod mailbox;
@@ -51,9 +53,7 @@ mod wire;
 
 pub(crate) use client_ids::watch_gateways;
 pub(crate) use connection::serve;
-pub(crate) use packet::Refusal;
+pub(crate) use conversation::{Conversation, converse_over_websocket};
 pub(crate) use permissions::recheck;
-pub(crate) use session::{Asked, Limits, Numbers, Session};
 pub(crate) use sessions::look_after;
 pub(crate) use state::Mqtt;
-pub(crate) use wire::Welcome;

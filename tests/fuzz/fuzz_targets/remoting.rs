@@ -2,6 +2,6 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    ringmq_gateway::fuzzing::read_frames(bytes);
-    ringmq_gateway::fuzzing::read_messages(bytes);
+    let _ = ringmq_gateway::fuzzing::read_frames(bytes, usize::MAX);
+    let _ = ringmq_gateway::fuzzing::read_messages(bytes);
 });

@@ -2,6 +2,7 @@
 //! the same on a busy and on a quiet machine, so a change that costs more can fail.
 #![allow(unreachable_pub)] // Each user is a program of its own.
 
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 /// Compilers differ a little. A difference above this is worth examining.
@@ -9,15 +10,38 @@ const TOLERANCE: f64 = 0.1;
 
 /// Counts the instructions of this program with these arguments, in a process of its own.
 pub fn count(args: &[&str]) -> u64 {
+    let text = callgrind(&["--callgrind-out-file=/dev/null"], args);
+    let counted = text.lines().find_map(|line| line.split_once("Collected :"));
+    let (_, number) = counted.unwrap_or_else(|| panic!("valgrind printed no count: {text}"));
+    number.trim().parse().expect("a number of instructions")
+}
+
+/// Like [`count`], for each call of a function that is not inlined. It saves a start of valgrind
+/// for each count.
+#[allow(dead_code, reason = "only the tests of the gateway's decoders need it")]
+pub fn count_calls(function: &str, args: &[&str], folder: &Path) -> Vec<u64> {
+    let file = folder.join("callgrind").display().to_string();
+    let options = [
+        format!("--callgrind-out-file={file}"),
+        format!("--toggle-collect={function}"),
+        format!("--dump-after={function}"),
+    ];
+    callgrind(&options.each_ref().map(String::as_str), args);
+    let dumps = (1..).map_while(|call| std::fs::read_to_string(format!("{file}.{call}")).ok());
+    let total =
+        |dump: String| dump.lines().find_map(|it| it.strip_prefix("totals: ")?.parse().ok());
+    dumps.map(|dump| total(dump).expect("a number of instructions")).collect()
+}
+
+/// Runs this program, and returns what valgrind has printed.
+fn callgrind(options: &[&str], args: &[&str]) -> String {
     let mut valgrind = Command::new("valgrind");
-    valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]);
+    valgrind.arg("--tool=callgrind").args(options);
     let ran = valgrind.arg(std::env::current_exe().unwrap()).args(args).output();
     let ran = ran.expect("valgrind is needed, Debian package valgrind");
     let text = String::from_utf8_lossy(&ran.stderr);
     assert!(ran.status.success(), "{text}");
-    let counted = text.lines().find_map(|line| line.split_once("Collected :"));
-    let (_, number) = counted.unwrap_or_else(|| panic!("valgrind printed no count: {text}"));
-    number.trim().parse().expect("a number of instructions")
+    text.into_owned()
 }
 
 /// Prints the instructions that each named path takes for a message. Fails if one takes over a

@@ -40,11 +40,9 @@ pub(super) fn name(resource: Option<&Resource>, otherwise: Code) -> Result<Strin
 }
 
 /// Decodes a message and reads it, for the fuzz target.
-pub(crate) fn decode(bytes: &[u8]) {
-    if let Ok(message) = prost::Message::decode(bytes) {
-        // Either result is right.
-        let _ = read(message, std::net::Ipv4Addr::LOCALHOST.into());
-    }
+pub(crate) fn decode(bytes: &[u8]) -> Result<(), String> {
+    let message = prost::Message::decode(bytes).map_err(|error| error.to_string())?;
+    read(message, std::net::Ipv4Addr::LOCALHOST.into()).map(drop).map_err(|refusal| refusal.text)
 }
 
 /// Reads a message from a producer at this address.
