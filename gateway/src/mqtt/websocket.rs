@@ -7,69 +7,94 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::machine::TryParse as _;
 use tokio_tungstenite::tungstenite::handshake::server::{
-    Callback, ErrorResponse, Request, Response,
+    Request, Response, create_response, write_response,
 };
 use tokio_tungstenite::tungstenite::http::header::{ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, Uri};
-use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 /// Begins `GET`, and no CONNECT.
 pub(crate) const FIRST: u8 = b'G';
 const SUBPROTOCOL: &str = "mqtt";
+/// Longest request for an upgrade, with its cookies.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Does the handshake on a connection from which [`FIRST`] has been read.
-pub(crate) async fn accept(config: &Config, stream: Stream) -> io::Result<Stream> {
-    let (reader, writer) = tokio::io::split(stream);
-    let whole: Stream = Box::new(tokio::io::join([FIRST].as_slice().chain(reader), writer));
+pub(crate) async fn accept(config: &Config, mut stream: Stream) -> io::Result<Stream> {
+    let request = read_request(&mut stream).await?;
+    let mut response = create_response(&request).map_err(io::Error::other)?;
+    let refusal = check(config, &request).err();
+    if let Some((status, _)) = refusal {
+        response = Response::default();
+        *response.status_mut() = status;
+    } else {
+        let chosen = HeaderValue::from_static(SUBPROTOCOL);
+        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, chosen);
+    }
+    let mut bytes = Vec::new();
+    write_response(&mut bytes, &response).map_err(io::Error::other)?;
+    bytes.extend(refusal.map_or("", |(_, text)| text).as_bytes());
+    stream.write_all(&bytes).await?;
+    stream.flush().await?;
+    if let Some((_, text)) = refusal {
+        return Err(io::Error::other(text));
+    }
     // A message may hold the largest packet and some small ones.
     let most = Some(config.mqtt_packet_bytes_max.saturating_add(INPUT_BYTES));
     let limits = WebSocketConfig::default().read_buffer_size(SMALL_BYTES).write_buffer_size(0);
     let limits = limits.max_message_size(most).max_frame_size(most);
-    let accepted =
-        tokio_tungstenite::accept_hdr_async_with_config(whole, Check(config), Some(limits));
-    let socket = accepted.await.map_err(io::Error::other)?;
+    let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(limits)).await;
     Ok(Box::new(Binary { socket, unread: Bytes::new() }))
 }
 
-/// Decides on the request for an upgrade.
-struct Check<'a>(&'a Config);
-
-impl Callback for Check<'_> {
-    fn on_request(
-        self,
-        request: &Request,
-        mut response: Response,
-    ) -> Result<Response, ErrorResponse> {
-        let refusal = |status, text: &str| {
-            let mut response = ErrorResponse::new(Some(text.to_owned()));
-            *response.status_mut() = status;
-            response
-        };
-        let (Check(config), headers) = (self, request.headers());
-        // Any page that a browser shows could use what needs no password.
-        let needs_password = config.access && config.anonymous_user.is_empty();
-        if let Some(origin) = headers.get(ORIGIN).filter(|_| !needs_password)
-            && !origin.to_str().is_ok_and(|origin| is_allowed(origin, &config.mqtt_origins))
-        {
-            tracing::warn!(?origin, "a browser is refused: add its origin to mqtt_origins");
-            return Err(refusal(
-                StatusCode::FORBIDDEN,
-                "this origin is not in the gateway's mqtt_origins",
-            ));
+/// Reads the request for an upgrade. The crate's handshake would parse it from its beginning after each
+/// read, which is quadratic.
+async fn read_request(stream: &mut Stream) -> io::Result<Request> {
+    let mut bytes = vec![FIRST];
+    loop {
+        let known = bytes.len();
+        if known == REQUEST_BYTES_MAX {
+            let text = format!("a WebSocket request has more than {REQUEST_BYTES_MAX} bytes");
+            return Err(io::Error::other(text));
         }
-        let offered = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().flat_map(HeaderValue::to_str);
-        if !offered.flat_map(|names| names.split(',')).any(|name| name.trim() == SUBPROTOCOL) {
-            return Err(refusal(StatusCode::BAD_REQUEST, "the WebSocket subprotocol must be mqtt"));
+        bytes.reserve(SMALL_BYTES);
+        if stream.take((REQUEST_BYTES_MAX - known) as u64).read_buf(&mut bytes).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        response
-            .headers_mut()
-            .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(SUBPROTOCOL));
-        Ok(response)
+        let is_blank_line = |end: &[u8]| matches!(end, b"\n\r\n" | [_, b'\n', b'\n']);
+        // The first bytes are parsed too, so that another protocol is refused at once.
+        if known > 1 && !bytes[known - 2..].windows(3).any(is_blank_line) {
+            continue;
+        }
+        match Request::try_parse(&bytes).map_err(io::Error::other)? {
+            Some((length, request)) if length == bytes.len() => return Ok(request),
+            Some(_) => return Err(io::Error::other("bytes follow the WebSocket request")),
+            None => {}
+        }
     }
+}
+
+/// Decides on the request for an upgrade.
+fn check(config: &Config, request: &Request) -> Result<(), (StatusCode, &'static str)> {
+    let headers = request.headers();
+    // Any page that a browser shows could use what needs no password.
+    let needs_password = config.access && config.anonymous_user.is_empty();
+    if let Some(origin) = headers.get(ORIGIN).filter(|_| !needs_password)
+        && !origin.to_str().is_ok_and(|origin| is_allowed(origin, &config.mqtt_origins))
+    {
+        tracing::warn!(?origin, "a browser is refused: add its origin to mqtt_origins");
+        return Err((StatusCode::FORBIDDEN, "this origin is not in the gateway's mqtt_origins"));
+    }
+    let offered = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().flat_map(HeaderValue::to_str);
+    if !offered.flat_map(|names| names.split(',')).any(|name| name.trim() == SUBPROTOCOL) {
+        return Err((StatusCode::BAD_REQUEST, "the WebSocket subprotocol must be mqtt"));
+    }
+    Ok(())
 }
 
 /// Whether a list has this origin, its host, or `*`.
@@ -192,6 +217,32 @@ mod tests {
             assert_eq!(connect(config, origin, "other, mqtt").await.err(), status, "{origin:?}");
         }
         assert_eq!(connect(&default, None, "other").await.err(), Some(400));
+    }
+
+    #[test]
+    fn a_request_may_come_in_any_pieces_and_has_a_limit() {
+        let request = |cookie_bytes: usize, newline: &str| {
+            let head = format!(
+                "GET / HTTP/1.1\nConnection: Upgrade\nUpgrade: websocket\nSec-WebSocket-Version: 13\n\
+                 Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\nSec-WebSocket-Protocol: mqtt\n\
+                 Cookie: {}\n\n",
+                "c".repeat(cookie_bytes)
+            );
+            head.replace('\n', newline).into_bytes()
+        };
+        let read = |request: Vec<u8>, piece_bytes| {
+            let close = b"\x88\x80\0\0\0\0";
+            crate::mqtt::converse_over_websocket(&[&request[..], close].concat(), piece_bytes)
+        };
+        for piece_bytes in [1, 2, 3, INPUT_BYTES] {
+            assert_eq!(read(request(1, "\r\n"), piece_bytes), Ok(()));
+        }
+        assert_eq!(read(request(1, "\n"), 1), Ok(()));
+        let most = REQUEST_BYTES_MAX - request(0, "\r\n").len();
+        assert_eq!(read(request(most, "\r\n"), INPUT_BYTES), Ok(()));
+        assert!(read(request(most + 1, "\r\n"), INPUT_BYTES).unwrap_err().contains("more than"));
+        assert!(read(request(1, "\n"), INPUT_BYTES).unwrap_err().contains("bytes follow"));
+        assert!(read(b"G\0".to_vec(), INPUT_BYTES).unwrap_err().contains("token"));
     }
 
     #[tokio::test]
