@@ -10,6 +10,7 @@ const TOOLS: &[(&str, &str)] = &[
     ("losetup", "mount"),
     ("xfs_io", "xfsprogs"),
     ("strace", "strace"),
+    ("valgrind", "valgrind"),
     ("ip", "iproute2"),
     ("promtool", "prometheus"),
     ("systemd-analyze", "systemd"),

@@ -4,6 +4,7 @@
 mod alerts;
 mod browser;
 mod cgroups;
+mod decoders;
 mod disk_faults;
 mod disk_watermark;
 mod dockerfile;
