@@ -1,14 +1,16 @@
-//! `cargo xtask compare`: the same programs run against RocketMQ and against RingMQ, and what their
-//! clients observe is compared (`tests/tests/interop/compare.rs`).
+//! `cargo xtask compare`: the same programs run against RingMQ and against a reference (RocketMQ,
+//! mosquitto or ActiveMQ Artemis), and what their clients observe is compared
+//! (`tests/tests/interop/compare.rs`).
 
-use crate::interop::{self, NODE_CLIENT, PYTHON_CLIENT, results};
+use crate::faults::find_tool;
+use crate::interop::{self, AMQP_CLIENT, MQTT_CLIENT, NODE_CLIENT, PYTHON_CLIENT, results};
 use crate::root;
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Each client, by its kind and release.
-const CLIENTS: [&str; 10] = [
+/// Each client, by its kind and release. Those without a protocol in their name are RocketMQ's.
+const CLIENTS: [&str; 17] = [
     "java-5.3.3",
     "java-4.7.1",
     "java-4.9.8",
@@ -19,26 +21,24 @@ const CLIENTS: [&str; 10] = [
     "python-5.1.2",
     "node-1.0.8",
     "cpp-0.4.4",
+    "mqtt-paho3-2.2.0",
+    "mqtt-paho5-2.2.0",
+    "amqp-jms-2.10.0",
+    "amqp-spring-7.0.11",
+    "amqp-proton-0.40.0",
+    "amqp-go-1.5.1",
+    "amqp-rhea-3.0.5",
 ];
 const ROCKETMQ: &str = "5.3.3";
+/// Older releases, such as that of Debian 12, send retained messages to shared subscriptions.
+const MOSQUITTO: &str = "2.0.20";
+const ARTEMIS: &str = "2.55.0";
 const PYTHON_LINTER: &str = "ruff==0.14.0";
 const NODE_LINTER: [&str; 3] = ["eslint@9.37.0", "@eslint/js@9.37.0", "globals@16.4.0"];
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let (flags, named): (Vec<&str>, Vec<&str>) =
         args.iter().map(String::as_str).partition(|arg| arg.starts_with("--"));
-    let mut test = interop::test();
-    test.arg("compare::");
-    match flags[..] {
-        ["--committed"] => {}
-        ["--lint"] => return lint(),
-        [] | ["--record"] => {
-            let folder = results(&format!("rocketmq-{ROCKETMQ}"));
-            test.env("COMPARE_ROCKETMQ", maven("rocketmq", ROCKETMQ, folder)?);
-            test.envs(flags.first().map(|_| ("COMPARE_RECORD", "1")));
-        }
-        _ => anyhow::bail!("use at most one of --committed, --record and --lint"),
-    }
     let is_named = |client: &str, name: &str| client.starts_with(name);
     for name in &named {
         ensure!(
@@ -47,19 +47,67 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
             CLIENTS.join(", ")
         );
     }
-    let mut built = String::new();
-    for client in CLIENTS {
-        if named.is_empty() || named.iter().any(|name| is_named(client, name)) {
-            built += &format!("{client}={}\n", build(client)?.display());
+    let mut clients = CLIENTS.to_vec();
+    clients.retain(|client| named.is_empty() || named.iter().any(|name| is_named(client, name)));
+    let mut test = interop::test();
+    test.arg("compare::");
+    match flags[..] {
+        ["--committed"] => {}
+        ["--lint"] => return lint(),
+        [] | ["--record"] => {
+            test.envs(references(&clients)?);
+            test.envs(flags.first().map(|_| ("COMPARE_RECORD", "1")));
         }
+        _ => anyhow::bail!("use at most one of --committed, --record and --lint"),
+    }
+    let mut built = String::new();
+    for client in clients {
+        built += &format!("{client}={}\n", build(client)?.display());
     }
     test.env("COMPARE_CLIENTS", built);
     crate::run(test)
 }
 
+/// Finds or builds the references of these clients. Returns the variables that tell the test of them.
+fn references(clients: &[&str]) -> anyhow::Result<Vec<(&'static str, PathBuf)>> {
+    let count = |protocol| clients.iter().filter(|client| client.starts_with(protocol)).count();
+    let (mqtt, amqp) = (count("mqtt-"), count("amqp-"));
+    let server = |name, release| maven(name, release, results(&format!("{name}-{release}")));
+    let mut found = Vec::new();
+    if mqtt > 0 {
+        found.push(("COMPARE_MOSQUITTO", mosquitto()?));
+    }
+    if amqp > 0 {
+        found.push(("COMPARE_ARTEMIS", server("artemis", ARTEMIS)?));
+    }
+    if clients.len() > mqtt + amqp {
+        found.push(("COMPARE_ROCKETMQ", server("rocketmq", ROCKETMQ)?));
+    }
+    Ok(found)
+}
+
+/// Installs mosquitto from conda-forge. Without micromamba, the one on the path must do.
+fn mosquitto() -> anyhow::Result<PathBuf> {
+    let folder = results(&format!("mosquitto-{MOSQUITTO}"));
+    let program = folder.join("sbin/mosquitto");
+    if program.exists() {
+        return Ok(program);
+    }
+    let Some(micromamba) = find_tool("micromamba") else {
+        return find_tool("mosquitto").with_context(|| {
+            format!("install micromamba or mosquitto {MOSQUITTO}, or use --committed")
+        });
+    };
+    let mut install = Command::new(micromamba);
+    install.args(["create", "-y", "-q", "-c", "conda-forge", "-p"]).arg(folder);
+    install.arg(format!("mosquitto={MOSQUITTO}"));
+    crate::run(install)?;
+    Ok(program)
+}
+
 /// Returns what the test needs to start the program of a client.
 fn build(client: &str) -> anyhow::Result<PathBuf> {
-    let (kind, release) = client.split_once('-').unwrap_or((client, ""));
+    let (kind, release) = client.rsplit_once('-').unwrap_or((client, ""));
     let folder = results(&format!("compare-{client}"));
     match kind {
         "java" => maven("remoting", release, folder),
@@ -68,6 +116,10 @@ fn build(client: &str) -> anyhow::Result<PathBuf> {
         // Its module has the name of the other client's.
         "cpp" => interop::install_python("cpp", &[&format!("rocketmq=={release}")]),
         "node" => interop::install_node("node", &[NODE_CLIENT]),
+        "mqtt-paho3" | "mqtt-paho5" => interop::install_python("python", &[MQTT_CLIENT]),
+        "amqp-proton" => interop::install_python("python", &[AMQP_CLIENT]),
+        "amqp-go" => interop::build_go_program("amqp", "./amqp"),
+        "amqp-rhea" => interop::install_node("rhea", &[&format!("rhea@{release}")]),
         _ => maven(kind, release, folder),
     }
 }
@@ -89,10 +141,10 @@ fn lint() -> anyhow::Result<()> {
     eslint.env("NODE_PATH", &modules).current_dir(&sources);
     crate::run(eslint)?;
     let mut vet = Command::new("go");
-    vet.args(["vet", "./compare"]).current_dir(root().join("tests/interop/go"));
+    vet.args(["vet", "./compare", "./amqp"]).current_dir(root().join("tests/interop/go"));
     crate::run(vet)?;
-    ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3"]
+    ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3", "amqp-jms-2.10.0", "amqp-spring-7.0.11"]
         .into_iter()
         .try_for_each(|client| build(client).map(drop))?;
-    Ok(())
+    maven("artemis", ARTEMIS, results(&format!("artemis-{ARTEMIS}"))).map(drop)
 }

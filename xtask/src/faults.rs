@@ -2,7 +2,7 @@
 
 use crate::cargo;
 use anyhow::bail;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Programs that the suite runs, and the Debian packages that have them.
 const TOOLS: &[(&str, &str)] = &[
@@ -47,10 +47,15 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
 }
 
 pub(crate) fn is_there(tool: &str) -> bool {
+    find_tool(tool).is_some()
+}
+
+pub(crate) fn find_tool(tool: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Not everybody's PATH has the directories of system tools, but root's shell finds them.
     let system = ["/usr/sbin", "/sbin"].map(Into::into);
-    std::env::split_paths(&path).chain(system).any(|directory| directory.join(tool).is_file())
+    let directories = std::env::split_paths(&path).chain(system);
+    directories.map(|directory| directory.join(tool)).find(|file| file.is_file())
 }
 
 /// Whether the effective user is root, as the kernel says.

@@ -21,9 +21,9 @@ const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
 /// The client for Python, which speaks gRPC.
 pub(crate) const PYTHON_CLIENT: &str = "rocketmq-python-client==5.1.2";
 /// Eclipse's client for MQTT.
-const MQTT_CLIENT: &str = "paho-mqtt==2.2.0";
+pub(crate) const MQTT_CLIENT: &str = "paho-mqtt==2.2.0";
 /// Apache Qpid Proton, which speaks AMQP 1.0. It is built from source, with Python's headers.
-const AMQP_CLIENT: &str = "python-qpid-proton==0.40.0";
+pub(crate) const AMQP_CLIENT: &str = "python-qpid-proton==0.40.0";
 /// The client for MQTT in browsers.
 const BROWSER_CLIENT: &str = "mqtt@5.17.0";
 /// The client for Node.js, which speaks gRPC. `tests/interop/go` names the one for Go.

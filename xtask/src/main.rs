@@ -30,9 +30,9 @@ Usage: cargo xtask <task>
   interop [TEST]   official RocketMQ clients, MQTT and JMS; needs a JDK, Maven, Python, Go, npm
                    and mosquitto's clients
   compare [CLIENT...]
-                   what RocketMQ's clients observe with RocketMQ and with RingMQ; --committed
-                   takes RocketMQ's lines from the repository, --record replaces them there,
-                   and --lint checks the programs
+                   what clients observe with RingMQ and with RocketMQ, mosquitto or Artemis;
+                   --committed takes their lines from the repository, --record replaces them
+                   there, and --lint checks the programs
 ";
 
 fn main() -> ExitCode {

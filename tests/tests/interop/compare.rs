@@ -1,7 +1,8 @@
 //! The real server decides: programs print what their clients observe, and RingMQ with two gateways
-//! must give the lines that RocketMQ gave, apart from `differences.toml`. See `cargo xtask compare`.
+//! must give the lines that the reference (RocketMQ, mosquitto or Artemis) gave, apart from
+//! `differences.toml`. See `cargo xtask compare`.
 
-use super::reference::RocketMq;
+use super::reference::{Addresses, Reference};
 use ringmq_tests::remoting::Remoting;
 use ringmq_tests::say;
 use ringmq_tests::site::Site;
@@ -11,12 +12,16 @@ use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 
 const CREATE_TOPIC: i64 = 17;
 const ROUTE: i64 = 105;
 const PUT_GROUP: i64 = 200;
-const DIFFERENCES_MAX: usize = 20;
+/// Where the manual has the differences from these references: page, heading, and most rows.
+const MANUAL: [(&[Reference], &str, &str, usize); 2] = [
+    (&[Reference::RocketMq], "rocketmq.md", "## Differences from RocketMQ", 20),
+    (&[Reference::Mosquitto, Reference::Artemis], "differences.md", "## Intended differences", 10),
+];
 /// Programs that run at the same time. They wait most of the time.
 const AT_A_TIME: usize = 2;
 
@@ -37,7 +42,9 @@ struct Differences {
 struct Difference {
     /// Its row in the manual, which has the reason.
     subject: String,
-    /// RocketMQ's lines, each with RingMQ's.
+    #[serde(default)]
+    reference: Reference,
+    /// The reference's lines, each with RingMQ's.
     lines: Vec<[String; 2]>,
 }
 
@@ -47,12 +54,6 @@ struct Client {
     name: String,
     /// The folder of Java classes or Node's modules, the interpreter, or the program.
     built: PathBuf,
-}
-
-/// Where the clients of one side connect.
-struct Addresses {
-    remoting: [String; 2],
-    grpc: [String; 2],
 }
 
 fn sources() -> PathBuf {
@@ -65,16 +66,25 @@ fn differences() -> Vec<Difference> {
 }
 
 impl Client {
-    /// Those that `cargo xtask` has built.
-    fn all() -> Vec<Client> {
+    /// Those of a reference that `cargo xtask` has built.
+    fn all_of(reference: Reference) -> Vec<Client> {
         let built = std::env::var("COMPARE_CLIENTS").expect("run this by cargo xtask compare");
         let client =
             |(name, built): (&str, &str)| Client { name: name.into(), built: built.into() };
-        built.lines().map(|line| client(line.split_once('=').unwrap())).collect()
+        let all = built.lines().map(|line| client(line.split_once('=').unwrap()));
+        all.filter(|client| client.reference() == reference).collect()
     }
 
     fn kind(&self) -> &str {
-        self.name.split('-').next().unwrap()
+        self.name.rsplit_once('-').unwrap().0
+    }
+
+    fn reference(&self) -> Reference {
+        match self.name.split('-').next() {
+            Some("mqtt") => Reference::Mosquitto,
+            Some("amqp") => Reference::Artemis,
+            _ => Reference::RocketMq,
+        }
     }
 
     fn is_grpc(&self) -> bool {
@@ -86,7 +96,8 @@ impl Client {
         self.name.replace('.', "_")
     }
 
-    fn reference(&self) -> PathBuf {
+    /// The file with the lines of its reference.
+    fn committed(&self) -> PathBuf {
         sources().join(format!("observed/{}.txt", self.name))
     }
 
@@ -142,10 +153,17 @@ impl Client {
             command
         };
         let mut command = match self.kind() {
-            "go" => Command::new(&self.built),
+            "go" | "amqp-go" => Command::new(&self.built),
             "python" => script(&self.built, "grpc_client.py"),
             "cpp" => script(&self.built, "cpp_client.py"),
             "node" => script(Path::new("node"), "grpc_client.js"),
+            "mqtt-paho3" | "mqtt-paho5" => {
+                let mut paho = script(&self.built, "mqtt_client.py");
+                paho.arg(if self.kind() == "mqtt-paho3" { "3.1.1" } else { "5" });
+                paho
+            }
+            "amqp-proton" => script(&self.built, "amqp_client.py"),
+            "amqp-rhea" => script(Path::new("node"), "amqp_client.js"),
             _ => {
                 let mut java = super::reference::java(&self.built, home);
                 java.args(["-Drocketmq.client.rebalance.waitInterval=2000", "Compare"]);
@@ -154,19 +172,25 @@ impl Client {
         };
         // Clients write logs into the home directory.
         command.env("HOME", home).env("NODE_PATH", &self.built).current_dir(home);
+        command.env("PYTHONDONTWRITEBYTECODE", "1");
         command
     }
 
     /// Runs its program. Returns the lines, by scenario and then in their order.
     fn observe(&self, addresses: &Addresses) -> Vec<String> {
-        self.prepare(addresses);
+        // Clients of MQTT and AMQP create what they use.
+        if self.reference() == Reference::RocketMq {
+            self.prepare(addresses);
+        }
         let (home, begun) = (tempfile::tempdir().unwrap(), std::time::Instant::now());
         let mut command = self.command(home.path());
-        command.arg(self.prefix()).args(if self.is_grpc() {
-            &addresses.grpc
-        } else {
-            &addresses.remoting
-        });
+        command.arg(self.prefix());
+        match self.reference() {
+            Reference::RocketMq if self.is_grpc() => command.args(&addresses.grpc),
+            Reference::RocketMq => command.args(&addresses.remoting),
+            Reference::Mosquitto => command.args(&addresses.mqtt).args(&addresses.websocket),
+            Reference::Artemis => command.args(&addresses.amqp),
+        };
         let output = command.stderr(Stdio::inherit()).output().unwrap();
         assert!(output.status.success(), "{}: {output:?}", self.name);
         let printed = String::from_utf8_lossy(&output.stdout);
@@ -180,8 +204,9 @@ impl Client {
 
     /// The lines that are not as expected, as in a diff.
     fn compare(&self, observed: &[String], differences: &[Difference]) -> Vec<String> {
-        let reference = std::fs::read_to_string(self.reference()).unwrap();
-        let intended = || differences.iter().flat_map(|difference| &difference.lines);
+        let reference = std::fs::read_to_string(self.committed()).unwrap();
+        let applies = |difference: &&Difference| difference.reference == self.reference();
+        let intended = || differences.iter().filter(applies).flat_map(|it| &it.lines);
         let own =
             |line| intended().find(|[its, _]| its == line).map_or(line, |[_, own]| own.as_str());
         let expected: Vec<&str> = reference.lines().map(own).collect();
@@ -197,40 +222,44 @@ fn scenario(line: &str) -> &str {
 }
 
 /// Does something with each client, and returns the lines of all.
-fn with_each(work: impl Fn(&Client) -> Vec<String> + Sync) -> Vec<String> {
-    let waiting = Mutex::new(Client::all().into_iter());
+fn with_each(clients: &[Client], work: impl Fn(&Client) -> Vec<String> + Sync) -> Vec<String> {
+    let waiting = Mutex::new(clients.iter());
     let next = || waiting.lock().unwrap().next();
-    let all = || std::iter::from_fn(next).flat_map(|client| work(&client)).collect::<Vec<_>>();
+    let all = || std::iter::from_fn(next).flat_map(&work).collect::<Vec<_>>();
     std::thread::scope(|scope| {
         let threads = [(); AT_A_TIME].map(|()| scope.spawn(all));
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     })
 }
 
-/// Runs RocketMQ. Returns how its lines differ from the committed ones, or replaces those.
-fn ask_rocketmq(built: &Path) -> Vec<String> {
-    let server = RocketMq::start(built);
-    let twice = |address: SocketAddr| [(); 2].map(|()| address.to_string());
-    let addresses = Addresses { remoting: twice(server.names), grpc: twice(server.grpc) };
-    with_each(|client| {
-        let observed = client.observe(&addresses);
+/// Runs a reference, unless `--committed` was given. Returns how its lines differ from the committed
+/// ones, or replaces those.
+fn ask(reference: Reference, clients: &[Client]) -> Vec<String> {
+    let Some(server) = reference.start() else { return Vec::new() };
+    with_each(clients, |client| {
+        let observed = client.observe(&server.addresses);
         if std::env::var_os("COMPARE_RECORD").is_some() {
-            std::fs::write(client.reference(), observed.join("\n") + "\n").unwrap();
+            std::fs::write(client.committed(), observed.join("\n") + "\n").unwrap();
         }
         client.compare(&observed, &[])
     })
 }
 
-#[test]
-fn clients_observe_what_they_observe_with_rocketmq() {
-    if let Some(built) = std::env::var_os("COMPARE_ROCKETMQ") {
-        let changed = ask_rocketmq(Path::new(&built));
-        assert!(
-            changed.is_empty(),
-            "RocketMQ gives other lines than the committed ones:\n{}",
-            changed.join("\n")
-        );
+/// Compares what the selected clients of a reference observe.
+fn compare_with(reference: Reference) {
+    /// Each comparison takes all of a small machine.
+    static ALONE: Mutex<()> = Mutex::new(());
+    let clients = Client::all_of(reference);
+    if clients.is_empty() {
+        return say(format_args!("no client of {reference:?} is selected"));
     }
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let changed = ask(reference, &clients);
+    assert!(
+        changed.is_empty(),
+        "{reference:?} gives other lines than the committed ones:\n{}",
+        changed.join("\n")
+    );
     let folder = tempfile::tempdir().unwrap();
     let checks = ["--transaction-timeout=2s", "--transaction-check-interval=2s"];
     let site = Site::of(
@@ -241,39 +270,60 @@ fn clients_observe_what_they_observe_with_rocketmq() {
     site.run(async |_| {});
     // The machine may be busy.
     let site = site.with_gateway(&["--send-timeout=25 s"]).with_gateway(&["--send-timeout=25 s"]);
+    let both = |port| [0, 1].map(|at| site.gateways[at].value(port).to_owned());
     let addresses = Addresses {
         remoting: [0, 1].map(|at| site.gateways[at].address().to_string()),
-        grpc: [0, 1].map(|at| site.gateways[at].value("grpc").to_owned()),
+        grpc: both("grpc"),
+        mqtt: both("mqtt"),
+        websocket: Some(site.gateway().value("mqtt").to_owned()),
+        amqp: both("amqp"),
     };
     let differences = differences();
-    let unexpected = with_each(|client| client.compare(&client.observe(&addresses), &differences));
+    let unexpected =
+        with_each(&clients, |client| client.compare(&client.observe(&addresses), &differences));
     assert!(unexpected.is_empty(), "- expected, + observed:\n{}", unexpected.join("\n"));
     site.end();
 }
 
 #[test]
+fn clients_observe_what_they_observe_with_rocketmq() {
+    compare_with(Reference::RocketMq);
+}
+
+#[test]
+fn clients_observe_what_they_observe_with_mosquitto() {
+    compare_with(Reference::Mosquitto);
+}
+
+#[test]
+fn clients_observe_what_they_observe_with_artemis() {
+    compare_with(Reference::Artemis);
+}
+
+#[test]
 fn each_difference_is_used_and_has_its_reason_in_the_manual() {
-    let manual =
-        std::fs::read_to_string(sources().join("../../../docs/clients/rocketmq.md")).unwrap();
     let files = std::fs::read_dir(sources().join("observed")).unwrap();
     let observed: String =
         files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
-    let (_, section) = manual.split_once("\n## Differences from RocketMQ").unwrap();
-    let rows: Vec<&str> = section
-        .split("\n## ")
-        .next()
-        .unwrap()
-        .lines()
-        .filter(|line| line.starts_with("| "))
-        .collect();
-    assert!(rows.len() <= 1 + DIFFERENCES_MAX, "{} rows", rows.len());
-    for Difference { subject, lines } in differences() {
-        assert!(
-            rows.iter().any(|row| row.starts_with(&format!("| {subject} |"))),
-            "{subject} is not in the manual"
-        );
-        for [its, _] in lines {
-            assert!(observed.lines().any(|line| line == its), "RocketMQ never gave {its:?}");
+    for (references, page, heading, rows_max) in MANUAL {
+        let manual = sources().join("../../../docs/clients").join(page);
+        let manual = std::fs::read_to_string(manual).unwrap();
+        let (_, section) = manual.split_once(&format!("\n{heading}")).unwrap();
+        let section = section.split("\n## ").next().unwrap();
+        let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ")).collect();
+        assert!(rows.len() <= 1 + rows_max, "{page} has {} rows", rows.len());
+        let listed = differences().into_iter().filter(|it| references.contains(&it.reference));
+        for Difference { subject, reference, lines } in listed {
+            assert!(
+                rows.iter().any(|row| row.starts_with(&format!("| {subject} |"))),
+                "{subject} is not in {page}"
+            );
+            for [its, _] in lines {
+                assert!(
+                    observed.lines().any(|line| line == its),
+                    "{reference:?} never gave {its:?}"
+                );
+            }
         }
     }
 }
