@@ -175,13 +175,12 @@ def undeliverable_here(name, saw):
     fill(name, ["not here"])
     link = receiver(name)
     link.receive()
+    other = receiver(name)
     link.fetcher.unsettled[0].local.undeliverable = True
     link.settle(Delivery.MODIFIED)
     fill(name, ["next"])
     saw("the same link gets", take(link).body)
-    other = receiver(name)
-    fill(name, ["end"])
-    saw("another link gets", until_end(other))
+    saw("another link gets", take(other).body)
 
 
 def lost_connection(name, saw):
