@@ -210,6 +210,19 @@ fn a_slave_says_that_it_is_corrupt_until_it_is_repaired() {
 }
 
 #[test]
+fn a_slave_whose_log_is_all_zeros_starts_and_is_repaired() {
+    let mut pair = pair();
+    pair.slave.files.0.borrow_mut().values_mut().for_each(|segment| segment.fill(0));
+    pair.restart_slave(0);
+    assert!(pair.slave.follower.view().is_damaged);
+    pair.pass(1_000);
+    assert!(pair.slave.wants_reopening);
+    pair.restart_slave(0);
+    pair.pass(1_000);
+    assert_eq!(pair.slave.read_all(&mut pair.master, pair.topic, 0), Vec::from_iter(10..30));
+}
+
+#[test]
 fn consumers_wait_for_a_corrupt_message_in_the_active_segment() {
     // In the header, and in the payload.
     for at in [40, HEADER_BYTES as u64 + 100] {

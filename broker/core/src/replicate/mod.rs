@@ -105,8 +105,12 @@ impl Replicas {
     pub(crate) fn new(mut page: PageFile, epoch: Epoch) -> Self {
         let epochs = &mut page.page.epochs;
         epochs.cut(epoch.start);
-        if !page.exists && epoch.start > LogPosition::ZERO {
-            epochs.begin(Epoch { number: epoch.number - 1, id: 0, start: LogPosition::ZERO });
+        // A slave's log in which no unit is readable has epoch 0.
+        if !page.exists
+            && epoch.start > LogPosition::ZERO
+            && let Some(number) = epoch.number.checked_sub(1)
+        {
+            epochs.begin(Epoch { number, id: 0, start: LogPosition::ZERO });
         }
         epochs.begin(epoch);
         let epochs = epochs.clone();
