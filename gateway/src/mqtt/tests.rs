@@ -130,7 +130,7 @@ fn clients_of_version_5_are_told_what_there_is_not() {
             Property::RetainAvailable(p) => assert_eq!(p.val(), 1),
             Property::TopicAliasMaximum(p) => assert_eq!(p.val(), 16),
             Property::AssignedClientIdentifier(p) => assert_eq!(p.val(), "chosen"),
-            Property::ReceiveMaximum(p) => assert_eq!(p.val(), 64),
+            Property::ReceiveMaximum(p) => assert_eq!(p.val(), 256),
             Property::MaximumPacketSize(p) => assert_eq!(p.val(), (4 << 20) + (64 << 10)),
             other => panic!("{other}"),
         }
