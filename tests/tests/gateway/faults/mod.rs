@@ -227,8 +227,12 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
 fn catch(planted: Planted, shows: fn(&Verdict) -> bool) {
     let verdict = run(1, Some(planted), Duration::from_secs(10), |set, _, world| {
         world.is_planted.store(true, Relaxed);
-        set.wait("the fault has struck", |_| {
-            world.has_struck().then_some(()).ok_or_else(String::new)
+        ringmq_tests::wait::within(HEALING, "the fault has struck", || {
+            set.supervise();
+            sleep(Duration::from_millis(200));
+            // Two consumers seldom want the same queue at once, and one overlap is proof.
+            let overlaps = world.ledger().verdict(&Ledger::default(), 0).overlaps;
+            (world.has_struck() || !overlaps.is_empty()).then_some(()).ok_or_else(String::new)
         });
         world.is_planted.store(false, Relaxed);
     });
