@@ -13,21 +13,21 @@ fn a_simple_consumer_leaves_a_frozen_master_and_keeps_the_order() {
     let mut set = ReplicaSet::new(folder.path());
     set.start_all();
     let frozen = set.wait_until_healed();
-    let receiving = set.runtime.block_on(async {
+    let consumer = set.runtime.block_on(async {
         set.client().admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         // No request ends because of its time.
         let client = Client::builder(set.namesrv()).request_timeout(Duration::from_secs(3_600));
         let consumer = client.connect().await.unwrap().simple_consumer("billing");
         let consumer = consumer.subscribe("orders", Filter::all()).from(ConsumeFrom::First);
-        let consumer = consumer.build().await.unwrap();
-        tokio::spawn(async move {
-            let mut offsets = Vec::new();
-            while offsets.len() < 60 {
-                let received = consumer.receive(6, Duration::from_secs(3_600)).await.unwrap();
-                offsets.extend(received.iter().map(|one| one.offset()));
-            }
-            offsets
-        })
+        consumer.build().await.unwrap()
+    });
+    let receiving = set.runtime.spawn(async move {
+        let mut offsets = Vec::new();
+        while offsets.len() < 60 {
+            let received = consumer.receive(6, Duration::from_secs(3_600)).await.unwrap();
+            offsets.extend(received.iter().map(|one| one.offset()));
+        }
+        offsets
     });
     set.process(Server::Replica(frozen)).freeze();
     set.wait("another replica is elected", |set| match set.master()? {
