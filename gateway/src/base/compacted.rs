@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - all records of a key are in one queue, and their order there decides. A table can have a rule by
-//!   which a late record is ignored ([`Table::open_fenced`]);
+//!   which a late record is ignored (`Table::open_fenced`);
 //! - a change returns when it is durable and this gateway has read it. So the gateway then knows everything
 //!   that others wrote to the key before.
 //!
