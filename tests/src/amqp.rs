@@ -425,7 +425,7 @@ impl Amqp {
 
     /// Says that a message is `undeliverable-here`.
     pub fn decline(&mut self, delivery: u32) {
-        let state = list(0x27, &[Bool(true), Bool(true)]);
+        let state = list(0x27, &[Bool(false), Bool(true)]);
         self.say(list(0x15, &[Bool(true), Uint(delivery), Uint(delivery), Bool(true), state]), &[]);
     }
 

@@ -37,6 +37,8 @@ impl Ending {
         match state {
             State::Accepted => Ending::Accepted,
             State::Rejected(_) => Ending::Buried,
+            // Qpid JMS says this when its redelivery policy gives a message up.
+            State::Modified { failed: true, undeliverable: true } => Ending::Buried,
             State::Modified { undeliverable: true, .. } => Ending::Elsewhere,
             State::Modified { failed: true, .. } => Ending::Failed,
             _ => Ending::Released,
