@@ -128,23 +128,26 @@ impl Ledger {
                 last = last.max(parts(body).1);
             }
         }
-        let mut tenures: Vec<&Tenure> = self.tenures.iter().collect();
-        tenures.sort_by_key(|tenure| (tenure.place, tenure.from));
-        for (earlier, later) in tenures.iter().zip(tenures.iter().skip(1)) {
-            if earlier.place == later.place
-                && earlier.client != later.client
-                && later.from < earlier.until
-            {
-                verdict.overlaps.push(format!(
-                    "{:?} for {:?}",
-                    later.place,
-                    earlier.until - later.from
-                ));
-            }
-        }
+        verdict.overlaps = self.overlaps();
         self.mqtt.judge(least, &mut verdict);
         self.amqp.judge(least, &mut verdict);
         verdict
+    }
+
+    /// The times at which two orderly consumers relied on the lock of one queue.
+    pub(super) fn overlaps(&self) -> Vec<String> {
+        let mut tenures: Vec<&Tenure> = self.tenures.iter().collect();
+        tenures.sort_by_key(|tenure| (tenure.place, tenure.from));
+        let pairs = tenures.iter().zip(tenures.iter().skip(1));
+        pairs
+            .filter(|(earlier, later)| {
+                earlier.place == later.place && earlier.client != later.client
+            })
+            .filter(|(earlier, later)| later.from < earlier.until)
+            .map(|(earlier, later)| {
+                format!("{:?} for {:?}", later.place, earlier.until - later.from)
+            })
+            .collect()
     }
 }
 

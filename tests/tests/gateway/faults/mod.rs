@@ -229,10 +229,7 @@ fn catch(planted: Planted, shows: fn(&Verdict) -> bool) {
         world.is_planted.store(true, Relaxed);
         ringmq_tests::wait::within(HEALING, "the fault has struck", || {
             set.supervise();
-            sleep(Duration::from_millis(200));
-            // Two consumers seldom want the same queue at once, and one overlap is proof.
-            let overlaps = world.ledger().verdict(&Ledger::default(), 0).overlaps;
-            (world.has_struck() || !overlaps.is_empty()).then_some(()).ok_or_else(String::new)
+            world.has_struck().then_some(()).ok_or_else(String::new)
         });
         world.is_planted.store(false, Relaxed);
     });

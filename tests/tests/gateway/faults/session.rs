@@ -94,9 +94,17 @@ impl World {
         strikes
     }
 
-    /// Whether the planted fault has struck so often that it must have done harm.
+    /// Whether the planted fault has done harm.
     pub(super) fn has_struck(&self) -> bool {
-        self.strikes.load(Relaxed) >= 40
+        match self.planted {
+            // Two consumers seldom want the same queue at once, and one overlap is proof.
+            Some(Planted::LocalLocks) => !self.ledger().overlaps().is_empty(),
+            // A loss shows only in the end, so these strike often enough to cause one.
+            Some(Planted::PortsByDiscovery | Planted::OfflineIsDeleted) => {
+                self.strikes.load(Relaxed) >= 40
+            }
+            None => false,
+        }
     }
 }
 
