@@ -5,7 +5,9 @@
 pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
 pub use crate::request::slot::{ReplySlot, send_reply};
 
-use crate::{Message, ProducerBuilder, Record, SimpleConsumerBuilder};
+use crate::{
+    Message, ProducerBuilder, Received, Record, Result, SimpleConsumer, SimpleConsumerBuilder,
+};
 use std::sync::Arc;
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
@@ -32,6 +34,12 @@ pub fn placed_by(message: Message, text: impl Into<Arc<str>>) -> Message {
 /// Messages with the same value of this property stay with the consumer that got the first of them.
 pub fn binds_by(consumer: SimpleConsumerBuilder, property: &'static str) -> SimpleConsumerBuilder {
     consumer.binds_by(property)
+}
+
+/// Receives without waiting for new messages. Unlike [`SimpleConsumer::receive`] it waits for slow
+/// brokers, so an empty result means that none was stored.
+pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received>> {
+    consumer.drain(max).await
 }
 
 /// How often the broker has asked for the transaction of this half message, up to 255.

@@ -423,9 +423,9 @@ impl Amqp {
         self.say(list(0x15, &fields), &[]);
     }
 
-    /// Says that a message is `undeliverable-here`.
-    pub fn decline(&mut self, delivery: u32) {
-        let state = list(0x27, &[Bool(false), Bool(true)]);
+    /// Says that a message is `undeliverable-here`, with or without `delivery-failed`.
+    pub fn decline(&mut self, delivery: u32, has_failed: bool) {
+        let state = list(0x27, &[Bool(has_failed), Bool(true)]);
         self.say(list(0x15, &[Bool(true), Uint(delivery), Uint(delivery), Bool(true), state]), &[]);
     }
 

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 const BATCH: usize = 32;
 /// Longest wait for messages.
 const POLL: Duration = Duration::from_secs(30);
-/// How long a message may be on its way from the broker.
+/// How long a message may be on its way from the broker to a subscriber without a group.
 const ON_THE_WAY: Duration = Duration::from_millis(30);
 /// A client that takes no message for this long is busy.
 const BUSY: Duration = Duration::from_millis(100);
@@ -95,7 +95,7 @@ impl Feeder {
             (true, true) => ON_THE_WAY,
             (true, false) => Duration::ZERO,
         };
-        let receiving = self.tap.receive(wanted, wait);
+        let receiving = self.tap.receive(wanted, wait, drain);
         let Some(received) = until_changed(&mut self.demand, receiving).await? else {
             return Ok(());
         };

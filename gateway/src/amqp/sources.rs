@@ -119,8 +119,14 @@ impl Tap {
         }))
     }
 
-    /// Returns the next messages, at most `max`, or none after `wait`. Dropping the future loses nothing.
-    pub(super) async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<Taken>> {
+    /// Returns the next messages, at most `max`, or none after `wait`. With `drain`, the client is told
+    /// of an empty result, so a group's brokers are heard first. Dropping the future loses nothing.
+    pub(super) async fn receive(
+        &mut self,
+        max: usize,
+        wait: Duration,
+        drain: bool,
+    ) -> Result<Vec<Taken>> {
         match self {
             Tap::Awaited(builder) => {
                 match builder.clone().build().await {
@@ -129,13 +135,16 @@ impl Tap {
                     }
                     built => {
                         *self = Tap::Pop(built?);
-                        return Box::pin(self.receive(max, wait)).await;
+                        return Box::pin(self.receive(max, wait, drain)).await;
                     }
                 }
                 Ok(Vec::new())
             }
             Tap::Pop(consumer) => {
-                let mut received = consumer.receive(max, wait).await?;
+                let mut received = match drain {
+                    true => ringmq::gateway::drain(consumer, max).await?,
+                    false => consumer.receive(max, wait).await?,
+                };
                 // Messages that others gave back come in the order in which they did so.
                 received.sort_by(|a, b| (a.queue(), a.offset()).cmp(&(b.queue(), b.offset())));
                 Ok(received.into_iter().map(|one| Taken::Popped(Box::new(one))).collect())

@@ -170,17 +170,61 @@ fn a_declined_message_goes_to_another_consumer_or_to_the_dead_letters() {
     picky.send(queue, "for another", &[], None).unwrap();
     let declined = picky.receive().unwrap();
     other.consumer("work", 1);
-    picky.decline(declined.delivery);
+    picky.decline(declined.delivery, false);
     let taken = other.receive().unwrap();
     assert_eq!(taken.body, text("for another"));
     other.settle(taken.delivery, ACCEPTED, None);
     other.close();
     picky.send(queue, "for nobody", &[], None).unwrap();
     let declined = picky.receive().unwrap();
-    picky.decline(declined.delivery);
+    picky.decline(declined.delivery, false);
     assert_eq!(operator.receive().unwrap().body, text("for nobody"));
     picky.send(queue, "next", &[], None).unwrap();
     assert_eq!(picky.receive().unwrap().body, text("next"));
+    site.end();
+}
+
+#[test]
+fn a_message_that_a_redelivery_policy_gives_up_goes_to_no_other_consumer() {
+    let site = gateway_site(&[]);
+    let [mut tired, mut other, mut operator] =
+        ["tired", "other", "operator"].map(|id| connect(&site, id));
+    operator.consumer("%DLQ%work", 1);
+    let queue = tired.producer("work");
+    tired.consumer("work", 1);
+    tired.send(queue, "given up", &[], None).unwrap();
+    let declined = tired.receive().unwrap();
+    other.consumer("work", 1);
+    tired.decline(declined.delivery, true);
+    assert_eq!(operator.receive().unwrap().body, text("given up"));
+    tired.send(queue, "next", &[], None).unwrap();
+    assert_eq!(other.receive().unwrap().body, text("next"));
+    site.end();
+}
+
+#[test]
+fn a_drain_finds_a_stored_message_although_the_broker_is_slow() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "worker");
+    let queue = client.producer("work");
+    client.send(queue, "first", &[], None).unwrap();
+    let link = client.consumer("work", 1);
+    let first = client.receive().unwrap();
+    client.settle(first.delivery, ACCEPTED, None);
+    client.send(queue, "stored", &[], None).unwrap();
+    site.broker().freeze();
+    client.flow(link, 1, 1, true);
+    let found = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // The fault: longer than a consumer waits for one shard before it asks the next.
+            std::thread::sleep(Duration::from_secs(1));
+            site.broker().thaw();
+        });
+        client.receive()
+    });
+    assert_eq!(found.map(|message| message.body), Some(text("stored")));
+    client.flow(link, 2, 1, true);
+    assert!(client.receive().is_none());
     site.end();
 }
 

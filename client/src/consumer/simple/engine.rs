@@ -716,6 +716,23 @@ impl Engine {
         Some(place.key())
     }
 
+    /// Like a `receive` that does not wait, but none only if every shard has said so, or is silent
+    /// for the time of a request.
+    pub(super) async fn drain(self: &Arc<Self>, max: usize) -> Result<Vec<Received>> {
+        let deadline = (Instant::now() + self.asker.limit).into();
+        let mut taken = self.receive(max, Duration::ZERO).await?;
+        if taken.is_empty() {
+            // A place with a request in flight was not asked, and its answer may be older than this call.
+            let _ = tokio::time::timeout_at(deadline, self.answered()).await;
+            taken = self.receive(max, Duration::ZERO).await?;
+        }
+        if taken.is_empty() {
+            let _ = tokio::time::timeout_at(deadline, self.answered()).await;
+            taken = self.take(max);
+        }
+        Ok(taken)
+    }
+
     /// Ends the long polls, and gives back what was received in advance.
     pub(super) fn rest(self: &Arc<Self>) -> BoxFuture<'_, ()> {
         Box::pin(async move {

@@ -187,6 +187,11 @@ impl SimpleConsumer {
         self.shared.engine.receive(max.clamp(1, POP_RECORDS_MAX), wait).await
     }
 
+    /// See [`crate::gateway::drain`].
+    pub(crate) async fn drain(&self, max: usize) -> Result<Vec<Received>> {
+        self.shared.engine.drain(max.clamp(1, POP_RECORDS_MAX)).await
+    }
+
     /// Returns the messages as a stream, which ends when the consumer is closed. While you take
     /// messages from the stream, it requests further ones in advance, with concurrent calls of
     /// [`SimpleConsumer::receive`].
