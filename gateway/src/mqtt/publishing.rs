@@ -76,7 +76,7 @@ pub(crate) async fn take(
     let mut message = message(mqtt, &identity.user, client, publish)?;
     let mut was_stored = false;
     if let Some((keeper, id)) = &once {
-        was_stored = is_repeat && is_stored(mqtt, keeper, message.topic(), *id).await?;
+        was_stored = is_repeat && is_stored(mqtt, keeper, &message, *id).await?;
         if !was_stored {
             // The client may have sent it again elsewhere, while this gateway was frozen.
             keeper.confirm(mqtt).await?;
@@ -126,12 +126,13 @@ pub(crate) async fn will(mqtt: &Mqtt, identity: &Identity, client: &str, will: P
 
 /// Whether a message with quality of service 2, which its client sends again, was stored on an
 /// earlier connection. Waits while the broker is away that may have it.
-async fn is_stored(mqtt: &Mqtt, keeper: &Keeper, topic: &str, id: u16) -> Result<bool, Refusal> {
+async fn is_stored(mqtt: &Mqtt, keeper: &Keeper, sent: &Message, id: u16) -> Result<bool, Refusal> {
     let begun = Instant::now();
     let look_up = |(number, message)| async move {
         loop {
-            match mqtt.admin.message(Some(topic), message).await {
-                Ok(_) => return Ok(Some(number)),
+            match mqtt.admin.message(Some(sent.topic()), message).await {
+                // A message that was refused after a timeout may be stored, and its packet id used again.
+                Ok(found) => return Ok((found.body() == sent.body()).then_some(number)),
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(error) if begun.elapsed() > mqtt.config.mqtt_send_timeout => {
                     return Err(refused(error));

@@ -98,6 +98,8 @@ enum Incoming {
     /// It came on an earlier connection, and may be stored.
     Unsure,
     Released,
+    /// It is released, and no record names it: it came after the last one, or was finished before.
+    Unknown,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -251,12 +253,16 @@ impl Session {
             }
             Packet::Released(id) => match self.incoming.get_mut(&id) {
                 // The answer is on its way.
-                Some(Incoming::Released) => {}
+                Some(Incoming::Released | Incoming::Unknown) => {}
                 Some(state) => {
                     *state = Incoming::Released;
                     return Some(Asked::Note(Step::Released(id)));
                 }
-                None => self.wire.complete(id, false),
+                // Without a note, the next message with this id would be taken for the stored one.
+                None => {
+                    self.incoming.insert(id, Incoming::Unknown);
+                    return Some(Asked::Note(Step::Released(id)));
+                }
             },
             Packet::Disconnect { is_quiet, expiry } => {
                 if is_quiet {
@@ -335,7 +341,7 @@ impl Session {
                     return None;
                 }
                 // Its answer is on its way.
-                Some(Incoming::Storing | Incoming::Released) => return None,
+                Some(Incoming::Storing | Incoming::Released | Incoming::Unknown) => return None,
             }
         }
         self.storing_bytes += bytes;
@@ -424,8 +430,8 @@ impl Session {
             Step::Received(id) => self.wire.release(id),
             Step::Completed(_) => self.release_earlier(),
             Step::Released(id) => {
-                self.incoming.remove(&id);
-                self.wire.complete(id, true);
+                let is_known = self.incoming.remove(&id) != Some(Incoming::Unknown);
+                self.wire.complete(id, is_known);
             }
         }
     }

@@ -282,7 +282,9 @@ fn both_sides_forget_packet_ids_of_an_earlier_connection() {
         session.noted(Step::Released(7));
         assert_eq!(session.output().split()[..], [0x70, 2, 0, 7]);
         // Nobody knows this one any more, or it was noted before.
-        assert_eq!(take(&mut session, b"\x62\x02\0\x08"), None);
+        assert_eq!(take(&mut session, b"\x62\x02\0\x08"), Some(Asked::Note(Step::Released(8))));
+        assert!(session.output().is_empty());
+        session.noted(Step::Released(8));
         let expected: &[u8] = if is_5 { &[0x70, 3, 0, 8, 0x92] } else { &[0x70, 2, 0, 8] };
         assert_eq!(session.output().split()[..], *expected);
     }

@@ -1,9 +1,12 @@
-//! A gateway that was frozen reads packets of a client that has gone on elsewhere.
+//! A client goes on elsewhere while its gateway is frozen or killed.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::gateway::mqtt_sessions::{address, resumed, site};
-use ringmq_tests::mqtt::Version;
+use ringmq_tests::mqtt::{Control, Socket, Version};
 use ringmq_tests::remoting::gateway;
+use ringmq_tests::server::Process;
+use ringmq_tests::wait::eventually;
+use std::time::Duration;
 
 #[test]
 fn a_thawed_gateway_neither_reverts_a_session_nor_stores_a_qos_2_message_again() {
@@ -36,5 +39,51 @@ fn a_thawed_gateway_neither_reverts_a_session_nor_stores_a_qos_2_message_again()
     sensor.publish("lamps/new", b"on");
     assert_eq!(lamp.arrived().unwrap().body, b"on");
     assert_eq!(other.terminate(), Some(0));
+    site.end();
+}
+
+/// Sends one packet on a new connection of a persistent session. Returns the connection and the response.
+fn exchange(gateway: &Process, client: &str, packet: &Control) -> (Socket, Control) {
+    let mut socket =
+        Socket::connect(address(gateway), Version::V3_1_1, client, ("u", "p")).unwrap();
+    socket.send(packet);
+    let mut packets = Vec::new();
+    eventually("the CONNACK and the response come", || {
+        packets.extend(socket.poll(Duration::from_millis(100)).unwrap());
+        packets.len() == 2
+    });
+    (socket, packets.remove(1))
+}
+
+#[test]
+fn a_qos_2_message_is_not_taken_for_an_earlier_one_with_its_packet_id() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [killed, other] = [(); 2].map(|()| gateway(&site.namesrv(), &[]));
+    let mut watcher = resumed(&other, Version::V5_0, "watcher", false);
+    assert_eq!(watcher.subscribe("sensor", 2), 2);
+    let publish = |gateway: &Process, client, body: &str, is_duplicate| {
+        let (topic, body) = ("sensor".to_owned(), body.to_owned());
+        let packet = Control::Publish { id: 1, qos: 2, is_duplicate, topic, body };
+        let (socket, response) = exchange(gateway, client, &packet);
+        assert!(matches!(response, Control::Pubrec { id: 1, code: 0 }), "{response:?}");
+        socket
+    };
+    // The connections stay open, so no record of the sessions names these messages.
+    let _open =
+        [publish(&killed, "released", "on", false), publish(&killed, "refused", "a", false)];
+    killed.kill();
+    let (_, response) = exchange(&other, "released", &Control::Pubrel { id: 1 });
+    assert!(matches!(response, Control::Pubcomp { id: 1 }), "{response:?}");
+    // The first PUBLISH of each next message has reached no gateway.
+    publish(&other, "released", "on", true);
+    // A client that got an error code for a stored message uses its id again without a PUBREL.
+    publish(&other, "refused", "b", true);
+    publish(&other, "last", "end", false);
+    let mut bodies = Vec::new();
+    while bodies.last().is_none_or(|last| last != "end") {
+        bodies.push(String::from_utf8(watcher.arrived().unwrap().body).unwrap());
+    }
+    assert_eq!(bodies, ["on", "a", "on", "b", "end"]);
     site.end();
 }
