@@ -181,6 +181,10 @@ final class Sending {
         DefaultMQPushConsumer consumer = scene.consumer(Scene.SECOND);
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
             try {
+                // The client 5.3.x stops waiting once its request is sent. A quick reply would sometimes come first.
+                if (Scene.body(messages.get(0)).equals("echo")) {
+                    Thread.sleep(2_000);
+                }
                 if (!Scene.body(messages.get(0)).equals("ignored")) {
                     replier.send(MessageUtil.createReplyMessage(messages.get(0), messages.get(0).getBody()), 30_000);
                 }

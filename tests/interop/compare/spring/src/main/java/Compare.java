@@ -1,6 +1,7 @@
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentSkipListSet;
+import java.util.concurrent.locks.LockSupport;
 import org.apache.rocketmq.spring.annotation.ConsumeMode;
 import org.apache.rocketmq.spring.annotation.RocketMQMessageListener;
 import org.apache.rocketmq.spring.annotation.RocketMQTransactionListener;
@@ -37,6 +38,8 @@ public final class Compare {
     public static class Replier implements RocketMQReplyListener<String, String> {
         @Override
         public String onMessage(String body) {
+            // The client 5.3.x stops waiting once its request is sent. A quick reply would sometimes come first.
+            LockSupport.parkNanos(2_000_000_000L);
             return "re: " + body;
         }
     }
