@@ -192,16 +192,14 @@ fn deletions_make_room_on_a_small_disk_with_usual_settings() {
             let topic = format!("topic-{round}");
             client.admin().create_topic(TopicSpec::new(&*topic)).await.unwrap();
             let deadline = Deadline::after(Duration::from_secs(30), "there is space");
-            // The room of the topic before comes back.
-            while let Err(error) = producer.send_batch(batch(&topic)).await {
-                assert!(error.is_retryable(), "{error}");
-                deadline.pause(&error).await;
+            // The room of the topic before comes back, but not to all shards at the same moment.
+            for taken in 0..42 {
+                while let Err(error) = producer.send_batch(batch(&topic)).await {
+                    assert!(error.is_retryable(), "{error}");
+                    deadline.pause(&format!("{taken} batches in round {round}: {error}")).await;
+                }
             }
-            let mut taken = 0;
-            while producer.send_batch(batch(&topic)).await.is_ok() {
-                taken += 1;
-            }
-            assert!(taken > 40, "{taken} batches in round {round}");
+            while producer.send_batch(batch(&topic)).await.is_ok() {}
             client.admin().delete_topic(&topic).await.unwrap();
         }
         client.shutdown(Duration::from_secs(10)).await.unwrap();
