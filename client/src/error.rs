@@ -81,6 +81,7 @@ struct Inner {
     receipt: Option<SendReceipt>,
     bounds: Option<(u64, u64)>,
     corrupt: Option<Range<u64>>,
+    fence: u32,
     source: Option<std::sync::Arc<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -101,6 +102,7 @@ impl Error {
                 receipt: None,
                 bounds: None,
                 corrupt: None,
+                fence: 0,
                 source: None,
             }),
         }
@@ -129,6 +131,7 @@ impl Error {
                 let pause = Duration::from_millis(u64::from(refusal.retry_after_ms()));
                 error.inner.retry_after = Some(pause);
             }
+            error.inner.fence = refusal.fence();
             if status == Status::OffsetOutOfRange {
                 error.inner.bounds = Some((refusal.min_offset(), refusal.max_offset()));
             }
@@ -158,6 +161,11 @@ impl Error {
             self.inner.kind = ErrorKind::Unreachable;
         }
         self
+    }
+
+    /// The index of the fence for which a batch was refused.
+    pub(crate) fn outdated_fence(&self) -> Option<usize> {
+        (self.inner.status == Some(Status::Fenced)).then_some(self.inner.fence as usize)
     }
 
     /// Target and message, for a list of failures.

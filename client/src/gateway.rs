@@ -3,11 +3,14 @@
 //! This is internal to RingMQ and may change in any release.
 
 pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
+pub use crate::fence::Fence;
 pub use crate::request::slot::{ReplySlot, send_reply};
 
 use crate::{
-    Message, ProducerBuilder, Received, Record, Result, SimpleConsumer, SimpleConsumerBuilder,
+    Client, Message, Producer, ProducerBuilder, Queue, Received, Record, Result, SimpleConsumer,
+    SimpleConsumerBuilder,
 };
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
@@ -45,4 +48,35 @@ pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received
 /// How often the broker has asked for the transaction of this half message, up to 255.
 pub fn checks(half: &Record) -> u8 {
     half.checks
+}
+
+/// An idempotent producer stores this message of a message group only while its fence holds. The message is
+/// stored if its send succeeds and the fence is not revoked afterwards.
+///
+/// Revoked messages leave their batch, so the offsets in that producer's receipts cannot be trusted.
+pub fn fenced(message: Message, fence: &Arc<Fence>) -> Message {
+    Message { fence: Some(Arc::clone(fence)), ..message }
+}
+
+/// Makes the queue of this message refuse lower epochs of the fence's sender. Unless the fence is revoked
+/// afterwards, a look-up finds all that they have stored there.
+pub async fn raise(producer: &Producer, fence: &Arc<Fence>, message: &Message) -> Result<()> {
+    producer.raise(fence, message).await
+}
+
+/// The readable queues of a topic in the cached route, also those of offline brokers.
+pub fn known_queues(client: &Client, topic: &Arc<str>) -> BTreeSet<Queue> {
+    let Some(route) = client.inner.routes().known_or_empty(topic) else { return BTreeSet::new() };
+    let routed = route.brokers.iter().chain(&route.away).map(|on| (&on.broker, on.read_queues));
+    let laid_out = route.layout().into_iter().flatten().map(|(broker, count)| (broker, *count));
+    let mut queues = BTreeSet::new();
+    for (broker, count) in routed.chain(laid_out) {
+        queues.extend((0..count).map(|id| Queue::new(Arc::clone(topic), Arc::clone(broker), id)));
+    }
+    queues
+}
+
+/// How far the clock of a broker is ahead of this host's, within 250 ms. 0 without a connection.
+pub fn clock_ahead_ms(client: &Client, broker: &str) -> i64 {
+    client.inner.pool().any_ready(broker).map_or(0, |connection| connection.clock().ahead_ms())
 }

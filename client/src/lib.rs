@@ -124,6 +124,7 @@ mod compression;
 mod connection;
 mod consumer;
 mod error;
+mod fence;
 mod filter;
 #[doc(hidden)]
 pub mod gateway;

@@ -82,6 +82,7 @@ pub struct Message {
     pub(crate) group: Option<String>,
     /// Chooses the queue instead of `group`, unless the topic depends on that.
     pub(crate) placed_by: Option<Arc<str>>,
+    pub(crate) fence: Option<Arc<crate::fence::Fence>>,
     pub(crate) flag: i32,
     pub(crate) deliver_ms: i64,
     /// `deliver_ms` was calculated from a delay, which passes by the broker's clock.
@@ -119,6 +120,7 @@ impl Message {
             properties: Vec::new(),
             group: None,
             placed_by: None,
+            fence: None,
             flag: 0,
             deliver_ms: 0,
             relative: false,

@@ -104,8 +104,9 @@ impl FrameBuilder {
         let parts = (opcode, FLAG_ANSWER, frame::ANY_SHARD, status, correlation);
         self.frame(out, parts, 0, |fbb| {
             let message = Some(fbb.create_string(message));
-            let RefusalArgs { retry_after_ms, shard, min_offset, max_offset, .. } = *more;
-            let args = RefusalArgs { message, retry_after_ms, shard, min_offset, max_offset };
+            let RefusalArgs { retry_after_ms, shard, min_offset, max_offset, fence, .. } = *more;
+            let args =
+                RefusalArgs { message, retry_after_ms, shard, min_offset, max_offset, fence };
             Refusal::create(fbb, &args)
         });
     }

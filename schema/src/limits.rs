@@ -28,6 +28,8 @@ pub const RECORD_BYTES_MAX: usize =
 pub const BATCH_BYTES_MAX: usize = RECORD_BYTES_MAX;
 /// Highest number of records in one produce request.
 pub const BATCH_RECORDS_MAX: usize = 65_536;
+/// Most fences of one `Produce`.
+pub const FENCES_MAX: usize = 1_024;
 /// Largest table before a run, in bytes.
 pub const TABLE_BYTES_MAX: usize = 1 << 20;
 /// Largest frame with its header, in bytes. This is the default of the server's setting.

@@ -30,7 +30,7 @@ pub fn has_produce_flag(table: &[u8], flag: VOffsetT) -> bool {
 
 /// Reads the table of a `Produce` request without its flags, which matter only to one that would be
 /// refused.
-pub fn read_produce(table: &[u8]) -> Result<ProduceArgs, BadTable> {
+pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
     let numbers = Numbers::of(table).ok_or(BadTable)?;
     let u32_of = |field| Ok(numbers.field(field)?.map_or(0, u32::from_le_bytes));
     Ok(ProduceArgs {
@@ -41,7 +41,13 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs, BadTable> {
         timeout_ms: u32_of(Produce::VT_TIMEOUT_MS)?,
         lenient: false,
         any_type: false,
+        fences: None,
     })
+}
+
+/// Whether a `Produce` request has fences. Only the verifier can read them.
+pub fn has_fences(table: &[u8]) -> bool {
+    Numbers::of(table).is_some_and(|numbers| numbers.field::<4>(Produce::VT_FENCES) != Ok(None))
 }
 
 /// A table that has only numbers.
@@ -138,14 +144,14 @@ mod tests {
     use crate::produce::SendStatus;
     use flatbuffers::FlatBufferBuilder;
 
-    fn request(args: &ProduceArgs) -> Vec<u8> {
+    fn request(args: &ProduceArgs<'_>) -> Vec<u8> {
         let mut fbb = FlatBufferBuilder::new();
         let root = Produce::create(&mut fbb, args);
         fbb.finish_minimal(root);
         fbb.finished_data().to_vec()
     }
 
-    fn told(args: &ProduceArgs) -> (u32, u32, u32, u8, u32) {
+    fn told(args: &ProduceArgs<'_>) -> (u32, u32, u32, u8, u32) {
         (args.topic, args.queue, args.records, args.flush.0, args.timeout_ms)
     }
 

@@ -4,10 +4,13 @@
 use crate::desk::{Desk, Files, numbers};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
+use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
-use ringmq_schema::produce::{Flush, ProduceAnswer};
+use ringmq_schema::limits::FENCES_MAX;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::{Fence, Flush, Produce, ProduceAnswer, ProduceArgs};
 use ringmq_schema::record::NO_OFFSET;
 
 fn config() -> ShardConfig {
@@ -158,4 +161,49 @@ fn a_batch_has_one_sequence_and_producers_have_a_limit() {
     desk.now.wall_ms += 3_600_001;
     desk.now.mono_us += 3_600_001_000;
     send(&mut desk, topic, &batch(topic, (9, 0), 0)).unwrap();
+}
+
+/// Sends a batch behind fences, or raises them. Returns the status, and the index of an outdated one.
+fn fenced(desk: &mut Desk, topic: u32, run: &[u8], fences: &[(u64, u32)]) -> (Status, u32) {
+    let fences: Vec<_> = fences.iter().map(|(sender, epoch)| Fence::new(*sender, *epoch)).collect();
+    let answer = desk.call(Opcode::Produce, run, |fbb| {
+        let (fences, records) = (Some(fbb.create_vector(&fences)), 3 * u32::from(!run.is_empty()));
+        Produce::create(fbb, &ProduceArgs { topic, records, fences, ..ProduceArgs::default() })
+    });
+    match answer.status {
+        Status::Ok => (Status::Ok, 0),
+        status => (status, read_table::<Refusal<'_>>(&answer.table).unwrap().fence()),
+    }
+}
+
+#[test]
+fn a_fence_keeps_out_lower_epochs_also_after_restarts_and_snapshots() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", 1);
+    let first = batch(topic, (7, 0), 0);
+    assert_eq!(fenced(&mut desk, topic, &first, &[(2, 4)]).0, Status::Ok);
+    assert_eq!(fenced(&mut desk, topic, &[], &[(2, 5), (2, 3)]).0, Status::Ok);
+    assert_eq!(fenced(&mut desk, topic, &first, &[(2, 4)]).0, Status::Ok, "it is stored");
+    for number in 1..200 {
+        if number % 40 == 1 {
+            desk = desk.reopened();
+        }
+        let run = batch(topic, (7, number), 0);
+        assert_eq!(fenced(&mut desk, topic, &run, &[(4, 0), (2, 4)]), (Status::Fenced, 1));
+        assert_eq!(fenced(&mut desk, topic, &[], &[(2, 4)]), (Status::Fenced, 0));
+        assert_eq!(fenced(&mut desk, topic, &run, &[(4, 0), (2, 5), (2, 6)]).0, Status::Ok);
+    }
+    assert!(stored(&mut desk, topic).into_iter().eq(0..600));
+}
+
+#[test]
+fn fences_have_limits() {
+    let mut desk =
+        Desk::open(ShardConfig { idempotent_producers: 1, ..config() }, Files::default());
+    let topic = desk.create_topic("orders", 1);
+    let mut raise = |fences: &[(u64, u32)]| fenced(&mut desk, topic, &[], fences).0;
+    assert_eq!(raise(&[]), Status::BadRequest);
+    assert_eq!(raise(&vec![(2, 1); FENCES_MAX + 1]), Status::BadRequest);
+    assert_eq!(raise(&vec![(2, 1); FENCES_MAX]), Status::Ok);
+    assert_eq!([raise(&[(2, 2)]), raise(&[(4, 1)])], [Status::Ok, Status::Busy]);
 }

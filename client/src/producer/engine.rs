@@ -20,6 +20,7 @@ use crate::pool::{Key, Pool, Purpose};
 use crate::route::Routes;
 use crate::telemetry::Sending;
 use crate::trace::Trace;
+use ringmq_schema::flatbuffers::FlatBufferBuilder;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{self, Produce, ProduceArgs};
 use ringmq_schema::{limits, record};
@@ -172,11 +173,15 @@ impl Engine {
             sending: Sending::default(),
         };
         open.records += 1;
+        if let Some(fence) = &message.fence {
+            open.fences.push((Arc::clone(fence), at as usize..open.building.len()));
+        }
         open.deadline = open.deadline.min(deadline);
         open.room.add(taken.take().expect("room is taken before a message is").keep());
         open.stalled_room.add(stalled.map(Taken::keep).unwrap_or_default());
         let full = open.building.len() >= self.settings.batch_bytes
-            || open.records as usize >= limits::BATCH_RECORDS_MAX;
+            || open.records as usize >= limits::BATCH_RECORDS_MAX
+            || open.fences.len() >= limits::FENCES_MAX;
         // While other messages wait for a connection, new ones collect after them.
         let idle = self.settings.linger.is_zero()
             && state.in_flight.is_empty()
@@ -257,7 +262,7 @@ impl Engine {
     }
 
     /// Chooses the lane for a message. Its open batch, if there is one, has room for the message.
-    fn lane_with_room(
+    pub(super) fn lane_with_room(
         self: &Arc<Self>,
         state: &mut State,
         message: &Message,
@@ -341,6 +346,11 @@ impl Engine {
             let Some(connection) = self.connection_of(state, lane, now) else { return };
             let at = &mut state.lanes[lane];
             let Some(mut batch) = at.sealed.pop_front() else { return };
+            if !batch.fences.is_empty() && !batch.drop_revoked() {
+                let text = "an earlier message has failed, or another connection has taken over";
+                state.ended.push((batch, Err(Error::new(ErrorKind::Unknown, "send", text))));
+                continue;
+            }
             let one_way = at.class == Class::OneWay;
             if one_way && connection.unwritten_bytes() > ONE_WAY_UNWRITTEN_MAX {
                 let error = Error::new(ErrorKind::Busy, "send", "the connection is congested");
@@ -432,6 +442,12 @@ impl Engine {
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
             lenient: batch.lenient,
             any_type: self.settings.any_type,
+            fences: None,
+        };
+        let build = |fbb: &mut FlatBufferBuilder<'static>| {
+            let fences = batch.fences.iter().map(|(fence, _)| fence.wire);
+            let fences = (fences.len() > 0).then(|| fbb.create_vector_from_iter(fences));
+            Produce::create(fbb, &ProduceArgs { fences, ..table })
         };
         let mut request = Request::new(Opcode::Produce, "send").shard(shard);
         request.one_way = one_way;
@@ -440,7 +456,7 @@ impl Engine {
             let done: Done = Box::new(move |answer| engine.finished(id, answer));
             done
         });
-        connection.start(request, |fbb| Produce::create(fbb, &table), &batch.run, done, corked)
+        connection.start(request, build, &batch.run, done, corked)
     }
 
     /// Notes that a one-way message no longer waits for its topic's route: it was accepted or

@@ -15,10 +15,12 @@ use super::select::Target;
 use super::window::Room;
 use crate::connection::Connection;
 use crate::error::Error;
+use crate::fence::Fence;
 use crate::message::Flush;
 use crate::route::Queue;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -83,6 +85,8 @@ pub(super) struct Batch {
     pub(super) maybe_stored: bool,
     /// Lane for which it has a number. See [`Lane::number`].
     pub(super) numbered: Option<usize>,
+    /// Fences with the bytes of their records, in order. A batch without records raises them.
+    pub(super) fences: Vec<(Arc<Fence>, Range<usize>)>,
 }
 
 impl Batch {
@@ -113,6 +117,7 @@ impl Batch {
             last_error: None,
             maybe_stored: false,
             numbered: None,
+            fences: Vec::new(),
         }
     }
 
@@ -146,6 +151,31 @@ impl Batch {
         ringmq_schema::build::readdress(&mut run, topic_id, queue);
         self.run = Bytes::from(run);
         self.addressed = (topic_id, queue);
+    }
+
+    /// Takes out revoked fences and their records. Returns whether anything is left to send.
+    ///
+    /// The batch keeps its number: if an earlier attempt is stored, so are the records that stay.
+    pub(super) fn drop_revoked(&mut self) -> bool {
+        if !self.fences.iter().any(|(fence, _)| fence.is_revoked()) {
+            return true;
+        }
+        let (mut run, mut from) = (Vec::with_capacity(self.run.len()), 0);
+        self.fences.retain_mut(|(fence, bytes)| {
+            let stays = !fence.is_revoked();
+            run.extend_from_slice(&self.run[from..bytes.start]);
+            let start = run.len();
+            if stays {
+                run.extend_from_slice(&self.run[bytes.clone()]);
+            } else if bytes.start < bytes.end {
+                self.records -= 1;
+            }
+            (from, *bytes) = (bytes.end, start..run.len());
+            stays
+        });
+        run.extend_from_slice(&self.run[from..]);
+        self.run = Bytes::from(run);
+        self.records > 0 || !self.fences.is_empty()
     }
 
     /// Makes delays pass by a clock that is this far ahead of ours.
@@ -284,5 +314,24 @@ impl Lane {
             matches!((&now, &later), (Some(now), Some(later)) if later.opened < now.opened);
         let in_turn = if is_later_first { [later, now] } else { [now, later] };
         self.sealed.extend(in_turn.into_iter().flatten().map(Batch::seal));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_records_of_revoked_fences_leave_a_batch() {
+        let now = Instant::now();
+        let mut batch = Batch::new(b"aa-bbba=b".into(), Flush::Sync, (1, 0), now, now).seal();
+        let [a, b] = [2, 4].map(|sender| Arc::new(Fence::new(sender, 1)));
+        let fences = [(&a, 0..2), (&b, 3..6), (&a, 6..7), (&b, 8..9)];
+        (batch.records, batch.fences) = (6, fences.map(|(it, at)| (Arc::clone(it), at)).into());
+        for (fence, left, records) in [(a, "-bbb=b", 4), (b, "-=", 2)] {
+            fence.revoke();
+            assert!(batch.drop_revoked());
+            assert_eq!((&batch.run[..], batch.records), (left.as_bytes(), records));
+        }
     }
 }

@@ -4,6 +4,7 @@ mod builder;
 mod create;
 mod driver;
 mod engine;
+mod fences;
 mod lane;
 mod receipt;
 mod select;

@@ -118,7 +118,7 @@ impl Outcome {
 
     /// Passes the result of the batch to `read` if it is known. Otherwise notes who waits for this
     /// message of it.
-    fn poll<R>(
+    pub(super) fn poll<R>(
         &self,
         index: u32,
         context: &mut Context<'_>,

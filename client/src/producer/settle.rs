@@ -66,6 +66,11 @@ impl Engine {
         error: Error,
         now: Instant,
     ) {
+        if let Some((fence, _)) = error.outdated_fence().and_then(|at| batch.fences.get(at)) {
+            // The messages of other senders go again at once.
+            fence.revoke();
+            return state.lanes[lane].sealed.push_front(batch);
+        }
         let retry = retry_of(&error);
         batch.tries += 1;
         batch.maybe_stored |= error.kind() == ErrorKind::Unknown;
@@ -289,5 +294,7 @@ fn end(state: &mut State, lane: usize, mut batch: Batch, error: Error) {
             error = error.because(last);
         }
     }
+    // Before the next batch of the lane leaves.
+    batch.fences.iter().for_each(|(fence, _)| fence.fail(&error));
     state.ended.push((batch, Err(error)));
 }

@@ -1119,6 +1119,7 @@ impl<'a> Refusal<'a> {
   pub const VT_SHARD: ::flatbuffers::VOffsetT = 8;
   pub const VT_MIN_OFFSET: ::flatbuffers::VOffsetT = 10;
   pub const VT_MAX_OFFSET: ::flatbuffers::VOffsetT = 12;
+  pub const VT_FENCE: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1132,6 +1133,7 @@ impl<'a> Refusal<'a> {
     let mut builder = RefusalBuilder::new(_fbb);
     builder.add_max_offset(args.max_offset);
     builder.add_min_offset(args.min_offset);
+    builder.add_fence(args.fence);
     builder.add_retry_after_ms(args.retry_after_ms);
     if let Some(x) = args.message { builder.add_message(x); }
     builder.add_shard(args.shard);
@@ -1178,6 +1180,14 @@ impl<'a> Refusal<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Refusal::VT_MAX_OFFSET, Some(0)).unwrap()}
   }
+  /// With `Fenced` for a `Produce`: the index of the outdated one in `fences`.
+  #[inline]
+  pub fn fence(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Refusal::VT_FENCE, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Refusal<'_> {
@@ -1191,6 +1201,7 @@ impl ::flatbuffers::Verifiable for Refusal<'_> {
      .visit_field::<u16>("shard", Self::VT_SHARD, false)?
      .visit_field::<u64>("min_offset", Self::VT_MIN_OFFSET, false)?
      .visit_field::<u64>("max_offset", Self::VT_MAX_OFFSET, false)?
+     .visit_field::<u32>("fence", Self::VT_FENCE, false)?
      .finish();
     Ok(())
   }
@@ -1201,6 +1212,7 @@ pub struct RefusalArgs<'a> {
     pub shard: u16,
     pub min_offset: u64,
     pub max_offset: u64,
+    pub fence: u32,
 }
 impl<'a> Default for RefusalArgs<'a> {
   #[inline]
@@ -1211,6 +1223,7 @@ impl<'a> Default for RefusalArgs<'a> {
       shard: 65535,
       min_offset: 0,
       max_offset: 0,
+      fence: 0,
     }
   }
 }
@@ -1241,6 +1254,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RefusalBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u64>(Refusal::VT_MAX_OFFSET, max_offset, 0);
   }
   #[inline]
+  pub fn add_fence(&mut self, fence: u32) {
+    self.fbb_.push_slot::<u32>(Refusal::VT_FENCE, fence, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RefusalBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RefusalBuilder {
@@ -1263,6 +1280,7 @@ impl ::core::fmt::Debug for Refusal<'_> {
       ds.field("shard", &self.shard());
       ds.field("min_offset", &self.min_offset());
       ds.field("max_offset", &self.max_offset());
+      ds.field("fence", &self.fence());
       ds.finish()
   }
 }

@@ -189,6 +189,136 @@ impl<'a> ::flatbuffers::Verifiable for SendStatus {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for SendStatus {}
+/// A sender whose messages another connection may send again, such as an MQTT session.
+// struct Fence, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct Fence(pub [u8; 16]);
+impl Default for Fence { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for Fence {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("Fence")
+      .field("sender", &self.sender())
+      .field("epoch", &self.epoch())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Fence {}
+impl<'a> ::flatbuffers::Follow<'a> for Fence {
+  type Inner = &'a Fence;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a Fence>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a Fence {
+  type Inner = &'a Fence;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<Fence>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for Fence {
+    type Output = Fence;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const Fence as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Fence {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> Fence {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    sender: u64,
+    epoch: u32,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_sender(sender);
+    s.set_epoch(epoch);
+    s
+  }
+
+  /// Names the sender. It shares its range and its limit with `producer_id`.
+  pub fn sender(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_sender(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  /// Rises with each connection that takes over.
+  pub fn epoch(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_epoch(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 pub enum ProduceOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -213,6 +343,7 @@ impl<'a> Produce<'a> {
   pub const VT_TIMEOUT_MS: ::flatbuffers::VOffsetT = 12;
   pub const VT_LENIENT: ::flatbuffers::VOffsetT = 14;
   pub const VT_ANY_TYPE: ::flatbuffers::VOffsetT = 16;
+  pub const VT_FENCES: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -221,9 +352,10 @@ impl<'a> Produce<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args ProduceArgs
+    args: &'args ProduceArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Produce<'bldr>> {
     let mut builder = ProduceBuilder::new(_fbb);
+    if let Some(x) = args.fences { builder.add_fences(x); }
     builder.add_timeout_ms(args.timeout_ms);
     builder.add_records(args.records);
     builder.add_queue(args.queue);
@@ -249,7 +381,7 @@ impl<'a> Produce<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Produce::VT_QUEUE, Some(0)).unwrap()}
   }
-  /// Records in the run: at least one.
+  /// Records in the run: at least one, unless the request raises `fences`.
   #[inline]
   pub fn records(&self) -> u32 {
     // Safety:
@@ -288,6 +420,15 @@ impl<'a> Produce<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Produce::VT_ANY_TYPE, Some(false)).unwrap()}
   }
+  /// Of an idempotent producer: the run is refused with `Fenced` if the queue knows a higher epoch of one of these.
+  /// Without records: the queue refuses lower epochs from here on.
+  #[inline]
+  pub fn fences(&self) -> Option<::flatbuffers::Vector<'a, Fence>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Fence>>>(Produce::VT_FENCES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Produce<'_> {
@@ -303,11 +444,12 @@ impl ::flatbuffers::Verifiable for Produce<'_> {
      .visit_field::<u32>("timeout_ms", Self::VT_TIMEOUT_MS, false)?
      .visit_field::<bool>("lenient", Self::VT_LENIENT, false)?
      .visit_field::<bool>("any_type", Self::VT_ANY_TYPE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Fence>>>("fences", Self::VT_FENCES, false)?
      .finish();
     Ok(())
   }
 }
-pub struct ProduceArgs {
+pub struct ProduceArgs<'a> {
     pub topic: u32,
     pub queue: u32,
     pub records: u32,
@@ -315,8 +457,9 @@ pub struct ProduceArgs {
     pub timeout_ms: u32,
     pub lenient: bool,
     pub any_type: bool,
+    pub fences: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Fence>>>,
 }
-impl<'a> Default for ProduceArgs {
+impl<'a> Default for ProduceArgs<'a> {
   #[inline]
   fn default() -> Self {
     ProduceArgs {
@@ -327,6 +470,7 @@ impl<'a> Default for ProduceArgs {
       timeout_ms: 0,
       lenient: false,
       any_type: false,
+      fences: None,
     }
   }
 }
@@ -365,6 +509,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ProduceBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Produce::VT_ANY_TYPE, any_type, false);
   }
   #[inline]
+  pub fn add_fences(&mut self, fences: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Fence>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Produce::VT_FENCES, fences);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ProduceBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ProduceBuilder {
@@ -389,6 +537,7 @@ impl ::core::fmt::Debug for Produce<'_> {
       ds.field("timeout_ms", &self.timeout_ms());
       ds.field("lenient", &self.lenient());
       ds.field("any_type", &self.any_type());
+      ds.field("fences", &self.fences());
       ds.finish()
   }
 }

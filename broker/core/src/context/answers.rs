@@ -66,10 +66,11 @@ impl<M: Memory> Context<M> {
         if asker.one_way {
             return;
         }
-        let Refuse { status, message, retry_after_ms, shard } = refused;
+        let Refuse { status, message, retry_after_ms, shard, fence } = refused;
         let more = RefusalArgs {
             retry_after_ms: *retry_after_ms,
             shard: *shard,
+            fence: *fence,
             ..RefusalArgs::default()
         };
         let start = out.heads.len();

@@ -98,7 +98,7 @@ impl<M: Memory> Follower<M> {
     }
 
     fn refuse_with(&mut self, asker: ReplyTo, refused: Refuse, out: &mut Outbox<M::Block>) {
-        let Refuse { status, message, retry_after_ms, shard } = refused;
+        let Refuse { status, message, retry_after_ms, shard, .. } = refused;
         self.figures.refused += 1;
         let start = out.heads.len();
         let ReplyTo { opcode, correlation, connection, .. } = asker;

@@ -1,5 +1,6 @@
 //! Requests to produce: checks a batch and appends it to its queue.
 
+mod fences;
 mod repeats;
 mod types;
 
@@ -21,7 +22,7 @@ use ringmq_schema::frame::Frame;
 use ringmq_schema::limits;
 use ringmq_schema::produce::{Flush, Produce};
 use ringmq_schema::record::{self, Kind, RecordRef};
-use ringmq_schema::tables::{has_produce_flag, read_produce};
+use ringmq_schema::tables::{has_fences, has_produce_flag, read_produce};
 
 impl<M: Memory> Context<M> {
     /// Checks a run record by record: one that is not in order keeps the whole run out. Payload
@@ -151,8 +152,14 @@ pub(crate) fn produce<M: Memory>(
         Flush::Async => false,
         _ => cx.flush_mode(settings) == FlushMode::Sync,
     };
-    let (durable, delays) =
-        cx.check_run(id, frame.run, records, durable, || has(Produce::VT_LENIENT))?;
+    let checked = cx.check_run(id, frame.run, records, durable, || has(Produce::VT_LENIENT));
+    let (durable, delays) = match checked {
+        // Only after the check, so that messages do not pay for it.
+        Err(_) if records == 0 && frame.run.is_empty() && has_fences(frame.table) => {
+            return cx.raise_fences(asker, id, frame.table, out);
+        }
+        checked => checked?,
+    };
     let is_delayed = delays.check(cx.config.delay_ms_max, day)?;
     if let Err(refused) = check_type(settings, &delays, frame.run)
         && (settings.latest_per_key || !has(Produce::VT_ANY_TYPE))
@@ -168,7 +175,7 @@ pub(crate) fn produce<M: Memory>(
     };
     let sequence = sequence_of(frame.run)?;
     if let Some(sequence) = sequence
-        && let Some(batch) = cx.find_repeated(id, sequence)?
+        && let Some(batch) = cx.find_repeated(id, sequence, frame.table)?
     {
         cx.acknowledge_again(asker, batch, records, (durable, delays.is_half()));
         return Ok(());

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::context::waiting::Produced;
 use crate::peer::QueueId;
-use crate::request::{Refuse, ReplyTo, refuse};
+use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::Memory;
 use crate::state::sequences::{Batch, Known};
 use ringmq_schema::error::Status;
@@ -41,12 +41,13 @@ fn check_sequence(run: &[u8], producer: u64, number: u32) -> Result<Sequence, Re
 }
 
 impl<M: Memory> Context<M> {
-    /// Returns the stored copy of this batch, if there is one.
+    /// Returns the stored copy of this batch, if there is one. Otherwise checks that it may be stored.
     #[cold]
     pub(super) fn find_repeated(
         &mut self,
         queue: QueueId,
         Sequence { producer, number }: Sequence,
+        table: &[u8],
     ) -> Result<Option<Batch>, Refuse> {
         match self.state.sequences.look_up(queue, producer, number) {
             Known::Stored(batch) => {
@@ -61,6 +62,12 @@ impl<M: Memory> Context<M> {
             }
             Known::New => {}
         }
+        self.check_fences(queue, table)?;
+        self.check_room_for_producer(queue, producer)?;
+        Ok(None)
+    }
+
+    pub(super) fn check_room_for_producer(&mut self, queue: QueueId, producer: u64) -> Handled {
         let most = self.config.idempotent_producers;
         if self.state.sequences.len() >= most && !self.state.sequences.has(queue, producer) {
             self.forget_idle_producers();
@@ -72,7 +79,7 @@ impl<M: Memory> Context<M> {
                 return Err(Refuse { retry_after_ms: 1000, ..refuse(Status::Busy, text) });
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Acknowledges a batch whose first copy is stored, or on its way to the disk.
