@@ -211,7 +211,8 @@ impl Mqtt {
         self.begin(name, 1, true, body, properties);
     }
 
-    fn begin(
+    /// The same with any QoS and retain flag.
+    pub fn begin(
         &mut self,
         name: &str,
         qos: u8,

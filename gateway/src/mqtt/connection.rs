@@ -6,7 +6,7 @@ use super::client_ids::Presence;
 use super::keeper::Keeper;
 use super::mailbox::{Mailbox, Waiting};
 use super::names;
-use super::packet::{Reason, Refusal, Wanted};
+use super::packet::{Properties, Reason, Refusal, Wanted};
 use super::permissions;
 use super::publishing::{self, Storing, Turn};
 use super::retained;
@@ -299,7 +299,7 @@ impl Client {
         let Client { mqtt, session, joined, keeper, .. } = self;
         let Some((_, mailbox)) = joined else { return };
         let figures = &mqtt.figures;
-        let must_save = Cell::new(false);
+        let (must_save, mut is_noted) = (Cell::new(false), false);
         while session.has_room() {
             let is_free = |waiting: &Waiting| {
                 let Some(id) = waiting.packet_id() else { return true };
@@ -308,7 +308,19 @@ impl Client {
             };
             let Some(mut waiting) = mailbox.next(is_free) else { break };
             let (id, delivery) = (waiting.packet_id(), &waiting.delivery);
-            let properties = delivery.properties_at(now_ms());
+            let mut properties = delivery.properties_at(now_ms());
+            if let (None, true, Some(id), Some(keeper)) =
+                (&properties, waiting.is_repeat, id, &*keeper)
+            {
+                // It has expired, but the client may hold its packet id (MQTT 5, 4.3.3).
+                if mailbox.was_sent(delivery) {
+                    properties =
+                        Some(Properties { expiry: Some(0), ..delivery.properties.clone() });
+                } else {
+                    is_noted |= keeper.note(Step::Received(id), waiting.done.take());
+                    session.release_unsent(id);
+                }
+            }
             // Clients end the connection at such a name, and would get it again on the next one.
             let Some(properties) = properties.filter(|_| names::is_text(&delivery.name)) else {
                 shared::left_out(waiting.done, figures);
@@ -329,7 +341,7 @@ impl Client {
                 Err(TooLarge) => shared::left_out(waiting.done, figures),
             }
         }
-        if mailbox.take_changed() || must_save.get() && self.noting.is_empty() {
+        if mailbox.take_changed() || is_noted || must_save.get() && self.noting.is_empty() {
             self.save(None);
         }
     }
@@ -438,6 +450,14 @@ impl Client {
                 figures.mqtt_refused.fetch_add(1, Relaxed)
             }
         };
+        if let (Err(refusal), Some(keeper)) = (&stored, &self.keeper)
+            && matches!(refusal.reason, Reason::Busy | Reason::QuotaExceeded | Reason::Unavailable)
+            && self.session.is_awaited(number)
+            && (self.session.is_ended_by(refusal) || self.joined.is_none())
+        {
+            // It may be stored when it is sent again, so later ones must not be stored first.
+            keeper.fence().revoke();
+        }
         self.session.stored(number, stored);
     }
 
@@ -446,7 +466,7 @@ impl Client {
         // Nobody would finish them, and they hold locks of the session.
         (self.asking, self.catching_up, self.noting) = Default::default();
         let Some((identity, mailbox)) = self.joined.take() else { return };
-        let (mqtt, keeper) = (Arc::clone(&self.mqtt), self.keeper.take());
+        let (mqtt, keeper) = (Arc::clone(&self.mqtt), self.keeper.clone());
         if let Some(keeper) = &keeper {
             let longest = sessions::longest(&mqtt.config);
             keeper.stop(&mqtt, self.session.expiry().map(|expiry| expiry.min(longest)));
@@ -475,12 +495,13 @@ async fn subscribe(
     keeper: Option<Arc<Keeper>>,
     filters: Vec<Result<Wanted, Refusal>>,
 ) -> Vec<Result<u8, Refusal>> {
-    let mut results = Vec::new();
+    let (mut results, asked) = (Vec::new(), Instant::now());
     for wanted in filters {
         let subscribed = async {
             let mut wanted = wanted?;
             permissions::check_filter(&mqtt, &identity, &wanted.filter).await?;
-            wanted.since = mqtt.since(&mailbox, &wanted.filter).await;
+            let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
+            wanted.start = start;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
             let qos = Mqtt::subscribe(&mqtt, &mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {

@@ -18,6 +18,7 @@ use super::shared::{self, Done};
 use crate::base::compacted::Table;
 use crate::base::socket::now_ms;
 use ringmq::MessageId;
+use ringmq::gateway::Fence;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -50,6 +51,8 @@ struct State {
     confirmed: Option<Instant>,
     expiry: u32,
     once: Once,
+    /// Made for the first message of the client.
+    fence: Option<Arc<Fence>>,
     /// While the client is not connected: its subscriptions, and where it is.
     still: Option<(Vec<Wanted>, Places)>,
     /// While it is not known yet where the client is: who knows.
@@ -299,6 +302,12 @@ impl Keeper {
     /// Whether a packet id must not be used, because the record tells the client to forget it.
     pub(crate) fn is_taken(&self, id: u16) -> bool {
         self.state().once.is_taken(id)
+    }
+
+    /// The fence for the messages of this connection.
+    pub(crate) fn fence(&self) -> Arc<Fence> {
+        let State { fence, name, generation, .. } = &mut *self.state();
+        Arc::clone(fence.get_or_insert_with(|| Arc::new(qos2::fence(name, *generation))))
     }
 
     /// Ids that a message may have which came on an earlier connection.

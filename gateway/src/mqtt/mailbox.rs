@@ -5,7 +5,9 @@
 //! - a client gets each message of a queue once and in order. From the first one that was left in the log,
 //!   it gets the queue's messages from there, until it has caught up with the reader that all share;
 //! - a session that outlives the connection owes its client each message that this has not acknowledged, and
-//!   everything from the first one on that was not sent. So another connection can continue it.
+//!   everything from the first one on that was not sent. So another connection can continue it;
+//! - a message that was sent with QoS 2 is owed even without a subscription. Until it is released, the client
+//!   would take the next message with its packet id for a duplicate.
 
 use super::messages::Delivery;
 use super::names;
@@ -14,7 +16,7 @@ use super::record::{self, Place, Places};
 use super::shared::{self, Done, Feeder};
 use crate::base::metrics::Figures;
 use ringmq::Queue;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::ops::{Bound, Range};
 use std::sync::atomic::Ordering::Relaxed;
@@ -61,8 +63,6 @@ struct Resumed {
     /// It was away when the messages before this offset came. It does not get those with quality of
     /// service 0.
     until: u64,
-    /// Messages before that may have been sent by a gateway that died.
-    is_unsure: bool,
     /// It has caught up, and fallen behind again because it gets more than it reads.
     is_lagging: bool,
 }
@@ -88,9 +88,13 @@ struct Inner {
     paused: HashSet<Arc<str>>,
     /// The session outlives the connection.
     is_lasting: bool,
-    /// What the client has not acknowledged, in sessions that last.
-    owed: BTreeMap<Queue, BTreeSet<u64>>,
+    /// What the client has not acknowledged, in sessions that last: offsets, and the QoS of each.
+    owed: BTreeMap<Queue, BTreeMap<u64, u8>>,
     resumed: BTreeMap<Queue, Resumed>,
+    /// Topics that the session read on its earlier connection.
+    resumed_topics: Vec<Arc<str>>,
+    /// Its earlier gateway did not hand it over.
+    is_unsure: bool,
     /// By filter, what takes messages for shared subscriptions.
     feeders: HashMap<String, Feeder>,
     /// Subscriptions for which kept messages are on their way.
@@ -146,7 +150,7 @@ impl Mailbox {
         let mut inner = self.lock();
         let same = inner.subscriptions.iter_mut().find(|known| known.filter == wanted.filter);
         if let Some(same) = same {
-            *same = Wanted { since: std::mem::take(&mut same.since), ..wanted };
+            *same = Wanted { start: std::mem::take(&mut same.start), ..wanted };
             return Ok(());
         }
         let most = self.room.subscriptions;
@@ -164,8 +168,13 @@ impl Mailbox {
         let before = inner.subscriptions.len();
         inner.subscriptions.retain(|known| known.filter != filter);
         inner.feeders.remove(filter);
+        if inner.is_lasting {
+            inner.drop_unsent(filter);
+        }
         if inner.subscriptions.is_empty() {
-            inner.at.clear();
+            let mut at = std::mem::take(&mut inner.at);
+            at.retain(|queue, _| inner.last_unfinished(queue).is_some());
+            inner.at = at;
         }
         inner.subscriptions.len() < before
     }
@@ -267,17 +276,57 @@ impl Mailbox {
     /// have been sent, too.
     pub(crate) fn resume(&self, places: &Places, is_unsure: bool) {
         let mut inner = self.lock();
-        inner.is_lasting = true;
+        (inner.is_lasting, inner.is_unsure) = (true, is_unsure);
         for (name, place) in places {
             let Some(queue) = record::queue(name) else { continue };
             let next = place.next;
             let first = place.owed.first().map_or(next, |first| next.min(*first));
             inner.at.insert(queue.clone(), At::Behind(first));
-            inner.owed.insert(queue.clone(), place.owed.clone());
-            inner
-                .resumed
-                .insert(queue, Resumed { next, until: u64::MAX, is_unsure, is_lagging: false });
+            let sent = |offset: &u64| (*offset, 1 + u8::from(place.qos_2.contains(offset)));
+            inner.owed.insert(queue.clone(), place.owed.iter().map(sent).collect());
+            inner.resumed.insert(queue, Resumed { next, until: u64::MAX, is_lagging: false });
         }
+    }
+
+    /// The session has subscriptions to this topic. `next`: where the shared reader is, and must stay meanwhile.
+    pub(crate) fn resume_topic(&self, topic: &Arc<str>, next: &HashMap<Queue, u64>) {
+        self.lock().resumed_topics.push(Arc::clone(topic));
+        next.iter().for_each(|(queue, shared)| self.discover(queue, *shared));
+    }
+
+    /// The shared reader brings a queue from this offset on. A session without a place there may be older than
+    /// the reader, and catches up from the start of its subscriptions.
+    pub(crate) fn discover(&self, queue: &Queue, shared: u64) {
+        let mut inner = self.lock();
+        if let Some(resumed) = inner.resumed.get_mut(queue) {
+            resumed.until = resumed.until.min(shared);
+        } else if inner.resumed_topics.contains(&queue.topic) {
+            let resumed = Resumed { next: 0, until: shared, is_lagging: false };
+            inner.resumed.insert(queue.clone(), resumed);
+            inner.at.insert(queue.clone(), At::Behind(0));
+            self.came.notify_one();
+        }
+    }
+
+    /// Whether the session had got nothing of a queue when it was resumed.
+    pub(crate) fn is_unplaced(&self, queue: &Queue) -> bool {
+        self.lock().resumed.get(queue).is_some_and(|resumed| resumed.next == 0)
+    }
+
+    /// The last message of a queue that was sent with QoS 2, and not acknowledged.
+    pub(crate) fn last_unfinished(&self, queue: &Queue) -> Option<u64> {
+        self.lock().last_unfinished(queue)
+    }
+
+    /// Places for such messages, which count even in topics without a subscription.
+    pub(crate) fn unfinished(&self) -> Places {
+        let inner = self.lock();
+        let place = |queue: &Queue| {
+            inner.last_unfinished(queue)?;
+            let (last, _) = inner.owed.get(queue)?.last_key_value()?;
+            Some((queue.to_string(), inner.place(queue, last + 1)))
+        };
+        inner.owed.keys().filter_map(place).collect()
     }
 
     /// The shared reader hands messages to the client, too. `next`: where it is, and must stay meanwhile.
@@ -298,6 +347,11 @@ impl Mailbox {
                 _ => {}
             }
         }
+    }
+
+    /// Whether an earlier connection is known to have sent this message.
+    pub(crate) fn was_sent(&self, delivery: &Delivery) -> bool {
+        self.lock().resumed.get(&delivery.queue).is_some_and(|it| delivery.offset < it.next)
     }
 
     /// The client has acknowledged a message.
@@ -326,7 +380,7 @@ impl Mailbox {
             };
             let had = inner.resumed.get(queue).map_or(0, |resumed| resumed.next);
             let next = unsent.get(queue).map_or(read, |first| read.min(*first)).max(had);
-            Place { next, owed: inner.owed.get(queue).cloned().unwrap_or_default() }
+            inner.place(queue, next)
         };
         known.map(|queue| (queue.to_string(), place(queue))).collect()
     }
@@ -369,10 +423,10 @@ impl Mailbox {
         is_resuming.then(|| self.filters())
     }
 
-    /// No subscription matches the messages at these offsets.
+    /// No subscription matches the messages at these offsets, or the log no longer has them.
     pub(crate) fn pass(&self, queue: &Queue, offsets: Range<u64>) {
         if let Some(owed) = self.lock().owed.get_mut(queue) {
-            owed.retain(|offset| !offsets.contains(offset));
+            owed.retain(|offset, _| !offsets.contains(offset));
         }
     }
 
@@ -422,7 +476,7 @@ impl Mailbox {
         inner.bytes -= next.delivery.bytes();
         if inner.is_lasting && next.done.is_none() && next.qos > 0 {
             let Delivery { queue, offset, .. } = &*next.delivery;
-            inner.owed.entry(queue.clone()).or_default().insert(*offset);
+            inner.owed.entry(queue.clone()).or_default().insert(*offset, next.qos);
             next.done = Some(Done::Owed(Arc::clone(self), Arc::clone(&next.delivery)));
         }
         Some(next)
@@ -446,8 +500,33 @@ impl Inner {
         self.waiting.push_back(waiting);
     }
 
+    /// Drops the QoS 2 messages that only a subscription wanted which has ended. If this gateway sent them and
+    /// died, the next one would not release their packet ids.
+    fn drop_unsent(&mut self, filter: &str) {
+        let Inner { waiting, subscriptions, bytes, .. } = self;
+        waiting.retain(|Waiting { delivery, qos, is_repeat, .. }| {
+            let matches = |filter: &str| names::matches(filter, &delivery.name);
+            let stays = *qos < 2
+                || *is_repeat
+                || !matches(filter)
+                || subscriptions.iter().any(|wanted| matches(&wanted.filter));
+            *bytes -= if stays { 0 } else { delivery.bytes() };
+            stays
+        });
+    }
+
     fn owes(&self, queue: &Queue, offset: u64) -> bool {
-        self.owed.get(queue).is_some_and(|owed| owed.contains(&offset))
+        self.owed.get(queue).is_some_and(|owed| owed.contains_key(&offset))
+    }
+
+    fn last_unfinished(&self, queue: &Queue) -> Option<u64> {
+        self.owed.get(queue)?.iter().rfind(|(_, qos)| **qos > 1).map(|(offset, _)| *offset)
+    }
+
+    fn place(&self, queue: &Queue, next: u64) -> Place {
+        let owed = self.owed.get(queue).into_iter().flatten();
+        let sent = |least| owed.clone().filter(|it| *it.1 >= least).map(|it| *it.0).collect();
+        Place { next, owed: sent(1), qos_2: sent(2) }
     }
 
     /// The first offset from this one on that a session which continues may want.
@@ -456,7 +535,7 @@ impl Inner {
             return next;
         };
         let owed = self.owed.get(queue).and_then(|owed| owed.range(next..resumed.next).next());
-        owed.copied().unwrap_or(resumed.next)
+        owed.map_or(resumed.next, |(offset, _)| *offset)
     }
 
     /// Whether the client may have had a message of this quality of service on an earlier connection. `None`:
@@ -468,31 +547,27 @@ impl Inner {
             return is_owed.then_some(true);
         }
         let was_away = delivery.offset < resumed.until;
-        (qos > 0 || !was_away).then_some(was_away && resumed.is_unsure)
+        (qos > 0 || !was_away).then_some(was_away && self.is_unsure)
     }
 
     /// Puts a message into the queue if a subscription wants it. Returns with which quality of service, too.
     fn take(&mut self, delivery: &Arc<Delivery>, client: &str, room: Room) -> (Offered, u8) {
         let is_own = delivery.publisher.as_deref() == Some(client);
         let wants = |wanted: &&Wanted| {
-            let is_older = || {
-                // The offsets nearly always decide, without the name of the queue.
-                let mut later = wanted.since.iter().filter(|(_, since)| **since > delivery.offset);
-                later.any(|(queue, _)| *queue == delivery.queue.to_string())
-            };
             names::matches(&wanted.filter, &delivery.name)
                 && !(is_own && wanted.no_local)
-                && !is_older()
+                && !wanted.start.is_after(&delivery.queue, delivery.offset, delivery.stored_ms)
         };
         let wanted = self.subscriptions.iter().filter(wants);
-        let Some(qos) = wanted.clone().map(|wanted| wanted.qos).max() else {
+        let sent = self.owed.get(&delivery.queue).and_then(|it| it.get(&delivery.offset).copied());
+        let unfinished = sent.filter(|qos| *qos > 1);
+        let Some(qos) = wanted.clone().map(|wanted| wanted.qos).max().or(unfinished) else {
             // The subscription may have ended while the message was on its way.
             self.owed.get_mut(&delivery.queue).map(|owed| owed.remove(&delivery.offset));
             return (Offered::Unwanted, 0);
         };
         // A message that was on its way needs its acknowledgement, whatever the subscription says by now.
-        let least = u8::from(self.owes(&delivery.queue, delivery.offset));
-        let qos = qos.min(delivery.qos).max(least);
+        let qos = qos.min(delivery.qos).max(sent.unwrap_or(0));
         let Some(is_repeat) = self.is_repeat(delivery, qos) else {
             return (Offered::Unwanted, qos);
         };

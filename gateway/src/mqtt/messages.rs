@@ -125,6 +125,8 @@ fn written(properties: Properties, now_ms: u64) -> Result<Vec<(String, String)>,
 pub(crate) struct Delivery {
     pub(crate) queue: Queue,
     pub(crate) offset: u64,
+    /// When it was stored, by the gateway's clock. Only for messages that are read for subscriptions.
+    pub(crate) stored_ms: u64,
     pub(crate) name: String,
     pub(crate) body: Arc<[u8]>,
     /// Quality of service of its publisher.
@@ -169,7 +171,18 @@ impl Delivery {
     ) -> Delivery {
         let (body, properties, expires_ms) = (body.into(), Properties::default(), None);
         let (qos, retain) = (1, false);
-        Delivery { queue, offset, name, body, qos, retain, properties, publisher, expires_ms }
+        Delivery {
+            queue,
+            offset,
+            stored_ms: 0,
+            name,
+            body,
+            qos,
+            retain,
+            properties,
+            publisher,
+            expires_ms,
+        }
     }
 
     fn read_properties(&mut self, all: &[(&str, &str)]) {

@@ -1,9 +1,9 @@
 //! Packets as the gateway sees them: the same for versions 3.1.1 and 5.
 
+use super::start::Start;
 use crate::base::passwords::Rejected;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fmt;
 
 /// Why something is refused, as version 5 numbers it.
@@ -162,9 +162,8 @@ pub(crate) struct Wanted {
     pub(crate) as_published: bool,
     /// The client has not acknowledged all kept messages: a session that continues gets them again.
     pub(crate) is_owed_kept: bool,
-    /// By queue, the offset at which it began, if its client had older messages to get there.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) since: BTreeMap<String, u64>,
+    #[serde(flatten)]
+    pub(crate) start: Start,
 }
 
 /// When a subscription gets the messages that were kept.

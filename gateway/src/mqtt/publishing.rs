@@ -1,4 +1,7 @@
 //! Stores what clients publish.
+//!
+//! Invariant: a persistent session gets no error code for a message whose outcome is unknown. Its connection
+//! ends instead, its later messages are not sent, and the client sends all of them again.
 
 use super::Mqtt;
 use super::keeper::Keeper;
@@ -10,7 +13,9 @@ use crate::base::users::Identity;
 use crate::config::MqttOrder;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, ready};
 use futures_util::stream::{self, StreamExt};
-use ringmq::{ErrorKind, Message};
+use ringmq::gateway::Fence;
+use ringmq::{ErrorKind, Message, MessageId, Producer};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -47,6 +52,27 @@ fn refused(error: ringmq::Error) -> Refusal {
     Refusal::new(reason, error.to_string())
 }
 
+/// Ends the connection of a client, so that it sends its unacknowledged messages again.
+fn undecided(cause: impl Display) -> Refusal {
+    Refusal::new(Reason::Busy, format!("reconnect and send the message again: {cause}"))
+}
+
+/// What a client hears of a message with this QoS.
+fn outcome(fence: Option<&Fence>, qos: u8, sent: ringmq::Result<()>) -> Result<(), Refusal> {
+    let Some(fence) = fence else { return sent.map_err(refused) };
+    match &sent {
+        // After an error code, its packet id would name two stored messages.
+        Err(error) if error.kind() == ErrorKind::StoredWeaker && qos > 1 => fence.revoke(),
+        Err(error) => fence.fail(error),
+        Ok(()) => {}
+    }
+    match sent {
+        sent if !fence.is_revoked() => sent.map_err(refused),
+        Err(error) => Err(undecided(error)),
+        Ok(()) => Err(undecided("another one has failed, or the session was taken over")),
+    }
+}
+
 /// The message for the cluster.
 fn message(mqtt: &Mqtt, user: &str, client: &str, publish: Publish) -> Result<Message, Refusal> {
     let name = publish.name.clone();
@@ -70,33 +96,42 @@ pub(crate) async fn take(
     (keeper, turn): (Option<Arc<Keeper>>, Turn),
     publish: Publish,
 ) -> Result<(Storing, Turn), Refusal> {
-    let once = keeper.zip(publish.id.filter(|_| publish.qos > 1));
-    let is_repeat = publish.is_repeat;
-    let keeping = retained::check(mqtt, identity, client, &publish).await?;
+    let (qos, is_repeat) = (publish.qos, publish.is_repeat);
+    let fence = keeper.as_ref().filter(|_| qos > 0).map(|keeper| keeper.fence());
+    let once = keeper.zip(publish.id.filter(|_| qos > 1));
+    let keeping = retained::check(mqtt, identity, client, &publish).await;
     let mut message = message(mqtt, &identity.user, client, publish)?;
-    let mut was_stored = false;
-    if let Some((keeper, id)) = &once {
-        was_stored = is_repeat && is_stored(mqtt, keeper, &message, *id).await?;
-        if !was_stored {
-            // The client may have sent it again elsewhere, while this gateway was frozen.
-            keeper.confirm(mqtt).await?;
-            message = message.id(keeper.message_id(*id, is_repeat).to_string());
-        }
-    }
-    if was_stored {
-        return Ok((ready(Ok(())).boxed(), turn));
-    }
     let producer = identity.agent.patient(&mqtt.config).await.map_err(refused)?;
-    let kept = OptionFuture::from(keeping.map(retained::Keeping::begin))
-        .await
-        .transpose()
-        .map_err(refused)?;
+    if let Some((keeper, id)) = &once {
+        // Boxed, so that other messages have no room for it.
+        if is_repeat && is_stored(mqtt, producer, keeper, &message, *id).boxed().await? {
+            return Ok((ready(Ok(())).boxed(), turn));
+        }
+        // This gateway may have been frozen for longer than brokers remember a fence.
+        keeper.confirm(mqtt).await.map_err(|refusal| undecided(refusal.text))?;
+        message = message.id(keeper.message_id(*id, is_repeat).to_string());
+    }
+    if let Some(fence) = &fence {
+        message = ringmq::gateway::fenced(message, fence);
+    }
+    let outcome = move |sent| outcome(fence.as_deref(), qos, sent);
+    match enqueue(producer, message, keeping?, turn.clone()).await {
+        Ok((storing, turn)) => Ok((storing.map(outcome).boxed(), turn)),
+        Err(error) => Ok((ready(outcome(Err(error))).boxed(), turn)),
+    }
+}
+
+/// Returns the end of the send, and the turn of the next message.
+async fn enqueue(
+    producer: &Producer,
+    message: Message,
+    keeping: Option<retained::Keeping>,
+    turn: Turn,
+) -> ringmq::Result<(impl Future<Output = ringmq::Result<()>> + use<>, Turn)> {
+    let kept = OptionFuture::from(keeping.map(retained::Keeping::begin)).await.transpose()?;
     if kept.is_none() && turn.clone().come().now_or_never().is_some() {
-        let stored = producer.enqueue(message).await.map_err(refused)?;
-        return Ok((
-            stored.map(|stored| stored.map(drop).map_err(refused)).boxed(),
-            Turn::default(),
-        ));
+        let stored = producer.enqueue(message).await?;
+        return Ok((stored.map(|stored| stored.map(drop)).left_future(), Turn::default()));
     }
     let (producer, (passed, next)) = (producer.clone(), oneshot::channel());
     let storing = async move {
@@ -109,7 +144,7 @@ pub(crate) async fn take(
         OptionFuture::from(reading).await;
         Ok(())
     };
-    Ok((storing.map(|stored| stored.map_err(refused)).boxed(), Turn(Some(next.shared()))))
+    Ok((storing.boxed().right_future(), Turn(Some(next.shared()))))
 }
 
 /// Publishes the will of a client.
@@ -126,16 +161,34 @@ pub(crate) async fn will(mqtt: &Mqtt, identity: &Identity, client: &str, will: P
 
 /// Whether a message with quality of service 2, which its client sends again, was stored on an
 /// earlier connection. Waits while the broker is away that may have it.
-async fn is_stored(mqtt: &Mqtt, keeper: &Keeper, sent: &Message, id: u16) -> Result<bool, Refusal> {
-    let begun = Instant::now();
-    let look_up = |(number, message)| async move {
+async fn is_stored(
+    mqtt: &Mqtt,
+    producer: &Producer,
+    keeper: &Keeper,
+    sent: &Message,
+    id: u16,
+) -> Result<bool, Refusal> {
+    let fence = keeper.fence();
+    let raised = outcome(Some(&fence), 2, ringmq::gateway::raise(producer, &fence, sent).await);
+    if fence.is_revoked() {
+        raised.clone()?;
+    }
+    let (begun, has_topic) = (Instant::now(), raised.is_ok());
+    let look_up = |(number, message): (u64, MessageId)| async move {
+        // Name servers that have just started may not know the topic.
+        let is_missing = |error: &ringmq::Error| {
+            error.kind() == ErrorKind::NotFound
+                && (!has_topic || error.target() == message.to_string())
+        };
         loop {
             match mqtt.admin.message(Some(sent.topic()), message).await {
-                // A message that was refused after a timeout may be stored, and its packet id used again.
+                // A gateway of 0.2.0 may have refused a stored message, whose packet id is used again.
                 Ok(found) => return Ok((found.body() == sent.body()).then_some(number)),
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+                Err(error) if is_missing(&error) => return Ok(None),
+                // The topic is write-only, and no later connection would learn more.
+                Err(error) if error.kind() == ErrorKind::Invalid => return Err(refused(error)),
                 Err(error) if begun.elapsed() > mqtt.config.mqtt_send_timeout => {
-                    return Err(refused(error));
+                    return Err(undecided(error));
                 }
                 Err(_) => tokio::time::sleep(PAUSE).await,
             }
@@ -148,5 +201,5 @@ async fn is_stored(mqtt: &Mqtt, keeper: &Keeper, sent: &Message, id: u16) -> Res
             return Ok(true);
         }
     }
-    Ok(false)
+    raised.map(|()| false)
 }

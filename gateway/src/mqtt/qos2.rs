@@ -9,10 +9,12 @@
 //! - one that came later has N or a higher number. A packet id whose message is finished in record N had a
 //!   lower one. So nothing else has the ids that [`Once::candidates`] returns;
 //! - a client sends again what is not finished, before it sends anything new. Until then, what came on several
-//!   earlier connections may be missing in the records.
+//!   earlier connections may be missing in the records;
+//! - earlier connections are fenced before a look-up, so what it does not find is never stored.
 
 use ring::digest::{SHA256, digest};
 use ringmq::MessageId;
+use ringmq::gateway::Fence;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,11 +80,11 @@ impl Once {
 
     /// The numbers that the id of a message may have which the client sends again.
     pub(crate) fn candidates(&self, id: u16) -> Vec<u64> {
-        if let Some(number) = self.incoming.get(&id) {
-            return vec![*number];
-        }
         let since = self.settled.get(&id).copied().or(self.since);
-        (since.unwrap_or(self.found)..=self.found + BEGUN_MAX).collect()
+        // The recorded message may have been refused, and its packet id used again.
+        let recorded = self.incoming.get(&id).copied();
+        let later = since.unwrap_or(self.found)..=self.found + BEGUN_MAX;
+        recorded.into_iter().chain(later.filter(|number| Some(*number) != recorded)).collect()
     }
 
     /// A message that came on an earlier connection was found with this number.
@@ -90,7 +92,7 @@ impl Once {
         self.incoming.insert(id, number);
     }
 
-    /// A message of the client is finished, or was refused.
+    /// A message of the client is finished.
     pub(crate) fn finish(&mut self, id: u16) {
         self.incoming.remove(&id);
         if self.since.is_some() {
@@ -126,6 +128,13 @@ pub(crate) fn message_id(session: &str, id: u16, number: u64) -> MessageId {
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest.as_ref()[..16]);
     MessageId(bytes)
+}
+
+/// The fence of the connection that has this generation of a session.
+pub(crate) fn fence(session: &str, generation: u64) -> Fence {
+    // An epoch has 32 bits and must never fall, so the other bits are part of the sender.
+    let sender = u128::from_be_bytes(message_id(session, 0, generation >> 32).0);
+    Fence::new(sender as u64, generation as u32)
 }
 
 #[cfg(test)]
@@ -223,6 +232,8 @@ mod tests {
             for _ in 0..200 {
                 let id = world.below(3) as u16;
                 match world.sending.get(&id).copied() {
+                    // It is refused, so its packet id is free at once.
+                    None if world.below(6) == 0 => _ = world.live.take(id, false),
                     None => {
                         world.next += 1;
                         world.sending.insert(id, (world.next, false));

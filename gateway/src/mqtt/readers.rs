@@ -2,30 +2,30 @@
 //! They belong to no group, and begin at the end of the topic.
 //!
 //! Invariants:
-//! - a subscription is acknowledged when its readers know where the topic's queues end. So the client
-//!   misses nothing that was acknowledged to a publisher afterwards;
-//! - it begins where the brokers say that they end, because a reader may lag.
+//! - a reader brings everything that is stored after [`Reader::start`] has returned, also by a broker that
+//!   it reaches later. There it begins early, and subscriptions leave out what is older than they are;
+//! - a subscription begins where the brokers say that the queues end, because a reader may lag.
 
 use super::Mqtt;
 use super::index::Indexes;
 use crate::base::NAME;
 use futures_util::future::join_all;
-use ringmq::{Admin, ConsumeFrom, ErrorKind, Filter, PullConsumer, Queue, Result, SeekTo};
-use std::collections::HashMap;
+use ringmq::{ConsumeFrom, ErrorKind, Filter, PullConsumer, Queue, Result, SeekTo};
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::OnceCell;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-/// Longest wait for messages. Afterwards it is only asked again.
-const POLL: Duration = Duration::from_secs(30);
+/// Longest wait for messages. That often, a reader looks for new queues.
+const POLL: Duration = Duration::from_secs(1);
 /// Pause before a topic that does not exist, or cannot be read, is tried again.
 const PAUSE: Duration = Duration::from_secs(1);
 /// A broker's clock may be this far behind.
-const CLOCK_SKEW: Duration = Duration::from_secs(60);
-/// New subscriptions wait this long for a broker that goes offline, which is enough for a failover.
-const OUTAGE: Duration = Duration::from_secs(10);
+pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(60);
+/// The first subscription waits this long for the brokers of its topic.
+const OPENING: Duration = Duration::from_secs(3);
 /// Longest wait for the end of a queue.
 const ANSWER: Duration = Duration::from_secs(1);
 /// Messages that are fetched ahead of the clients.
@@ -46,12 +46,12 @@ pub(crate) struct Reader {
 }
 
 /// Where the queues of a topic ended.
-#[derive(Default)]
-struct Ends {
+#[derive(Default, Clone)]
+pub(crate) struct Ends {
     asked: Option<Instant>,
-    offsets: HashMap<Queue, u64>,
-    /// Since when some broker has not responded.
-    failing: Option<Instant>,
+    pub(crate) offsets: Vec<(Queue, u64)>,
+    /// The brokers that did not say it for all of their queues.
+    pub(crate) silent: HashSet<Arc<str>>,
 }
 
 impl Drop for Reader {
@@ -68,41 +68,35 @@ impl Reader {
         self.next.lock().expect("nothing panics with it locked")
     }
 
-    /// Where the queues end that the reader knows. For a broker that has not responded for [`OUTAGE`], it
-    /// is where the reader is.
-    pub(crate) async fn ends(&self, admin: &Admin) -> HashMap<Queue, u64> {
-        let called = Instant::now();
+    /// Where the queues of its topic ended, at some moment after `called`.
+    pub(crate) async fn ends(&self, mqtt: &Mqtt, topic: &Arc<str>, called: Instant) -> Ends {
         let mut ends = self.ends.lock().await;
-        // A request that began after this call serves it, too.
-        while ends.asked.is_none_or(|asked| asked < called) {
-            let begun = Instant::now();
-            let queues: Vec<Queue> = self.next().keys().cloned().collect();
-            let end = async |queue: Queue| {
-                let end = timeout(ANSWER, admin.find_offset(&queue, SeekTo::Last)).await.ok()?;
-                match end {
-                    Err(error) if error.kind() == ErrorKind::NotFound => Some((queue, 0)),
-                    end => Some((queue, end.ok()?)),
-                }
-            };
-            let found = join_all(queues.into_iter().map(end)).await;
-            ends.failing = found.contains(&None).then(|| ends.failing.unwrap_or(begun));
-            if ends.failing.is_some_and(|since| since.elapsed() < OUTAGE) {
-                tokio::time::sleep(ANSWER / 10).await;
-                continue;
+        if ends.asked.is_none_or(|asked| asked < called) {
+            let mut found = Ends { asked: Some(Instant::now()), ..Ends::default() };
+            let mut queues = ringmq::gateway::known_queues(&mqtt.client, topic);
+            if queues.is_empty() {
+                queues.extend(self.next().keys().cloned());
             }
-            (ends.asked, ends.offsets) = (Some(begun), found.into_iter().flatten().collect());
+            let end = |queue| timeout(ANSWER, mqtt.admin.find_offset(queue, SeekTo::Last));
+            let answers = join_all(queues.iter().map(end)).await;
+            for (queue, end) in queues.into_iter().zip(answers) {
+                match end {
+                    Ok(Ok(end)) => found.offsets.push((queue, end)),
+                    _ => _ = found.silent.insert(queue.broker),
+                }
+            }
+            *ends = found;
         }
-        let end = |queue: &Queue| ends.offsets.get(queue).copied().unwrap_or(0);
-        self.next().iter().map(|(queue, next)| (queue.clone(), end(queue).max(*next))).collect()
+        ends.clone()
     }
 
     /// Starts reading, if it does not yet.
     pub(crate) async fn start(self: &Arc<Self>, mqtt: &Arc<Mqtt>, topic: &Arc<str>) -> Result<()> {
         let starting = || async {
             let consumer = match begin(mqtt, topic).await {
-                Ok(consumer) => Some(consumer),
-                // Whoever creates it sends the first message.
-                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                Ok(consumer) => consumer,
+                // It is read when somebody has created it, or its brokers are back.
+                Err(error) if error.kind() == ErrorKind::NotFound || error.is_retryable() => None,
                 Err(error) => return Err(error),
             };
             if let Some(consumer) = &consumer {
@@ -116,10 +110,15 @@ impl Reader {
     }
 }
 
-/// Begins at the end of a topic. Creates the topic if the brokers want that.
-async fn begin(mqtt: &Mqtt, topic: &Arc<str>) -> Result<PullConsumer> {
-    mqtt.own.ordered(NAME, &mqtt.config).topic(&**topic).build().await?;
-    open(mqtt, topic, ConsumeFrom::Last).await
+/// Begins at the end of a topic. Creates the topic if the brokers want that. `None`: they are silent.
+async fn begin(mqtt: &Mqtt, topic: &Arc<str>) -> Result<Option<PullConsumer>> {
+    // A creation that is given up half-way would leave a topic that is not fixed.
+    let creating = tokio::spawn(mqtt.own.ordered(NAME, &mqtt.config).topic(&**topic).build());
+    let opening = async {
+        creating.await.ok().transpose()?;
+        open(mqtt, topic, ConsumeFrom::Last).await
+    };
+    timeout(OPENING, opening).await.ok().transpose()
 }
 
 async fn open(mqtt: &Mqtt, topic: &Arc<str>, from: ConsumeFrom) -> Result<PullConsumer> {
@@ -136,18 +135,26 @@ async fn read(
     mut consumer: Option<PullConsumer>,
 ) {
     let since = SystemTime::now() - CLOCK_SKEW;
+    let mut looked = Instant::now();
     loop {
         let Some(open_consumer) = &mut consumer else {
             tokio::time::sleep(PAUSE).await;
             let Some(mqtt) = mqtt.upgrade() else { return };
-            // The topic is new, or the name servers knew nothing of its offline broker.
+            // The topic is new, or its brokers were offline.
             consumer = open(&mqtt, &topic, ConsumeFrom::Time(since)).await.ok();
             continue;
         };
         let polled = open_consumer.poll(POLL).await;
         let (Some(mqtt), Some(reader)) = (mqtt.upgrade(), reader.upgrade()) else { return };
         match polled {
-            Ok(records) => mqtt.deliver(&reader, &records),
+            Ok(records) => {
+                mqtt.deliver(&reader, &records);
+                // Sessions may have a backlog in a queue that gets no new message.
+                if looked.elapsed() >= POLL {
+                    looked = Instant::now();
+                    mqtt.discover(&mut reader.next(), open_consumer.positions());
+                }
+            }
             Err(error) => {
                 tracing::warn!(%error, %topic, "messages for MQTT clients cannot be read");
                 tokio::time::sleep(PAUSE).await;

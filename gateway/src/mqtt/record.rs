@@ -44,6 +44,9 @@ pub(crate) struct Place {
     /// Earlier ones that the client has not acknowledged.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) owed: BTreeSet<u64>,
+    /// Those of them that were sent with QoS 2.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) qos_2: BTreeSet<u64>,
 }
 
 /// By queue, as in `orders/broker-a/3`.
@@ -179,7 +182,7 @@ mod tests {
     use super::*;
 
     fn places(next: u64, owed: &[u64]) -> Places {
-        let place = Place { next, owed: owed.iter().copied().collect() };
+        let place = Place { next, owed: owed.iter().copied().collect(), ..Place::default() };
         Places::from([("mqtt/a/0".to_owned(), place)])
     }
 

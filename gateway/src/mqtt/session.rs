@@ -368,6 +368,12 @@ impl Session {
         }
     }
 
+    /// Tells the client to forget the packet id of a message that it may have, and does not get again.
+    pub(crate) fn release_unsent(&mut self, id: u16) {
+        self.releasing.push(id);
+        self.release_earlier();
+    }
+
     /// Tells the client to forget packet ids of an earlier connection, as far as it takes that now.
     fn release_earlier(&mut self) {
         while !self.is_over()
@@ -386,6 +392,17 @@ impl Session {
         self.ended = Some(refusal);
     }
 
+    /// Whether the client cannot be told that a message has failed, and will send it again.
+    pub(crate) fn is_ended_by(&self, refusal: &Refusal) -> bool {
+        refusal.reason == Reason::Busy || !self.wire.is_5()
+    }
+
+    /// Whether the client waits for a response to the message with this number.
+    pub(crate) fn is_awaited(&self, number: u64) -> bool {
+        let at = number.checked_sub(self.first);
+        at.and_then(|at| self.storing.get(at as usize)).is_some_and(|it| it.id.is_some())
+    }
+
     /// A message is stored, or was refused.
     pub(crate) fn stored(&mut self, number: u64, stored: Result<(), Refusal>) {
         let at = number.checked_sub(self.first).map(|at| at as usize);
@@ -397,6 +414,11 @@ impl Session {
             self.first += 1;
             self.storing_bytes -= bytes;
             let (Some(id), Some(ended)) = (id, ended) else { continue };
+            if let Err(refusal) = &ended
+                && self.is_ended_by(refusal)
+            {
+                self.end(refusal.clone());
+            }
             if qos > 1 {
                 match &ended {
                     Ok(()) => self.incoming.insert(id, Incoming::Stored),
@@ -407,9 +429,6 @@ impl Session {
                 match qos {
                     2 => self.wire.received(id, ended.as_ref().copied()),
                     _ => self.wire.acknowledge(id, ended.as_ref().copied()),
-                }
-                if self.is_over() {
-                    self.ended = ended.err();
                 }
             }
         }

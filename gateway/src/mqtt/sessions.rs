@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
@@ -380,8 +380,7 @@ async fn resume(
             Err(refusal) => return Err(refusal),
         }
     }
-    let since = UNIX_EPOCH + Duration::from_millis(at_ms);
-    Mqtt::resume(mqtt, &keeper.mailbox, allowed, places, is_unsure, since).await?;
+    Mqtt::resume(mqtt, &keeper.mailbox, allowed, places, is_unsure, at_ms).await?;
     keeper.run();
     keeper.save(mqtt).await?;
     if is_present {

@@ -33,6 +33,8 @@ const PREFIX: &str = "$share/";
 const POLL: Duration = Duration::from_secs(30);
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
+/// How long a session waits for a subscription to continue, and the pause between attempts.
+const RESUMING: Duration = Duration::from_secs(3);
 /// How long a consumer may take to give back what no client got.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// A client that takes no message for this long leaves those to others that were received in advance.
@@ -140,6 +142,28 @@ pub(crate) async fn subscribe(
     let consumer = Closing(consumer.from(ConsumeFrom::Last).build().await.map_err(refused)?);
     let (mqtt, mailbox) = (Arc::downgrade(mqtt), Arc::downgrade(mailbox));
     Ok(Feeder(tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone(), begin)).abort_handle()))
+}
+
+/// Continues the subscription of a session. While its brokers are offline, the session goes on without it.
+pub(crate) async fn resume(mqtt: &Arc<Mqtt>, mailbox: &Arc<Mailbox>, wanted: Wanted) -> Feeder {
+    let (mqtt, mailbox, (tell, told)) =
+        (Arc::clone(mqtt), Arc::clone(mailbox), oneshot::channel::<()>());
+    let task = tokio::spawn(async move {
+        let _feeder = loop {
+            match subscribe(&mqtt, &mailbox, &wanted).await {
+                Ok(feeder) => break feeder,
+                Err(refusal) => {
+                    tracing::info!(client = mailbox.client(), %refusal, "a shared subscription waits");
+                }
+            }
+            tokio::time::sleep(RESUMING).await;
+        };
+        drop((mqtt, mailbox, tell));
+        std::future::pending::<()>().await;
+    });
+    let feeder = Feeder(task.abort_handle());
+    let _ = tokio::time::timeout(RESUMING, told).await;
+    feeder
 }
 
 /// Creates the group if it is new. Returns the offsets before which a new member gets nothing.

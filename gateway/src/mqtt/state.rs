@@ -6,22 +6,24 @@ use super::mailbox::{Mailbox, Room};
 use super::messages::Delivery;
 use super::names::Tree;
 use super::packet::{Reason, Refusal, Wanted};
-use super::readers::Reader;
-use super::record::{Place, Places};
+use super::readers::{CLOCK_SKEW, Reader};
+use super::record::{self, Places};
 use super::retained::{Store, Subscribing};
 use super::rules::{NAME, Rules};
 use super::sessions::{Sessions, unique};
 use super::shared;
+use super::start::{MARGIN, Since, Start};
 use crate::base::Base;
+use futures_util::future::try_join_all;
 use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
-use std::collections::btree_map::Entry;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
 /// How often it is looked whether all clients have left.
@@ -52,6 +54,24 @@ pub(crate) struct Mqtt {
     clients: Mutex<HashMap<Client, Arc<Mailbox>>>,
     filters: RwLock<Tree<Arc<Mailbox>>>,
     readers: Mutex<Readers>,
+}
+
+/// Keeps readers running while subscriptions are added, which their client may give up at any point.
+pub(crate) struct Reading<'a> {
+    mqtt: &'a Mqtt,
+    readers: Vec<(Arc<str>, Arc<Reader>)>,
+}
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        for (topic, _) in &self.readers {
+            self.mqtt.leave_readers(std::slice::from_ref(topic));
+        }
+    }
+}
+
+fn ms_of(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 impl Deref for Mqtt {
@@ -168,22 +188,47 @@ impl Mqtt {
         users
     }
 
-    /// Where a new subscription begins in the queues in which its client or the reader is not there yet.
-    pub(crate) async fn since(&self, mailbox: &Mailbox, filter: &str) -> BTreeMap<String, u64> {
-        let mut since = BTreeMap::new();
-        for topic in self.topics(&[filter.to_owned()]) {
-            let Some(reader) = self.reader(&topic) else { continue };
-            let ends = reader.ends(&self.admin).await;
-            let places = mailbox.places(&topic, &reader.next());
-            let ends = ends.into_iter().map(|(queue, end)| (queue.to_string(), end));
-            since.extend(
-                ends.filter(|(queue, end)| places.get(queue).is_some_and(|at| at.next < *end)),
-            );
+    /// Where a subscription begins that its client asked for at this moment. Its readers must run until it is
+    /// added.
+    pub(crate) async fn start<'a>(
+        mqtt: &'a Arc<Mqtt>,
+        mailbox: &Mailbox,
+        filter: &str,
+        asked: Instant,
+    ) -> Result<(Start, Reading<'a>), Refusal> {
+        let reading = Mqtt::read_for(mqtt, &[filter.to_owned()]).await;
+        let reading =
+            reading.map_err(|error| Refusal::new(Reason::Unspecified, error.to_string()))?;
+        let mut start = Start::default();
+        for (topic, reader) in &reading.readers {
+            let ends = reader.ends(mqtt, topic, asked).await;
+            if !ends.silent.is_empty() {
+                tokio::time::sleep_until((asked + MARGIN).into()).await;
+            }
+            let places = mailbox.places(topic, &reader.next());
+            for (queue, end) in ends.offsets {
+                if !ends.silent.contains(&queue.broker) {
+                    start.know(&queue);
+                }
+                let queue = queue.to_string();
+                if places.get(&queue).is_none_or(|at| at.next < end) {
+                    start.since.insert(queue, end);
+                }
+            }
         }
-        since
+        start.since_ms = ms_of(SystemTime::now() - asked.elapsed().max(MARGIN)) + 1;
+        Ok((start, reading))
     }
 
-    /// Adds a subscription, once its messages are read.
+    /// Starts the readers that these filters need.
+    async fn read_for<'a>(mqtt: &'a Arc<Mqtt>, filters: &[String]) -> ringmq::Result<Reading<'a>> {
+        let reading = Reading { mqtt, readers: mqtt.use_readers(mqtt.topics(filters)) };
+        let starting = reading.readers.iter().map(|(topic, reader)| reader.start(mqtt, topic));
+        try_join_all(starting.collect::<Vec<_>>()).await?;
+        Ok(reading)
+    }
+
+    /// Adds a subscription whose readers run.
     pub(crate) async fn subscribe(
         mqtt: &Arc<Mqtt>,
         mailbox: &Arc<Mailbox>,
@@ -212,14 +257,8 @@ impl Mqtt {
         if had {
             return Ok(qos);
         }
-        let readers = mqtt.use_readers(topics);
+        mqtt.use_readers(topics);
         mqtt.filters_mut(|filters| filters.insert(&filter, mailbox.number, Arc::clone(mailbox)));
-        for (topic, reader) in readers {
-            if let Err(error) = reader.start(mqtt, &topic).await {
-                mqtt.unsubscribe(mailbox, std::slice::from_ref(&filter));
-                return Err(Refusal::new(Reason::Unspecified, error.to_string()));
-            }
-        }
         Ok(qos)
     }
 
@@ -273,7 +312,7 @@ impl Mqtt {
 
     /// Where a client is in all queues that it reads.
     pub(crate) fn places(&self, mailbox: &Mailbox) -> Places {
-        let mut places = Places::new();
+        let mut places = mailbox.unfinished();
         for topic in self.topics(&mailbox.filters()) {
             if let Some(reader) = self.reader(&topic) {
                 places.extend(mailbox.places(&topic, &reader.next()));
@@ -294,51 +333,43 @@ impl Mqtt {
     }
 
     /// Continues subscriptions of an earlier connection at these places. `is_unsure`: later messages may have
-    /// been sent, too. `since`: for queues without a place.
+    /// been sent, too. `at_ms`: when the places were noted.
     pub(crate) async fn resume(
         mqtt: &Arc<Mqtt>,
         mailbox: &Arc<Mailbox>,
         subscriptions: Vec<Wanted>,
-        mut places: Places,
+        places: Places,
         is_unsure: bool,
-        since: SystemTime,
+        at_ms: u64,
     ) -> Result<(), Refusal> {
-        let unavailable =
-            |error: ringmq::Error| Refusal::new(Reason::Unavailable, error.to_string());
         let filters: Vec<_> = subscriptions.iter().map(|wanted| wanted.filter.clone()).collect();
-        let topics = mqtt.topics(&filters);
-        let readers = mqtt.use_readers(topics.clone());
-        let resumed = async {
-            for (topic, reader) in &readers {
-                reader.start(mqtt, topic).await.map_err(unavailable)?;
-                let queues: Vec<Queue> = reader.next().keys().cloned().collect();
-                for queue in queues {
-                    // The topic has got it since.
-                    if let Entry::Vacant(place) = places.entry(queue.to_string()) {
-                        let found = mqtt.admin.find_offset(&queue, SeekTo::Time(since)).await;
-                        let next = found.map_err(unavailable)?;
-                        place.insert(Place { next, ..Place::default() });
-                    }
-                }
+        let reading = Mqtt::read_for(mqtt, &filters).await;
+        let reading =
+            reading.map_err(|error| Refusal::new(Reason::Unavailable, error.to_string()))?;
+        mailbox.resume(&places, is_unsure);
+        for (topic, reader) in &reading.readers {
+            mailbox.resume_topic(topic, &reader.next());
+        }
+        for mut wanted in subscriptions {
+            if shared::parts(&wanted.filter).is_some() {
+                mailbox.subscribe(wanted.clone())?;
+                mailbox.feed(&wanted.filter, shared::resume(mqtt, mailbox, wanted.clone()).await);
+                continue;
             }
-            mailbox.resume(&places, is_unsure);
-            for mut wanted in subscriptions {
-                let is_ahead = |queue: &String, since: &mut u64| {
-                    places.get(queue).is_some_and(|place| place.next < *since)
-                };
-                wanted.since.retain(is_ahead);
-                let kept = wanted.is_owed_kept.then(|| Subscribing::new(mailbox));
-                Mqtt::subscribe(mqtt, mailbox, wanted.clone()).await?;
-                if let Some(kept) = kept {
-                    kept.finish(mqtt, wanted).await;
-                }
+            let start = &mut wanted.start;
+            start.since.retain(|queue, since| places.get(queue).is_none_or(|at| at.next < *since));
+            if start.since_ms == 0 {
+                start.since_ms = at_ms;
+                places.keys().filter_map(|name| record::queue(name)).for_each(|it| start.know(&it));
             }
-            readers.iter().for_each(|(_, reader)| mailbox.join(&reader.next()));
-            Ok(())
-        };
-        let resumed = resumed.await;
-        mqtt.leave_readers(&topics);
-        resumed
+            let kept = wanted.is_owed_kept.then(|| Subscribing::new(mailbox));
+            Mqtt::subscribe(mqtt, mailbox, wanted.clone()).await?;
+            if let Some(kept) = kept {
+                kept.finish(mqtt, wanted).await;
+            }
+        }
+        reading.readers.iter().for_each(|(_, reader)| mailbox.join(&reader.next()));
+        Ok(())
     }
 
     fn filters_mut(&self, change: impl FnOnce(&mut Tree<Arc<Mailbox>>)) {
@@ -363,9 +394,32 @@ impl Mqtt {
         self.rules.name(record.topic(), record.tag(), record.property(NAME))
     }
 
+    /// Returns what makes messages for subscribers of records and their names.
+    fn deliveries(&self) -> impl FnMut(&Record, String) -> Arc<Delivery> {
+        let mut clocks: BTreeMap<Arc<str>, i64> = BTreeMap::new();
+        move |record, name| {
+            let ahead_ms = clocks
+                .entry(Arc::clone(&record.queue().broker))
+                .or_insert_with_key(|broker| ringmq::gateway::clock_ahead_ms(&self.client, broker));
+            let mut delivery = Delivery::read(record, name);
+            delivery.stored_ms = ms_of(record.stored_at()).saturating_sub_signed(*ahead_ms);
+            Arc::new(delivery)
+        }
+    }
+
+    /// Adds the queues that are new to a reader, each with the offset at which it begins.
+    pub(crate) fn discover(&self, next: &mut HashMap<Queue, u64>, queues: Vec<(Queue, u64)>) {
+        for (queue, offset) in queues {
+            if let Entry::Vacant(new) = next.entry(queue) {
+                self.clients().values().for_each(|mailbox| mailbox.discover(new.key(), offset));
+                new.insert(offset);
+            }
+        }
+    }
+
     /// Hands messages to the clients that subscribe to them.
     pub(crate) fn deliver(&self, reader: &Reader, records: &[Record]) {
-        let mut next = reader.next();
+        let (mut next, mut delivery) = (reader.next(), self.deliveries());
         for record in records {
             match next.get_mut(record.queue()) {
                 Some(next) => {
@@ -374,7 +428,10 @@ impl Mqtt {
                     }
                     *next = record.offset() + 1;
                 }
-                None => drop(next.insert(record.queue().clone(), record.offset() + 1)),
+                None => {
+                    self.discover(&mut next, vec![(record.queue().clone(), record.offset())]);
+                    next.insert(record.queue().clone(), record.offset() + 1);
+                }
             }
             let Some(name) = self.name(record) else {
                 self.figures.mqtt_unnamed.fetch_add(1, Relaxed);
@@ -388,7 +445,7 @@ impl Mqtt {
             if found.is_empty() {
                 continue;
             }
-            let delivery = Arc::new(Delivery::read(record, name));
+            let delivery = delivery(record, name);
             found.values().for_each(|mailbox| mailbox.offer(&delivery, &self.figures));
         }
     }
@@ -399,6 +456,10 @@ impl Mqtt {
 
     /// Passes over what a session has missed from this offset on, and does not want.
     async fn skip(&self, mailbox: &Mailbox, queue: &Queue, offset: u64) -> Option<Pull> {
+        if let Some(last) = mailbox.last_unfinished(queue).filter(|last| offset <= *last) {
+            // No filter may match these any more.
+            return Some(Pull { offset, count: PULL_MAX.min((last - offset + 1) as usize) });
+        }
         let reader = self.reader(&queue.topic)?;
         // A subscription that is added meanwhile begins here at the earliest.
         let shared = reader.next().get(queue).copied().filter(|shared| offset < *shared)?;
@@ -408,13 +469,33 @@ impl Mqtt {
         Some(pull)
     }
 
+    /// The first offset that a session may want in a queue of which it has had nothing.
+    async fn first_wanted(&self, mailbox: &Mailbox, queue: &Queue) -> Option<u64> {
+        let (mut offsets, mut times) = (Vec::new(), Vec::new());
+        for wanted in mailbox.subscriptions() {
+            match wanted.start.of(queue) {
+                _ if !self.topics(&[wanted.filter]).contains(&queue.topic) => {}
+                Since::Offset(offset) => offsets.push(offset),
+                Since::Ms(ms) => times.push(Duration::from_millis(ms).saturating_sub(CLOCK_SKEW)),
+            }
+        }
+        if let Some(first) = times.into_iter().min() {
+            let time = SeekTo::Time(UNIX_EPOCH.checked_add(first)?);
+            offsets.push(self.admin.find_offset(queue, time).await.ok()?);
+        }
+        offsets.into_iter().min()
+    }
+
     /// Reads the log for a client that was offline, or too slow for the shared reader.
     pub(crate) async fn catch_up(
         mqtt: &Mqtt,
         mailbox: &Mailbox,
         queue: &Queue,
-        offset: u64,
+        mut offset: u64,
     ) -> ringmq::Result<()> {
+        if offset == 0 && mailbox.is_unplaced(queue) {
+            offset = mqtt.first_wanted(mailbox, queue).await.unwrap_or(0);
+        }
         let pull = mqtt.skip(mailbox, queue, offset).await;
         let Pull { offset, count } = pull.unwrap_or(Pull { offset, count: PULL_MAX });
         if count == 0 {
@@ -439,9 +520,11 @@ impl Mqtt {
                     (pulled.records, offsets, pulled.min_offset.saturating_sub(offset))
                 }
             };
+        mailbox.pass(queue, offset..offset + dropped);
         mqtt.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
         mqtt.figures.mqtt_reread.fetch_add(records.len() as u64, Relaxed);
-        let named = |record: &Record| Some(Arc::new(Delivery::read(record, mqtt.name(record)?)));
+        let mut delivery = mqtt.deliveries();
+        let named = |record: &Record| Some(delivery(record, mqtt.name(record)?));
         let read = records.iter().filter_map(named).collect();
         mqtt.hand_over(mailbox, queue, read, (next_offset, end));
         Ok(())
@@ -457,7 +540,10 @@ impl Mqtt {
     ) {
         let Some(reader) = self.reader(&queue.topic) else {
             // The client has no subscription to the topic any more.
-            return mailbox.give_up(queue);
+            return match mailbox.last_unfinished(queue) {
+                Some(last) => mailbox.catch_up(queue, read, next_offset, end.min(last + 1)),
+                None => mailbox.give_up(queue),
+            };
         };
         let next = reader.next();
         // A reader that began while the queue's broker was offline does not know the queue. It will not

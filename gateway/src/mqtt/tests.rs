@@ -581,7 +581,7 @@ fn a_session_continues_with_what_it_owes() {
     let queue = Queue::new("mqtt", "a", 0);
     let shared = |next| HashMap::from([(queue.clone(), next)]);
     let place = |next, owed: &[u64]| {
-        let place = Place { next, owed: owed.iter().copied().collect() };
+        let place = Place { next, owed: owed.iter().copied().collect(), ..Place::default() };
         Places::from([(queue.to_string(), place)])
     };
     let first = mailbox(9);

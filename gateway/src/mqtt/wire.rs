@@ -99,7 +99,7 @@ impl Wire {
         self.keep_alive
     }
 
-    fn is_5(&self) -> bool {
+    pub(crate) fn is_5(&self) -> bool {
         self.connection.get_protocol_version() == Version::V5_0
     }
 

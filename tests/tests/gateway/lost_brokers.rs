@@ -14,7 +14,7 @@ use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, until};
 
-fn wait_for_masters(site: &Site, count: usize) {
+pub(super) fn wait_for_masters(site: &Site, count: usize) {
     site.runtime().block_on(until("the name servers know them", async || {
         let Ok(client) = ringmq::Client::connect(&site.namesrv()).await else { return false };
         client.admin().brokers().await.is_ok_and(|brokers| brokers.len() == count)

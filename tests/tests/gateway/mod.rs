@@ -12,6 +12,7 @@ mod mqtt;
 mod mqtt_fencing;
 mod mqtt_gateways;
 mod mqtt_order;
+mod mqtt_outages;
 mod mqtt_retained;
 mod mqtt_sessions;
 mod remoting;
