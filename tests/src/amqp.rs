@@ -18,6 +18,8 @@ pub enum Value {
     Uint(u32),
     /// Any other whole number.
     Long(i64),
+    /// A UUID.
+    Uuid([u8; 16]),
     /// A text.
     Text(String),
     /// A name.
@@ -32,7 +34,7 @@ pub enum Value {
     Of(u64, Box<Value>),
 }
 
-use Value::{Bool, Bytes, List, Long, Map, Null, Of, Symbol, Text, Uint};
+use Value::{Bool, Bytes, List, Long, Map, Null, Of, Symbol, Text, Uint, Uuid};
 
 /// A text.
 pub fn text(text: &str) -> Value {
@@ -71,6 +73,10 @@ impl Value {
             Long(value) => {
                 out.push(0x81);
                 out.extend(value.to_be_bytes());
+            }
+            Uuid(bytes) => {
+                out.push(0x98);
+                out.extend(bytes);
             }
             Text(text) => sized(out, 0xb1, text.as_bytes()),
             Symbol(text) => sized(out, 0xb3, text.as_bytes()),
@@ -116,6 +122,7 @@ impl Value {
             0x54 | 0x55 => Long(number(input, 1) as i8 as i64),
             0x71 => Long(number(input, 4) as i32 as i64),
             0x80 | 0x81 | 0x83 => Long(number(input, 8) as i64),
+            0x98 => Uuid(split(input, 16).try_into().expect("they are 16")),
             0xa0..=0xbf => {
                 let length = number(input, width) as usize;
                 let bytes = split(input, length).to_vec();
@@ -167,6 +174,8 @@ pub struct Received {
     pub delivery: u32,
     /// How often it was delivered before.
     pub attempts: u32,
+    /// The properties section: message-id, user-id and so on.
+    pub fields: Value,
     /// Properties of the application.
     pub properties: Value,
     /// The body.
@@ -306,8 +315,12 @@ impl Amqp {
 
     /// A producer for a queue or topic.
     pub fn producer(&mut self, address: &str) -> u32 {
-        let target = list(0x29, &[text(address)]);
-        self.attach(false, list(0x28, &[]), target).expect("the topic exists")
+        self.try_producer(Some(address)).expect("the topic exists")
+    }
+
+    /// The same, or the error. Without an address, each message names its own.
+    pub fn try_producer(&mut self, address: Option<&str>) -> Result<u32, Value> {
+        self.attach(false, list(0x28, &[]), list(0x29, &[address.map_or(Null, text)]))
     }
 
     /// A consumer of a queue that takes this many messages.
@@ -349,11 +362,23 @@ impl Amqp {
 
     /// Sends a text with a `JMSXGroupID`.
     pub fn send_in_group(&mut self, handle: u32, body: &str, group: &str) -> Option<Value> {
-        let (mut payload, mut fields) = (Vec::new(), vec![Null; 10]);
+        let mut fields = vec![Null; 10];
         fields.push(text(group));
-        list(0x73, &fields).put(&mut payload);
+        self.send_with(handle, body, &[list(0x73, &fields)], None)
+    }
+
+    /// Sends a text after these sections.
+    pub fn send_with(
+        &mut self,
+        handle: u32,
+        body: &str,
+        sections: &[Value],
+        transaction: Option<&[u8]>,
+    ) -> Option<Value> {
+        let mut payload = Vec::new();
+        sections.iter().for_each(|section| section.put(&mut payload));
         Of(0x77, Box::new(text(body))).put(&mut payload);
-        self.transfer(handle, &payload, None)
+        self.transfer(handle, &payload, transaction)
     }
 
     fn transfer(
@@ -395,7 +420,7 @@ impl Amqp {
             more = fields.field(5) == &Bool(true);
         }
         let (mut rest, mut received) = (&payload[..], None);
-        let (mut attempts, mut properties) = (0, Map(Vec::new()));
+        let (mut attempts, mut fields, mut properties) = (0, Null, Map(Vec::new()));
         while !rest.is_empty() {
             match Value::take(&mut rest) {
                 Of(0x70, header) => {
@@ -403,13 +428,14 @@ impl Amqp {
                         attempts = *count;
                     }
                 }
+                Of(0x73, all) => fields = *all,
                 Of(0x74, all) => properties = *all,
                 Of(0x75 | 0x77, body) => received = Some(*body),
                 _ => {}
             }
         }
         let body = received.expect("a message has a body");
-        Some(Received { delivery, attempts, properties, body })
+        Some(Received { delivery, attempts, fields, properties, body })
     }
 
     /// Says what became of a message. In a transaction, if one is named.

@@ -8,6 +8,7 @@ use super::peer::{Demand, Terminals};
 use super::performative::Attach;
 use super::refusal::{Condition, Refusal};
 use super::sections::Sections;
+use super::selectors;
 use super::session::Incoming;
 use super::sources::Tap;
 use super::subscriptions::{self, Subscribed};
@@ -155,9 +156,10 @@ pub(super) async fn attach(
         if source.address.as_deref().and_then(temporary::tag).is_some() {
             source.kind = source.kind.temporary();
         }
-        let found = consume(&amqp, &owner, &attach.name, &source).await;
-        let Found { tap, held, subscribed } = found
-            .inspect_err(|_| temporary.iter().for_each(|(all, address)| all.remove(address)))?;
+        let undo = |_: &Refusal| temporary.iter().for_each(|(all, address)| all.remove(address));
+        let filter = selectors::filter(&owner.container, &source).inspect_err(undo)?;
+        let found = consume(&amqp, &owner, &attach.name, &source, filter.clone()).await;
+        let Found { tap, held, subscribed } = found.inspect_err(undo)?;
         let (demand, demanded) = watch::channel(Demand::default());
         let feeder = Feeder {
             id,
@@ -176,7 +178,7 @@ pub(super) async fn attach(
             (None, Kind::Topic) => (source.topic().ok(), String::new()),
             (None, _) => (None, String::new()),
         };
-        let shown = topic.map(|topic| (group, topic, subscriptions::filter(&owner, &source)));
+        let shown = topic.map(|topic| (group, topic, filter));
         let subscribed = subscribed.map(|subscribed| (amqp, subscribed));
         let outlet = Outlet { demand, task, subscribed, temporary, shown };
         return Ok((terminals, Resource::Outlet(Box::new(outlet))));
@@ -235,14 +237,13 @@ async fn consume(
     owner: &Owner,
     link: &str,
     source: &Terminus,
+    filter: Filter,
 ) -> Result<Found, Refusal> {
     let agent = &owner.identity.agent;
     let most = amqp.config.amqp_unsettled_max;
     match source.kind {
         Kind::Queue => {
             let (topic, group) = source.queue()?;
-            let filter = subscriptions::filter(owner, source);
-            filter.check()?;
             let consumer = pop(owner, &topic, &group, filter.clone(), ConsumeFrom::First);
             match find_topic(amqp, owner, &topic).await {
                 // The first dead letter creates its topic.
@@ -277,8 +278,6 @@ async fn consume(
             }
             let topic = source.topic()?;
             find_topic(amqp, owner, &topic).await?;
-            let filter = subscriptions::filter(owner, source);
-            filter.check()?;
             if !source.is_lasting && !source.is_shared {
                 let (back, returned) = mpsc::unbounded_channel();
                 let tap = Tap::read(agent, &topic, filter, returned).await?;
@@ -294,9 +293,6 @@ async fn consume(
         Kind::TemporaryQueue | Kind::TemporaryTopic => {
             let address = source.address.as_deref().unwrap_or_default();
             let temporary = owner.temporaries.find(address)?;
-            let tag = temporary::tag(address).unwrap_or_default();
-            let filter = subscriptions::filter_of_tag(owner, source, tag);
-            filter.check()?;
             let (back, returned) = mpsc::unbounded_channel();
             let is_copy = source.is_copy && source.kind == Kind::TemporaryQueue;
             let tap = Tap::read_temporary(amqp, temporary, is_copy, filter, returned).await?;

@@ -10,6 +10,7 @@ use super::refusal::{Condition, Refusal};
 use super::sections::{Body, Pairs, Sections};
 use super::temporary::TOPIC;
 use super::value::{Value, ValueExt};
+use crate::base::expressions::ID;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -25,11 +26,11 @@ const OWN: &str = "amqp.";
 /// Begins the names of properties that belong to the cluster.
 const SYSTEM: &str = "RMQ_SYS_";
 
-const CORRELATION: &str = "JMSCorrelationID";
+pub(super) const CORRELATION: &str = "JMSCorrelationID";
 const REPLY_TO: &str = "JMSReplyTo";
-const PRIORITY: &str = "JMSPriority";
+pub(super) const PRIORITY: &str = "JMSPriority";
 const TIMESTAMP: &str = "JMSTimestamp";
-const DELIVERY_MODE: &str = "JMSDeliveryMode";
+pub(super) const DELIVERY_MODE: &str = "JMSDeliveryMode";
 pub(super) const GROUP: &str = "JMSXGroupID";
 const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
 const USER: &str = "JMSXUserID";
@@ -43,17 +44,22 @@ const BODY: &str = "amqp.body";
 const TYPE: &str = "amqp.type";
 /// Types of properties that are no texts.
 const TYPES: &str = "amqp.types";
+/// Precedes the name of a property that is null, so that filters do not find it. Gateways of 0.2.0
+/// stored an empty text with a type instead.
+const NULL: &str = "amqp.null.";
+/// A user-id that is not UTF-8, in Base64.
+const BINARY_USER: &str = "amqp.user-id";
 /// Types of ids that are no texts.
-const ID: &str = "amqp.id";
-const CORRELATION_TYPE: &str = "amqp.correlation";
+pub(super) const ID_TYPE: &str = "amqp.id";
+pub(super) const CORRELATION_TYPE: &str = "amqp.correlation";
 /// What the answer goes to, unless it is a queue.
 const REPLY_TYPE: &str = "amqp.reply-to";
-/// The type that an application gave the message, if the tag is something else.
-const SUBJECT: &str = "amqp.subject";
+/// The type that an application gave the message, if it is empty or the tag is something else.
+pub(super) const SUBJECT: &str = "amqp.subject";
 const CONTENT_TYPE: &str = "amqp.content-type";
 const CONTENT_ENCODING: &str = "amqp.content-encoding";
 /// When nobody wants the message any more, in ms since 1970.
-const EXPIRES: &str = "amqp.expires";
+pub(super) const EXPIRES: &str = "amqp.expires";
 /// Annotations that the gateway does not know.
 const ANNOTATIONS: &str = "amqp.annotations";
 const FOOTER: &str = "amqp.footer";
@@ -64,7 +70,7 @@ const REPLY_GROUP: &str = "amqp.reply-to-group-id";
 /// Fields that the sender left out, and that every record has: `id`, `created` and `expires`.
 const ABSENT: &str = "amqp.absent";
 /// The connection that sent the message.
-const CONTAINER: &str = "amqp.container";
+pub(super) const CONTAINER: &str = "amqp.container";
 
 /// Types of JMS messages, in the order of their numbers.
 const TYPE_NAMES: [&str; 6] = ["message", "object", "map", "bytes", "stream", "text"];
@@ -156,8 +162,11 @@ pub(super) fn stored(
     own.push((TO_TYPE, place(annotations, DESTINATION).map(str::to_owned)));
     own.push((REPLY_GROUP, fields.reply_to_group_id));
     if let Some((id, kind)) = fields.message_id.map(properties::written_id) {
+        // `Message::id` keeps a UUID only in the record's header, where filters do not look.
+        let is_uuid = id.len() == 36 && ringmq::MessageId::of(&id).to_string() == id;
+        own.push((ID, is_uuid.then(|| id.clone())));
         message = message.id(id);
-        own.push((ID, kind.map(str::to_owned)));
+        own.push((ID_TYPE, kind.map(str::to_owned)));
     }
     // Consumers trust it. Some clients always send the field, and leave it empty.
     let claimed = fields.user_id.as_deref().filter(|user| !user.is_empty());
@@ -165,12 +174,14 @@ pub(super) fn stored(
         let text = format!("the user-id of the message is not its sender, {}", origin.user);
         return Err(Refusal::new(Condition::Unauthorized, text));
     }
-    let user = fields.user_id.and_then(|user| String::from_utf8(user.into_vec()).ok());
-    own.push((USER, user));
+    own.extend(fields.user_id.map(|user| match String::from_utf8(user.into_vec()) {
+        Ok(user) => (USER, Some(user)),
+        Err(error) => (BINARY_USER, Some(URL_SAFE_NO_PAD.encode(error.as_bytes()))),
+    }));
     if let Some(subject) = fields.subject {
         match origin.tag {
-            None => message = message.tag(subject),
-            Some(_) => own.push((SUBJECT, Some(subject))),
+            None if !subject.is_empty() => message = message.tag(subject),
+            _ => own.push((SUBJECT, Some(subject))),
         }
     }
     if let Some(tag) = origin.tag {
@@ -237,6 +248,10 @@ fn add_application(mut message: Message, all: &Pairs) -> Result<Message, Refusal
             let text = format!("property {key:?}: this name does not belong to applications");
             return Err(Refusal::new(Condition::InvalidField, text));
         }
+        if *value == Value::Null {
+            message = message.property(format!("{NULL}{key}"), "");
+            continue;
+        }
         let (value, kind) = properties::written(value);
         types.extend(kind.map(|kind| (key, kind)));
         message = message.property(key, value);
@@ -291,9 +306,10 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
     let correlation = own.get(CORRELATION_TYPE).copied();
     // In this topic, the tag is the destination.
     let tag = record.tag().filter(|_| record.topic() != TOPIC);
+    let binary_user = || URL_SAFE_NO_PAD.decode(own.get(BINARY_USER)?).ok();
     let properties = Properties {
-        message_id: has("id").then(|| properties::read_id(&record.id(), own.get(ID).copied())),
-        user_id: text(USER).map(|user| user.into_bytes().into()),
+        message_id: has("id").then(|| properties::read_id(&record.id(), own.get(ID_TYPE).copied())),
+        user_id: text(USER).map(String::into_bytes).or_else(binary_user).map(Into::into),
         to: text(TO),
         subject: tag.map(str::to_owned).or_else(|| text(SUBJECT)),
         reply_to: text(REPLY_TO),
@@ -310,8 +326,10 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
     };
     let types = own.get(TYPES).copied().unwrap_or_default();
     let is_own = |key: &str| key.starts_with(OWN) || key.starts_with(SYSTEM) || JMS.contains(&key);
-    let application = all.iter().filter(|(key, _)| !is_own(key)).map(|(key, text)| {
-        (Value::string(key), properties::read(text, properties::type_of(types, key)))
+    let application = all.iter().filter_map(|(key, text)| match key.strip_prefix(NULL) {
+        Some(key) => Some((Value::string(key), Value::Null)),
+        None if is_own(key) => None,
+        None => Some((Value::string(key), properties::read(text, properties::type_of(types, key)))),
     });
     let application = application.collect();
     let footer = decoded(own.get(FOOTER));

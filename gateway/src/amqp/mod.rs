@@ -9,6 +9,7 @@
 //! | `client.rs` | its sockets, and what it asks of the cluster |
 //! | `terminus.rs`, `links.rs` | names of queues and topics, and what they lead to |
 //! | `sections.rs`, `properties.rs`, `messages.rs` | messages in both directions |
+//! | `selectors.rs` | JMS selectors as filters of brokers |
 //! | `subscriptions.rs`, `temporary.rs` | subscriptions that have a name; temporary queues and topics |
 //! | `sources.rs`, `feeder.rs`, `unsettled.rs`, `outgoing.rs` | messages for a client, and what becomes of them |
 //! | `coordinator.rs`, `transactions.rs`, `decisions.rs` | transactions, and how they ended |
@@ -40,6 +41,7 @@ mod performative;
 mod properties;
 mod refusal;
 mod sections;
+mod selectors;
 mod session;
 mod sources;
 mod state;

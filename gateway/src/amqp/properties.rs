@@ -93,6 +93,22 @@ pub(super) fn read_id(text: &str, kind: Option<&str>) -> MessageId {
     id.unwrap_or_else(|| MessageId::String(text.to_owned()))
 }
 
+/// The ID for which JMS clients write a text such as `ID:AMQP_ULONG:7`. `None`: it is no such text.
+pub(super) fn jms_id(text: &str) -> Option<MessageId> {
+    let (kind, text) = text.strip_prefix("ID:AMQP_")?.split_once(':')?;
+    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+    Some(match kind {
+        "UUID" => MessageId::Uuid(read_uuid(text)?.into()),
+        "ULONG" => MessageId::Ulong(text.parse().ok()?),
+        "BINARY" => {
+            let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
+            MessageId::Binary(bytes?.into())
+        }
+        "STRING" | "NO_PREFIX" => MessageId::String(text.to_owned()),
+        _ => return None,
+    })
+}
+
 fn uuid(bytes: &[u8; 16]) -> String {
     ringmq::MessageId(*bytes).to_string()
 }

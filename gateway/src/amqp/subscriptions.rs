@@ -7,8 +7,7 @@ use super::links::Owner;
 use super::refusal::{Condition, Refusal};
 use super::terminus::{Terminus, group_of};
 use super::value::{Value, ValueExt};
-use crate::base::expressions::{ID, renamed};
-use ringmq::{ConnectedClient, ErrorKind, Filter, GroupSpec};
+use ringmq::{ConnectedClient, ErrorKind, GroupSpec};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -194,34 +193,6 @@ pub(super) async fn end(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
     }
 }
 
-/// What a subscriber wants of a topic.
-pub(super) fn filter(owner: &Owner, source: &Terminus) -> Filter {
-    let selector = source.selector.as_deref().map(translated);
-    let foreign = source.no_local.then(|| {
-        let own = owner.container.replace('\'', "''");
-        format!("(amqp.container IS NULL OR amqp.container <> '{own}')")
-    });
-    match (selector, foreign) {
-        (None, None) => Filter::all(),
-        (Some(one), None) | (None, Some(one)) => Filter::sql(one),
-        (Some(selector), Some(foreign)) => Filter::sql(format!("({selector}) AND {foreign}")),
-    }
-}
-
-/// What a consumer wants of a temporary destination, which is a tag.
-pub(super) fn filter_of_tag(owner: &Owner, source: &Terminus, tag: &str) -> Filter {
-    if source.selector.is_none() && !source.no_local {
-        return Filter::tag(tag);
-    }
-    let rest = filter(owner, source).expression();
-    Filter::sql(format!("TAGS = '{tag}' AND ({rest})"))
-}
-
-/// Puts the names that RingMQ has for what JMS knows of a message into a selector.
-pub(super) fn translated(selector: &str) -> String {
-    renamed(selector, &[("JMSMessageID", ID), ("JMSType", "TAGS")])
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -235,13 +206,5 @@ mod tests {
         let groups: Vec<_> = all.map(|(client, name)| group(client, name, "").unwrap()).collect();
         assert_eq!(groups[..2], ["JMS-a%2Db-c", "JMS-a-b-c"]);
         assert_eq!(groups.iter().collect::<std::collections::HashSet<_>>().len(), 7, "{groups:?}");
-    }
-
-    #[test]
-    fn selectors_name_what_messages_have() {
-        let selector = "JMSType = 'JMSType' AND JMSMessageID='it''s' OR xJMSType > 1 AND ü";
-        let expected = "TAGS = 'JMSType' AND RMQ_SYS_ID='it''s' OR xJMSType > 1 AND ü";
-        assert_eq!(translated(selector), expected);
-        assert_eq!(translated("a = 'open"), "a = 'open");
     }
 }

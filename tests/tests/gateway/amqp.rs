@@ -7,7 +7,7 @@ use crate::access::users::{Guarded, password};
 use ringmq::{ConsumeFrom, Filter, Message};
 use ringmq_gateway::compacted::Table;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
-use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, text};
+use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, list, symbol, text};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::rounds;
 use ringmq_tests::server::PATIENCE;
@@ -275,11 +275,138 @@ fn a_selector_counts_under_any_key_and_an_unknown_filter_is_refused() {
     }
     let filter = |descriptor| {
         let selector = Value::Of(descriptor, Box::new(text("colour = 'blue'")));
-        Value::Map(vec![ringmq_tests::amqp::symbol("selector"), selector])
+        Value::Map(vec![symbol("selector"), selector])
     };
     assert!(client.filtered("work", 2, filter(0x468c_0000_0007)).is_err());
     client.filtered("work", 2, filter(0x468c_0000_0004)).unwrap();
     assert_eq!(client.receive().unwrap().body, text("blue"));
+    site.end();
+}
+
+fn selector(selector: Value) -> Value {
+    Value::Map(vec![symbol("selector"), Value::Of(0x468c_0000_0004, Box::new(selector))])
+}
+
+/// Sends a durable message with these fields of the properties section, by their numbers.
+fn send_fields(client: &mut Amqp, link: u32, body: &str, fields: &[(usize, Value)]) -> Value {
+    let mut all = vec![Value::Null; 6];
+    fields.iter().for_each(|(at, value)| all[*at] = value.clone());
+    let sections = [list(0x70, &[Value::Bool(true)]), list(0x73, &all)];
+    client.send_with(link, body, &sections, None).unwrap()
+}
+
+const MESSAGE_ID: usize = 0;
+const USER_ID: usize = 1;
+const SUBJECT: usize = 3;
+const CORRELATION_ID: usize = 5;
+
+/// The bodies that a new consumer with this selector gets, separated by spaces.
+fn selected(client: &mut Amqp, queue: &str, expression: &str) -> String {
+    let link = client.filtered(queue, 0, selector(text(expression))).unwrap();
+    client.flow(link, 0, 100, true);
+    let bodies = std::iter::from_fn(|| client.receive()).map(|message| match message.body {
+        Value::Text(body) => body,
+        other => panic!("no text: {other:?}"),
+    });
+    bodies.collect::<Vec<_>>().join(" ")
+}
+
+#[track_caller]
+fn says(error: &Value, part: &str) {
+    assert!(matches!(error, Value::Text(text) if text.contains(part)), "{error:?}");
+}
+
+#[test]
+fn selectors_see_what_a_jms_consumer_sees() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
+    let queue = client.producer("work");
+    client.send(queue, "null", &[("a", Value::Null), ("n", Value::Long(8))], None).unwrap();
+    client.send(queue, "empty", &[("a", text("")), ("n", Value::Long(10))], None).unwrap();
+    let ids = [Value::Uuid([0x11; 16]), Value::Bytes(vec![0, 255]), text("plain")];
+    for (body, id) in ["uuid", "binary", "string"].into_iter().zip(ids) {
+        send_fields(&mut client, queue, body, &[(MESSAGE_ID, id.clone()), (CORRELATION_ID, id)]);
+    }
+    send_fields(&mut client, queue, "untitled", &[(SUBJECT, text(""))]);
+    site.run(async |service| {
+        let producer = service.producer("service").build().await.unwrap();
+        let _ = producer.send(Message::new("work", "rust").property("by", "ann")).await.unwrap();
+    });
+    let expected = [
+        ("a IS NULL AND n > 0", "null"),
+        ("a <> 'x'", "empty"),
+        ("n = 010", "null"),
+        ("JMSMessageID = 'ID:AMQP_UUID:11111111-1111-1111-1111-111111111111'", "uuid"),
+        ("JMSMessageID IN ('ID:AMQP_BINARY:00FF', 'ID:AMQP_NO_PREFIX:plain')", "binary string"),
+        ("JMSCorrelationID <> 'ID:AMQP_BINARY:00FF'", "uuid string"),
+        ("JMSType = ''", "untitled"),
+        ("by = 'ann' AND JMSPriority = 4 AND JMSDeliveryMode = 'PERSISTENT'", "rust"),
+        ("n = 8 AND JMSExpiration = 0", "null"),
+    ];
+    let mut wrong = Vec::new();
+    for (number, (expression, bodies)) in expected.into_iter().enumerate() {
+        let found = selected(&mut client, &format!("work::group-{number}"), expression);
+        wrong.extend((found != bodies).then_some((expression, found)));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    site.end();
+}
+
+#[test]
+fn a_selector_on_the_delivery_count_is_refused() {
+    let site = gateway_site(&[]);
+    let refused = connect(&site, "a").filtered("work", 1, selector(text("JMSXDeliveryCount > 1")));
+    says(&refused.unwrap_err(), "JMSXDeliveryCount is not supported");
+    site.end();
+}
+
+#[test]
+fn a_selector_on_a_temporary_queue_sees_the_type_and_no_other_queue() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
+    let [own, other] = [client.dynamic(0), client.dynamic(0)];
+    for (address, body) in [(&other, "other"), (&own, "own")] {
+        let link = client.producer(address);
+        send_fields(&mut client, link, body, &[(SUBJECT, text("reply"))]);
+    }
+    let unbalanced = client.filtered(&own, 1, selector(text("FALSE) OR (TRUE")));
+    assert!(unbalanced.is_err(), "it got {:?}", client.receive());
+    assert_eq!(selected(&mut client, &own, "JMSType = 'reply'"), "own");
+    site.end();
+}
+
+#[test]
+fn null_properties_arrive_in_their_places() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
+    let queue = client.producer("work");
+    client.send(queue, "new", &[("a", Value::Null), ("b", text(""))], None).unwrap();
+    site.run(async |service| {
+        let producer = service.producer("service").build().await.unwrap();
+        let old = Message::new("work", "of 0.2.0").property("a", "").property("b", "");
+        let _ = producer.send(old.property("amqp.types", "a:n")).await.unwrap();
+    });
+    client.consumer("work", 2);
+    let expected = Value::Map(vec![text("a"), Value::Null, text("b"), text("")]);
+    (0..2).for_each(|_| assert_eq!(client.receive().unwrap().properties, expected));
+    site.end();
+}
+
+#[test]
+fn a_binary_user_id_an_empty_subject_and_a_uuid_arrive_unchanged() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
+    let queue = client.producer("work");
+    let sent = [
+        (MESSAGE_ID, Value::Uuid([7; 16])),
+        (USER_ID, Value::Bytes(vec![0xff, 0])),
+        (SUBJECT, text("")),
+    ];
+    send_fields(&mut client, queue, "x", &sent);
+    client.consumer("work", 1);
+    let came = client.receive().unwrap();
+    assert_eq!([MESSAGE_ID, USER_ID, SUBJECT].map(|at| (at, came.fields.field(at).clone())), sent);
+    assert_eq!(came.properties, Value::Map(Vec::new()));
     site.end();
 }
 
