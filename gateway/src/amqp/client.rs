@@ -421,6 +421,7 @@ impl Client {
                 state
             }
             Err(refusal) => {
+                let refusal = links::not_stored(refusal, &incoming);
                 tracing::info!(address = %self.address, %refusal, "a message of an AMQP client is refused");
                 figures.amqp_refused.fetch_add(1, Relaxed);
                 if let Some(transaction) = &incoming.transaction {

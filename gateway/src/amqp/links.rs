@@ -13,7 +13,7 @@ use super::session::Incoming;
 use super::sources::Tap;
 use super::subscriptions::{self, Subscribed};
 use super::temporary::{self, TOPIC, Temporaries, Temporary};
-use super::terminus::{Kind, Target, Terminus, with_address};
+use super::terminus::{Kind, Target, Terminus, explained, with_address};
 use super::unsettled::{self, Held};
 use crate::base::NAME;
 use crate::base::invisible::INVISIBLE;
@@ -159,6 +159,7 @@ pub(super) async fn attach(
         let undo = |_: &Refusal| temporary.iter().for_each(|(all, address)| all.remove(address));
         let filter = selectors::filter(&owner.container, &source).inspect_err(undo)?;
         let found = consume(&amqp, &owner, &attach.name, &source, filter.clone()).await;
+        let found = found.map_err(|refusal| explained(refusal, source.address.as_deref()));
         let Found { tap, held, subscribed } = found.inspect_err(undo)?;
         let (demand, demanded) = watch::channel(Demand::default());
         let feeder = Feeder {
@@ -193,7 +194,8 @@ pub(super) async fn attach(
         Some(Target::Place(target)) => {
             let place = target.address.as_deref().map(Place::of).transpose()?;
             if let Some(Place::Topic(topic)) = &place {
-                find_topic(&amqp, &owner, topic).await?;
+                let found = find_topic(&amqp, &owner, topic).await;
+                found.map_err(|refusal| explained(refusal, target.address.as_deref()))?;
             }
             Ok((terminals(vec!["DELAYED_DELIVERY"]), Resource::Inlet(place)))
         }
@@ -330,6 +332,12 @@ fn pop(
     ringmq::gateway::binds_by(consumer, messages::GROUP)
 }
 
+/// Why a message was not stored, with the name that it has for its destination.
+pub(super) fn not_stored(refusal: Refusal, incoming: &Incoming) -> Refusal {
+    let sections = Sections::read(incoming.payload.clone()).ok();
+    explained(refusal, sections.as_ref().and_then(messages::address))
+}
+
 /// The message for the cluster. The gateway itself sends those for temporary destinations: users have no
 /// rights in their topic.
 pub(super) fn message(
@@ -339,6 +347,12 @@ pub(super) fn message(
     incoming: &Incoming,
 ) -> Result<(Message, bool), Refusal> {
     let sections = Sections::read(incoming.payload.clone())?;
+    let now_ms = now_ms();
+    if incoming.transaction.is_some() && messages::due_ms(&sections.annotations, now_ms).is_some() {
+        let text = "a delivery delay is not supported in a transaction: send the message without a \
+                    delay, or in a session that is not transacted";
+        return Err(Refusal::new(Condition::NotImplemented, text));
+    }
     let place = match place {
         Some(place) => place,
         None => Place::of(messages::address(&sections).ok_or_else(|| {
@@ -360,5 +374,5 @@ pub(super) fn message(
         user,
         tag,
     };
-    Ok((messages::stored(sections, &topic, &origin, now_ms())?, tag.is_some()))
+    Ok((messages::stored(sections, &topic, &origin, now_ms)?, tag.is_some()))
 }

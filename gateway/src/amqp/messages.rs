@@ -106,6 +106,11 @@ fn annotation(annotations: &Pairs, name: &str) -> Option<u64> {
     u64::try_from(value.integer()?).ok()
 }
 
+/// When a message is to be delivered, if that is later than now.
+pub(super) fn due_ms(annotations: &Pairs, now_ms: u64) -> Option<u64> {
+    annotation(annotations, DELIVERY_TIME).filter(|at| *at > now_ms)
+}
+
 fn place(annotations: &Pairs, name: &str) -> Option<&'static str> {
     let number = annotation(annotations, name)?;
     PLACES.get(usize::try_from(number).ok()?).copied()
@@ -210,9 +215,7 @@ pub(super) fn stored(
     }
     own.push((GROUP, group));
     own.push((GROUP_SEQUENCE, fields.group_sequence.map(|number| number.to_string())));
-    if let Some(at) = annotation(annotations, DELIVERY_TIME)
-        && at > now_ms
-    {
+    if let Some(at) = due_ms(annotations, now_ms) {
         message = message.deliver_at(time(at));
     }
     let known = [MESSAGE_TYPE, DESTINATION, REPLY_DESTINATION, DELIVERY_TIME];

@@ -130,6 +130,20 @@ impl Terminus {
     }
 }
 
+/// Adds to an error how an address became the topic that the error names: its user never wrote that name.
+pub(super) fn explained(mut refusal: Refusal, address: Option<&str>) -> Refusal {
+    let name = address.and_then(|address| address.split(GROUP).next()).unwrap_or_default();
+    if let Ok(topic) = topic_of(name)
+        && topic != name
+        && refusal.text.contains(&topic)
+    {
+        refusal.text += &format!(
+            "; \"{name:.128}\" is the RingMQ topic {topic}: use that name in `ringmq` commands"
+        );
+    }
+    refusal
+}
+
 fn wrong(error: NameError) -> Refusal {
     Refusal::new(Condition::InvalidField, error.to_string())
 }
@@ -189,7 +203,14 @@ enum FilterKind {
 }
 
 impl FilterKind {
+    /// The kind of a filter that can be applied.
     fn of(key: &Symbol, filter: &Value) -> Option<FilterKind> {
+        let kind = FilterKind::named(key, filter)?;
+        (kind != FilterKind::Selector || bare(filter).text().is_some()).then_some(kind)
+    }
+
+    /// The kind that its descriptor or key names, whatever its value is.
+    fn named(key: &Symbol, filter: &Value) -> Option<FilterKind> {
         let name = match filter {
             Value::Described(described) => match &described.descriptor {
                 Descriptor::Code(0x468c_0000_0004) => SELECTOR,
@@ -204,7 +225,7 @@ impl FilterKind {
             _ => key.as_str(),
         };
         match name {
-            SELECTOR => bare(filter).text().map(|_| FilterKind::Selector),
+            SELECTOR => Some(FilterKind::Selector),
             NO_LOCAL => Some(FilterKind::NoLocal),
             _ => None,
         }
@@ -218,7 +239,13 @@ pub(super) fn check_filters(source: &Source) -> Result<(), Refusal> {
         let kind = FilterKind::of(key, filter);
         selectors += usize::from(kind == Some(FilterKind::Selector));
         // The standard reads null as no filter.
-        if kind.is_none() && *filter != Value::Null || selectors > 1 {
+        let is_unusable = kind.is_none() && *filter != Value::Null;
+        if is_unusable && FilterKind::named(key, filter) == Some(FilterKind::Selector) {
+            let found = if matches!(bare(filter), Value::Binary(_)) { ", not binary" } else { "" };
+            let text = format!("invalid selector: it must be an AMQP string{found}");
+            return Err(Refusal::new(Condition::InvalidField, text));
+        }
+        if is_unusable || selectors > 1 {
             let text = format!(
                 "filter {:.64} is not supported: one selector (apache.org:selector-filter:string) \
                  and no-local are",

@@ -297,6 +297,7 @@ fn send_fields(client: &mut Amqp, link: u32, body: &str, fields: &[(usize, Value
 
 const MESSAGE_ID: usize = 0;
 const USER_ID: usize = 1;
+const TO: usize = 2;
 const SUBJECT: usize = 3;
 const CORRELATION_ID: usize = 5;
 
@@ -407,6 +408,46 @@ fn a_binary_user_id_an_empty_subject_and_a_uuid_arrive_unchanged() {
     let came = client.receive().unwrap();
     assert_eq!([MESSAGE_ID, USER_ID, SUBJECT].map(|at| (at, came.fields.field(at).clone())), sent);
     assert_eq!(came.properties, Value::Map(Vec::new()));
+    site.end();
+}
+
+#[test]
+fn the_error_for_a_missing_dotted_queue_names_its_topic() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &["--shards=1", "--auto-create-topics=false"]);
+    site.run(async |_| {});
+    let site = site.with_gateway(&[]);
+    let mut client = connect(&site, "a");
+    let hint = "\"shop.orders\" is the RingMQ topic shop%2Eorders";
+    says(&client.try_producer(Some("shop.orders")).unwrap_err(), hint);
+    says(&client.filtered("shop.orders::billing", 1, Value::Null).unwrap_err(), hint);
+    let anonymous = client.try_producer(None).unwrap();
+    let rejected = send_fields(&mut client, anonymous, "x", &[(TO, text("shop.orders"))]);
+    says(rejected.field(0).field(1), hint);
+    site.end();
+}
+
+#[test]
+fn the_error_for_a_binary_selector_asks_for_a_string() {
+    let site = gateway_site(&[]);
+    let refused = connect(&site, "a").filtered("work", 1, selector(Value::Bytes(b"a = 1".into())));
+    says(&refused.unwrap_err(), "must be an AMQP string, not binary");
+    site.end();
+}
+
+#[test]
+fn the_error_for_a_delay_in_a_transaction_says_what_to_do() {
+    let site = gateway_site(&[]);
+    let mut client = connect(&site, "a");
+    let (queue, coordinator) = (client.producer("work"), client.coordinator());
+    let id = client.declare(coordinator);
+    let mut send = |ms| {
+        let due = Value::Map(vec![symbol("x-opt-delivery-time"), Value::Long(ms)]);
+        client.send_with(queue, "x", &[Value::Of(0x72, Box::new(due))], Some(&id)).unwrap()
+    };
+    assert!(is(send(1).field(1), ACCEPTED), "a time in the past is no delay");
+    says(send(4_000_000_000_000).field(0).field(1), "a session that is not transacted");
+    assert_eq!(client.discharge(coordinator, &id, false), Some(false));
     site.end();
 }
 
