@@ -384,7 +384,8 @@ impl Served {
                 let key = (queue.topic(), queue.queue());
                 let end = broker.queues.get(&key).map_or(0, Vec::len) as u64;
                 let at = committed.get(&key).map_or(-1, |at| *at as i64);
-                QueueOffsets::new(key.0, key.1, at, 0, end, 0, 0, 0, &MemberId::new(0, 0), 0)
+                let min = broker.mins.get(&key).copied().unwrap_or(0);
+                QueueOffsets::new(key.0, key.1, at, min, end, 0, 0, 0, &MemberId::new(0, 0), 0)
             })
             .collect()
         });
