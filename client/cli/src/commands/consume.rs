@@ -56,15 +56,11 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
     let losses = Losses::default();
     let consumer = match &args.group {
         Some(group) => member(&client, group, args, from, &losses).await?,
-        None => {
-            let builder = onlooker_builder(&client, &losses);
-            if args.follow {
-                let builder = builder.assign_topic(args.topic.as_str(), filter(args));
-                start(builder.from(beginning(from)), from, &ends).await?
-            } else {
-                start(assign(builder, &filter(args), &ends), from, &ends).await?
-            }
+        None if args.follow => {
+            let builder = onlooker_builder(&client, beginning(from), &losses);
+            start(builder.assign_topic(args.topic.as_str(), filter(args)), from, &ends).await?
         }
+        None => onlooker(&client, &filter(args), from, &ends, &losses).await?,
     };
     let ends = Ends::new(client.admin(), args.group.clone(), global.timeout, ends);
     let mut printer = Printer {
@@ -343,7 +339,9 @@ pub(super) async fn onlooker(
     ends: &HashMap<Queue, u64>,
     losses: &Losses,
 ) -> Result<PullConsumer, Failure> {
-    start(assign(onlooker_builder(client, losses), filter, ends), from, ends).await
+    // A consumer fetches before the seek, and would report corruption in messages that are not asked for.
+    let begin = if matches!(from, Place::Offset(_)) { ConsumeFrom::Last } else { beginning(from) };
+    start(assign(onlooker_builder(client, begin, losses), filter, ends), from, ends).await
 }
 
 /// Where to begin in queues. One that is new while the command reads from an offset is read from its first message.
@@ -355,10 +353,10 @@ fn beginning(from: Place) -> ConsumeFrom {
     }
 }
 
-/// Builds a consumer without a group. It reads new queues from their first message.
-fn onlooker_builder(client: &Client, losses: &Losses) -> PullConsumerBuilder {
+/// Builds a consumer without a group.
+fn onlooker_builder(client: &Client, from: ConsumeFrom, losses: &Losses) -> PullConsumerBuilder {
     let losses = losses.clone();
-    let builder = client.pull_consumer("").from(ConsumeFrom::First);
+    let builder = client.pull_consumer("").from(from);
     builder.on_missed(move |missed| losses.add(missed))
 }
 
@@ -380,7 +378,9 @@ async fn start(
         let seek = match from {
             // The end as it was when the command began.
             Place::Last => SeekTo::Offset(*end),
-            other => other.seek(),
+            Place::Offset(_) => from.seek(),
+            // It begins there. A seek would fetch again, and report missed messages twice.
+            _ => continue,
         };
         consumer.seek(queue, seek).await?;
     }
