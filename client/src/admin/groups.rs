@@ -306,7 +306,7 @@ impl Admin {
         chosen: impl Fn(&str, u32) -> bool,
     ) -> Result<Vec<(Queue, u64)>> {
         let operation = "reset offsets";
-        let route = self.route(topic).await.map_err(|error| error.during(operation))?;
+        let route = self.route_to_queues(operation, topic).await?;
         let on_brokers = self.group_on_brokers(operation, group).await?;
         let asker = self.asker();
         let mut reset = Vec::new();

@@ -142,7 +142,7 @@ impl Admin {
         query: impl Into<KeyQuery>,
     ) -> Result<FoundMessages> {
         let query = query.into();
-        let route = self.route(topic).await.map_err(|error| error.during(FIND))?;
+        let route = self.route_to_queues(FIND, topic).await?;
         let mut found = FoundMessages { records: Vec::new(), unreadable: 0 };
         for shard in route.masters().flat_map(Shard::with) {
             let asked = self.find_on(&shard, topic, &query, &mut found).await;

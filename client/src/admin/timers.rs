@@ -57,7 +57,7 @@ impl Admin {
     /// Takes a delayed message back. See [`Producer::recall`](crate::Producer::recall).
     pub async fn recall(&self, handle: &RecallHandle) -> Result<()> {
         let Queue { topic, broker, id: queue, .. } = &handle.queue;
-        let route = self.route(topic).await.map_err(|error| error.during(RECALL))?;
+        let route = self.route_to_queues(RECALL, topic).await?;
         let master = route.master(broker).ok_or_else(|| {
             let text = format!("broker {broker} does not have topic {topic}, or is offline");
             Error::new(ErrorKind::NotFound, RECALL, text)
@@ -101,7 +101,7 @@ impl Admin {
     async fn timer_shards(&self, topic: Option<&str>) -> Result<Vec<Shard>> {
         let mut shards = Vec::new();
         if let Some(topic) = topic {
-            let route = self.route(topic).await.map_err(|error| error.during(LIST))?;
+            let route = self.route_to_queues(LIST, topic).await?;
             for master in route.masters() {
                 let names = Arc::new(BTreeMap::from([(master.topic_id, topic.to_owned())]));
                 shards.extend((0..master.shards).map(|shard| Shard {

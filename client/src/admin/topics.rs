@@ -325,10 +325,21 @@ impl Admin {
         found.ok_or_else(|| unknown_topic(topic))
     }
 
+    /// Returns the route for an operation that needs the topic's queues.
+    pub(super) async fn route_to_queues(
+        &self,
+        operation: &'static str,
+        topic: &str,
+    ) -> Result<TopicRoute> {
+        let route = self.route(topic).await.map_err(|error| error.during(operation))?;
+        route.check_online(operation)?;
+        Ok(route)
+    }
+
     /// Returns statistics of each queue of a topic.
     pub async fn topic_stats(&self, topic: &str) -> Result<Vec<QueueStats>> {
         let operation = "query queues";
-        let route = self.route(topic).await.map_err(|error| error.during(operation))?;
+        let route = self.route_to_queues(operation, topic).await?;
         let mut all = Vec::new();
         for master in route.masters() {
             let clock = self.asker().clock(&master.broker).await?;
@@ -370,6 +381,13 @@ impl Admin {
             let mut masters = self.masters(operation).await?;
             for named in &spec.brokers {
                 if !masters.iter().any(|master| master.broker == *named) {
+                    let acts_for = self.acts_for();
+                    let route = self.routes().ask_route_once(acts_for.as_ref(), &spec.name).await;
+                    if route.ok().flatten().is_some_and(|route| route.fixed_queues_of(named) > 0) {
+                        let text = format!("the topic exists, and its broker {named} is offline");
+                        let error = Error::new(ErrorKind::Unreachable, operation, text);
+                        return Err(error.on(spec.name.as_str()));
+                    }
                     let known: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
                     let text = format!(
                         "no master broker has this name; the masters are: {}",

@@ -75,7 +75,9 @@ impl Asker {
             // Callers give up a queue that is not found, and an offline one comes back.
             let is_it = |other: &&BrokerRoute| other.broker == queue.broker;
             let mut known = route.away.iter().chain(&route.brokers).filter(is_it);
-            if route.master(&queue.broker).is_none() && known.any(|on| queue.id < on.read_queues) {
+            let exists = queue.id < route.fixed_queues_of(&queue.broker)
+                || known.any(|on| queue.id < on.read_queues);
+            if route.master(&queue.broker).is_none() && exists {
                 let text = format!("the master of broker {} is offline", queue.broker);
                 return Err(
                     Error::new(ErrorKind::Unreachable, "find queue", text).on(queue.to_string())

@@ -155,7 +155,10 @@ impl State {
         }
         if let Some(queue) = &message.queue {
             let at = topic.targets.iter().position(|target| *target.queue == *queue);
-            let Some(at) = at else { return Err(no_such_queue(queue)) };
+            let Some(at) = at else {
+                topic.route.check_online("send")?;
+                return Err(no_such_queue(queue));
+            };
             return Ok(Some(topic.lane(lanes, at, Class::Ordered)));
         }
         // The messages of a key in a table topic are like those of a message group.

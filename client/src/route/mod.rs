@@ -116,6 +116,11 @@ impl TopicRoute {
         self.layout.as_ref().map(Layout::brokers)
     }
 
+    /// Number of queues that the layout gives a broker; 0 if the topic is not fixed.
+    pub(crate) fn fixed_queues_of(&self, broker: &str) -> u32 {
+        self.layout.as_ref().map_or(0, |layout| layout.queues_of(broker))
+    }
+
     /// The route of a topic that no broker has.
     pub(crate) fn unknown(topic: Arc<str>) -> TopicRoute {
         TopicRoute { topic, version: 0, brokers: Vec::new(), away: Vec::new(), layout: None }
@@ -131,6 +136,17 @@ impl TopicRoute {
         let names: Vec<&str> = self.away.iter().map(|broker| &*broker.broker).collect();
         let text = format!("all brokers that have the topic are offline: {}", names.join(", "));
         Error::new(ErrorKind::Unreachable, "query route", text).on(&*self.topic)
+    }
+
+    /// Fails for a fixed topic that only brokers without queues report: it is offline, not empty.
+    pub(crate) fn check_online(&self, operation: &'static str) -> Result<()> {
+        match &self.layout {
+            Some(layout) if self.brokers.iter().all(|on| on.read_queues == 0) => {
+                let text = format!("all brokers with queues of the topic are offline: {layout}");
+                Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*self.topic))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The masters on which the topic accepts messages, also offline ones, sorted by name. Each has

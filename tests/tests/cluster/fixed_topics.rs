@@ -76,7 +76,7 @@ pub(crate) fn ringmq(site: &Site, line: &str) -> (bool, String, String) {
 }
 
 /// Subjects of the findings of `doctor` that mention this.
-fn findings(site: &Site, text: &str) -> Vec<String> {
+pub(super) fn findings(site: &Site, text: &str) -> Vec<String> {
     let document: Value = serde_json::from_str(&ringmq(site, "doctor -o json").1).unwrap();
     let all = document["doctor"]["findings"].as_array().unwrap().iter();
     let found = all.filter(|finding| finding["found"].as_str().unwrap().contains(text));

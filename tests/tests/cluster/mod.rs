@@ -9,4 +9,5 @@ mod killed;
 mod moves;
 mod name_servers;
 mod offline;
+mod offline_topics;
 mod outages;

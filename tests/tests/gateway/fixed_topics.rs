@@ -10,6 +10,7 @@ use serde_json::Value;
 
 const ROUTE: i64 = 105;
 const SEND_MESSAGE_V2: i64 = 310;
+const SYSTEM_ERROR: i64 = 1;
 const SERVICE_NOT_AVAILABLE: i64 = 14;
 const AUTO_CREATE: &str = "--auto-create-topics=true";
 
@@ -88,6 +89,32 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
         let used = stats.iter().filter(|of| of.max_offset > 0).map(|of| of.queue.to_string());
         assert_eq!(used.collect::<Vec<_>>(), ["t/a/0", "t/b/0"]);
     });
+    site.end();
+}
+
+#[test]
+fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
+    let mut site = site();
+    site.run(async |client| {
+        let spec = TopicSpec::new("t").queues(1).message_type(MessageType::Fifo);
+        client.admin().create_topic(spec.on_broker("b")).await.unwrap();
+        let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
+        until("a knows the topic", async || brokers().await == 2).await;
+    });
+    site.kill(1);
+    site.gateways.remove(0).kill();
+    site.restart_name_servers();
+    site.run(async |_| {});
+    let mut site = site.with_gateway(&[]);
+    let creating = send(&route(&site, "TBW102"), 0, "t", &[("d", "4")]);
+    assert_eq!(creating.code, SYSTEM_ERROR, "producers retry after it: {creating:?}");
+    assert!(creating.remark.contains("offline: 1 on b"), "{creating:?}");
+    let offline = route(&site, "t");
+    assert_eq!(queues(&offline), ["b 1 2"]);
+    assert_eq!(send(&offline, 0, "t", &[]).code, SYSTEM_ERROR);
+    assert_eq!(grpc_queues(&site, "t"), [("b".to_owned(), 0)]);
+    site.restart(1);
+    eventually("b accepts messages", || send(&offline, 0, "t", &[]).code == 0);
     site.end();
 }
 

@@ -7,7 +7,8 @@
 //! - only a deletion deletes. That another broker lacks something means nothing;
 //! - settings are compared by the stamp of the change that set them. Settings meant for one broker
 //!   are not taken over by others, and a later change for all brokers replaces them;
-//! - a topic is created here only if it belongs on every broker, or its layout names this one;
+//! - a topic is created here only if it belongs on every broker, or is fixed: outside its layout
+//!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
 //! - of a user, the newest change counts, and a deletion is one.
 
@@ -233,9 +234,7 @@ impl Changes {
         let Some(Topic { id, origin, settings: present, .. }) =
             cx.state.registry.topic_named(&settings.name)
         else {
-            let is_in_layout =
-                settings.layout.as_ref().is_some_and(|l| l.queues_of(&cx.config.broker) > 0);
-            let belongs_here = is_in_layout || theirs.everywhere && !theirs.own;
+            let belongs_here = settings.layout.is_some() || theirs.everywhere && !theirs.own;
             if !belongs_here || names::check_new_topic(&settings.name).is_err() {
                 return Taken::Nothing;
             }

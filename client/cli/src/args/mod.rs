@@ -295,6 +295,9 @@ pub enum ClusterVerb {
         /// Forget it even if it has the gateways' state; MQTT sessions and retained messages are lost
         #[arg(long, conflicts_with = "number")]
         force: bool,
+        /// Also delete the fixed topics that have queues only there, so that they can be created again
+        #[arg(long, conflicts_with = "number")]
+        delete_topics: bool,
     },
 }
 

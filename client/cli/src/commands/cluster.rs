@@ -8,6 +8,7 @@ use super::doctor::Known;
 use super::fixed;
 use super::{admin, left, reach, servers_of};
 use crate::args::{ClusterVerb, Global};
+use crate::confirm;
 use crate::failure::{Exit, Failure, chain};
 use crate::output::{self, Column, age, age_or_dash, bytes, milliseconds};
 
@@ -69,16 +70,28 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             }
             Ok(())
         }
-        ClusterVerb::Forget { broker, number, force } => {
+        ClusterVerb::Forget { broker, number, force, delete_topics } => {
+            let lost =
+                if *delete_topics { fixed::only_on(&admin, broker).await } else { Vec::new() };
+            if !lost.is_empty() {
+                let effect = format!(
+                    "permanently deletes {}, also on {broker} if it returns",
+                    fixed::named(&lost)
+                );
+                confirm::destructive(&effect, global.yes)?;
+            }
             let name = match number {
                 Some(number) => {
                     admin.forget_replica(broker, *number).await.map_err(no_broker)?;
                     format!("replica {number} of {broker}")
                 }
-                None => forget(broker, *force, &admin).await.map(|()| broker.clone())?,
+                None => forget(broker, *force, &lost, &admin).await.map(|()| broker.clone())?,
             };
             if !global.quiet {
                 eprintln!("{name} is forgotten until it connects again");
+                if !lost.is_empty() {
+                    eprintln!("deleted {}", fixed::named(&lost));
+                }
                 if let Some(topics) = fixed::Survey::of(&admin).await.missing.get(broker) {
                     let (topics, advice) = (fixed::named(topics), fixed::advice(broker));
                     eprintln!(
@@ -91,8 +104,8 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
     }
 }
 
-/// Forgets a whole replica set.
-async fn forget(broker: &str, force: bool, admin: &Admin) -> Result<(), Failure> {
+/// Forgets a whole replica set, and deletes the topics in `lost`.
+async fn forget(broker: &str, force: bool, lost: &[String], admin: &Admin) -> Result<(), Failure> {
     let topics = homes::topics_on(admin, broker).await;
     if !topics.is_empty() && !force {
         let message = format!("{broker} has the gateways' state: {}", topics.join(", "));
@@ -100,14 +113,18 @@ async fn forget(broker: &str, force: bool, admin: &Admin) -> Result<(), Failure>
                       MQTT sessions and retained messages are lost, and gateways start anew";
         return Err(Failure::new(message, advice));
     }
+    let is_remembered = !topics.is_empty() || !lost.is_empty();
     match admin.forget_broker(broker).await {
-        // Name servers also forget by themselves, and gateways do not.
-        Err(error) if error.kind() == ringmq::ErrorKind::NotFound && !topics.is_empty() => {}
+        // Name servers also forget by themselves, and gateways and layouts do not.
+        Err(error) if error.kind() == ringmq::ErrorKind::NotFound && is_remembered => {}
         forgotten => forgotten.map_err(no_broker)?,
     }
     // Without a master nothing can be changed, and a broker that takes this name has no such topics.
     if !topics.is_empty() && admin.brokers().await?.iter().any(|other| other.broker_id == 0) {
         homes::give_up(admin, &topics).await?;
+    }
+    for topic in lost {
+        admin.delete_topic(topic).await?;
     }
     Ok(())
 }

@@ -18,6 +18,11 @@ pub(crate) struct Survey {
     pub(crate) unfixed: BTreeMap<String, usize>,
     /// Brokers that no name server knows, each with the fixed topics that have queues there.
     pub(crate) missing: BTreeMap<String, Vec<String>>,
+    /// Fixed topics, each with the brokers outside its layout that have messages of it. Brokers
+    /// settle conflicting layouts as they meet, so these messages are all that shows a conflict.
+    pub(crate) conflicts: BTreeMap<String, Vec<String>>,
+    /// The routes of all fixed topics.
+    routes: Vec<TopicRoute>,
 }
 
 impl Survey {
@@ -41,9 +46,39 @@ impl Survey {
             for broker in missing_brokers(&route) {
                 survey.missing.entry(broker).or_default().push(route.topic.to_string());
             }
+            let outside = storing_outside(admin, &route).await;
+            if !outside.is_empty() {
+                survey.conflicts.insert(route.topic.to_string(), outside);
+            }
+            survey.routes.push(route);
         }
         survey
     }
+}
+
+/// The brokers that have messages of a fixed topic and are not in its layout.
+async fn storing_outside(admin: &Admin, route: &TopicRoute) -> Vec<String> {
+    let Some(layout) = route.layout() else { return Vec::new() };
+    let is_outside = |broker: &str| layout.iter().all(|(name, _)| **name != *broker);
+    if !route.brokers.iter().any(|on| on.read_queues > 0 && is_outside(&on.broker)) {
+        return Vec::new();
+    }
+    let mut queues = admin.topic_stats(&route.topic).await.unwrap_or_default();
+    queues.retain(|of| of.max_offset > of.min_offset && is_outside(&of.queue.broker));
+    let mut brokers: Vec<_> = queues.iter().map(|of| of.queue.broker.to_string()).collect();
+    brokers.dedup();
+    brokers
+}
+
+/// The fixed topics that have queues on this offline broker, and on no other.
+pub(super) async fn only_on(admin: &Admin, broker: &str) -> Vec<String> {
+    let is_only_there = |route: &&TopicRoute| {
+        matches!(route.layout(), Some([(name, _)]) if **name == *broker)
+            && route.brokers.iter().all(|on| on.read_queues == 0)
+            && route.away.iter().all(|on| on.read_queues == 0 || *on.broker == *broker)
+    };
+    let routes = Survey::of(admin).await.routes;
+    routes.iter().filter(is_only_there).map(|route| route.topic.to_string()).collect()
 }
 
 /// Each system topic is on one broker, so its keys never move.

@@ -381,7 +381,9 @@ async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
 }
 
 async fn rm(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let queues = admin.topic_stats(topic).await?;
+    // A fixed topic can be deleted while all brokers with its queues are offline.
+    let is_online = admin.route(topic).await?.brokers.iter().any(|on| on.read_queues > 0);
+    let queues = if is_online { admin.topic_stats(topic).await? } else { Vec::new() };
     let messages: u64 = queues.iter().map(|q| q.max_offset.saturating_sub(q.min_offset)).sum();
     let effect = format!(
         "permanently deletes the topic {topic} with {} in {}",

@@ -8,7 +8,7 @@ use super::wire::{
     Permission, QueryAssignmentRequest, QueryAssignmentResponse, QueryRouteRequest,
     QueryRouteResponse, Resource,
 };
-use crate::rocketmq::layout::listed;
+use crate::rocketmq::layout::{SHARDS_UNKNOWN, listed};
 use ringmq::BrokerRoute;
 use ringmq_schema::admin::MessageType as Taken;
 use std::net::IpAddr;
@@ -50,6 +50,9 @@ pub(super) async fn for_consumer(
     let endpoints = endpoints(call, request.endpoints);
     let topic = request.topic.unwrap_or_default();
     let mut masters = masters(call, &topic).await?;
+    if masters.iter().all(|broker| broker.shards == SHARDS_UNKNOWN) {
+        return Err(offline(&topic.name));
+    }
     masters.retain(|broker| broker.permission & READ != 0 && broker.read_queues > 0);
     if masters.is_empty() {
         let text = format!("the topic {} cannot be read", topic.name);
@@ -67,10 +70,14 @@ async fn masters(call: &Call, topic: &Resource) -> Result<Vec<BrokerRoute>, Refu
     let name = name(Some(topic), Code::IllegalTopic)?;
     let brokers = listed(&call.rocketmq.admin.route(&name).await?);
     if brokers.is_empty() {
-        let text = format!("all brokers that have the topic {name} are offline");
-        return Err(Refusal::new(Code::InternalServerError, text));
+        return Err(offline(&name));
     }
     Ok(brokers)
+}
+
+fn offline(topic: &str) -> Refusal {
+    let text = format!("all brokers that have the topic {topic} are offline");
+    Refusal::new(Code::InternalServerError, text)
 }
 
 fn queue(

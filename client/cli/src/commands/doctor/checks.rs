@@ -317,6 +317,18 @@ fn ordered_topics(facts: &Facts, found: &mut Findings) {
         );
         found.add(Critical, broker, text, fixed::advice(broker), "RingmqBrokerAway");
     }
+    for (topic, brokers) in &facts.ordered.conflicts {
+        let text = format!(
+            "this fixed topic has messages outside its layout, on {}: it was created twice with \
+             conflicting layouts, or fixed during a drain. They are not in order with the others",
+            brokers.join(", ")
+        );
+        let advice = format!(
+            "`ringmq topic stats {topic}` shows them. They stay readable until they expire; new \
+             messages are in order"
+        );
+        found.add(Warning, topic, text, advice, None);
+    }
     // No topic can be fixed before an upgrade is finished.
     let mut versions = facts.brokers.iter().flat_map(|broker| &broker.report).map(|r| &r.version);
     let first = versions.next();

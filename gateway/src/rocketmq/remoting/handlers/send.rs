@@ -98,6 +98,10 @@ impl<'a> Header<'a> {
             return Ok(queue(topic, &broker, id));
         }
         let mut queues = call.agent().untyped.queues(topic).await?;
+        if queues.is_empty() {
+            // Fails if the topic is offline, which is not the same as missing.
+            Box::pin(call.rocketmq.admin.topic_stats(topic)).await?;
+        }
         queues.retain(|queue| queue.broker == broker);
         let at = call.header.opaque.unsigned_abs() as usize % queues.len().max(1);
         queues.into_iter().nth(at).ok_or_else(|| {
