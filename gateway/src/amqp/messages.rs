@@ -81,6 +81,7 @@ const MESSAGE_TYPE: &str = "x-opt-jms-msg-type";
 const DESTINATION: &str = "x-opt-jms-dest";
 const REPLY_DESTINATION: &str = "x-opt-jms-reply-to";
 const DELIVERY_TIME: &str = "x-opt-delivery-time";
+const DELIVERY_DELAY: &str = "x-opt-delivery-delay";
 
 /// Who sends a message, and where to.
 pub(super) struct Origin<'a> {
@@ -108,7 +109,8 @@ fn annotation(annotations: &Pairs, name: &str) -> Option<u64> {
 
 /// When a message is to be delivered, if that is later than now.
 pub(super) fn due_ms(annotations: &Pairs, now_ms: u64) -> Option<u64> {
-    annotation(annotations, DELIVERY_TIME).filter(|at| *at > now_ms)
+    let delayed = || Some(now_ms.saturating_add(annotation(annotations, DELIVERY_DELAY)?));
+    annotation(annotations, DELIVERY_TIME).or_else(delayed).filter(|at| *at > now_ms)
 }
 
 fn place(annotations: &Pairs, name: &str) -> Option<&'static str> {
@@ -380,5 +382,15 @@ mod tests {
         };
         assert_eq!(send("shop", b"root"), Some(Condition::Unauthorized));
         assert_eq!([send("shop", b"shop"), send("shop", b""), send("", b"root")], [None; 3]);
+    }
+
+    #[test]
+    fn a_delay_counts_unless_the_message_has_a_delivery_time() {
+        let due = |all: &[(&str, i64)]| {
+            let all = all.iter().map(|(name, ms)| (Value::symbol(name), Value::Long(*ms)));
+            due_ms(&all.collect(), 100)
+        };
+        assert_eq!([due(&[(DELIVERY_DELAY, 5)]), due(&[(DELIVERY_DELAY, 0)])], [Some(105), None]);
+        assert_eq!(due(&[(DELIVERY_DELAY, 5), (DELIVERY_TIME, 90)]), None);
     }
 }
