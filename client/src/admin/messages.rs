@@ -236,11 +236,13 @@ impl Admin {
         Err(Error::new(kind, GET, text).on(message.to_string()))
     }
 
-    /// Names of the replica sets that have a topic, or of all. Also of those that are offline.
+    /// Names of the replica sets with queues of a topic, or of all. Also of offline ones.
     async fn sets_with(&self, topic: Option<&str>) -> Result<Vec<String>> {
         let names: BTreeSet<String> = if let Some(topic) = topic {
             let route = self.route(topic).await.map_err(|error| error.during(GET))?;
-            let known = route.brokers.iter().chain(&route.away).map(|on| &on.broker);
+            // Brokers outside the layout of a fixed topic have it without queues.
+            let known = route.brokers.iter().chain(&route.away);
+            let known = known.filter(|on| Shard::with(on).next().is_some()).map(|on| &on.broker);
             // The layout also names those that have been offline since the name servers started.
             let laid_out = route.layout().into_iter().flatten().map(|(broker, _)| broker);
             known.chain(laid_out).map(ToString::to_string).collect()

@@ -318,3 +318,15 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     eventually("the user is unknown", || greet(Version::V5_0, Some(("shop", &right))).0 == 0x86);
     assert_eq!(gateway.terminate(), Some(0));
 }
+
+#[test]
+fn a_client_may_have_hundreds_of_subscriptions() {
+    let site = mqtt_site(&[]);
+    let mut hub = connect(&site, Version::V5_0, "hub");
+    for number in 0..500 {
+        assert_eq!(hub.subscribe(&format!("rooms/{number}/#"), 1), 1, "subscription {number}");
+    }
+    hub.publish("rooms/499/lamp", b"on");
+    assert_eq!(hub.arrived().unwrap().body, b"on");
+    site.end();
+}
