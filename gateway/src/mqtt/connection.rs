@@ -451,7 +451,7 @@ impl Client {
             }
         };
         if let (Err(refusal), Some(keeper)) = (&stored, &self.keeper)
-            && matches!(refusal.reason, Reason::Busy | Reason::QuotaExceeded | Reason::Unavailable)
+            && refusal.is_temporary
             && self.session.is_awaited(number)
             && (self.session.is_ended_by(refusal) || self.joined.is_none())
         {

@@ -31,6 +31,8 @@ pub(crate) enum Reason {
 pub(crate) struct Refusal {
     pub(crate) reason: Reason,
     pub(crate) text: String,
+    /// The same request may succeed later.
+    pub(crate) is_temporary: bool,
 }
 
 impl From<Rejected> for Refusal {
@@ -47,7 +49,13 @@ impl From<Rejected> for Refusal {
 
 impl Refusal {
     pub(crate) fn new(reason: Reason, text: impl Into<String>) -> Refusal {
-        Refusal { reason, text: text.into() }
+        let is_temporary = matches!(reason, Reason::Busy | Reason::Unavailable);
+        Refusal { reason, text: text.into(), is_temporary }
+    }
+
+    /// For an error of the cluster.
+    pub(crate) fn of(reason: Reason, error: &ringmq::Error) -> Refusal {
+        Refusal { reason, text: error.to_string(), is_temporary: error.is_retryable() }
     }
 
     /// The cluster takes no more messages at the moment.

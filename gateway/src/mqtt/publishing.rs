@@ -49,7 +49,7 @@ fn refused(error: ringmq::Error) -> Refusal {
         _ if error.is_retryable() => Reason::QuotaExceeded,
         _ => Reason::Unspecified,
     };
-    Refusal::new(reason, error.to_string())
+    Refusal::of(reason, &error)
 }
 
 /// Ends the connection of a client, so that it sends its unacknowledged messages again.
@@ -147,10 +147,27 @@ async fn enqueue(
     Ok((storing.boxed().right_future(), Turn(Some(next.shared()))))
 }
 
-/// Publishes the will of a client.
-pub(crate) async fn will(mqtt: &Mqtt, identity: &Identity, client: &str, will: Publish) {
-    let published =
-        async { take(mqtt, identity, client, Default::default(), will).await?.0.await }.await;
+/// Publishes the will of a client. Nobody else sends it again, so this waits out an outage while `is_due`.
+pub(crate) async fn will(
+    mqtt: &Mqtt,
+    identity: &Identity,
+    client: &str,
+    will: Publish,
+    is_due: &(dyn Fn() -> bool + Sync),
+) {
+    let published = loop {
+        let taken = take(mqtt, identity, client, Default::default(), will.clone());
+        match async { taken.await?.0.await }.await {
+            Err(refusal) if refusal.is_temporary && is_due() => {
+                tracing::warn!(client, %refusal, "the will of an MQTT client waits");
+            }
+            published => break published,
+        }
+        tokio::time::sleep(PAUSE).await;
+        if !is_due() {
+            return;
+        }
+    };
     let figures = &mqtt.figures;
     let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
     count.fetch_add(1, Relaxed);

@@ -96,7 +96,7 @@ pub(crate) async fn check(
     }
     permissions::check_name(mqtt, identity, &publish.name).await?;
     let table = mqtt.retained.table(mqtt).await;
-    let unavailable = |error: ringmq::Error| Refusal::new(Reason::Unspecified, error.to_string());
+    let unavailable = |error| Refusal::of(Reason::Unspecified, &error);
     let table = Arc::clone(table.map_err(unavailable)?);
     check_room(config, &table, publish)?;
     let topic = Arc::from(TOPIC);

@@ -5,12 +5,12 @@ use super::lost_brokers::wait_for_masters;
 use super::mqtt_gateways::two_brokers;
 use super::mqtt_sessions::{address, resumed};
 use ringmq::{Queue, TopicSpec};
-use ringmq_tests::mqtt::packet::MessageExpiryInterval;
+use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, v3_1_1};
 use ringmq_tests::mqtt::{Control, Mqtt, Socket, Version};
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::Process;
 use ringmq_tests::site::Site;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::wait::{eventually, until};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -209,5 +209,43 @@ fn a_qos_2_delivery_is_completed_after_its_expiry_and_after_an_unsubscribe() {
         let again = [(); 3].map(|()| lamp.next());
         assert!(sent.iter().all(|one| again.contains(one)), "{again:?}");
     }
+    site.end();
+}
+
+#[test]
+fn a_resent_message_does_not_wait_for_a_broker_without_queues_of_its_topic() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = site(&folder);
+    site.run(async |client| client.admin().fix_topic("mqtt").await.unwrap());
+    site.stop(0);
+    site.start(0);
+    site.run(async |client| {
+        let is_on_both = async || client.admin().route("mqtt").await.unwrap().brokers.len() == 2;
+        until("broker a has the topic too", is_on_both).await;
+    });
+    let gateway = new_gateway(&site, &[]);
+    let mut sensor = Device::connect(&gateway, "sensor");
+    assert_eq!(sensor.ask(&publish(1, 2, "on", true)), Control::Pubrec { id: 1, code: 0 });
+    assert_eq!(stored(&site), ["on"]);
+    site.end();
+}
+
+#[test]
+fn a_will_outlasts_an_outage_that_is_longer_than_the_send_timeout() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = site(&folder);
+    let gateway = new_gateway(&site, &["--mqtt-send-timeout=2s"]);
+    let mut watcher = Mqtt::connect(address(&gateway), Version::V5_0, "watcher");
+    assert_eq!(watcher.subscribe("state", 1), 1);
+    let mut lamp = Mqtt::open(address(&gateway), Version::V3_1_1);
+    let connect = v3_1_1::Connect::builder().client_id("lamp").unwrap();
+    let connect = connect.will_message("state", b"offline".to_vec(), Qos::AtLeastOnce, false);
+    lamp.send(connect.unwrap().build().unwrap());
+    assert!(lamp.read().is_some());
+    site.kill(1);
+    drop(lamp);
+    eventually("the first attempt fails", || gateway.log().contains("the will of an MQTT client"));
+    site.restart(1);
+    assert_eq!(watcher.arrived().unwrap().body, b"offline");
     site.end();
 }

@@ -285,7 +285,7 @@ impl Presence {
             self.write_soon(mqtt);
         }
         if is_clean || due_ms.map_or(will.delay == 0, |due_ms| due_ms <= now_ms()) {
-            self.publish(mqtt, *will).await;
+            self.publish(mqtt, *will, false).await;
         }
     }
 
@@ -321,7 +321,7 @@ impl Presence {
         }
         match (self.fate(), will, delay) {
             (Fate::Settled, ..) | (Fate::Replaced, None, _) => return all.forget(&self),
-            (_, Some(will), Some(0)) => self.publish(&mqtt, *will).await,
+            (_, Some(will), Some(0)) => self.publish(&mqtt, *will, true).await,
             (_, Some(_), Some(delay)) => {
                 let due_ms = now_ms() + u64::from(delay) * 1_000;
                 if let Some(record) = &mut self.state().record {
@@ -343,7 +343,7 @@ impl Presence {
             return mqtt.presences.forget(self);
         }
         if let Some(will) = will {
-            self.publish(mqtt, *will).await;
+            self.publish(mqtt, *will, true).await;
         }
         self.end(mqtt).await;
     }
@@ -353,13 +353,17 @@ impl Presence {
         mqtt.presences.write(self).await;
     }
 
-    /// Publishes a will of this client, with the rights of its user.
-    async fn publish(&self, mqtt: &Mqtt, will: Will) {
+    /// Publishes a will of this client, with the rights of its user. `is_gone`: the client is not connecting.
+    async fn publish(&self, mqtt: &Mqtt, will: Will, is_gone: bool) {
         let (Some((user, client)), Some(address)) = (entry::names(&self.key), will.address) else {
             return;
         };
+        // Once its client is back, the will would contradict what that has published.
+        let is_due = || is_gone && self.fate() == Fate::Held;
         match Identity::of(mqtt, user, address).await {
-            Ok(identity) => publishing::will(mqtt, &identity, client, will.into_publish()).await,
+            Ok(identity) => {
+                publishing::will(mqtt, &identity, client, will.into_publish(), &is_due).await
+            }
             Err(refusal) => tracing::warn!(client, %refusal, "the will of an MQTT client is lost"),
         }
     }
