@@ -251,6 +251,27 @@ fn topics_and_settings_for_one_broker_stay_there() {
     assert_eq!(groups(&mut a), [("g".to_owned(), 4)]);
 }
 
+#[test]
+fn a_topic_that_is_created_twice_keeps_the_longer_retention_until_it_is_altered() {
+    const MONTH: u64 = 30 * 86_400_000;
+    for (first, second, kept) in [(MONTH, 0, MONTH), (0, 5, 0), (5, MONTH, MONTH)] {
+        let open = |log_id| ShardConfig { log_id, retention_ms: MONTH / 10, ..config() };
+        let [mut a, mut b] = [1, 2].map(|number| Desk::open(open(number), Files::default()));
+        create(&mut a, &Made { retention_ms: first, ..made("t") });
+        b.advance(1_000);
+        create(&mut b, &Made { retention_ms: second, ..made("t") });
+        for _ in 0..2 {
+            tell(&mut a, &mut b);
+            tell(&mut b, &mut a);
+            assert_eq!(topics(&mut a)[0].2, kept);
+        }
+        assert_eq!(topics(&mut b)[0].2, kept);
+        ask(&mut b, Opcode::AlterTopic, &Made { retention_ms: 9, ..made("t") });
+        tell(&mut b, &mut a);
+        assert_eq!(topics(&mut a)[0].2, 9);
+    }
+}
+
 /// Creates, changes or deletes a user.
 fn change_user(desk: &mut Desk, name: &str, administrator: Option<bool>, creates: bool) -> Status {
     let answer = desk.call(Opcode::ChangeAccess, &[], |fbb| {

@@ -10,8 +10,10 @@
 //! - a topic is created here only if it belongs on every broker, or is fixed: outside its layout
 //!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
+//! - a topic that was created again without knowledge of this one shortens no retention here;
 //! - of a user, the newest change counts, and a deletion is one.
 
+use crate::config::ShardConfig;
 use crate::context::Context;
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
@@ -253,7 +255,14 @@ impl Changes {
             return Taken::Changed;
         };
         let (id, ours) = (*id, *origin);
-        let origin = agree(ours, theirs);
+        let mut origin = agree(ours, theirs);
+        if origin.changed != ours.changed && theirs.life > ours.life {
+            let merged = merge(&cx.config, present, &settings);
+            if merged != settings {
+                // With a newer stamp, the other brokers take these settings over.
+                (settings, origin.changed) = (merged, origin.changed.saturating_add(1));
+            }
+        }
         let layout = settings.layout.take().max(present.layout.clone());
         let layout = layout.filter(|_| names::group_of(&settings.name).is_none());
         if origin.changed == ours.changed {
@@ -349,6 +358,27 @@ impl Changes {
         }
         self.change(cx, origin, Change::Group { id, name, settings }, None, out);
         Taken::Changed
+    }
+}
+
+/// The settings of a topic that was created twice: the second ones, where they promise no less than the first.
+fn merge(config: &ShardConfig, first: &TopicSettings, second: &TopicSettings) -> TopicSettings {
+    // In a topic, 0 is the broker's default. There, it is no limit.
+    let longer = |first: u64, second: u64, default: u64| {
+        let limit = |own: &u64| [*own, default].into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
+        std::cmp::max_by_key(first, second, limit)
+    };
+    let chosen = |first: u8, second: u8| if second == 0 { first } else { second };
+    TopicSettings {
+        retention_ms: longer(first.retention_ms, second.retention_ms, config.retention_ms),
+        retention_bytes: longer(
+            first.retention_bytes,
+            second.retention_bytes,
+            config.retention_bytes,
+        ),
+        message_type: chosen(first.message_type, second.message_type),
+        flush: chosen(first.flush, second.flush),
+        ..second.clone()
     }
 }
 
