@@ -10,7 +10,7 @@ use super::together::Change;
 use super::types::TopicSpec;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
-use crate::route::TopicRoute;
+use crate::route::{TopicRoute, no_master};
 use ringmq_schema::admin as wire;
 use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
 use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
@@ -18,6 +18,7 @@ use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::QueryClusterAnswer;
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 const FIX: &str = "fix topic";
 const CREATE: &str = "create topic";
@@ -39,7 +40,16 @@ impl Admin {
             let route = self.route(topic).await.map_err(|error| error.during(FIX))?;
             let layout = match route.layout.clone() {
                 Some(layout) => layout,
-                None => present_layout(&route)?,
+                None => {
+                    let unheard =
+                        self.routes().unheard(Instant::now() + self.asker().limit).await?;
+                    if !unheard.is_empty() {
+                        let text =
+                            format!("{}, and may have queues of the topic", no_master(&unheard));
+                        return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
+                    }
+                    present_layout(&route)?
+                }
             };
             let older = self.without_fixed_topics().await?;
             if !older.is_empty() {

@@ -232,8 +232,11 @@ impl<'a> Candidates<'a> {
         }
         let counts = |number: Number| self.counted().any(|(counted, _)| counted == number);
         let (number, _) = self.promised().find(|(number, _)| !counts(*number))?;
-        let start =
-            if awaited.is_empty() { String::new() } else { format!("start replica {listed}, or ") };
+        let start = if awaited.is_empty() {
+            "start all other replicas, then ".to_owned()
+        } else {
+            format!("start replica {listed}, or ")
+        };
         Some(format!(
             "replica {number} lacks acknowledged messages, as after a restore: {start}run `ringmq \
              cluster failover {name} --accept-loss`"

@@ -87,6 +87,25 @@ pub(super) fn is_silent(replica: &ReplicaStatus) -> bool {
 
 /// What is wrong with the master of a set that was not replaced, and what helps.
 pub(super) fn fault(set: &BrokerSetStatus) -> Option<(String, String)> {
+    let (fault, advice) = diagnose(set)?;
+    let offline = set.replicas.iter().filter(|replica| is_silent(replica));
+    Some((fault, cautious(advice, offline.map(|replica| replica.number))))
+}
+
+/// Even a replica that is not in sync may have more than those that run.
+fn cautious(advice: String, offline: impl Iterator<Item = u32>) -> String {
+    let offline: Vec<String> = offline.map(|number| number.to_string()).collect();
+    if offline.is_empty() || !advice.contains("--accept-loss") {
+        return advice;
+    }
+    format!(
+        "{advice}. Before you accept a loss, start every offline replica that still has its data \
+         ({}): messages that only they have would be destroyed",
+        offline.join(", ")
+    )
+}
+
+fn diagnose(set: &BrokerSetStatus) -> Option<(String, String)> {
     if set.electing.is_some() || !set.rivals.is_empty() {
         return stuck(set);
     }
@@ -265,7 +284,11 @@ const REPLICA_COLUMNS: &[Column<Line>] = &[
     Column::number("HEARTBEAT", |line: &Line| {
         age_or_dash(line.replica.last_heard_ms.map(Duration::from_millis))
     }),
-    Column::number("LOG", |line: &Line| bytes(line.replica.log_end)),
+    Column::number("LOG", |line: &Line| match line.replica.log_end {
+        // The controller has not heard of it since its own start.
+        0 if line.replica.offline => "unknown".to_owned(),
+        end => bytes(end),
+    }),
     Column::number("EPOCH", |line: &Line| line.epoch.to_string()),
     Column::text("STATE", |line: &Line| line.state.clone()),
 ];
@@ -349,4 +372,16 @@ pub(super) fn no_controller(error: ringmq::Error) -> Failure {
     let mut failure = Failure::from(error);
     failure.advice = advice.map_or(failure.advice, str::to_owned);
     failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::cautious;
+
+    #[test]
+    fn advice_to_accept_a_loss_names_the_offline_replicas() {
+        let told = |advice: &str, offline: &[u32]| cautious(advice.into(), offline.iter().copied());
+        assert!(told("--accept-loss", &[1, 2]).contains("still has its data (1, 2)"));
+        assert_eq!([told("--accept-loss", &[]), told("wait", &[1])], ["--accept-loss", "wait"]);
+    }
 }

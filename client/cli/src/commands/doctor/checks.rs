@@ -144,7 +144,11 @@ fn away(facts: &Facts, found: &mut Findings) {
             (slave, Some(_)) => Some(format!("{} --number {}", broker.broker, slave - 1)),
             (_, None) => None,
         };
-        let forget = which.map(|which| format!("; `ringmq cluster forget {which}` removes it"));
+        let forget = which.map(|which| {
+            format!(
+                "; only if its data is lost for good, `ringmq cluster forget {which}` removes it"
+            )
+        });
         let advice = format!(
             "start it again, its messages are still there{}. If it runs, its log says what it waits for",
             forget.unwrap_or_default()
