@@ -391,6 +391,20 @@ fn a_message_has_the_time_that_it_asked_for_after_a_restart_too() {
     assert_eq!(asked(&mut desk, &["shop"]).len(), 1);
 }
 
+#[test]
+fn earlier_downtime_does_not_shorten_the_time_that_a_message_asked_for() {
+    let mut desk = Desk::open(ShardConfig { clock_hold_ms: 600_000, ..config() }, Files::default());
+    let topic = desk.create_topic("orders", 1);
+    desk.now.wall_ms += 50_000;
+    desk = desk.reopened();
+    assert_eq!(send(&mut desk, &record(topic, 1, Some("shop"), 120_000), topic).status, Status::Ok);
+    desk = desk.reopened();
+    pass(&mut desk, 115_000);
+    assert_eq!(asked(&mut desk, &["shop"]), []);
+    pass(&mut desk, 10_000);
+    assert_eq!(asked(&mut desk, &["shop"]).len(), 1);
+}
+
 /// Nobody was there for a day: an operator decides.
 #[test]
 fn a_transaction_that_nobody_is_asked_about_is_given_up_after_a_day() {

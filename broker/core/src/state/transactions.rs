@@ -18,7 +18,7 @@ pub(crate) struct Half {
     pub(crate) message_id: [u8; 16],
     /// When it came, ms since epoch.
     pub(crate) begun_ms: i64,
-    /// When its producers are asked first, ms after it came; 0: after the usual time.
+    /// When its producers are asked first, ms after `begun_ms`; 0: after the usual time.
     pub(crate) check_after_ms: u32,
     /// Its producers are asked no more.
     pub(crate) is_given_up: bool,
@@ -31,7 +31,7 @@ impl Half {
     pub(crate) fn read(record: &RecordRef<'_>, position: u64) -> Half {
         let header = record.header;
         let begun_ms = header.store_ms.get();
-        // As the producer sent it: when its group is to be asked first.
+        // When its group is to be asked first.
         let check_ms = header.deliver_ms.get();
         let born_ms = header.born_ms.get();
         let after_ms = if check_ms > 0 { check_ms.saturating_sub(born_ms).max(1) } else { 0 };

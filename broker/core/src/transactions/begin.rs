@@ -23,17 +23,25 @@ impl Transacting {
         // After a restart the time of the last record is believed, and messages are deleted by it:
         // a wall clock that is days ahead must not get there.
         let begun_ms = cx.log.clock_ms(now);
+        // So it is behind after downtime. The next start counts from it, and would check back too early.
+        let behind_ms = u32::try_from(now.wall_ms.saturating_sub(begun_ms)).unwrap_or(u32::MAX);
         let (position, end) = cx.log.append(run, true, None, now, out, |header, _, _| {
             header.prefix.kind = Kind::Half as u8;
             header.offset = 0.into();
+            if header.deliver_ms.get() > 0 {
+                header.deliver_ms = header.deliver_ms.get().saturating_add(behind_ms.into()).into();
+            }
             header.store_ms = begun_ms.into();
         });
         for found in record::records(run).flatten() {
             let first = position + found.at as u64;
-            let half = Half { begun_ms, ..Half::read(&found, first) };
+            let mut half = Half { begun_ms, ..Half::read(&found, first) };
             let after_ms = match half.check_after_ms {
                 0 => cx.config.transaction_check_ms,
-                after_ms => u64::from(after_ms),
+                after_ms => {
+                    half.check_after_ms = after_ms.saturating_add(behind_ms);
+                    u64::from(after_ms)
+                }
             };
             self.checks.expect(first, now.mono_us + after_ms * 1000);
             cx.state.transactions.begin(first, half);
