@@ -135,6 +135,33 @@ fn an_orderly_consumer_gives_up_the_message_that_it_sends_whatever_its_id() {
 }
 
 #[test]
+fn an_orderly_consumer_gives_up_at_another_gateway_and_without_a_name_server() {
+    let site = gateway_site(&[]).with_gateway(&[]);
+    let mut first = topic(&site, "t", 1);
+    let mut other = Remoting::connect(site.gateways[1].address()).of_topic("t");
+    let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
+    assert_eq!(send(&mut first, "t", &[("i", &properties(&[id]))], b"poison").code, 0);
+    let queue = json!({ "brokerName": "broker-a", "queueId": 0, "topic": "t" });
+    let lock = json!({ "consumerGroup": "g", "clientId": "c", "mqSet": [queue] }).to_string();
+    eventually("it has the lock", || {
+        first.call(LOCK, &[], lock.as_bytes()).json()["lockOKMQSet"] == json!([queue])
+    });
+    let copy = properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "18")]);
+    let mut give_up = || {
+        let sent = send(&mut other, "%RETRY%g", &[("i", &copy), ("j", "2"), ("l", "2")], b"poison");
+        assert_eq!(sent.code, 0, "{sent:?}");
+    };
+    give_up();
+    site.run(async |client| wait_for_topic(&client, "%DLQ%g").await);
+    site.name_servers[0].freeze();
+    give_up();
+    site.name_servers[0].thaw();
+    let letters = site.run(async |client| read_topic(&client, "%DLQ%g").await);
+    assert_eq!(letters.into_values().flatten().count(), 2);
+    site.end();
+}
+
+#[test]
 fn a_copy_below_its_limit_is_retried_and_the_retry_topic_stays_writable() {
     let site = gateway_site(&[]);
     let mut broker = topic(&site, "t", 1);

@@ -20,7 +20,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
 use ringmq_schema::names;
-use ringmq_schema::placement::{HOME_SHARD, queue_on_shard};
+use ringmq_schema::placement::{HOME_SHARD, is_holder, queue_on_shard};
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::retry::{RetryLater, RetryLaterAnswer, RetryLaterAnswerArgs};
 use ringmq_schema::zerocopy::FromBytes;
@@ -67,7 +67,10 @@ pub(crate) fn retry_later<M: Memory>(
     // RocketMQ's tools count its default of 16 retries as 17 attempts.
     let is_default = most == ATTEMPTS_MAX_DEFAULT || most == ATTEMPTS_MAX_DEFAULT + 1;
     let has_limit = !request.own_limit() || !is_default;
-    let dead_lettered = request.dead_letter() || has_limit && attempts >= most;
+    // An orderly consumer returns only what it gives up, and its gateway may not know of its locks.
+    let is_orderly =
+        request.unplaced() && is_holder(cx.state.offsets.get(request.group(), from).owner);
+    let dead_lettered = request.dead_letter() || is_orderly || has_limit && attempts >= most;
     let delay_ms = match request.delay_ms() {
         0 => group.settings.pause_ms(attempts),
         given => given,

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// What the message's last error says.
 const ERROR: &str = "a RocketMQ client returned it";
+/// Longest search for the original of a copy. After 3 s, clients send the copy again.
+const LOOK_UP: Duration = Duration::from_millis(1_500);
 /// Properties that describe a delivery, and not the message.
 const OF_DELIVERY: [&str; 9] = [
     names::DELAY,
@@ -72,9 +74,11 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
     let origin = format!("{}{origin}", missing.unwrap_or_default());
     // The original may have expired, or its broker may be offline.
-    let found = match call.agent().admin.message(Some(&origin), MessageId::of(id)).await {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => None,
-        found => Some(found?),
+    let looking = call.agent().admin.message(Some(&origin), MessageId::of(id));
+    let found = match tokio::time::timeout(LOOK_UP, looking).await {
+        Ok(Err(error)) if error.kind() == ErrorKind::NotFound || error.is_retryable() => None,
+        Ok(found) => Some(found?),
+        Err(_) => None,
     };
     let queue = match &found {
         Some(record) => record.queue().clone(),
@@ -86,7 +90,8 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     // The offset of another message would mislead an operator who looks for the original.
     let offset = found.as_ref().filter(|it| it.body() == message.body()).map(|it| it.offset());
     let (attempts, max) = header.attempts()?;
-    // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less.
+    // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less. Brokers
+    // know the locks that other gateways took.
     let is_dead = attempts > max || !call.rocketmq.locks.of(group).is_empty();
     let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
     let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
@@ -102,6 +107,12 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
 
 /// A queue of a topic at a broker that is online.
 async fn any_queue(call: &Call, topic: &str) -> Result<ringmq::Queue, Refusal> {
+    // The cached route needs no name server, but has only writable queues.
+    let (mut cached, asked) = (call.agent().untyped.queues(topic).await?, call.broker().await.ok());
+    cached.sort_by_key(|queue| Some(&queue.broker) != asked.as_ref());
+    if let Some(queue) = cached.into_iter().next() {
+        return Ok(queue);
+    }
     let route = call.agent().admin.route(topic).await?;
     let master = route.brokers.iter().find(|on| on.broker_id == 0 && on.read_queues > 0);
     let text = || format!("no broker of topic {topic} is online");
