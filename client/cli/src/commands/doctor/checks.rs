@@ -225,7 +225,13 @@ fn writes(name: &str, broker: &Known, found: &mut Findings) {
     if figures.sum("ringmq_drained") > 0.0 {
         let advice =
             format!("`ringmq cluster undrain {}` returns it to service", broker.status.broker);
-        found.add(Note, name, "drained: it accepts no new messages", advice, None);
+        found.add(
+            Note,
+            name,
+            "drained: it accepts no new messages, except of fixed and compacted topics",
+            advice,
+            None,
+        );
     }
 }
 
