@@ -75,12 +75,13 @@ pub(crate) async fn admit(
     // Together, because each may wait for a gateway that died.
     let opening = Sessions::open(mqtt, identity, mailbox, &connect);
     let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.is_clean));
-    let opened = opened?;
+    let mut opened = opened?;
     let version = if connect.is_told { "5" } else { "3.1.1" };
     let listed = mqtt.listing.add(client, address, ("mqtt", version));
     let (identity, mailbox, presence) =
         (identity.clone(), Arc::clone(mailbox), Arc::clone(presence));
     let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };
+    opened.serve();
     guest.is_served = true;
     Ok(Admitted { identity, mailbox, presence, listed, opened, welcome })
 }

@@ -32,6 +32,8 @@ pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
 const LEASE: Duration = Duration::from_secs(HAND_OVER.as_secs() / 2);
 /// Writes to renew the lease. With a slow broker, each may take longer than the lease.
 const RENEWALS_MAX: usize = 3;
+/// Far more records than a connection writes after another one has followed it.
+const LATE_RECORDS_MAX: u64 = 1 << 20;
 
 /// Who has the session now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,10 +125,26 @@ impl Keeper {
         if has_claimed { Some(earlier) } else { earlier.earlier() }
     }
 
-    /// Takes a generation above this one, and above that of the earlier connection.
+    /// Whether its client has gone while its claim may still be in flight. The next connection here repeats that
+    /// claim as the same holder. A higher generation could arrive late, and undo what the client has done at
+    /// another gateway by then.
+    pub(crate) fn is_undecided(&self) -> bool {
+        let state = self.state();
+        state.has_left && state.confirmed.is_none()
+    }
+
+    /// Takes a generation above this one, and above that of an earlier holder.
     pub(crate) fn succeed(&self, generation: u64) {
-        let earlier = self.earlier().map_or(0, |earlier| earlier.state().generation);
-        self.state().generation = generation.max(earlier) + 1;
+        let (least, sequence) = self.earlier().map_or((0, 0), |earlier| {
+            let state = earlier.state();
+            if earlier.holder == self.holder {
+                (state.generation, state.sequence + LATE_RECORDS_MAX)
+            } else {
+                (state.generation + 1, 0)
+            }
+        });
+        let mut state = self.state();
+        (state.generation, state.sequence) = (least.max(generation + 1), sequence);
     }
 
     /// Whether a record of another connection is ignored after one of this connection.
@@ -181,7 +199,9 @@ impl Keeper {
             }
             state.earlier.clone()
         };
-        earlier.map_or_else(|| mqtt.places(&self.mailbox), |earlier| earlier.places(mqtt))
+        let places = earlier.map_or_else(|| mqtt.places(&self.mailbox), |it| it.places(mqtt));
+        // The client may have left meanwhile, which empties its mailbox.
+        self.state().still.as_ref().map_or(places, |(_, places)| places.clone())
     }
 
     /// Where the client is, for a checkpoint. `None`: the places leave out a message whose packet id is not
@@ -275,6 +295,10 @@ impl Keeper {
         if *saved >= wanted {
             return Ok(());
         }
+        if self.has_left() {
+            // No checkpoint would know of the session that this record says is connected.
+            return Ok(());
+        }
         if self.state().lost.is_some() {
             return Err(Refusal::new(Reason::TakenOver, "another gateway has the session"));
         }
@@ -352,10 +376,14 @@ impl Keeper {
     }
 
     /// The client has gone before it was let in. Returns whether the session has to be handed over.
-    pub(crate) fn give_up(&self) -> bool {
-        let mut state = self.state();
-        state.has_left = state.still.is_some();
-        state.has_left
+    pub(crate) fn give_up(&self, mqtt: &Mqtt) -> bool {
+        // Even a record whose write failed may be stored, and say that the client is connected here.
+        let has_written = !self.state().name.is_empty();
+        if has_written {
+            self.stop(mqtt, None);
+            self.state().has_left = true;
+        }
+        has_written
     }
 
     /// Hands the session over to whoever wants it. Returns whether that is done. `is_followed`: another

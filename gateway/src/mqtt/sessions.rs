@@ -61,6 +61,17 @@ pub(crate) struct Opened {
     pub(crate) is_present: bool,
     pub(crate) expiry: u32,
     pub(crate) numbers: Numbers,
+    opening: Option<Opening>,
+}
+
+impl Opened {
+    /// Its connection hands the session over from here on. Until then, dropping this does, and needs the
+    /// subscriptions in the mailbox.
+    pub(crate) fn serve(&mut self) {
+        if let Some(mut opening) = self.opening.take() {
+            opening.keeper = None;
+        }
+    }
 }
 
 /// The longest time in seconds for which a session outlives its connection.
@@ -137,6 +148,27 @@ impl Sessions {
         }
     }
 
+    /// Returns the keeper for a new connection, and the one that it follows here.
+    fn hold(
+        &self,
+        key: Arc<str>,
+        table: Arc<Table>,
+        mailbox: &Arc<Mailbox>,
+    ) -> (Arc<Keeper>, Option<Arc<Keeper>>) {
+        let mut held = self.held();
+        let holder = match held.get(&key) {
+            Some(earlier) if earlier.is_undecided() => earlier.holder.clone(),
+            _ => format!("{}/{}", self.gateway, self.next.fetch_add(1, Relaxed)),
+        };
+        let keeper = Arc::new(Keeper::new(Arc::clone(&key), holder, table, Arc::clone(mailbox)));
+        let earlier = held.insert(key, Arc::clone(&keeper));
+        if let Some(earlier) = &earlier {
+            // Before a checkpoint can ask it where the session is.
+            keeper.follow(Arc::clone(earlier));
+        }
+        (keeper, earlier)
+    }
+
     /// Forgets a session that was handed over, unless another connection has it here.
     fn forget(&self, keeper: &Arc<Keeper>) {
         let mut held = self.held();
@@ -173,22 +205,16 @@ impl Sessions {
             return Ok(Opened::default());
         }
         let table = Arc::clone(sessions.current_table(mqtt).await?);
-        let holder = format!("{}/{}", sessions.gateway, sessions.next.fetch_add(1, Relaxed));
-        let keeper = Arc::new(Keeper::new(Arc::clone(&key), holder, table, Arc::clone(mailbox)));
-        let earlier = sessions.held().insert(key, Arc::clone(&keeper));
+        let (keeper, earlier) = sessions.hold(key, table, mailbox);
         // It may be given up at any point.
-        let mut opening = Opening { mqtt, keeper: Some(Arc::clone(&keeper)) };
+        let opening = Opening { mqtt: Arc::clone(mqtt), keeper: Some(Arc::clone(&keeper)) };
         let handed = match earlier {
-            Some(earlier) => {
-                keeper.follow(Arc::clone(&earlier));
-                earlier.handed(HAND_OVER).await
-            }
+            Some(earlier) => earlier.handed(HAND_OVER).await,
             None => None,
         };
         let found = claim(mqtt, &keeper, handed, connect.is_clean, expiry).await?;
         let opened = resume(mqtt, identity, &keeper, found, expiry).await?;
-        opening.keeper = None;
-        Ok(opened)
+        Ok(Opened { opening: Some(opening), ..opened })
     }
 
     /// Ends a session for a client that wants none.
@@ -207,21 +233,21 @@ impl Sessions {
     }
 }
 
-/// A session that is not open yet.
-struct Opening<'a> {
-    mqtt: &'a Arc<Mqtt>,
+/// A session whose client is not served yet.
+struct Opening {
+    mqtt: Arc<Mqtt>,
     keeper: Option<Arc<Keeper>>,
 }
 
-impl Drop for Opening<'_> {
+impl Drop for Opening {
     fn drop(&mut self) {
         let Some(keeper) = self.keeper.take() else { return };
-        if !keeper.give_up() {
+        if !keeper.give_up(&self.mqtt) {
             return self.mqtt.sessions.forget(&keeper);
         }
         // It may be claimed. Without a runtime, the process ends.
         let Ok(runtime) = Handle::try_current() else { return };
-        let mqtt = Arc::clone(self.mqtt);
+        let mqtt = Arc::clone(&self.mqtt);
         runtime.spawn(async move { mqtt.sessions.leave(&mqtt, &keeper).await });
     }
 }
@@ -238,18 +264,11 @@ enum Left {
     },
 }
 
-/// Goes on to the last checkpoint of a session's gateway, which has not handed it over. Returns when that was
-/// there.
-fn go_on(table: &Table, key: &str, stored: &mut Stored) -> u64 {
-    if !stored.is_connected {
-        return 0;
-    }
-    let bytes = table.get(&record::gateway_key(stored.gateway()));
-    let read = bytes.and_then(|bytes| serde_json::from_slice::<Checkpoint>(&bytes).ok());
-    read.map_or(0, |checkpoint| {
-        stored.go_on(key, &checkpoint);
-        checkpoint.at_ms
-    })
+/// The last checkpoint of a session's gateway, if that has not handed it over.
+fn checkpoint_of(table: &Table, stored: &Stored) -> Option<Checkpoint> {
+    let bytes =
+        table.get(&record::gateway_key(stored.gateway())).filter(|_| stored.is_connected)?;
+    serde_json::from_slice(&bytes).ok()
 }
 
 /// Says to all gateways that this connection has the session. Returns what the earlier one left.
@@ -275,8 +294,11 @@ async fn claim(
     let handed = handed.filter(is_current);
     let was_handed = handed.is_some();
     let mut known = handed.or(current).filter(|_| !is_new);
-    if let Some(known) = &mut known {
-        go_on(table, key, known);
+    // Only before the claim: afterwards its gateway forgets the session, and checkpoints leave it out.
+    if let Some(known) = &mut known
+        && let Some(checkpoint) = checkpoint_of(table, known)
+    {
+        known.go_on(key, &checkpoint);
     }
     let fresh = || Ok::<_, Refusal>(Stored { name: unique()?, ..Stored::default() });
     keeper.begin(&known.clone().map_or_else(fresh, Ok)?, expiry);
@@ -329,7 +351,7 @@ async fn claim(
             last = stored;
         }
     }
-    let seen_ms = go_on(table, key, &mut last);
+    let seen_ms = checkpoint_of(table, &last).map_or(0, |checkpoint| checkpoint.at_ms);
     if last.has_ended(seen_ms, now_ms()) {
         return Ok(Left::Ended);
     }
@@ -387,7 +409,7 @@ async fn resume(
         mqtt.figures.mqtt_resumed.fetch_add(1, Relaxed);
     }
     let numbers = Numbers { incoming, releasing };
-    Ok(Opened { keeper: Some(Arc::clone(keeper)), is_present, expiry, numbers })
+    Ok(Opened { keeper: Some(Arc::clone(keeper)), is_present, expiry, numbers, opening: None })
 }
 
 /// Follows what other gateways say of sessions, and writes where those are whose clients are here.

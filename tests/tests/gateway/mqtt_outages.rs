@@ -5,6 +5,7 @@ use super::lost_brokers::wait_for_masters;
 use super::mqtt_gateways::two_brokers;
 use super::mqtt_sessions::{address, resumed};
 use ringmq::{Queue, TopicSpec};
+use ringmq_schema::names::MQTT_SESSION_TOPIC;
 use ringmq_tests::mqtt::packet::{MessageExpiryInterval, Qos, v3_1_1};
 use ringmq_tests::mqtt::{Control, Mqtt, Socket, Version};
 use ringmq_tests::remoting::gateway;
@@ -247,5 +248,53 @@ fn a_will_outlasts_an_outage_that_is_longer_than_the_send_timeout() {
     eventually("the first attempt fails", || gateway.log().contains("the will of an MQTT client"));
     site.restart(1);
     assert_eq!(watcher.arrived().unwrap().body, b"offline");
+    site.end();
+}
+
+#[test]
+fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = site(&folder);
+    let first = new_gateway(&site, &[]);
+    let second =
+        new_gateway(&site, &["--mqtt-send-timeout=3s", "--mqtt-checkpoint-interval=200ms"]);
+    let mut lamp = resumed(&first, Version::V5_0, "lamp", false);
+    assert_eq!([lamp.subscribe("lamp", 1), lamp.subscribe("other/lamp", 1)], [1, 1]);
+    lamp.leave();
+    assert_eq!(first.terminate(), Some(0));
+    // For its sake, the gateway reads the topic and writes checkpoints.
+    let mut service = resumed(&second, Version::V5_0, "service", false);
+    assert_eq!(service.subscribe("other/replies", 1), 1);
+    service.publish("other/lamp", b"missed");
+    site.kill(1);
+    wait_for_masters(&site, 1);
+
+    let (runtime, client) = (site.runtime(), site.runtime().block_on(site.client()));
+    let admin = client.admin();
+    let records = || {
+        let found = runtime.block_on(admin.find_messages(MQTT_SESSION_TOPIC, "session//lamp"));
+        found.unwrap().records.len()
+    };
+    let before = records();
+    // Between its claim and its last write, the gateway waits for the offline topic.
+    let socket = Socket::connect(address(&second), Version::V5_0, "lamp", ("u", "p")).unwrap();
+    let written = || {
+        let stats = runtime.block_on(admin.topic_stats(MQTT_SESSION_TOPIC)).unwrap();
+        stats.iter().map(|queue| queue.max_offset).sum::<u64>()
+    };
+    let wait_for_checkpoints = |count| {
+        let before = written();
+        eventually("checkpoints are written", || written() >= before + count);
+    };
+    eventually("the session is claimed", || records() > before);
+    wait_for_checkpoints(1);
+    site.running(0).freeze();
+    Device { socket, packets: VecDeque::new() }.next();
+    site.running(0).thaw();
+    wait_for_checkpoints(25);
+
+    let mut lamp = resumed(&second, Version::V5_0, "lamp", true);
+    service.publish("other/lamp", b"new");
+    assert_eq!(lamp.arrived().unwrap().body, b"missed");
     site.end();
 }
