@@ -6,6 +6,7 @@ pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
 pub use crate::fence::Fence;
 pub use crate::request::slot::{ReplySlot, send_reply};
 
+use crate::boxed::BoxFuture;
 use crate::{
     Client, Message, Producer, ProducerBuilder, Queue, Received, Record, Result, SimpleConsumer,
     SimpleConsumerBuilder,
@@ -60,8 +61,12 @@ pub fn fenced(message: Message, fence: &Arc<Fence>) -> Message {
 
 /// Makes the queue of this message refuse lower epochs of the fence's sender. Unless the fence is revoked
 /// afterwards, a look-up finds all that they have stored there.
-pub async fn raise(producer: &Producer, fence: &Arc<Fence>, message: &Message) -> Result<()> {
-    producer.raise(fence, message).await
+pub fn raise<'a>(
+    producer: &'a Producer,
+    fence: &'a Arc<Fence>,
+    message: &'a Message,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(producer.raise(fence, message))
 }
 
 /// The readable queues of a topic in the cached route, also those of offline brokers.
