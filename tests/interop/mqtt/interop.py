@@ -237,13 +237,13 @@ def take_over(version):
     sent, came = [], {1: [], 2: []}
     for number in range(count):
         sent += [device.publish(f"numbers/{qos}", str(number), qos) for qos in (1, 2)]
-        if number == count // 2:
-            # Many others are on their way.
-            sent[count // 2].wait_for_publish(PATIENCE)
-            print("half", flush=True)
+    # Many others are on their way. What Paho is given while it reconnects, it would send before those.
+    sent[count // 2].wait_for_publish(PATIENCE)
+    print("half", flush=True)
     for client in (watcher, device):
         flags, _ = client.connected.get(timeout=PATIENCE)
         assert flags.session_present
+    sent[-1].wait_for_publish(PATIENCE)
     for qos in (1, 2):
         device.publish(f"numbers/{qos}", str(count), qos)
     while not all(count in numbers[-1:] for numbers in came.values()):
