@@ -15,7 +15,6 @@ use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::record::Record;
-use crate::retry::Patience;
 use crate::route::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -235,14 +234,7 @@ impl GroupAccess {
             return Ok(Known { broker, id, is_new: false });
         }
         self.client.admin().meet(&broker).await?;
-        // The first requests of a new group come together, and each would create it.
-        let mut patience = Patience::new(asker.limit);
-        let id = loop {
-            match asker.group_id(&broker, &self.group).await {
-                Ok(id) => break id,
-                Err(error) => patience.after(error).await?,
-            }
-        };
+        let id = asker.group_id_patiently(&broker, &self.group).await?;
         self.lock().insert(Arc::clone(&broker), id);
         Ok(Known { broker, id, is_new: true })
     }

@@ -124,7 +124,7 @@ impl Reader {
         let (place, topic_id) = self.asker.place_of(&self.routes, queue).await?;
         let group_id = match self.settings.group.as_str() {
             "" => 0,
-            group => self.asker.group_id(&place.broker, group).await?,
+            group => self.asker.group_id_patiently(&place.broker, group).await?,
         };
         let holding = Holding {
             queue: Arc::new(queue.clone()),

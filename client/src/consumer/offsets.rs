@@ -308,4 +308,15 @@ impl Asker {
             None => Err(Error::protocol("create group", "the response names no group")),
         }
     }
+
+    /// The same, but waits while another request creates the group, or the broker takes it over from another.
+    pub(crate) async fn group_id_patiently(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
+        let mut patience = Patience::new(self.limit);
+        loop {
+            match self.group_id(broker, group).await {
+                Ok(id) => return Ok(id),
+                Err(error) => patience.after(error).await?,
+            }
+        }
+    }
 }
