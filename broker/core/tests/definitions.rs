@@ -20,10 +20,11 @@ struct Made<'a> {
     name: &'a str,
     retention_ms: u64,
     shared: bool,
+    flush: Flush,
 }
 
 fn made(name: &str) -> Made<'_> {
-    Made { name, retention_ms: 0, shared: true }
+    Made { name, retention_ms: 0, shared: true, flush: Flush::Default }
 }
 
 /// Creates or alters a topic. Returns its id.
@@ -35,6 +36,7 @@ fn ask(desk: &mut Desk, opcode: Opcode, made: &Made<'_>) -> u32 {
             write_queues: 2,
             retention_ms: made.retention_ms,
             shared: made.shared,
+            flush: made.flush.0,
             ..TopicArgs::default()
         };
         // Both requests have the topic in the same place.
@@ -232,7 +234,7 @@ fn a_topic_that_was_deleted_and_created_again_is_a_new_one() {
 #[test]
 fn topics_and_settings_for_one_broker_stay_there() {
     let (mut a, mut b) = (broker(1), broker(2));
-    let own = |name, retention_ms| Made { name, retention_ms, shared: false };
+    let own = |name, retention_ms| Made { retention_ms, shared: false, ..made(name) };
     create(&mut a, &own("here", 0));
     create(&mut a, &made("both"));
     tell(&mut a, &mut b);
@@ -269,6 +271,28 @@ fn a_topic_that_is_created_twice_keeps_the_longer_retention_until_it_is_altered(
         ask(&mut b, Opcode::AlterTopic, &Made { retention_ms: 9, ..made("t") });
         tell(&mut b, &mut a);
         assert_eq!(topics(&mut a)[0].2, 9);
+    }
+}
+
+#[test]
+fn a_topic_that_is_created_twice_keeps_its_synchronous_flush() {
+    let (default, sync, not_sync) = (Flush::Default, Flush::Sync, Flush::Async);
+    for (first, second, kept) in
+        [(sync, not_sync, sync), (default, not_sync, default), (not_sync, sync, sync)]
+    {
+        let (mut a, mut b) = (broker(1), broker(2));
+        create(&mut a, &Made { flush: first, ..made("t") });
+        b.advance(1_000);
+        create(&mut b, &Made { flush: second, ..made("t") });
+        tell(&mut b, &mut a);
+        tell(&mut a, &mut b);
+        for desk in [&mut a, &mut b] {
+            let answer = desk.call(Opcode::ListTopics, &[], |fbb| {
+                ListTopics::create(fbb, &ListTopicsArgs { prefix: None })
+            });
+            let table = read_table::<ListTopicsAnswer<'_>>(&answer.table).unwrap();
+            assert_eq!(Flush(table.topics().unwrap().get(0).flush()), kept);
+        }
     }
 }
 

@@ -10,10 +10,11 @@
 //! - a topic is created here only if it belongs on every broker, or is fixed: outside its layout
 //!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
-//! - a topic that was created again without knowledge of this one shortens no retention here;
+//! - a topic that was created again without knowledge of this one shortens no retention here, and
+//!   does not turn synchronous flush off;
 //! - of a user, the newest change counts, and a deletion is one.
 
-use crate::config::ShardConfig;
+use crate::config::FlushMode;
 use crate::context::Context;
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
@@ -257,7 +258,7 @@ impl Changes {
         let (id, ours) = (*id, *origin);
         let mut origin = agree(ours, theirs);
         if origin.changed != ours.changed && theirs.life > ours.life {
-            let merged = merge(&cx.config, present, &settings);
+            let merged = merge(cx, present, &settings);
             if merged != settings {
                 // With a newer stamp, the other brokers take these settings over.
                 (settings, origin.changed) = (merged, origin.changed.saturating_add(1));
@@ -361,8 +362,13 @@ impl Changes {
     }
 }
 
-/// The settings of a topic that was created twice: the second ones, where they promise no less than the first.
-fn merge(config: &ShardConfig, first: &TopicSettings, second: &TopicSettings) -> TopicSettings {
+/// The settings of a topic that was created twice: the second ones, with no less retention or durability.
+fn merge<M: Memory>(
+    cx: &Context<M>,
+    first: &TopicSettings,
+    second: &TopicSettings,
+) -> TopicSettings {
+    let config = &cx.config;
     // In a topic, 0 is the broker's default. There, it is no limit.
     let longer = |first: u64, second: u64, default: u64| {
         let limit = |own: &u64| [*own, default].into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
@@ -377,7 +383,10 @@ fn merge(config: &ShardConfig, first: &TopicSettings, second: &TopicSettings) ->
             config.retention_bytes,
         ),
         message_type: chosen(first.message_type, second.message_type),
-        flush: chosen(first.flush, second.flush),
+        flush: match (cx.flush_mode(first), cx.flush_mode(second)) {
+            (FlushMode::Sync, FlushMode::Async) => first.flush,
+            _ => chosen(first.flush, second.flush),
+        },
         ..second.clone()
     }
 }
