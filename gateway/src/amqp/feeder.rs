@@ -12,7 +12,7 @@ use super::outgoing::Outgoing;
 use super::peer::Demand;
 use super::sources::Tap;
 use super::unsettled::{Held, Taken};
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

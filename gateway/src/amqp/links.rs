@@ -17,7 +17,7 @@ use super::terminus::{Kind, Target, Terminus, explained, with_address};
 use super::unsettled::{self, Held};
 use crate::base::NAME;
 use crate::base::invisible::INVISIBLE;
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumerBuilder};
 use ringmq_schema::names::DEAD_LETTER_PREFIX;

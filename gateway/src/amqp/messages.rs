@@ -11,6 +11,7 @@ use super::sections::{Body, Pairs, Sections};
 use super::temporary::TOPIC;
 use super::value::{Value, ValueExt};
 use crate::base::expressions::ID;
+use crate::base::time::unix_ms;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -339,11 +340,6 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
     let application = application.collect();
     let footer = decoded(own.get(FOOTER));
     Some(Sections { header, annotations, properties, application, body, footer }.bytes())
-}
-
-fn unix_ms(at: SystemTime) -> i64 {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// The body, and the type of JMS messages that have such a one.

@@ -7,7 +7,7 @@ use super::Amqp;
 use super::messages::expires_ms;
 use super::outgoing::{Done, Ending, Receipt};
 use crate::base::invisible::until_settled;
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

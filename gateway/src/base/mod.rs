@@ -10,6 +10,7 @@
 //! | `invisible.rs`, `corrupt.rs` | messages that are with a client, and those that cannot be read |
 //! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
 //! | `expressions.rs` | names in the SQL expressions of other systems |
+//! | `time.rs` | times in milliseconds since 1970 |
 //! | `listing.rs`, `metrics.rs` | what operators see: clients, metrics and health |
 
 mod cluster;
@@ -25,6 +26,7 @@ pub(crate) mod passwords;
 pub(crate) mod seek;
 pub(crate) mod socket;
 pub(crate) mod stalls;
+pub(crate) mod time;
 pub(crate) mod tls;
 pub(crate) mod users;
 

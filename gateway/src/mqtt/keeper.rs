@@ -16,7 +16,7 @@ use super::record::{Places, Stored};
 use super::session::Step;
 use super::shared::{self, Done};
 use crate::base::compacted::Table;
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use ringmq::MessageId;
 use ringmq::gateway::Fence;
 use std::sync::atomic::AtomicU64;

@@ -8,7 +8,7 @@ use super::keeper::Keeper;
 use super::messages;
 use super::packet::{Publish, Reason, Refusal};
 use super::retained;
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use crate::config::MqttOrder;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, ready};

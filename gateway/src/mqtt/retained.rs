@@ -16,7 +16,7 @@ use super::permissions;
 use super::rules::Place;
 use super::shared::{self, Done, Feeder};
 use crate::base::compacted::{Found, Table, Value, Writing};
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use crate::config::Config;
 use ringmq::{Message, Record, Result};

@@ -15,7 +15,7 @@ use super::permissions;
 use super::record::{self, Checkpoint, Places, Stored};
 use super::session::Numbers;
 use crate::base::compacted::{Change, Found, Table};
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use crate::config::Config;
 use bytes::Bytes;

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Four times the error with which the client measures a broker's clock.
 pub(crate) const MARGIN: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The start of one subscription, as its session's record holds it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Start {

@@ -14,6 +14,7 @@ use super::sessions::{Sessions, unique};
 use super::shared;
 use super::start::{MARGIN, Since, Start};
 use crate::base::Base;
+use crate::base::time::unix_ms;
 use futures_util::future::try_join_all;
 use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
 use std::collections::hash_map::Entry;
@@ -68,10 +69,6 @@ impl Drop for Reading<'_> {
             self.mqtt.leave_readers(std::slice::from_ref(topic));
         }
     }
-}
-
-fn ms_of(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 impl Deref for Mqtt {
@@ -216,7 +213,8 @@ impl Mqtt {
                 }
             }
         }
-        start.since_ms = ms_of(SystemTime::now() - asked.elapsed().max(MARGIN)) + 1;
+        start.since_ms =
+            unix_ms(SystemTime::now() - asked.elapsed().max(MARGIN)).unsigned_abs() + 1;
         Ok((start, reading))
     }
 
@@ -402,7 +400,8 @@ impl Mqtt {
                 .entry(Arc::clone(&record.queue().broker))
                 .or_insert_with_key(|broker| ringmq::gateway::clock_ahead_ms(&self.client, broker));
             let mut delivery = Delivery::read(record, name);
-            delivery.stored_ms = ms_of(record.stored_at()).saturating_sub_signed(*ahead_ms);
+            delivery.stored_ms =
+                unix_ms(record.stored_at()).unsigned_abs().saturating_sub_signed(*ahead_ms);
             Arc::new(delivery)
         }
     }

@@ -14,7 +14,7 @@ const VERSION: &str = "v1";
 /// out of it. The last part has RingMQ's own handle, and the id after it.
 pub(crate) fn written(handle: &RecallHandle, id: &str) -> String {
     let (queue, text) = (handle.queue(), handle.to_string());
-    let due_ms = crate::rocketmq::codec::stored::unix_ms(handle.deliver_at());
+    let due_ms = crate::base::time::unix_ms(handle.deliver_at());
     URL_SAFE.encode(format!("{VERSION} {} {} {due_ms} {text}|{id}", queue.topic, queue.broker))
 }
 

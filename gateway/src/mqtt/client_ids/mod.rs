@@ -18,7 +18,7 @@ use super::mailbox::Mailbox;
 use super::packet::{Publish, Reason, Refusal};
 use super::publishing;
 use crate::base::compacted::Table;
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use crate::mqtt::Mqtt;
 use bytes::Bytes;

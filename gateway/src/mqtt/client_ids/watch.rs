@@ -11,7 +11,7 @@
 use super::entry::{CLIENT, Entry, Fate};
 use super::{PATIENCE, Presence, Presences};
 use crate::base::compacted::{Found, Position, Table};
-use crate::base::socket::now_ms;
+use crate::base::time::now_ms;
 use crate::mqtt::Mqtt;
 use futures_util::future::join_all;
 use ringmq::Result;

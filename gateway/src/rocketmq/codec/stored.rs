@@ -4,11 +4,11 @@
 //! length here fits its field.
 
 use super::properties::{self, write};
+use crate::base::time::unix_ms;
 use bytes::BufMut;
 use ringmq::{Flush, Record};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Begins a record whose topic has at most 127 bytes, as all of ours have.
 const MAGIC: u32 = 0xDAA3_20A7;
@@ -136,11 +136,6 @@ fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
         IpAddr::V6(ip) => out.put_slice(&ip.octets()),
     }
     out.put_u32(host.port().into());
-}
-
-/// Milliseconds since 1970.
-pub(crate) fn unix_ms(at: SystemTime) -> i64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
 }
 
 /// The id that says where a message is stored: address of the broker, and number of the message.

@@ -6,9 +6,9 @@ use super::refusal::Refusal;
 use super::wire::{
     Code, Digest, DigestType, Encoding, Message, MessageType, Resource, SystemProperties,
 };
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::compressed::unpack_by_mark;
 use crate::rocketmq::codec::properties as names;
-use crate::rocketmq::codec::stored::unix_ms;
 use prost_types::Timestamp;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use ringmq::Record;

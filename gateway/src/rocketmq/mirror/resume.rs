@@ -2,9 +2,10 @@
 
 use super::routes::Route;
 use super::source::{Servers, check};
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::codes::{answer, request};
 use crate::rocketmq::codec::fields::Fields;
-use crate::rocketmq::codec::stored::{MIRRORED, unix_ms};
+use crate::rocketmq::codec::stored::MIRRORED;
 use ringmq::{Admin, Client, Queue, Record};
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,9 +1,9 @@
 //! Messages by key or id.
 
 use super::{Answer, Answered, Call, Refusal};
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
-use crate::rocketmq::codec::stored::unix_ms;
 use ringmq::{ErrorKind, KeyQuery, MessageId, Record};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

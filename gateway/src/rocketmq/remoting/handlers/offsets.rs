@@ -1,9 +1,9 @@
 //! Positions in queues, and those of groups.
 
 use super::{Answered, Call, Refusal};
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
-use crate::rocketmq::codec::stored::unix_ms;
 use crate::rocketmq::commits::Consumer;
 use crate::rocketmq::queue;
 use ringmq::{ErrorKind, Queue, SeekTo};

@@ -6,9 +6,9 @@
 
 use super::modes::Mode;
 use super::{Answer, Answered, Call, Refusal};
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
-use crate::rocketmq::codec::stored::unix_ms;
 use crate::rocketmq::filters::filter;
 use crate::rocketmq::receivers::Wanted;
 use ringmq::{ErrorKind, ReceiptHandle, Received};

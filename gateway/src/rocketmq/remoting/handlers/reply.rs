@@ -6,11 +6,11 @@
 
 use super::send::Header;
 use super::{Answered, Call, Refusal};
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::codes::request::PUSH_REPLY_MESSAGE;
 use crate::rocketmq::codec::fields::{Fields, Text};
 use crate::rocketmq::codec::properties as names;
-use crate::rocketmq::codec::stored::unix_ms;
 use crate::rocketmq::remoting::connection::Running;
 use ringmq::gateway::{ReplySlot, send_reply};
 use ringmq::{ErrorKind, Message};

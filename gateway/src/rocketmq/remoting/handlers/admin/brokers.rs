@@ -4,8 +4,8 @@
 //! them, they show nothing at all. Those keys have the value that RocketMQ gives for "none".
 
 use super::super::{Answered, Call};
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::frame::VERSION;
-use crate::rocketmq::codec::stored::unix_ms;
 use ringmq::{Message, ShardStatus, SlaveStatus};
 use ringmq_schema::limits::DELAY_LEVELS_MS;
 use ringmq_schema::names::TRACE_TOPIC;

@@ -5,12 +5,13 @@
 
 use super::super::{Answer, Answered, Call, Refusal};
 use crate::base::NAME;
+use crate::base::time::unix_ms;
 use crate::rocketmq::clients::REMOTING;
 use crate::rocketmq::codec::binary::LANGUAGES;
 use crate::rocketmq::codec::codes::{answer, request};
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::frame::VERSION;
-use crate::rocketmq::codec::stored::{self, unix_ms};
+use crate::rocketmq::codec::stored;
 use crate::rocketmq::codec::tables::{by_queue, only_table};
 use crate::rocketmq::remoting::connection::Link;
 use ringmq::{ConnectedClient, ErrorKind, Filter, MessageId, MessageRef};

@@ -3,8 +3,8 @@
 use super::super::{Answer, Answered, Call, Refusal};
 use super::rates;
 use super::topics::named;
+use crate::base::time::unix_ms;
 use crate::rocketmq::codec::codes::answer;
-use crate::rocketmq::codec::stored::unix_ms;
 use crate::rocketmq::codec::tables::by_queue;
 use crate::rocketmq::queue;
 use futures_util::stream::{self, StreamExt, TryStreamExt};

@@ -2,7 +2,8 @@
 
 use super::super::offsets::queue_of;
 use super::super::{Answered, Call};
-use crate::rocketmq::codec::stored::{self, unix_ms};
+use crate::base::time::unix_ms;
+use crate::rocketmq::codec::stored;
 use crate::rocketmq::codec::tables::by_queue;
 use crate::rocketmq::queue;
 use ringmq::{ErrorKind, Queue};
