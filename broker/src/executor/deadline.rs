@@ -3,12 +3,16 @@
 //! Invariants:
 //! - each operation is reported once: when it ends, or when its deadline passes. In the second case
 //!   its end is ignored;
-//! - memory and file of an operation are held until it ends, however late that is.
+//! - memory and file of an operation are held until it ends, however late that is;
+//! - a pause of the process or its host does not count against the disk.
 
 use ringmq_core::ConnectionId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+
+/// The executor checks deadlines ten times a second. Beyond this gap between two checks, it did not run.
+const GAP_MAX: Duration = Duration::from_millis(500);
 
 /// An operation, with the shard's number for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +33,7 @@ pub(crate) enum Operation {
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     next: Cell<u64>,
+    checked: Cell<Option<Instant>>,
     /// In the order in which they began.
     under_way: RefCell<BTreeMap<u64, (Instant, Operation)>>,
 }
@@ -57,6 +62,10 @@ impl Deadlines {
     /// Removes and returns an operation that began longer ago than `limit`.
     pub(crate) fn overdue(&self, now: Instant, limit: Duration) -> Option<Operation> {
         let mut under_way = self.under_way.borrow_mut();
+        let gap = self.checked.replace(Some(now)).map(|checked| now - checked);
+        if let Some(pause) = gap.and_then(|gap| gap.checked_sub(GAP_MAX)) {
+            under_way.values_mut().for_each(|(begun, _)| *begun = now.min(*begun + pause));
+        }
         let first = under_way.first_entry()?;
         let is_overdue = now.saturating_duration_since(first.get().0) > limit;
         is_overdue.then(|| first.remove().1)
@@ -81,5 +90,19 @@ mod tests {
         assert_eq!(deadlines.overdue(at(201), limit), Some(Operation::Write(7)));
         assert_eq!(deadlines.overdue(at(201), limit), None);
         assert!(!deadlines.end(slow) && deadlines.end(later) && !deadlines.end(later));
+    }
+
+    #[test]
+    fn a_pause_of_the_executor_postpones_deadlines() {
+        let (deadlines, begun) = (Deadlines::default(), Instant::now());
+        let at = |ms| begun + Duration::from_millis(ms);
+        let overdue = |ms| deadlines.overdue(at(ms), Duration::from_secs(1));
+        assert_eq!(overdue(0), None);
+        deadlines.begin(at(0), Operation::Write(1));
+        deadlines.begin(at(60_000), Operation::Write(2));
+        assert_eq!([60_000, 60_500].map(overdue), [None; 2]);
+        assert_eq!([60_501, 61_000].map(overdue), [Some(Operation::Write(1)), None]);
+        // An executor that is always slow still finds a disk that hangs.
+        assert_eq!(overdue(70_000), Some(Operation::Write(2)));
     }
 }

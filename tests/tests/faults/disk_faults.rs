@@ -409,6 +409,34 @@ fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
     drop(device);
 }
 
+#[test]
+fn a_broker_that_is_paused_during_a_write_keeps_its_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut host = Host::new().with("--disk-timeout", "6s");
+    host.options.data_dir = folder.path().join("data");
+    assert_eq!(host.options.start().terminate(), Some(0));
+    let device = ShardDevice::new(&host, folder.path());
+    let broker = host.options.start();
+    let load = Load::new(&broker, QUEUES, false);
+    let producers = load.start(broker.address());
+    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    let trouble = host.disk.hold(Which::new(Operation::Sync, "image"));
+    trouble.wait();
+    broker.freeze();
+    // The length of the pause is the fault.
+    std::thread::sleep(Duration::from_secs(7));
+    broker.thaw();
+    // The broker checks its deadlines while the write is still in flight.
+    load.wait_for_queues(&load.queues_on(0), 50);
+    trouble.lift();
+    load.wait_for_queues(&load.queues_on(BAD), 50);
+    assert_eq!(broker.http("/readyz").0, 200);
+    broker.kill();
+    producers.join();
+    goes_on(&host, &load);
+    drop(device);
+}
+
 /// The two ways in which what is on disk reaches a consumer.
 const THROUGH_THE_CORE: (&str, &str) = ("--transfer-bytes-min", "0");
 const FROM_THE_FILE: (&str, &str) = ("--transfer-bytes-min", "4 KiB");
