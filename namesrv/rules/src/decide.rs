@@ -56,7 +56,14 @@ impl BrokerSet {
                 }
                 Ok(())
             }
-            Command::Call { epoch, version, leaving, is_cut_off } => {
+            Command::Call { epoch, version, forbids_loss: true, .. } => {
+                self.check(*epoch, *version)?;
+                if let Some(election) = &mut self.election {
+                    (election.accept_loss, election.wanted) = (false, None);
+                }
+                Ok(())
+            }
+            Command::Call { epoch, version, leaving, is_cut_off, .. } => {
                 self.check(*epoch, *version)?;
                 self.call(*leaving, *is_cut_off)
             }

@@ -23,6 +23,10 @@ const RECORD_MS: u64 = 1_000;
 /// A master is replaced when its disk has been full for this long. Retention may free space sooner.
 const FULL_MS: u64 = 2_000;
 
+/// An election accepts a loss for this long without a candidate. After that, the first replica to start must
+/// not win. It is shorter than the default timeout of `ringmq cluster failover`.
+const LOSS_MS: u64 = 4_000;
+
 /// Something to do for a set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
@@ -38,6 +42,8 @@ pub struct Duties {
     policy: Policy,
     /// Since when the election for this epoch has had a candidate, or only a master that leaves.
     candidates: BTreeMap<String, ((u32, bool), u64)>,
+    /// Since when an election that accepts a loss has had no candidate.
+    lossy: BTreeMap<String, u64>,
     /// Since when the leader has known an adopted set.
     adopted: BTreeMap<String, u64>,
     /// Since when the disk of the master has been full.
@@ -49,8 +55,8 @@ pub struct Duties {
 impl Duties {
     /// Of a name server that has not led yet.
     pub fn new(policy: Policy) -> Duties {
-        let (candidates, adopted, full) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Duties { policy, candidates, adopted, full, recorded_ms: None }
+        let (candidates, lossy, adopted, full) = Default::default();
+        Duties { policy, candidates, lossy, adopted, full, recorded_ms: None }
     }
 
     /// Forgets all times, because this name server does not lead.
@@ -74,7 +80,9 @@ impl Duties {
             due.extend(self.settle(&view).map(give));
             if entry.set.election.is_some() {
                 due.extend(self.end_election(&view).map(give));
+                due.extend(self.forbid_loss(&view).map(give));
             } else {
+                self.lossy.remove(name);
                 self.candidates.remove(name);
                 due.extend(view.doubt().or_else(|| self.replace_full(&view).map(give)));
             }
@@ -112,7 +120,27 @@ impl Duties {
         }
         self.full.remove(name);
         let BrokerSet { epoch, version, .. } = *set;
-        Some(Command::Call { epoch, version, leaving: Some(master), is_cut_off: false })
+        Some(Command::Call {
+            epoch,
+            version,
+            leaving: Some(master),
+            is_cut_off: false,
+            forbids_loss: false,
+        })
+    }
+
+    /// Takes back an operator's acceptance of a loss that has elected nobody.
+    fn forbid_loss(&mut self, view: &View<'_>) -> Option<Command> {
+        let View { name, set, now_ms, .. } = *view;
+        if !set.election.as_ref()?.accept_loss || self.candidates.contains_key(name) {
+            self.lossy.remove(name);
+            return None;
+        }
+        let since_ms = *self.lossy.entry(name.to_owned()).or_insert(now_ms);
+        let BrokerSet { epoch, version, .. } = *set;
+        let call =
+            Command::Call { epoch, version, leaving: None, is_cut_off: false, forbids_loss: true };
+        (now_ms.saturating_sub(since_ms) >= LOSS_MS).then_some(call)
     }
 
     /// Ends an election as soon as nobody better can be expected.
@@ -125,7 +153,10 @@ impl Duties {
         // If nobody can take over, the master that wanted to leave goes on.
         let can_stay = |(n, promise)| barred == Some(n) && !candidates.is_surpassed(promise);
         let stays = || barred.filter(|_| candidates.counted().any(can_stay));
-        let Some(winner) = best.or_else(stays) else {
+        // The replica that an operator names would discard what another winner lacks.
+        let is_meant =
+            |n: &Number| !election.accept_loss || election.wanted.is_none_or(|it| it == *n);
+        let Some(winner) = best.or_else(stays).filter(is_meant) else {
             self.candidates.remove(name);
             return None;
         };
@@ -236,7 +267,8 @@ impl View<'_> {
             return None;
         }
         let BrokerSet { epoch, version, .. } = *self.set;
-        let command = Command::Call { epoch, version, leaving: None, is_cut_off: false };
+        let command =
+            Command::Call { epoch, version, leaving: None, is_cut_off: false, forbids_loss: false };
         Some(Duty::Doubt(master, Order { set: self.name.to_owned(), command }))
     }
 }

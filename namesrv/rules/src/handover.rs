@@ -36,7 +36,13 @@ pub fn weigh(
     let with_master = 1 + here.len() - cut_off.len();
     let can_lead = cut_off.contains(&number) && !set.has_lost_disk(number);
     if cut_off.len() >= min && with_master < min && can_lead {
-        return Some(Command::Call { epoch, version, leaving: Some(master), is_cut_off: true });
+        return Some(Command::Call {
+            epoch,
+            version,
+            leaving: Some(master),
+            is_cut_off: true,
+            forbids_loss: false,
+        });
     }
     // By then dead slaves count as offline, and live ones have said whether they hear the master.
     let is_needed = set.in_sync.len() <= min;

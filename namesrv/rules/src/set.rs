@@ -208,6 +208,9 @@ pub enum Command {
         /// See [`Election::is_cut_off`].
         #[serde(default)]
         is_cut_off: bool,
+        /// The election that is under way no longer accepts a loss.
+        #[serde(default)]
+        forbids_loss: bool,
     },
     /// An operator wants another master.
     FailOver {

@@ -349,7 +349,13 @@ impl Search {
         let (epoch, version) = (set.epoch, set.version);
         let Some(election) = set.election.clone() else {
             if epoch < self.bounds.epochs {
-                let call = Command::Call { epoch, version, leaving: None, is_cut_off: false };
+                let call = Command::Call {
+                    epoch,
+                    version,
+                    leaving: None,
+                    is_cut_off: false,
+                    forbids_loss: false,
+                };
                 if let Some(set) = self.decide(state.set, call) {
                     self.next.push(State { set, ..state });
                 }

@@ -195,7 +195,10 @@ fn read(
         Opcode::StepDown => {
             let table = table::<StepDown<'_>>(frame)?;
             let (epoch, version, leaving) = (table.epoch(), table.version(), Some(table.replica()));
-            (table.set(), Command::Call { epoch, version, leaving, is_cut_off: false })
+            (
+                table.set(),
+                Command::Call { epoch, version, leaving, is_cut_off: false, forbids_loss: false },
+            )
         }
         Opcode::PromiseEpoch => {
             let table = table::<PromiseEpoch<'_>>(frame)?;

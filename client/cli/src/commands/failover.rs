@@ -35,7 +35,13 @@ pub(super) async fn run(
     admin.fail_over(set, to, accept_loss).await.map_err(no_controller)?;
     let limit = global.timeout;
     let missed = format!("no broker of {set} was elected within {}", age(limit));
-    let (epoch, master) = wait(limit, &missed, async || elected(admin, set, before).await).await?;
+    let waited = wait(limit, &missed, async || elected(admin, set, before).await).await;
+    let (epoch, master) = waited.map_err(|mut failure| {
+        if accept_loss {
+            failure.message.push_str("; --accept-loss expires after 4 s without a candidate");
+        }
+        failure
+    })?;
     let number = master.number;
     if let Some(to) = to.filter(|to| *to != number) {
         let message = format!(

@@ -28,7 +28,7 @@ fn change(set: &mut BrokerSet, number: Number, add: bool) -> Result<(), Refused>
 
 fn call(set: &mut BrokerSet, leaving: Option<Number>) -> Result<(), Refused> {
     let (epoch, version) = (set.epoch, set.version);
-    set.apply(&Command::Call { epoch, version, leaving, is_cut_off: false })
+    set.apply(&Command::Call { epoch, version, leaving, is_cut_off: false, forbids_loss: false })
 }
 
 fn fail_over(set: &mut BrokerSet, to: Option<Number>, accept_loss: bool) -> Result<(), Refused> {

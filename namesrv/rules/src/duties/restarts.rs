@@ -66,6 +66,29 @@ fn restarted_replicas_wait_for_every_member_and_an_old_copy_leaves() {
 }
 
 #[test]
+fn an_accepted_loss_that_elects_nobody_expires() {
+    let mut world = World::new();
+    world.call();
+    world.fail_over(None, true);
+    assert_eq!(world.elects(&[]), None);
+    world.offers(1, true, &[(20, 20)]);
+    assert_eq!(world.elects(&[1]), None, "an old copy that starts first");
+    world.fail_over(None, true);
+    assert_eq!(world.elects(&[1]), Some(1));
+}
+
+#[test]
+fn a_loss_is_accepted_only_for_the_replica_that_is_named() {
+    let mut world = World::new();
+    world.fail_over(Some(2), true);
+    world.offers(1, true, &[(20, 20)]);
+    assert_eq!(world.elects(&[1]), None);
+    world.offers(0, false, &[(40, 40)]);
+    assert_eq!(world.elects(&[0, 1]), Some(0));
+    assert_eq!(world.set().loss_epoch, 0);
+}
+
+#[test]
 fn a_replica_that_kept_running_needs_no_other() {
     let mut world = World::new();
     world.call();

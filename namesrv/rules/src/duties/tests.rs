@@ -82,7 +82,13 @@ impl World {
 
     pub(super) fn call(&mut self) {
         let BrokerSet { epoch, version, .. } = *self.set();
-        self.give(Command::Call { epoch, version, leaving: None, is_cut_off: false });
+        self.give(Command::Call {
+            epoch,
+            version,
+            leaving: None,
+            is_cut_off: false,
+            forbids_loss: false,
+        });
     }
 }
 

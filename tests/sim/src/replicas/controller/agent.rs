@@ -194,6 +194,7 @@ impl Agent {
             version,
             leaving: Some(number),
             is_cut_off: false,
+            forbids_loss: false,
         }))
     }
 }
