@@ -71,6 +71,43 @@ fn a_missing_or_corrupt_snapshot_is_copied_from_another_name_server() {
     until("nothing is lost", || (servers.entry(3)?.replicas.len() == 2).then_some(()));
 }
 
+/// Registers a replica, and waits until every name server has it and those with lower numbers.
+fn commit_everywhere(servers: &Servers, replica: u32) {
+    let state = State { claims: false, ..disk(replica) };
+    until("it is committed", || registered(&mut servers.client(1).ok()?, &state).ok());
+    for number in 1..=3 {
+        let has_all = || Some(servers.entry(number)?.replicas.len() == replica as usize + 1);
+        until("all have the same replicas", || has_all()?.then_some(()));
+    }
+}
+
+/// Restores an old log of one name server, while those in `stopped` are down.
+fn restore(mut servers: Servers, number: u64, stopped: &[u64]) {
+    commit_everywhere(&servers, 0);
+    let path = servers.data(number).join("log");
+    let old = std::fs::read(&path).unwrap();
+    (1..4).for_each(|replica| commit_everywhere(&servers, replica));
+    stopped.iter().for_each(|number| servers.kill(*number));
+    std::fs::write(path, old).unwrap();
+    stopped.iter().for_each(|number| servers.run(*number));
+    // The first may be committed before the leader meets the old log.
+    (4..6).for_each(|replica| commit_everywhere(&servers, replica));
+}
+
+#[test]
+fn a_leader_on_an_old_copy_of_its_disk_catches_up() {
+    let servers = Servers::start();
+    let leader = servers.elected();
+    restore(servers, leader, &[leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
+}
+
+#[test]
+fn a_follower_on_an_old_copy_of_its_disk_catches_up() {
+    let servers = Servers::start();
+    let follower = servers.elected() % 3 + 1;
+    restore(servers, follower, &[follower]);
+}
+
 /// Writes the directories of 1, 2 and 4 as they are after these steps of replacing 3 by 4.
 fn interrupted(steps: &[&[&[u64]]]) -> Servers {
     let mut servers = Servers::prepare();

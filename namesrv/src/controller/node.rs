@@ -145,6 +145,7 @@ impl Opened {
         let disk = uuid::Uuid::new_v4().as_u64_pair().1;
         let directory = store::open(&config.data_dir, node, disk)?;
         let log = LogStore::open(&config.data_dir)?;
+        log.resign(node);
         Ok(Opened { directory, log, peers, config: config.clone(), dial })
     }
 
@@ -365,7 +366,7 @@ impl Controller {
             (metrics.current_leader?, metrics.millis_since_quorum_ack)
         };
         let mut voters = self.voters();
-        // The library lets a leader go on without a majority, and one that restarts begins without.
+        // The library lets a leader go on without a majority.
         let is_long = |ms| Duration::from_millis(ms) > 2 * self.election_timeout;
         let is_cut_off = leader == self.node() && voters.len() > 1 && silent_ms.is_none_or(is_long);
         Some((leader, voters.remove(&leader)?)).filter(|_| !is_cut_off)

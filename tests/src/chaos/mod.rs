@@ -77,6 +77,11 @@ fn play(folder: &Path, plan: &[Round], outcome: &mut Outcome) {
     for (number, round) in plan.iter().enumerate() {
         outcome.rounds += 1;
         eprintln!("[test] round {}: {round}", number + 1);
+        if number == 0 || plan[number - 1].faults.contains(&Fault::WipeNameServers) {
+            for server in Server::NAMES {
+                set.back_up(server, &first_copy(&set, server));
+            }
+        }
         for (later, round) in plan.iter().enumerate() {
             if let Some((replica, Damage::RollBack { copied_in })) = round.damage()
                 && copied_in == number
@@ -107,6 +112,10 @@ fn play(folder: &Path, plan: &[Round], outcome: &mut Outcome) {
     }
 }
 
+fn first_copy(set: &ReplicaSet, name_server: Server) -> PathBuf {
+    set.directory(name_server).with_extension("first")
+}
+
 fn apply(set: &mut ReplicaSet, round: &Round, backup: PathBuf) {
     let fail_over = |set: &mut ReplicaSet, to: usize| {
         let to = if set.master() == Ok(to) { (to + 1) % 3 } else { to };
@@ -126,6 +135,11 @@ fn apply(set: &mut ReplicaSet, round: &Round, backup: PathBuf) {
         }
     }
     set.kill(&round.killed());
+    for fault in &round.faults {
+        if let Fault::RollBackNameServer(server) = *fault {
+            damage::copy(&first_copy(set, server), &set.directory(server));
+        }
+    }
     if round.faults.contains(&Fault::WipeNameServers) {
         Server::NAMES.into_iter().for_each(|server| damage::wipe(&set.directory(server)));
     }

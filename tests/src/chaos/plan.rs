@@ -54,6 +54,8 @@ pub enum Fault {
     Pause(Server),
     /// All name servers are killed, and lose their directories.
     WipeNameServers,
+    /// This name server is killed, and gets the directory that it had when its quorum was new.
+    RollBackNameServer(Server),
     /// An operator asks for another master.
     FailOver {
         /// This replica, or the next if it is the master already.
@@ -80,7 +82,7 @@ pub fn rounds(mix: Mix, seed: u64, count: u64) -> Vec<Round> {
 
 impl Round {
     fn draw(mix: Mix, index: usize, random: &mut Random) -> Round {
-        let mut kinds = [0, 1, 2, 3, 4];
+        let mut kinds = [0, 1, 2, 3, 4, 5];
         if mix == Mix::Pairs {
             shuffle(&mut kinds, random);
         }
@@ -96,6 +98,7 @@ impl Round {
             }
             2 => Fault::Pause(*random.pick(&Server::ALL)),
             3 => Fault::WipeNameServers,
+            4 => Fault::RollBackNameServer(Server::NAMES[victim]),
             _ => {
                 let lead_ms = random.percent(50).then(|| random.below(300));
                 Fault::FailOver { to: victim, lead_ms }
@@ -137,6 +140,7 @@ impl Round {
             Fault::Damage(number, _) => *server == Server::Replica(*number),
             Fault::Crash(servers) => servers.contains(server),
             Fault::WipeNameServers => Server::NAMES.contains(server),
+            Fault::RollBackNameServer(it) => it == server,
             Fault::Pause(_) | Fault::FailOver { .. } => false,
         };
         let is_killed = |server: &Server| self.faults.iter().any(|fault| kills(fault, server));
@@ -176,6 +180,7 @@ impl fmt::Display for Fault {
             }
             Fault::Pause(server) => write!(f, "pause {server}"),
             Fault::WipeNameServers => write!(f, "wipe the name servers"),
+            Fault::RollBackNameServer(server) => write!(f, "roll {server} back"),
             Fault::FailOver { to, lead_ms: None } => {
                 write!(f, "fail over to replica-{to} afterwards")
             }

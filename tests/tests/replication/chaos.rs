@@ -79,7 +79,7 @@ fn a_seed_fixes_its_rounds_and_every_server_returns() {
             }
         }
     }
-    assert_eq!(pairs.len(), 5 * 4, "each kind of fault meets each other kind");
+    assert_eq!(pairs.len(), 6 * 5, "each kind of fault meets each other kind");
     let worst = plan::rounds(Mix::DamageAndCrash, FIRST_SEED, 1).remove(0);
     assert!(matches!(worst.damage(), Some((_, Damage::RollBack { .. }))), "{worst}");
     assert_eq!(worst.killed(), Server::ALL);

@@ -96,6 +96,14 @@ impl LogStore {
         LogStore { snapshot: Some(snapshot), ..self }
     }
 
+    /// Makes this name server a candidate if it was the leader. The library would go on in the same term,
+    /// and on an old copy of the disk give new entries the ids of committed ones.
+    pub fn resign(&self, node: NodeId) {
+        if let Some(vote) = &mut self.lock().state.vote {
+            vote.committed &= vote.leader_id().voted_for() != Some(node);
+        }
+    }
+
     /// Drops the entries that contradict a snapshot which ends with `last`.
     pub fn drop_conflicts(&self, last: Option<LogId>) -> io::Result<()> {
         let Some(last) = last else { return Ok(()) };
