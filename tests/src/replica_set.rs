@@ -266,6 +266,10 @@ impl ReplicaSet {
 
     /// kill -9 of those servers that run. Their directories may be changed afterwards.
     pub fn kill(&mut self, servers: &[Server]) {
+        // All at once: a process can take long enough to end for the next one to be elected alone.
+        for server in servers {
+            self.slots[server.index()].process.iter_mut().for_each(Process::send_kill);
+        }
         for server in servers {
             let process = self.slots[server.index()].process.take();
             self.logs.extend(process.map(|mut process| process.end()));

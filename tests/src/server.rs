@@ -187,9 +187,14 @@ impl Process {
 
     /// kill -9, and waits until it is gone.
     pub fn kill(mut self) {
+        self.send_kill();
+        self.child.wait().expect("it was ours");
+    }
+
+    /// SIGKILL, without waiting for the end.
+    pub fn send_kill(&mut self) {
         // It may have ended by itself.
         let _ = self.child.kill();
-        self.child.wait().expect("it was ours");
     }
 
     /// SIGTERM.
