@@ -23,10 +23,6 @@ const RECORD_MS: u64 = 1_000;
 /// A master is replaced when its disk has been full for this long. Retention may free space sooner.
 const FULL_MS: u64 = 2_000;
 
-/// An election accepts a loss for this long without a candidate. After that, the first replica to start must
-/// not win. It is shorter than the default timeout of `ringmq cluster failover`.
-const LOSS_MS: u64 = 4_000;
-
 /// Something to do for a set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
@@ -42,8 +38,6 @@ pub struct Duties {
     policy: Policy,
     /// Since when the election for this epoch has had a candidate, or only a master that leaves.
     candidates: BTreeMap<String, ((u32, bool), u64)>,
-    /// Since when an election that accepts a loss has had no candidate.
-    lossy: BTreeMap<String, u64>,
     /// Since when the leader has known an adopted set.
     adopted: BTreeMap<String, u64>,
     /// Since when the disk of the master has been full.
@@ -55,8 +49,8 @@ pub struct Duties {
 impl Duties {
     /// Of a name server that has not led yet.
     pub fn new(policy: Policy) -> Duties {
-        let (candidates, lossy, adopted, full) = Default::default();
-        Duties { policy, candidates, lossy, adopted, full, recorded_ms: None }
+        let (candidates, adopted, full) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Duties { policy, candidates, adopted, full, recorded_ms: None }
     }
 
     /// Forgets all times, because this name server does not lead.
@@ -79,10 +73,8 @@ impl Duties {
             due.extend(reported.map(give));
             due.extend(self.settle(&view).map(give));
             if entry.set.election.is_some() {
-                due.extend(self.end_election(&view).map(give));
-                due.extend(self.forbid_loss(&view).map(give));
+                due.extend(view.forbid_loss().or_else(|| self.end_election(&view)).map(give));
             } else {
-                self.lossy.remove(name);
                 self.candidates.remove(name);
                 due.extend(view.doubt().or_else(|| self.replace_full(&view).map(give)));
             }
@@ -127,20 +119,6 @@ impl Duties {
             is_cut_off: false,
             forbids_loss: false,
         })
-    }
-
-    /// Takes back an operator's acceptance of a loss that has elected nobody.
-    fn forbid_loss(&mut self, view: &View<'_>) -> Option<Command> {
-        let View { name, set, now_ms, .. } = *view;
-        if !set.election.as_ref()?.accept_loss || self.candidates.contains_key(name) {
-            self.lossy.remove(name);
-            return None;
-        }
-        let since_ms = *self.lossy.entry(name.to_owned()).or_insert(now_ms);
-        let BrokerSet { epoch, version, .. } = *set;
-        let call =
-            Command::Call { epoch, version, leaving: None, is_cut_off: false, forbids_loss: true };
-        (now_ms.saturating_sub(since_ms) >= LOSS_MS).then_some(call)
     }
 
     /// Ends an election as soon as nobody better can be expected.
@@ -244,6 +222,15 @@ impl View<'_> {
             numbers,
             watermarks,
         })
+    }
+
+    /// Takes back an acceptance of a loss that has expired: the next replica to start must not win by it.
+    fn forbid_loss(&self) -> Option<Command> {
+        let is_accepted = self.set.election.as_ref()?.accept_loss;
+        let BrokerSet { epoch, version, .. } = *self.set;
+        let call =
+            Command::Call { epoch, version, leaving: None, is_cut_off: false, forbids_loss: true };
+        (is_accepted && !self.presence.accepts_loss(self.name, self.now_ms)).then_some(call)
     }
 
     /// Doubts a silent master, if somebody else could lead.

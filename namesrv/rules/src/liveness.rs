@@ -12,6 +12,9 @@ use std::collections::BTreeMap;
 /// at least every 2 s. Until then its silence means nothing.
 pub const BROKERS_RETURN_MS: u64 = 2_500;
 
+/// An operator's acceptance of a loss holds for this long. `ringmq cluster failover` waits longer.
+const LOSS_MS: u64 = 4_000;
+
 /// What a replica says in each sign of life.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Beat {
@@ -58,13 +61,15 @@ pub struct Presence {
     common: BTreeMap<String, (u32, Vec<u64>)>,
     /// By set: the version from which its master wants to remove a slave, and since when.
     removals: BTreeMap<String, (u64, u64)>,
+    /// By set: when an operator accepted a loss. It is not durable, so it ends with an outage of the leader.
+    losses: BTreeMap<String, u64>,
 }
 
 impl Presence {
     /// Replicas count as away after `silence_ms` without a sign of life.
     pub fn new(silence_ms: u64, now_ms: u64) -> Presence {
-        let (heard, common) = (BTreeMap::new(), BTreeMap::new());
-        Presence { started_ms: now_ms, silence_ms, heard, common, removals: BTreeMap::new() }
+        let (heard, common, removals, losses) = Default::default();
+        Presence { started_ms: now_ms, silence_ms, heard, common, removals, losses }
     }
 
     /// A replica sent a sign of life. The caller checks that it is registered, so the table here is
@@ -100,6 +105,17 @@ impl Presence {
             entry.1 = Beat { id, ..Beat::default() };
         }
         entry.0 = now_ms;
+    }
+
+    /// A failover that accepts a loss has reached this name server as the leader.
+    pub fn accept_loss(&mut self, set: &str, now_ms: u64) {
+        self.losses.insert(set.to_owned(), now_ms);
+    }
+
+    pub(crate) fn accepts_loss(&self, set: &str, now_ms: u64) -> bool {
+        // An election waits for one silence before it ends.
+        let limit_ms = LOSS_MS.max(self.silence_ms.saturating_mul(2));
+        self.losses.get(set).is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < limit_ms)
     }
 
     /// Returns what the replica said last, and how long ago.

@@ -258,6 +258,9 @@ impl Controller {
             Ok(unchanged) => unchanged,
         };
         self.touch(&order);
+        if matches!(order.command, Command::FailOver { accept_loss: true, .. }) {
+            self.presence().accept_loss(&order.set, self.now_ms());
+        }
         if let Some(entry) = unchanged {
             return Ok(Ok(entry));
         }

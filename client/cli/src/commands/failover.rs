@@ -17,6 +17,9 @@ use crate::output::age;
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// Shortest wait with `--accept-loss`. The acceptance must have expired when the advice to start replicas comes.
+const LOSS_WAIT: Duration = Duration::from_secs(5);
+
 const ELECTION_ADVICE: &str =
     "the election continues; `ringmq cluster controller` shows which brokers are online";
 const START_ADVICE: &str =
@@ -33,12 +36,14 @@ pub(super) async fn run(
     check_majority(&status)?;
     let before = status.sets.iter().find(|known| known.name == set).map_or(0, |set| set.epoch);
     admin.fail_over(set, to, accept_loss).await.map_err(no_controller)?;
-    let limit = global.timeout;
+    let limit = if accept_loss { global.timeout.max(LOSS_WAIT) } else { global.timeout };
     let missed = format!("no broker of {set} was elected within {}", age(limit));
     let waited = wait(limit, &missed, async || elected(admin, set, before).await).await;
     let (epoch, master) = waited.map_err(|mut failure| {
         if accept_loss {
-            failure.message.push_str("; --accept-loss expires after 4 s without a candidate");
+            failure
+                .message
+                .push_str("; --accept-loss holds only for seconds, and must be repeated");
         }
         failure
     })?;

@@ -78,6 +78,23 @@ fn an_accepted_loss_that_elects_nobody_expires() {
 }
 
 #[test]
+fn an_accepted_loss_does_not_outlast_an_outage_of_the_controller() {
+    for is_new_leader in [false, true] {
+        let mut world = World::new();
+        world.call();
+        world.fail_over(None, true);
+        world.duties.rest();
+        if is_new_leader {
+            world.presence = Presence::new(600, world.now_ms);
+        } else {
+            world.now_ms += 4_000;
+        }
+        world.offers(1, true, &[(20, 20)]);
+        assert_eq!(world.elects(&[1]), None);
+    }
+}
+
+#[test]
 fn a_loss_is_accepted_only_for_the_replica_that_is_named() {
     let mut world = World::new();
     world.fail_over(Some(2), true);

@@ -43,6 +43,9 @@ impl World {
     }
 
     pub(super) fn give(&mut self, command: Command) {
+        if matches!(command, Command::FailOver { accept_loss: true, .. }) {
+            self.presence.accept_loss("s", self.now_ms);
+        }
         let order = Order { set: "s".to_owned(), command };
         self.table.apply(1, &order).unwrap();
     }
