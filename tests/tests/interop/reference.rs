@@ -6,7 +6,7 @@ use ringmq_tests::server::Process;
 use ringmq_tests::wait::eventually;
 use serde::Deserialize;
 use serde_json::json;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
@@ -72,9 +72,21 @@ fn twice(address: SocketAddr) -> [String; 2] {
     [(); 2].map(|()| address.to_string())
 }
 
+/// Free ports below the ephemeral range. Inside it, any outgoing connection can take a port from a server
+/// that will listen on all interfaces.
+fn ports_for_all_interfaces() -> [u16; 3] {
+    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
+    let lowest: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
+    let mut free =
+        (1024..lowest).rev().filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    [(); 3].map(|()| free.next().expect("a port is free below ip_local_port_range"))
+}
+
 /// RocketMQ from its jars: a name server, a broker and a proxy.
 fn rocketmq(built: &Path, home: &Path) -> (Addresses, Vec<Process>) {
-    let [names, broker, grpc, remoting, ha] = [(); 5].map(|()| free_address(1));
+    let [names, broker] = [(); 2].map(|()| free_address(1));
+    let [grpc, remoting, ha] =
+        ports_for_all_interfaces().map(|port| SocketAddr::new(names.ip(), port));
     let (ip, store) = (names.ip(), home.join("store"));
     let file = |name: &str, text: String| {
         std::fs::write(home.join(name), text).unwrap();
