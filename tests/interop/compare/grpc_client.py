@@ -35,9 +35,21 @@ def message(name, properties):
     return made
 
 
+def poll(receiver, count):
+    """RocketMQ fails a request that overtakes the client's settings, which travel on another stream."""
+    for _ in range(20):
+        try:
+            return receiver.receive(count, INVISIBLE)
+        except Exception as error:
+            if '"settings" is null' not in repr(error):
+                raise
+            time.sleep(0.5)
+    raise TimeoutError("the server has no settings of this client")
+
+
 def receive(receiver):
     for _ in range(15):
-        if received := receiver.receive(8, INVISIBLE):
+        if received := poll(receiver, 8):
             return received[0]
     raise TimeoutError("no message came")
 
@@ -56,7 +68,7 @@ def counts(name):
 
 def idle(name):
     receiver, begun = consumer(name), time.monotonic()
-    yield "received", receiver.receive(1, INVISIBLE)
+    yield "received", poll(receiver, 1)
     yield "it waited for its await duration only", time.monotonic() - begun < 20
 
 

@@ -3,6 +3,7 @@ import java.util.List;
 import java.util.Random;
 import java.util.TreeSet;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.IntStream;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
@@ -178,6 +179,7 @@ final class Sending {
     static void request(Scene scene) throws Exception {
         DefaultMQProducer replier = scene.at(Scene.SECOND, new DefaultMQProducer(scene.name + "-replier"));
         replier.start();
+        AtomicBoolean isForgotten = new AtomicBoolean();
         DefaultMQPushConsumer consumer = scene.consumer(Scene.SECOND);
         consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
             try {
@@ -190,6 +192,8 @@ final class Sending {
                 }
             } catch (Exception error) {
                 error.printStackTrace();
+                // Only RocketMQ says this.
+                isForgotten.set(String.valueOf(error.getCause()).contains("push reply message fail, channel of"));
             }
             return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
         });
@@ -200,9 +204,20 @@ final class Sending {
             producers.add(0, scene.producer());
             return producers.get(0).request(scene.message("are you there"), 5_000) != null;
         });
-        DefaultMQProducer producer = producers.get(0);
-        scene.tried("reply", () -> Scene.body(producer.request(scene.message("echo"), 30_000)));
-        scene.tried("no reply", () -> producer.request(scene.message("ignored"), 3_000));
+        scene.tried("reply", () -> {
+            while (true) {
+                isForgotten.set(false);
+                try {
+                    return Scene.body(producers.get(0).request(scene.message("echo"), 30_000));
+                } catch (Exception error) {
+                    if (!isForgotten.get() || producers.size() > 5) {
+                        throw error;
+                    }
+                    producers.add(0, scene.producer());
+                }
+            }
+        });
+        scene.tried("no reply", () -> producers.get(0).request(scene.message("ignored"), 3_000));
     }
 
     /** A consumer that forwards a popped message sends its receipt along. */
