@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 /// First and longest pause before a request is repeated, if the server names none.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// An attempt with less time than this can run out although the server is healthy.
+const SHORT_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// Returns the pause after this many failed attempts, if the server named none.
 pub(crate) fn pause_after(tries: u32) -> Duration {
@@ -18,11 +20,19 @@ pub(crate) struct Patience {
     limit: Duration,
     deadline: Instant,
     tries: u32,
+    /// Why the attempt before failed, if the running one is short.
+    earlier: Option<Error>,
 }
 
 impl Patience {
     pub(crate) fn new(limit: Duration) -> Patience {
-        Patience { limit, deadline: Instant::now() + limit, tries: 0 }
+        Patience { limit, deadline: Instant::now() + limit, tries: 0, earlier: None }
+    }
+
+    /// For attempts that end at this deadline by themselves.
+    pub(crate) fn until(deadline: Instant) -> Patience {
+        let limit = deadline.saturating_duration_since(Instant::now());
+        Patience { limit, deadline, tries: 0, earlier: None }
     }
 
     /// Time that is left of the limit.
@@ -37,8 +47,12 @@ impl Patience {
     }
 
     /// Waits before the next attempt. Returns the error if a retry cannot help, or the limit would
-    /// be over.
+    /// be over. A short attempt that the deadline ended does not know the reason, so the error is
+    /// that of the attempt before.
     pub(crate) async fn after(&mut self, error: Error) -> Result<()> {
+        if error.kind() == ErrorKind::Unreachable && self.left().is_zero() {
+            return Err(self.earlier.take().unwrap_or(error));
+        }
         self.tries += 1;
         let pause = error.retry_after().unwrap_or_else(|| pause_after(self.tries));
         let is_passing = match error.kind() {
@@ -50,6 +64,12 @@ impl Patience {
             return Err(error);
         }
         tokio::time::sleep(pause).await;
+        // A pause can last longer than asked. A request without time would have an unknown outcome.
+        let left = self.left();
+        if left.is_zero() {
+            return Err(error);
+        }
+        self.earlier = (left < SHORT_ATTEMPT).then_some(error);
         Ok(())
     }
 }
@@ -71,5 +91,38 @@ mod tests {
         assert!(patience.after(Error::new(ErrorKind::Unknown, "ask", "broke")).await.is_err());
         let mut patience = Patience::new(Duration::from_millis(1));
         assert!(patience.after(refused(Status::NotReady)).await.is_err(), "no time is left");
+    }
+
+    fn offline() -> Error {
+        Error::new(ErrorKind::Unreachable, "send", "broker-b is offline")
+    }
+
+    /// A first attempt, and a second one that lasts until the deadline.
+    async fn cut_short(limit: Duration) -> Result<()> {
+        let mut patience = Patience::new(limit);
+        patience.after(offline()).await?;
+        patience.deadline = Instant::now();
+        patience.after(patience.over("send", "name server")).await
+    }
+
+    #[tokio::test]
+    async fn an_attempt_that_the_deadline_cut_short_does_not_hide_the_reason() {
+        let error = cut_short(SHORT_ATTEMPT).await.unwrap_err();
+        assert!(error.to_string().contains("broker-b"), "{error}");
+        let error = cut_short(Duration::from_secs(600)).await.unwrap_err();
+        assert!(error.to_string().contains("no response"), "the attempt had enough time: {error}");
+
+        let mut patience = Patience { earlier: Some(offline()), ..Patience::until(Instant::now()) };
+        let error = patience.after(Error::new(ErrorKind::Unknown, "send", "broke")).await;
+        assert_eq!(error.unwrap_err().kind(), ErrorKind::Unknown, "it may have had an effect");
+    }
+
+    #[tokio::test]
+    async fn no_attempt_begins_after_a_pause_that_outlasts_the_deadline() {
+        let limit = PAUSE.0 * 5;
+        let mut patience = Patience::new(limit);
+        let busy_thread = async { std::thread::sleep(limit) };
+        let (ended, ()) = tokio::join!(biased; patience.after(offline()), busy_thread);
+        assert!(ended.is_err_and(|error| error.to_string().contains("broker-b")));
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn find<'a>(
         if names::check_own_topic(topic).is_err() {
             return Err(unknown);
         }
-        let mut patience = Patience::new(deadline.saturating_duration_since(Instant::now()));
+        let mut patience = Patience::until(deadline);
         let mut last = None;
         loop {
             let creating = create(client, topic, queues, deadline, &unknown);
