@@ -139,8 +139,10 @@ pub(super) fn check_never_replicated(folder: &Path) -> Result<(), DiskError> {
     }
     let remedy = format!(
         "the replica page is missing or corrupt. Nothing was changed. If another replica has the \
-         log, move this data directory aside and start with an empty one. If this is the last copy, \
-         remove the file `{REPLICATED}` beside it, and start this broker as the master"
+         log, move this data directory aside and start with an empty one. If this may be the last \
+         copy, stop the other replicas, remove the file `{REPLICATED}` beside it, and start this \
+         broker with `--role slave`. Then run `ringmq cluster failover SET --to N --accept-loss`, \
+         or, if there is no controller, `ringmq cluster promote SET --number N --force`"
     );
     Err(failed(format!("open {}", folder.join(REPLICA_PAGE).display()), remedy))
 }

@@ -112,7 +112,7 @@ impl Controller {
             ensure!(
                 known.disk == own.disk,
                 "name server {me} has lost its disk, and with it its votes: start it with \
-                 --controller {}, and with that number in --peers",
+                 --controller {}, with that number in --peers, and with a new, empty data directory",
                 other.members.keys().max().unwrap_or(&me) + 1
             );
             // The leader sends the log soon.

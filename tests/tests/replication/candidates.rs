@@ -360,3 +360,66 @@ fn a_slave_whose_clock_is_days_ahead_is_not_elected_while_another_can_be() {
     send(&set, delayed(200..220, Duration::from_millis(500)));
     assert_stored(&mut set, 220);
 }
+
+/// All servers are down. Only replica 1 has all 400 messages, and an operator has removed its corrupt replica
+/// pages with their markers.
+fn leave_last_copy_without_page(set: &mut ReplicaSet, folder: &Path) {
+    start(set);
+    let backup = |number: usize| folder.join(format!("backup-{number}"));
+    [0, 2].into_iter().for_each(|number| set.back_up(Replica(number), &backup(number)));
+    send(set, numbers(200..400));
+    set.wait_until_healed();
+    set.kill(&Server::ALL);
+    for number in [0, 2] {
+        damage::copy(&backup(number), &set.directory(Replica(number)));
+    }
+    for shard in ["shard-0000", "shard-0001"] {
+        for file in ["replica", "replicated"] {
+            std::fs::remove_file(set.directory(Replica(1)).join(shard).join(file)).unwrap();
+        }
+    }
+}
+
+fn elect_last_copy(set: &mut ReplicaSet) {
+    set.wait("replica 1 is elected", |set| {
+        let failover = ringmq(set, &["cluster", "failover", SET, "--to=1", "--accept-loss"]);
+        if set.master() == Ok(1) { Ok(()) } else { Err(format!("{failover:?}")) }
+    });
+}
+
+#[test]
+fn the_last_copy_leads_without_its_page_by_the_advice_of_the_error() {
+    let folder = folder();
+    let mut set = patient_set(folder.path());
+    leave_last_copy_without_page(&mut set, folder.path());
+    Server::NAMES.into_iter().chain([Replica(1)]).for_each(|server| set.start(server));
+    elect_last_copy(&mut set);
+    Server::ALL.into_iter().for_each(|server| set.start(server));
+    set.wait_until_healed();
+    assert_stored(&mut set, 400);
+}
+
+#[test]
+fn the_last_copy_keeps_its_log_without_its_page_however_long_that_of_the_master_grows() {
+    let folder = folder();
+    let mut set = patient_set(folder.path());
+    leave_last_copy_without_page(&mut set, folder.path());
+    let refuses = |set: &mut ReplicaSet| {
+        set.start(Replica(1));
+        set.wait("it refuses to truncate", |set| {
+            let log = set.process(Replica(1)).log();
+            let has_refused = |shard| {
+                log.lines().any(|line| line.contains("their last copy") && line.ends_with(shard))
+            };
+            if ["shard=0", "shard=1"].into_iter().all(has_refused) { Ok(()) } else { Err(log) }
+        });
+    };
+    Server::ALL.into_iter().for_each(|server| set.start(server));
+    refuses(&mut set);
+    set.kill(&[Replica(1)]);
+    (0..3).for_each(|_| send(&set, numbers(0..200)));
+    refuses(&mut set);
+    elect_last_copy(&mut set);
+    set.wait_until_healed();
+    assert_stored(&mut set, 400);
+}

@@ -109,11 +109,18 @@ impl<M: Memory> Follower<M> {
         // What was acknowledged last is above the watermark. And a shard that has nothing more than the backup
         // is needed as a whole, if this replica is promoted for another one that has.
         let is_restored = self.page.page.waits && epochs.is_restored(&self.page.page.epochs);
-        let watermark = self.watermark().min(end);
+        // A log that has lost its page has lost its watermark too: all of it may have been acknowledged.
+        let is_pageless = self.page.page.epochs.last().is_none();
+        let watermark = if is_pageless { end } else { self.watermark().min(end) };
         // A log without a segment has nothing to remove.
         let is_empty = self.segments.is_empty();
         if !is_empty && (answer.anew() || from < end) {
-            let shared = if answer.anew() { LogPosition(answer.end()) } else { from };
+            let mut shared = if answer.anew() { LogPosition(answer.end()) } else { from };
+            // Its units still have the numbers of their epochs. A master that has less must not
+            // seem to have it all once its own log has grown.
+            if is_pageless && let Some(later) = epochs.after(self.epoch) {
+                shared = shared.min(later.start);
+            }
             let lacks = match is_restored {
                 true => "it was restored from a backup, and may lack messages".to_owned(),
                 false => format!(

@@ -56,6 +56,11 @@ impl Epochs {
         self.0.iter().rfind(|epoch| epoch.start <= position).copied().filter(|epoch| epoch.id != 0)
     }
 
+    /// The first one with a higher number.
+    pub(crate) fn after(&self, number: u32) -> Option<Epoch> {
+        self.0.iter().find(|epoch| epoch.number > number).copied()
+    }
+
     /// Whether this log was restored from a backup: that has no epochs, and the `other` replica knows who wrote it.
     pub(crate) fn is_restored(&self, other: &Epochs) -> bool {
         let [Epoch { id: 0, .. }, next, ..] = self.0[..] else { return false };
