@@ -8,8 +8,8 @@ pub use crate::request::slot::{ReplySlot, send_reply};
 
 use crate::boxed::BoxFuture;
 use crate::{
-    Client, Message, Producer, ProducerBuilder, Queue, Received, Record, Result, SimpleConsumer,
-    SimpleConsumerBuilder,
+    Admin, Client, Message, MessageId, Producer, ProducerBuilder, Queue, Received, Record, Result,
+    SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,6 +79,27 @@ pub fn known_queues(client: &Client, topic: &Arc<str>) -> BTreeSet<Queue> {
         queues.extend((0..count).map(|id| Queue::new(Arc::clone(topic), Arc::clone(broker), id)));
     }
     queues
+}
+
+/// The number of a queue's topic at its broker, by the cached route. A topic that is created again has another.
+pub fn routed_topic_id(client: &Client, queue: &Queue) -> Option<u32> {
+    let route = client.inner.routes().known_or_empty(&queue.topic)?;
+    route.master(&queue.broker).map(|master| master.topic_id)
+}
+
+/// The same number of the topic from which a record was read.
+pub fn topic_id(record: &Record) -> u32 {
+    record.topic_id()
+}
+
+/// Commits a transaction or rolls it back, unless its message has another id than this one.
+pub fn end_transaction<'a>(
+    admin: &'a Admin,
+    id: &'a StoredMessageId,
+    message_id: Option<MessageId>,
+    commits: bool,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(admin.end_transaction(id, message_id, commits))
 }
 
 /// How far the clock of a broker is ahead of this host's, within 250 ms. 0 without a connection.

@@ -122,6 +122,10 @@ impl Record {
         self
     }
 
+    pub(crate) fn topic_id(&self) -> u32 {
+        self.header().topic.get()
+    }
+
     fn header(&self) -> &RecordHeader {
         let (header, _) =
             RecordHeader::ref_from_prefix(&self.bytes).expect("verified when it was made");

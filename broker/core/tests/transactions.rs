@@ -66,7 +66,7 @@ fn begin(desk: &mut Desk, topic: u32, number: u64) -> u64 {
 }
 
 fn end(desk: &mut Desk, transaction: u64, outcome: Outcome) -> Result<(Outcome, u64), Status> {
-    let args = EndTransactionArgs { transaction, outcome };
+    let args = EndTransactionArgs { transaction, outcome, message_id: None };
     let answer = desk.call(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &args));
     if answer.status != Status::Ok {
         return Err(answer.status);
@@ -460,7 +460,11 @@ fn a_shard_that_writes_no_more_refuses_ends() {
             send(&mut desk, &record(topic, number, None, 0), topic);
         }
         desk.hold_reads = true;
-        let args = EndTransactionArgs { transaction: second, outcome: Outcome::Committed };
+        let args = EndTransactionArgs {
+            transaction: second,
+            outcome: Outcome::Committed,
+            message_id: None,
+        };
         let sent = desk.send(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &args));
         assert_eq!(desk.held_reads.len(), 1, "the half message is no longer in memory");
         if fails {
@@ -546,7 +550,11 @@ fn a_transaction_of_another_shard_is_refused_and_its_shard_named() {
     let mut desk = Desk::one_of_several(config, Files::default(), crate::desk::START);
     let elsewhere = StoredId { shard: 1, position: 4160 }.number(2);
     let only = ListTransactionsArgs { only: elsewhere, ..Default::default() };
-    let end = EndTransactionArgs { transaction: elsewhere, outcome: Outcome::Committed };
+    let end = EndTransactionArgs {
+        transaction: elsewhere,
+        outcome: Outcome::Committed,
+        message_id: None,
+    };
     let answers = [
         desk.call(Opcode::ListTransactions, &[], |fbb| ListTransactions::create(fbb, &only)),
         desk.call(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &end)),
@@ -607,4 +615,23 @@ fn a_leap_of_the_clock_gives_up_nothing_and_forgets_no_end() {
     pass(&mut desk, 7_000);
     assert_eq!(asked(&mut desk, &["shop"]), [(second, 1, 2)]);
     assert_eq!(end(&mut desk, first, Outcome::RolledBack), Ok((Outcome::Committed, 0)));
+}
+
+/// A broker that was restored from a backup gives the number of a lost transaction to another one.
+#[test]
+fn an_end_that_names_another_message_decides_nothing() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("t", 1);
+    let transaction = begin(&mut desk, topic, 7);
+    let mut end_of = |number: u64, outcome| {
+        let answer = desk.call(Opcode::EndTransaction, &[], |fbb| {
+            let message_id = Some(fbb.create_vector(&u128::from(number + 1).to_be_bytes()));
+            EndTransaction::create(fbb, &EndTransactionArgs { transaction, outcome, message_id })
+        });
+        answer.status
+    };
+    assert_eq!(end_of(6, Outcome::Committed), Status::NotFound);
+    assert_eq!(end_of(6, Outcome::RolledBack), Status::NotFound);
+    assert_eq!(end_of(7, Outcome::Committed), Status::Ok);
+    assert_eq!(fetch(&mut desk, topic, 0), [7]);
 }

@@ -112,6 +112,18 @@ impl Admin {
         place.end(&self.asker(), wire::Outcome::RolledBack).await.map(drop)
     }
 
+    /// See [`crate::gateway::end_transaction`].
+    pub(crate) async fn end_transaction(
+        &self,
+        id: &StoredMessageId,
+        message_id: Option<MessageId>,
+        commits: bool,
+    ) -> Result<()> {
+        let place = Place { message_id, ..self.place_of(id).await? };
+        let outcome = if commits { wire::Outcome::Committed } else { wire::Outcome::RolledBack };
+        place.end(&self.asker(), outcome).await.map(drop)
+    }
+
     async fn place_of(&self, id: &StoredMessageId) -> Result<Place> {
         let brokers = self.masters("find a transaction").await?;
         let Some(broker) = brokers.iter().find(|broker| *broker.broker == *id.broker) else {
@@ -127,7 +139,7 @@ impl Admin {
                 Error::new(ErrorKind::NotFound, "find a transaction", text).on(id.to_string())
             );
         }
-        Ok(Place { broker: Arc::clone(&id.broker), shards: broker.shards, at })
+        Ok(Place { broker: Arc::clone(&id.broker), shards: broker.shards, at, message_id: None })
     }
 
     async fn list_transactions(

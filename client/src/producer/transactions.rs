@@ -85,6 +85,7 @@ impl Producer {
                 broker: Arc::clone(broker),
                 shards: master.shards,
                 at: StoredId { shard, position },
+                message_id: Some(receipt.message_id),
             },
             queue: Arc::clone(queue),
             message_id: receipt.message_id,

@@ -168,7 +168,7 @@ impl Checker {
             match Record::verify(&Arc::new(queue), place.at.shard, bytes) {
                 Ok(mut record) => {
                     record.checks = u8::try_from(asked.checks()).unwrap_or(u8::MAX);
-                    found.push((place, record));
+                    found.push((Place { message_id: Some(record.message_id()), ..place }, record));
                 }
                 Err(error) => {
                     tracing::warn!(id = %place.id(), error, "a half message is corrupt");

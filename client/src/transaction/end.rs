@@ -5,6 +5,7 @@ use crate::connection::Request;
 use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::identity::StoredMessageId;
+use crate::message::MessageId;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::transaction::{
@@ -24,6 +25,8 @@ pub(crate) struct Place {
     /// Number of shards of the broker.
     pub(crate) shards: u16,
     pub(crate) at: StoredId,
+    /// Tells the transaction from a later one at the same place, after the broker was restored.
+    pub(crate) message_id: Option<MessageId>,
 }
 
 /// How a transaction ended.
@@ -37,7 +40,8 @@ pub(crate) struct Ended {
 
 impl Place {
     pub(crate) fn numbered(broker: &Arc<str>, shards: u16, number: u64) -> Place {
-        Place { broker: Arc::clone(broker), shards, at: StoredId::from_number(number, shards) }
+        let at = StoredId::from_number(number, shards);
+        Place { broker: Arc::clone(broker), shards, at, message_id: None }
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -57,10 +61,12 @@ impl Place {
             let limit = deadline.saturating_duration_since(Instant::now());
             let asker = Asker { pool: Arc::clone(&asker.pool), limit };
             let request = Request::new(Opcode::EndTransaction, END).shard(self.at.shard);
-            let args = EndTransactionArgs { transaction: self.number(), outcome };
-            let asked =
-                asker.ask(&self.broker, request, |fbb| EndTransaction::create(fbb, &args)).await;
-            let answer = match asked {
+            let asked = asker.ask(&self.broker, request, |fbb| {
+                let message_id = self.message_id.map(|id| fbb.create_vector(&id.0));
+                let args = EndTransactionArgs { transaction: self.number(), outcome, message_id };
+                EndTransaction::create(fbb, &args)
+            });
+            let answer = match asked.await {
                 Ok(answer) => answer,
                 Err(error) if error.kind() == ErrorKind::Unknown && limit > PAUSE => {
                     may_have_ended = true;

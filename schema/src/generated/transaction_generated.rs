@@ -275,6 +275,7 @@ impl<'a> ::flatbuffers::Follow<'a> for EndTransaction<'a> {
 impl<'a> EndTransaction<'a> {
   pub const VT_TRANSACTION: ::flatbuffers::VOffsetT = 4;
   pub const VT_OUTCOME: ::flatbuffers::VOffsetT = 6;
+  pub const VT_MESSAGE_ID: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -283,10 +284,11 @@ impl<'a> EndTransaction<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args EndTransactionArgs
+    args: &'args EndTransactionArgs<'args>
   ) -> ::flatbuffers::WIPOffset<EndTransaction<'bldr>> {
     let mut builder = EndTransactionBuilder::new(_fbb);
     builder.add_transaction(args.transaction);
+    if let Some(x) = args.message_id { builder.add_message_id(x); }
     builder.add_outcome(args.outcome);
     builder.finish()
   }
@@ -307,6 +309,15 @@ impl<'a> EndTransaction<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<Outcome>(EndTransaction::VT_OUTCOME, Some(Outcome::Open)).unwrap()}
   }
+  /// The id of its message, if the sender knows it. A broker that was restored or replaced gives numbers again, and
+  /// refuses to end another transaction with this number. Brokers of 0.2.0 ignore it.
+  #[inline]
+  pub fn message_id(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(EndTransaction::VT_MESSAGE_ID, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for EndTransaction<'_> {
@@ -317,20 +328,23 @@ impl ::flatbuffers::Verifiable for EndTransaction<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("transaction", Self::VT_TRANSACTION, false)?
      .visit_field::<Outcome>("outcome", Self::VT_OUTCOME, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("message_id", Self::VT_MESSAGE_ID, false)?
      .finish();
     Ok(())
   }
 }
-pub struct EndTransactionArgs {
+pub struct EndTransactionArgs<'a> {
     pub transaction: u64,
     pub outcome: Outcome,
+    pub message_id: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
-impl<'a> Default for EndTransactionArgs {
+impl<'a> Default for EndTransactionArgs<'a> {
   #[inline]
   fn default() -> Self {
     EndTransactionArgs {
       transaction: 0,
       outcome: Outcome::Open,
+      message_id: None,
     }
   }
 }
@@ -347,6 +361,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> EndTransactionBuilder<'a, 'b,
   #[inline]
   pub fn add_outcome(&mut self, outcome: Outcome) {
     self.fbb_.push_slot::<Outcome>(EndTransaction::VT_OUTCOME, outcome, Outcome::Open);
+  }
+  #[inline]
+  pub fn add_message_id(&mut self, message_id: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EndTransaction::VT_MESSAGE_ID, message_id);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> EndTransactionBuilder<'a, 'b, A> {
@@ -368,6 +386,7 @@ impl ::core::fmt::Debug for EndTransaction<'_> {
     let mut ds = f.debug_struct("EndTransaction");
       ds.field("transaction", &self.transaction());
       ds.field("outcome", &self.outcome());
+      ds.field("message_id", &self.message_id());
       ds.finish()
   }
 }

@@ -34,6 +34,11 @@ impl Transacting {
         let Some(half) = cx.state.transactions.half(first).cloned() else {
             return Err(not_found());
         };
+        if request.message_id().is_some_and(|id| id.bytes() != half.message_id) {
+            let text = "the open transaction with this id has another message: the broker was \
+                        restored or replaced, and has lost the one that is meant";
+            return Err(refuse(Status::NotFound, text));
+        }
         match request.outcome() {
             Wanted::Committed => {
                 cx.check_writing()?;

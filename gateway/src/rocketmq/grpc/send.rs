@@ -10,7 +10,7 @@ use super::wire::{
 };
 use crate::base::stalls::LARGE_BYTES;
 use crate::rocketmq::recall;
-use ringmq::{SendReceipt, StoredMessageId};
+use ringmq::{MessageId, SendReceipt, StoredMessageId};
 use std::pin::pin;
 
 pub(super) async fn messages(
@@ -88,11 +88,11 @@ pub(super) async fn end_transaction(
 ) -> Result<EndTransactionResponse, Refusal> {
     let id: Result<StoredMessageId, _> = request.transaction_id.parse();
     let id = id.map_err(|error| Refusal::new(Code::InvalidTransactionId, error.to_string()))?;
-    match request.resolution() {
-        TransactionResolution::Commit => drop(call.agent().admin.commit_transaction(&id).await?),
-        TransactionResolution::Rollback => call.agent().admin.rollback_transaction(&id).await?,
-        // The broker asks again.
-        TransactionResolution::Unspecified => {}
+    let message_id = (!request.message_id.is_empty()).then(|| MessageId::of(&request.message_id));
+    // Otherwise the broker asks again.
+    if request.resolution() != TransactionResolution::Unspecified {
+        let commits = request.resolution() == TransactionResolution::Commit;
+        ringmq::gateway::end_transaction(&call.agent().admin, &id, message_id, commits).await?;
     }
     Ok(EndTransactionResponse { status: Some(ok()) })
 }

@@ -17,7 +17,10 @@ impl Words {
         let outcome = if commits { Outcome::Committed } else { Outcome::RolledBack };
         let intent = Intent::End { transaction, commits };
         self.request(Opcode::EndTransaction, shard, false, &[], intent, |fbb| {
-            EndTransaction::create(fbb, &EndTransactionArgs { transaction, outcome })
+            EndTransaction::create(
+                fbb,
+                &EndTransactionArgs { transaction, outcome, message_id: None },
+            )
         })
     }
 

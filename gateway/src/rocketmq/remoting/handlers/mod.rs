@@ -228,6 +228,14 @@ impl Call {
         Ok(StoredMessageId::from_number(&*broker, number, self.place(&broker).await?.shards))
     }
 
+    /// The id that a field gives the message with this number. A broker that was restored or replaced gives
+    /// numbers again. `None`: the client sends no id, or an offset id, which only repeats the number.
+    fn message_id(&self, field: &str, number: u64) -> Option<ringmq::MessageId> {
+        let id = self.header.fields.get(field).filter(|id| !id.is_empty())?;
+        let is_offset_id = id.to_ascii_uppercase().ends_with(&format!("{number:016X}"));
+        (!is_offset_id).then(|| ringmq::MessageId::of(id))
+    }
+
     /// Appends records to a response until it is full. Returns how many it took: at least one.
     async fn append_records(
         &self,

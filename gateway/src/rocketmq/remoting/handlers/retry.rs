@@ -37,10 +37,16 @@ const OF_DELIVERY: [&str; 9] = [
 pub(super) async fn later(call: &Call) -> Answered {
     let (fields, rocketmq) = (&call.header.fields, &call.rocketmq);
     let group = fields.text("group")?;
-    let id = call.stored_id(fields.number("offset")?).await?;
+    let number = fields.number("offset")?;
+    let id = call.stored_id(number).await?;
     call.check_group(group)?;
     // The message has a number and no topic here. It is returned with the rights of the sender.
     let record = rocketmq.admin.message(None, id).await?;
+    if call.message_id("originMsgId", number).is_some_and(|meant| meant != record.message_id()) {
+        // Java's client then sends its own copy.
+        let text = "another message has this offset: the broker was restored or replaced";
+        return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+    }
     let level: i32 = fields.number_or("delayLevel", 0)?;
     let max: i32 = fields.number_or("maxReconsumeTimes", -1)?;
     let consumed_again = record.delivery_attempt().saturating_sub(1) as i32;

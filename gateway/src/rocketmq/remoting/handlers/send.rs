@@ -330,11 +330,11 @@ async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answere
 /// Ends a transaction. The client says nothing while it does not know how.
 pub(super) async fn end_transaction(call: &Call) -> Answered {
     let fields = &call.header.fields;
-    let id = call.stored_id(fields.number("commitLogOffset")?).await?;
-    match fields.number::<i32>("commitOrRollback")? {
-        COMMIT => drop(call.agent().admin.commit_transaction(&id).await?),
-        ROLLBACK => call.agent().admin.rollback_transaction(&id).await?,
-        _ => {}
+    let number = fields.number("commitLogOffset")?;
+    let (id, message_id) = (call.stored_id(number).await?, call.message_id("msgId", number));
+    if let end @ (COMMIT | ROLLBACK) = fields.number::<i32>("commitOrRollback")? {
+        let admin = &call.agent().admin;
+        ringmq::gateway::end_transaction(admin, &id, message_id, end == COMMIT).await?;
     }
     Ok(Default::default())
 }
