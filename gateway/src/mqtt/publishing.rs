@@ -98,6 +98,10 @@ pub(crate) async fn take(
 ) -> Result<(Storing, Turn), Refusal> {
     let (qos, is_repeat) = (publish.qos, publish.is_repeat);
     let fence = keeper.as_ref().filter(|_| qos > 0).map(|keeper| keeper.fence());
+    if let Some(keeper) = keeper.as_ref().filter(|_| publish.retain && qos < 2) {
+        // After a freeze, this may be older than what the client has retained through another gateway.
+        keeper.confirm(mqtt).boxed().await.map_err(|refusal| undecided(refusal.text))?;
+    }
     let once = keeper.zip(publish.id.filter(|_| qos > 1));
     let keeping = retained::check(mqtt, identity, client, &publish).await;
     let mut message = message(mqtt, &identity.user, client, publish)?;

@@ -42,6 +42,38 @@ fn a_thawed_gateway_neither_reverts_a_session_nor_stores_a_qos_2_message_again()
     site.end();
 }
 
+#[test]
+fn a_thawed_gateway_does_not_revert_a_retained_message() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [frozen, other] = [(); 2].map(|()| gateway(&site.namesrv(), &[]));
+    let mut sensors: Vec<_> = (0..4)
+        .map(|n| format!("sensor-{n}"))
+        .map(|name| {
+            let mut sensor = resumed(&frozen, Version::V5_0, &name, false);
+            sensor.retain(&name, b"first");
+            (name, sensor)
+        })
+        .collect();
+    frozen.freeze();
+    for (name, sensor) in &mut sensors {
+        sensor.begin_retained(name, b"stale", Vec::new());
+        resumed(&other, Version::V5_0, name, true).retain(name, b"last");
+    }
+    frozen.thaw();
+    for (_, sensor) in &mut sensors {
+        while sensor.read().is_some() {}
+    }
+    assert_eq!(frozen.terminate(), Some(0));
+    let mut watcher = resumed(&other, Version::V5_0, "watcher", false);
+    for (name, _) in &sensors {
+        assert_eq!(watcher.subscribe(name, 1), 1);
+        assert_eq!(watcher.arrived().unwrap().body, b"last", "{name}");
+    }
+    assert_eq!(other.terminate(), Some(0));
+    site.end();
+}
+
 /// Sends one packet on a new connection of a persistent session. Returns the connection and the response.
 fn exchange(gateway: &Process, client: &str, packet: &Control) -> (Socket, Control) {
     let mut socket =
