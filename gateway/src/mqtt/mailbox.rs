@@ -91,6 +91,8 @@ struct Inner {
     /// What the client has not acknowledged, in sessions that last: offsets, and the QoS of each.
     owed: BTreeMap<Queue, BTreeMap<u64, u8>>,
     resumed: BTreeMap<Queue, Resumed>,
+    /// The topics in which its offsets count. Without an entry, it is that of the shared reader.
+    topic_ids: BTreeMap<Queue, u32>,
     /// Topics that the session read on its earlier connection.
     resumed_topics: Vec<Arc<str>>,
     /// Its earlier gateway did not hand it over.
@@ -279,6 +281,7 @@ impl Mailbox {
         (inner.is_lasting, inner.is_unsure) = (true, is_unsure);
         for (name, place) in places {
             let Some(queue) = record::queue(name) else { continue };
+            inner.topic_ids.extend(place.topic_id.map(|id| (queue.clone(), id)));
             let next = place.next;
             let first = place.owed.first().map_or(next, |first| next.min(*first));
             inner.at.insert(queue.clone(), At::Behind(first));
@@ -438,6 +441,30 @@ impl Mailbox {
         inner.resumed.remove(queue);
     }
 
+    /// The topic in which the session's offsets of a queue count, if it need not be that of the shared reader.
+    pub(crate) fn topic_id(&self, queue: &Queue) -> Option<u32> {
+        self.lock().topic_ids.get(queue).copied()
+    }
+
+    /// A queue's topic was created again, so the session has had nothing of it. `shared`: the next offset of the
+    /// shared reader, which must not read meanwhile.
+    pub(crate) fn renew(&self, queue: &Queue, topic_id: u32, shared: u64) {
+        let mut inner = self.lock();
+        if inner.topic_ids.insert(queue.clone(), topic_id) == Some(topic_id) {
+            return;
+        }
+        inner.owed.remove(queue);
+        inner.subscriptions.iter_mut().for_each(|wanted| wanted.start.forget(queue));
+        if let Some(resumed) = inner.resumed.get_mut(queue) {
+            *resumed = Resumed { next: 0, until: shared, is_lagging: false };
+        }
+        if let Some(at) = inner.at.get_mut(queue) {
+            *at = At::Behind(0);
+        }
+        inner.is_changed |= inner.is_lasting;
+        self.came.notify_one();
+    }
+
     /// Takes messages that were read from the log. `next`: the offset after them. `shared`: the next offset
     /// of the shared reader, which must not read meanwhile.
     pub(crate) fn catch_up(
@@ -526,7 +553,7 @@ impl Inner {
     fn place(&self, queue: &Queue, next: u64) -> Place {
         let owed = self.owed.get(queue).into_iter().flatten();
         let sent = |least| owed.clone().filter(|it| *it.1 >= least).map(|it| *it.0).collect();
-        Place { next, owed: sent(1), qos_2: sent(2) }
+        Place { next, owed: sent(1), qos_2: sent(2), topic_id: self.topic_ids.get(queue).copied() }
     }
 
     /// The first offset from this one on that a session which continues may want.

@@ -40,6 +40,8 @@ pub(crate) struct Reader {
     task: OnceCell<AbortHandle>,
     /// The next offset of each queue.
     next: Mutex<HashMap<Queue, u64>>,
+    /// The topic in which each of them counts. It changes only while `next` is locked.
+    topic_ids: Mutex<HashMap<Queue, u32>>,
     pub(crate) indexes: Arc<Indexes>,
     /// Locked while the brokers are asked.
     ends: tokio::sync::Mutex<Ends>,
@@ -66,6 +68,22 @@ impl Reader {
     /// Locks the positions: while somebody has them, no message is handed to clients.
     pub(crate) fn next(&self) -> MutexGuard<'_, HashMap<Queue, u64>> {
         self.next.lock().expect("nothing panics with it locked")
+    }
+
+    /// Locks the ids of the topics, after the positions.
+    pub(crate) fn topic_ids(&self) -> MutexGuard<'_, HashMap<Queue, u32>> {
+        self.topic_ids.lock().expect("nothing panics with it locked")
+    }
+
+    /// Notes the topics of queues that are new to the reader.
+    fn identify(&self, mqtt: &Mqtt, next: &HashMap<Queue, u64>) {
+        let mut ids = self.topic_ids();
+        for queue in next.keys() {
+            if !ids.contains_key(queue) {
+                let routed = ringmq::gateway::routed_topic_id(&mqtt.client, queue);
+                ids.extend(routed.map(|id| (queue.clone(), id)));
+            }
+        }
     }
 
     /// Where the queues of its topic ended, at some moment after `called`.
@@ -100,7 +118,9 @@ impl Reader {
                 Err(error) => return Err(error),
             };
             if let Some(consumer) = &consumer {
-                self.next().extend(consumer.positions());
+                let mut next = self.next();
+                next.extend(consumer.positions());
+                self.identify(mqtt, &next);
             }
             let (mqtt, reader) = (Arc::downgrade(mqtt), Arc::downgrade(self));
             let task = tokio::spawn(read(mqtt, reader, Arc::clone(topic), consumer));
@@ -152,7 +172,9 @@ async fn read(
                 // Sessions may have a backlog in a queue that gets no new message.
                 if looked.elapsed() >= POLL {
                     looked = Instant::now();
-                    mqtt.discover(&mut reader.next(), open_consumer.positions());
+                    let mut next = reader.next();
+                    mqtt.discover(&mut next, open_consumer.positions());
+                    reader.identify(&mqtt, &next);
                 }
             }
             Err(error) => {

@@ -47,6 +47,9 @@ pub(crate) struct Place {
     /// Those of them that were sent with QoS 2.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) qos_2: BTreeSet<u64>,
+    /// The topic in which these offsets count. One that is created again begins at offset 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) topic_id: Option<u32>,
 }
 
 /// By queue, as in `orders/broker-a/3`.

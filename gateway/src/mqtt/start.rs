@@ -41,6 +41,12 @@ impl Start {
         self.asked.insert(broker_of(queue));
     }
 
+    /// Time decides in this queue, whose topic was created again.
+    pub(crate) fn forget(&mut self, queue: &Queue) {
+        self.since.remove(&queue.to_string());
+        self.asked.remove(&broker_of(queue));
+    }
+
     pub(crate) fn of(&self, queue: &Queue) -> Since {
         match self.since.get(&queue.to_string()) {
             Some(offset) => Since::Offset(*offset),

@@ -313,7 +313,13 @@ impl Mqtt {
         let mut places = mailbox.unfinished();
         for topic in self.topics(&mailbox.filters()) {
             if let Some(reader) = self.reader(&topic) {
-                places.extend(mailbox.places(&topic, &reader.next()));
+                let next = reader.next();
+                places.extend(mailbox.places(&topic, &next));
+                for (queue, id) in &*reader.topic_ids() {
+                    if let Some(place) = places.get_mut(&queue.to_string()) {
+                        place.topic_id.get_or_insert(*id);
+                    }
+                }
             }
         }
         places
@@ -366,8 +372,25 @@ impl Mqtt {
                 kept.finish(mqtt, wanted).await;
             }
         }
+        for queue in places.keys().filter_map(|name| record::queue(name)) {
+            mqtt.check_topic(mailbox, &queue);
+        }
         reading.readers.iter().for_each(|(_, reader)| mailbox.join(&reader.next()));
         Ok(())
+    }
+
+    /// Lets a session begin anew in a queue whose topic was created again while the session was offline.
+    fn check_topic(&self, mailbox: &Mailbox, queue: &Queue) {
+        let Some(known) = mailbox.topic_id(queue) else { return };
+        let routed = ringmq::gateway::routed_topic_id(&self.client, queue);
+        let Some(routed) = routed.filter(|routed| *routed != known) else { return };
+        let Some(reader) = self.reader(&queue.topic) else {
+            return mailbox.renew(queue, routed, u64::MAX);
+        };
+        let next = reader.next();
+        // A reader that is still in the old topic tells all clients with the first new message.
+        let read = reader.topic_ids().get(queue).copied();
+        mailbox.renew(queue, read.unwrap_or(routed), next.get(queue).copied().unwrap_or(u64::MAX));
     }
 
     fn filters_mut(&self, change: impl FnOnce(&mut Tree<Arc<Mailbox>>)) {
@@ -416,10 +439,21 @@ impl Mqtt {
         }
     }
 
+    /// Tells all clients if a record is the first of a topic that was created again.
+    fn note_topic(&self, reader: &Reader, record: &Record) {
+        let (queue, id) = (record.queue(), ringmq::gateway::topic_id(record));
+        let mut ids = reader.topic_ids();
+        if ids.get(queue) != Some(&id) && ids.insert(queue.clone(), id).is_some() {
+            reader.indexes.forget(queue);
+            self.clients().values().for_each(|mailbox| mailbox.renew(queue, id, record.offset()));
+        }
+    }
+
     /// Hands messages to the clients that subscribe to them.
     pub(crate) fn deliver(&self, reader: &Reader, records: &[Record]) {
         let (mut next, mut delivery) = (reader.next(), self.deliveries());
         for record in records {
+            self.note_topic(reader, record);
             match next.get_mut(record.queue()) {
                 Some(next) => {
                     if record.offset() < *next {
@@ -492,11 +526,20 @@ impl Mqtt {
         queue: &Queue,
         mut offset: u64,
     ) -> ringmq::Result<()> {
+        let topic_id = mailbox.topic_id(queue);
+        // Then `offset` counts in the old topic.
+        let is_renewed = || {
+            mqtt.check_topic(mailbox, queue);
+            mailbox.topic_id(queue) != topic_id
+        };
         if offset == 0 && mailbox.is_unplaced(queue) {
             offset = mqtt.first_wanted(mailbox, queue).await.unwrap_or(0);
         }
         let pull = mqtt.skip(mailbox, queue, offset).await;
         let Pull { offset, count } = pull.unwrap_or(Pull { offset, count: PULL_MAX });
+        if is_renewed() {
+            return Ok(());
+        }
         if count == 0 {
             mqtt.hand_over(mailbox, queue, Vec::new(), (offset, u64::MAX));
             return Ok(());
@@ -519,6 +562,9 @@ impl Mqtt {
                     (pulled.records, offsets, pulled.min_offset.saturating_sub(offset))
                 }
             };
+        if is_renewed() {
+            return Ok(());
+        }
         mailbox.pass(queue, offset..offset + dropped);
         mqtt.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
         mqtt.figures.mqtt_reread.fetch_add(records.len() as u64, Relaxed);

@@ -17,6 +17,7 @@ mod mqtt_retained;
 mod mqtt_sessions;
 mod remoting;
 mod remoting_faults;
+mod reused_offsets;
 mod signatures;
 mod stateless;
 mod tool_settings;
