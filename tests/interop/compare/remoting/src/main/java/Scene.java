@@ -76,6 +76,8 @@ final class Scene {
     <T extends DefaultMQProducer> T started(T producer) throws Exception {
         at(FIRST, producer).setSendMsgTimeout(30_000);
         producer.start();
+        // A send reports any failure of its first request for a route, such as a slow connect, as a missing topic.
+        until(() -> !producer.fetchPublishMessageQueues(args[0] + "-fields").isEmpty());
         return producer;
     }
 
