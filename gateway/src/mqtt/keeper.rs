@@ -419,6 +419,13 @@ impl Keeper {
         self.state().has_left
     }
 
+    /// Returns when the client has gone, and no record of this connection is in flight.
+    pub(crate) async fn has_written_all(&self) {
+        let _ = self.handed.subscribe().wait_for(Option::is_some).await;
+        // The hand-over is announced before its record is written.
+        drop(self.saved.lock().await);
+    }
+
     /// What the connection hands over to the next one at this gateway, if it does within this time.
     pub(crate) async fn handed(&self, limit: Duration) -> Option<Stored> {
         let mut handed = self.handed.subscribe();

@@ -201,7 +201,7 @@ impl Sessions {
         let key: Arc<str> = record::key(&identity.user, mailbox.client()).into();
         let expiry = connect.expiry.min(longest(&mqtt.config));
         if expiry == 0 && connect.is_clean {
-            sessions.end(&key).await?;
+            sessions.end(mqtt, &key).await?;
             return Ok(Opened::default());
         }
         let table = Arc::clone(sessions.current_table(mqtt).await?);
@@ -217,19 +217,38 @@ impl Sessions {
         Ok(Opened { opening: Some(opening), ..opened })
     }
 
-    /// Ends a session for a client that wants none.
-    async fn end(&self, key: &Arc<str>) -> Result<(), Refusal> {
+    /// Ends a session for a client that wants none. A deletion has no generation, so it must follow the last
+    /// record of the earlier connection, which would bring the session back.
+    async fn end(&self, mqtt: &Mqtt, key: &Arc<str>) -> Result<(), Refusal> {
         let earlier = self.held().remove(key);
         if let Some(earlier) = &earlier {
             earlier.lose(Lost::Gone);
-            // Its last record may be on its way.
-            earlier.handed(HAND_OVER).await;
+            let _ = timeout(HAND_OVER, earlier.has_written_all()).await;
         }
+        // Such a client connects also while the broker of the table is offline.
+        let _ = timeout(HAND_OVER, self.released_elsewhere(mqtt, key)).await;
         let Some(table) = self.table.get() else { return Ok(()) };
         if earlier.is_some() || table.get(key).is_some() {
             table.delete(key).await.map_err(unavailable)?;
         }
         Ok(())
+    }
+
+    /// Reads what other gateways have stored, and waits until none of them has the session's client.
+    async fn released_elsewhere(&self, mqtt: &Mqtt, key: &str) -> Option<()> {
+        if !self.table.initialized() {
+            // A client that wants no session does not create the table.
+            mqtt.admin.route(MQTT_SESSION_TOPIC).await.ok()?;
+        }
+        let table = self.table(mqtt).await.ok()?;
+        table.refresh().await.ok()?;
+        let mut changes = table.changes();
+        let is_elsewhere = |it: Stored| it.is_connected && it.gateway() != self.gateway;
+        while table.get(key).as_ref().and_then(Stored::read).is_some_and(is_elsewhere) {
+            // Any change, and a lag too, is a reason to look again.
+            let _ = changes.recv().await;
+        }
+        Some(())
     }
 }
 

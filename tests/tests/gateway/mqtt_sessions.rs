@@ -79,6 +79,22 @@ fn a_client_that_was_away_gets_what_it_missed_also_from_another_gateway() {
 }
 
 #[test]
+fn a_clean_session_ends_the_persistent_one_that_was_left_a_moment_ago_at_any_gateway() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    // In the first round, the second gateway has not heard of any session.
+    let gateways = [0, 1].map(|_| gateway(&site.namesrv(), &["--mqtt-checkpoint-interval=1m"]));
+    for round in 0..40 {
+        let mut device = resumed(&gateways[round % 2], Version::V3_1_1, "device", false);
+        assert_eq!(device.subscribe("commands", 1), 1);
+        drop(device);
+        let mut device = Mqtt::open(address(&gateways[1 - round / 2 % 2]), Version::V3_1_1);
+        assert_eq!(device.resume("device", true), Some(false));
+        device.leave();
+    }
+}
+
+#[test]
 fn a_new_subscription_gets_nothing_of_what_its_session_has_missed() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);
