@@ -152,8 +152,8 @@ mod transaction;
 
 pub use admin::{
     Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,
-    ConnectedClient, ControllerServer, ControllerStatus, Departure, FoundMessages, Gone,
-    GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec, KeyQuery, LagBounds,
+    ConnectedClient, ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages,
+    Gone, GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec, KeyQuery, LagBounds,
     LeftMember, Membership, MessageType, OpenTransaction, OwnedQueue, PendingMessage,
     PendingMessages, Permission, QueueLag, QueuePosition, QueueProgress, QueueReset, QueueStats,
     ReplicaStatus, ResetTo, RetryPauses, RunningMessage, ShardStatus, SlaveStatus,

@@ -238,6 +238,15 @@ opcodes! {
     /// `LockQueues` → `LockQueuesAnswer`: locks queues for an orderly consumer of a gateway. Shard:
     /// `placement::shard_of_group`.
     LockQueues = 73, Subscribe, Shard, true;
+    // retry.fbs
+    /// `RetryLetter` + run → `RetryLetterAnswer`: redelivers a dead letter to its group.
+    RetryLetter = 74, Update, Shard, true;
+    /// `DiscardLetters` → `RemovedAnswer`: marks dead letters as handled.
+    DiscardLetters = 75, Update, Shard, true;
+    /// `ListHandled` → `ListHandledAnswer`: which dead letters were retried or discarded.
+    ListHandled = 76, Get, Shard, true;
+    /// `PurgeQueue` → `RemovedAnswer`: removes the first messages of a queue.
+    PurgeQueue = 77, Delete, Shard, true;
     // replicate.fbs
     /// `ReplicateFetch` → `ReplicateFetchAnswer` + write units: a slave copies its master's log.
     ReplicateFetch = 80, Peer, Shard, true;

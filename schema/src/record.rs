@@ -107,6 +107,8 @@ pub enum Kind {
     Leap = 28,
     /// A half message: it is delivered when its transaction is committed.
     Half = 29,
+    /// Messages were purged, or dead letters were handled.
+    Removal = 30,
     /// Control: padding.
     Pad = 128,
     /// Control: a write unit begins.
@@ -134,6 +136,7 @@ impl Kind {
             27 => Kind::Begin,
             28 => Kind::Leap,
             29 => Kind::Half,
+            30 => Kind::Removal,
             128 => Kind::Pad,
             129 => Kind::Unit,
             130 => Kind::Seal,

@@ -7,6 +7,7 @@ pub mod amqp;
 pub mod browser;
 pub mod certificates;
 pub mod chaos;
+pub mod cli;
 pub mod consume;
 pub mod damage;
 pub mod durability;

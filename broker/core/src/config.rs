@@ -450,8 +450,8 @@ pub struct Host {
 pub struct Figures {
     /// The broker is being drained.
     pub drained: bool,
-    /// Messages that are left to consume: those that groups have not consumed in queues where they
-    /// committed or popped, over all groups, and delayed messages that wait. While the broker is
+    /// Messages that are left to consume: those that groups have not consumed in the topics
+    /// that they consume, over all groups, and delayed messages that wait. While the broker is
     /// drained, messages that no group reads count too.
     pub behind: u64,
     /// Current epoch.
@@ -622,6 +622,8 @@ pub struct Figures {
     pub retries: u64,
     /// Messages that went to a dead-letter topic.
     pub dead_letters: u64,
+    /// Dead letters that were neither retried nor discarded, and have not expired.
+    pub dead_letters_unhandled: u64,
     /// End of what all replicas have durably.
     pub watermark: u64,
     /// The shard copies the log of a master.

@@ -15,10 +15,12 @@ pub struct Format(pub u32);
 impl Format {
     /// Everything that 0.2.0 reads.
     pub const FIRST: Format = Format(1);
-    /// Also what 0.3.0 added.
+    /// Also fixed topics and the settings of a replica set.
     pub const OF_0_3: Format = Format(2);
+    /// Also purged messages and handled dead letters.
+    pub const REMOVALS: Format = Format(3);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::OF_0_3;
+    pub const NEWEST: Format = Format::REMOVALS;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {

@@ -306,4 +306,6 @@ pub enum PeerMessage {
     },
     /// From a queue's shard to the group's shard at start: the last owner of a queue.
     Owned(Ownership),
+    /// To all shards: these groups consume these topics, so their lag counts on every shard.
+    Consumed(Arc<[(u32, u32)]>),
 }

@@ -32,7 +32,10 @@ fn progress(desk: &mut Desk, group: Option<&str>) -> (Vec<(String, String, Queue
     loop {
         let answer = desk.call(Opcode::ListProgress, &[], |fbb| {
             let group = group.map(|group| fbb.create_string(group));
-            ListProgress::create(fbb, &ListProgressArgs { group, after: after.as_ref() })
+            ListProgress::create(
+                fbb,
+                &ListProgressArgs { topic: None, group, after: after.as_ref() },
+            )
         });
         assert_eq!(answer.status, Status::Ok);
         let table = read_table::<ListProgressAnswer<'_>>(&answer.table).unwrap();
@@ -105,7 +108,7 @@ fn groups_and_topics_are_listed_in_pages() {
     assert_eq!(progress(&mut desk, Some("billing")).0.len(), QUEUES as usize + 1);
     let answer = desk.call(Opcode::ListProgress, &[], |fbb| {
         let group = Some(fbb.create_string("nobody"));
-        ListProgress::create(fbb, &ListProgressArgs { group, after: None })
+        ListProgress::create(fbb, &ListProgressArgs { topic: None, group, after: None })
     });
     assert_eq!(answer.status, Status::UnknownGroup);
 

@@ -302,6 +302,11 @@ pub const METRICS: &[Metric] = &[
     counter("ringmq_dead_letters_total", "Messages that went to a dead-letter topic.", |p| {
         p.figures.dead_letters
     }),
+    gauge(
+        "ringmq_dead_letters_unhandled",
+        "Dead letters that were neither retried nor discarded, and have not expired.",
+        |p| p.figures.dead_letters_unhandled,
+    ),
     counter("ringmq_transfers_total", "Zero-copy transfers of records from file to socket.", |p| {
         p.figures.transfers
     }),
@@ -396,7 +401,7 @@ pub const METRICS: &[Metric] = &[
         name: "rocketmq_consumer_lag_messages",
         kind: Kind::Gauge,
         help: "Consumer lag: messages that a group has not consumed, before filtering. Reported \
-               only for the groups with the highest lag.",
+               only for the groups with the highest or the oldest lag.",
         source: Source::Lag(|behind, _| behind.messages as f64),
     },
     Metric {
@@ -415,8 +420,8 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_consumer_lag_seconds",
         kind: Kind::Gauge,
-        help: "Age of the oldest unconsumed message. In a sealed segment, the age of the topic's \
-               newest message in that segment.",
+        help: "Age of the oldest unconsumed message. In a sealed segment it can be too high, \
+               by at most the time that the segment covers.",
         source: Source::Lag(|behind, now_ms| match behind.oldest_ms {
             0 => 0.0,
             oldest_ms => (now_ms - oldest_ms).max(0) as f64 / 1e3,

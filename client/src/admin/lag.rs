@@ -31,7 +31,7 @@ pub(super) struct Found {
     pub(super) told: offsets::QueueLag,
     /// Where the group starts if it committed nothing, as far as the broker recorded that.
     start: Option<u64>,
-    /// Members subscribe to its topic, or the group committed here.
+    /// Members subscribe to its topic, or the group committed or owned the queue.
     pub(super) counts: bool,
     filter: Filter,
     shard: u16,
@@ -57,9 +57,9 @@ impl Found {
 
 impl Admin {
     /// Returns the lag of a group in each queue of the topics that it consumes. These are the
-    /// topics that its members subscribe to, those where it committed or popped, on any broker, and
-    /// its retry topic. The brokers count, and send no messages for it. [`GroupLag::of`](super::GroupLag::of)
-    /// adds up the queues.
+    /// topics that its members subscribe to, those where it committed, popped or owned a queue, on
+    /// any broker, and its retry topic. The brokers count, and send no messages for it.
+    /// [`GroupLag::of`](super::GroupLag::of) adds up the queues.
     pub async fn lag(&self, group: &str) -> Result<Vec<QueueLag>> {
         self.lag_within(group, LagBounds::default()).await
     }
@@ -150,7 +150,8 @@ impl Admin {
                             continue;
                         }
                         let Some((topic, subscribed)) = topics.get(&told.topic()) else { continue };
-                        let counts = subscribed.is_some() || told.committed() >= 0;
+                        let counts =
+                            subscribed.is_some() || told.committed() >= 0 || told.generation() > 0;
                         if told.status() == 0 {
                             let queue =
                                 Queue::new(Arc::clone(topic), Arc::clone(&broker), told.queue());

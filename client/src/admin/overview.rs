@@ -36,8 +36,8 @@ pub struct QueueProgress {
     pub delayed: u64,
     /// How often the queue got another owner in the group.
     pub moves: u32,
-    /// Age of the oldest of `messages`; `None` if there are none. Old messages may be older than
-    /// this, by the time in which their log segment was written.
+    /// Age of the oldest of `messages`; `None` if there are none. It is never too low. For a
+    /// message in a sealed log segment it can be too high, by the time that the segment covers.
     pub age: Option<Duration>,
     /// Time of the last commit.
     pub committed_at: Option<SystemTime>,
@@ -67,6 +67,8 @@ pub struct TopicFigures {
     pub last_stored_at: Option<SystemTime>,
     /// The newest message of each key is kept for ever.
     pub latest_per_key: bool,
+    /// Those of `messages` that are dead letters which were retried or discarded.
+    pub handled: u64,
 }
 
 impl Admin {
@@ -77,6 +79,29 @@ impl Admin {
         broker: &BrokerStatus,
         group: Option<&str>,
     ) -> Result<Vec<QueueProgress>> {
+        self.list_progress(broker, group, None).await
+    }
+
+    /// Returns how a group stands in the queues of one topic on a broker. Unlike
+    /// [`Admin::progress`], it includes them if the group has read the topic only on other brokers,
+    /// unless this broker runs 0.2.0.
+    pub async fn progress_in(
+        &self,
+        broker: &BrokerStatus,
+        group: &str,
+        topic: &str,
+    ) -> Result<Vec<QueueProgress>> {
+        let mut found = self.list_progress(broker, Some(group), Some(topic)).await?;
+        found.retain(|progress| *progress.queue.topic == *topic);
+        Ok(found)
+    }
+
+    async fn list_progress(
+        &self,
+        broker: &BrokerStatus,
+        group: Option<&str>,
+        topic: Option<&str>,
+    ) -> Result<Vec<QueueProgress>> {
         let operation = "list progress";
         let name: Arc<str> = broker.broker.as_str().into();
         let mut found = Vec::new();
@@ -86,7 +111,8 @@ impl Admin {
                 let request = Request::new(Opcode::ListProgress, operation).shard(shard);
                 let answer = self.ask(&name, request, |fbb| {
                     let group = group.map(|group| fbb.create_string(group));
-                    let args = wire::ListProgressArgs { group, after: after.as_ref() };
+                    let topic = topic.map(|topic| fbb.create_string(topic));
+                    let args = wire::ListProgressArgs { group, after: after.as_ref(), topic };
                     wire::ListProgress::create(fbb, &args)
                 });
                 let answer = answer.await.map_err(|error| error.on(format!("{name}/{shard}")))?;
@@ -130,6 +156,7 @@ impl Admin {
                     match found.get_mut(&figures.topic) {
                         Some(known) => {
                             known.messages += figures.messages;
+                            known.handled += figures.handled;
                             known.bytes += figures.bytes;
                             known.stored += figures.stored;
                             known.last_stored_at = known.last_stored_at.max(figures.last_stored_at);
@@ -175,5 +202,6 @@ fn read_figures(broker: &str, topic: &wire::StoredTopic<'_>) -> TopicFigures {
         stored: topic.stored(),
         last_stored_at: (last_ms > 0).then(|| time_of(last_ms)),
         latest_per_key: topic.latest_per_key(),
+        handled: topic.handled(),
     }
 }

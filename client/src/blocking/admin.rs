@@ -4,13 +4,14 @@ use super::macros::waiting;
 use super::runtime::Runtime;
 use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
-    BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, FoundMessages,
-    Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery, LagBounds, MessageRef,
-    MessageTrace, OpenTransaction, PendingMessages, Pulled, Queue, QueueLag, QueuePosition,
-    QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo, ShardStatus,
-    StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec,
+    BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, DeadLetters,
+    FoundMessages, Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery, LagBounds,
+    MessageRef, MessageTrace, OpenTransaction, PendingMessages, Pulled, Queue, QueueLag,
+    QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo,
+    ShardStatus, StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec,
 };
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Administers a cluster.
@@ -42,6 +43,9 @@ waiting! { Admin {
     fn fail_over(self: &Self, set: &str, to: Option<u32>, accept_loss: bool) -> Result<()>;
     fn progress(
         self: &Self, broker: &BrokerStatus, group: Option<&str>
+    ) -> Result<Vec<QueueProgress>>;
+    fn progress_in(
+        self: &Self, broker: &BrokerStatus, group: &str, topic: &str
     ) -> Result<Vec<QueueProgress>>;
     fn topic_figures(self: &Self, broker: &BrokerStatus) -> Result<Vec<TopicFigures>>;
     fn clients(self: &Self) -> Result<Vec<ConnectedClient>>;
@@ -84,6 +88,10 @@ waiting! { Admin {
     fn message_trace(self: &Self, message: impl Into<MessageRef>) -> Result<MessageTrace>;
     fn pull(self: &Self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled>;
     fn find_offset(self: &Self, queue: &Queue, to: SeekTo) -> Result<u64>;
+    fn dead_letters(self: &Self, group: &str) -> Result<Vec<DeadLetters>>;
+    fn retry_dead_letter(self: &Self, letter: &Record) -> Result<bool>;
+    fn discard_dead_letters(self: &Self, queue: &Queue, offsets: &[Range<u64>]) -> Result<u64>;
+    fn purge(self: &Self, queue: &Queue, before: u64) -> Result<u64>;
     fn recall(self: &Self, handle: &RecallHandle) -> Result<()>;
     fn pending_messages(self: &Self, topic: Option<&str>, most: usize) -> Result<PendingMessages>;
 

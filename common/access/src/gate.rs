@@ -307,6 +307,7 @@ pub fn touched(
         Opcode::QueryShard | Opcode::QueryBroker => check(Need::Of(Get, Cluster)),
         Opcode::ListProgress => {
             let request = read::<admin::ListProgress<'_>>(opcode, table)?;
+            request.topic().map_or(Ok(()), |name| named(&mut *check, Get, name))?;
             match request.group() {
                 Some(name) => check(Need::Of(Get, Group(name))),
                 None => check(Need::User),
@@ -423,6 +424,19 @@ pub fn touched(
             let request = read::<retry::RetryLater<'_>>(opcode, table)?;
             group(&mut *check, Subscribe, request.group())?;
             topic(check, Subscribe, request.topic())
+        }
+        // A dead-letter topic belongs to its group.
+        Opcode::RetryLetter => {
+            topic(check, Alter, read::<retry::RetryLetter<'_>>(opcode, table)?.topic())
+        }
+        Opcode::DiscardLetters => {
+            topic(check, Alter, read::<retry::DiscardLetters<'_>>(opcode, table)?.topic())
+        }
+        Opcode::ListHandled => {
+            topic(check, Get, read::<retry::ListHandled<'_>>(opcode, table)?.topic())
+        }
+        Opcode::PurgeQueue => {
+            topic(check, Delete, read::<retry::PurgeQueue<'_>>(opcode, table)?.topic())
         }
         // These send messages themselves.
         Opcode::GetMessage => {

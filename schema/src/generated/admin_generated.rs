@@ -1098,7 +1098,7 @@ impl<'a> QueueProgress {
     }
   }
 
-  /// Since the first of `messages` was stored; 0 if there is none.
+  /// Since the first of `messages` was stored, or longer if the time is not in memory; 0 if there is none.
   pub fn age_ms(&self) -> u64 {
     let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
@@ -6398,6 +6398,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ListProgress<'a> {
 impl<'a> ListProgress<'a> {
   pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
   pub const VT_AFTER: ::flatbuffers::VOffsetT = 6;
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6409,6 +6410,7 @@ impl<'a> ListProgress<'a> {
     args: &'args ListProgressArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ListProgress<'bldr>> {
     let mut builder = ListProgressBuilder::new(_fbb);
+    if let Some(x) = args.topic { builder.add_topic(x); }
     if let Some(x) = args.after { builder.add_after(x); }
     if let Some(x) = args.group { builder.add_group(x); }
     builder.finish()
@@ -6431,6 +6433,14 @@ impl<'a> ListProgress<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<ProgressPlace>(ListProgress::VT_AFTER, None)}
   }
+  /// With `group`: only this topic, also if the group has never read it on this broker.
+  #[inline]
+  pub fn topic(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ListProgress::VT_TOPIC, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ListProgress<'_> {
@@ -6441,6 +6451,7 @@ impl ::flatbuffers::Verifiable for ListProgress<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, false)?
      .visit_field::<ProgressPlace>("after", Self::VT_AFTER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, false)?
      .finish();
     Ok(())
   }
@@ -6448,6 +6459,7 @@ impl ::flatbuffers::Verifiable for ListProgress<'_> {
 pub struct ListProgressArgs<'a> {
     pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub after: Option<&'a ProgressPlace>,
+    pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for ListProgressArgs<'a> {
   #[inline]
@@ -6455,6 +6467,7 @@ impl<'a> Default for ListProgressArgs<'a> {
     ListProgressArgs {
       group: None,
       after: None,
+      topic: None,
     }
   }
 }
@@ -6471,6 +6484,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListProgressBuilder<'a, 'b, A
   #[inline]
   pub fn add_after(&mut self, after: &ProgressPlace) {
     self.fbb_.push_slot_always::<&ProgressPlace>(ListProgress::VT_AFTER, after);
+  }
+  #[inline]
+  pub fn add_topic(&mut self, topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListProgress::VT_TOPIC, topic);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListProgressBuilder<'a, 'b, A> {
@@ -6492,6 +6509,7 @@ impl ::core::fmt::Debug for ListProgress<'_> {
     let mut ds = f.debug_struct("ListProgress");
       ds.field("group", &self.group());
       ds.field("after", &self.after());
+      ds.field("topic", &self.topic());
       ds.finish()
   }
 }
@@ -6863,6 +6881,7 @@ impl<'a> StoredTopic<'a> {
   pub const VT_STORED: ::flatbuffers::VOffsetT = 16;
   pub const VT_LAST_STORE_MS: ::flatbuffers::VOffsetT = 18;
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 20;
+  pub const VT_HANDLED: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6874,6 +6893,7 @@ impl<'a> StoredTopic<'a> {
     args: &'args StoredTopicArgs<'args>
   ) -> ::flatbuffers::WIPOffset<StoredTopic<'bldr>> {
     let mut builder = StoredTopicBuilder::new(_fbb);
+    builder.add_handled(args.handled);
     builder.add_last_store_ms(args.last_store_ms);
     builder.add_stored(args.stored);
     builder.add_bytes(args.bytes);
@@ -6956,6 +6976,14 @@ impl<'a> StoredTopic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(StoredTopic::VT_LATEST_PER_KEY, Some(false)).unwrap()}
   }
+  /// Those of `messages` that are dead letters which were retried or discarded.
+  #[inline]
+  pub fn handled(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(StoredTopic::VT_HANDLED, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for StoredTopic<'_> {
@@ -6973,6 +7001,7 @@ impl ::flatbuffers::Verifiable for StoredTopic<'_> {
      .visit_field::<u64>("stored", Self::VT_STORED, false)?
      .visit_field::<i64>("last_store_ms", Self::VT_LAST_STORE_MS, false)?
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
+     .visit_field::<u64>("handled", Self::VT_HANDLED, false)?
      .finish();
     Ok(())
   }
@@ -6987,6 +7016,7 @@ pub struct StoredTopicArgs<'a> {
     pub stored: u64,
     pub last_store_ms: i64,
     pub latest_per_key: bool,
+    pub handled: u64,
 }
 impl<'a> Default for StoredTopicArgs<'a> {
   #[inline]
@@ -7001,6 +7031,7 @@ impl<'a> Default for StoredTopicArgs<'a> {
       stored: 0,
       last_store_ms: 0,
       latest_per_key: false,
+      handled: 0,
     }
   }
 }
@@ -7047,6 +7078,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> StoredTopicBuilder<'a, 'b, A>
     self.fbb_.push_slot::<bool>(StoredTopic::VT_LATEST_PER_KEY, latest_per_key, false);
   }
   #[inline]
+  pub fn add_handled(&mut self, handled: u64) {
+    self.fbb_.push_slot::<u64>(StoredTopic::VT_HANDLED, handled, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> StoredTopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     StoredTopicBuilder {
@@ -7073,6 +7108,7 @@ impl ::core::fmt::Debug for StoredTopic<'_> {
       ds.field("stored", &self.stored());
       ds.field("last_store_ms", &self.last_store_ms());
       ds.field("latest_per_key", &self.latest_per_key());
+      ds.field("handled", &self.handled());
       ds.finish()
   }
 }

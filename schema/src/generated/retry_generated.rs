@@ -7,6 +7,224 @@ extern crate alloc;
 pub mod retry {
 
 
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_RETRIED: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_RETRIED: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_RETRIED: [Retried; 3] = [
+  Retried::Redelivered,
+  Retried::WasHandled,
+  Retried::NeedsOriginal,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Retried(pub u8);
+#[allow(non_upper_case_globals)]
+impl Retried {
+  pub const Redelivered: Self = Self(0);
+  /// It was retried or discarded before, or it has expired.
+  pub const WasHandled: Self = Self(1);
+  /// Nothing was done. The group pops, so it can only get the original: look for it, and ask again with `original`.
+  pub const NeedsOriginal: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Redelivered,
+    Self::WasHandled,
+    Self::NeedsOriginal,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Redelivered => Some("Redelivered"),
+      Self::WasHandled => Some("WasHandled"),
+      Self::NeedsOriginal => Some("NeedsOriginal"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Retried {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Retried {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Retried {
+    type Output = Retried;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Retried {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Retried {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Retried {}
+/// Offsets from `from` up to, but without, `to`.
+// struct Offsets, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct Offsets(pub [u8; 16]);
+impl Default for Offsets { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for Offsets {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("Offsets")
+      .field("from", &self.from())
+      .field("to", &self.to())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Offsets {}
+impl<'a> ::flatbuffers::Follow<'a> for Offsets {
+  type Inner = &'a Offsets;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a Offsets>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a Offsets {
+  type Inner = &'a Offsets;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<Offsets>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for Offsets {
+    type Output = Offsets;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const Offsets as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Offsets {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> Offsets {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    from: u64,
+    to: u64,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_from(from);
+    s.set_to(to);
+    s
+  }
+
+  pub fn from(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_from(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn to(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_to(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 pub enum RetryLaterOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -413,6 +631,860 @@ impl ::core::fmt::Debug for RetryLaterAnswer<'_> {
     let mut ds = f.debug_struct("RetryLaterAnswer");
       ds.field("dead_lettered", &self.dead_lettered());
       ds.field("deliver_ms", &self.deliver_ms());
+      ds.finish()
+  }
+}
+pub enum RetryLetterOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Redelivers a dead letter to its group alone, and marks it as handled. Sent to the shard of its queue, with a run of exactly
+/// one record: the letter, addressed to that queue. Answered when both are durable.
+pub struct RetryLetter<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for RetryLetter<'a> {
+  type Inner = RetryLetter<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> RetryLetter<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_QUEUE: ::flatbuffers::VOffsetT = 6;
+  pub const VT_OFFSET: ::flatbuffers::VOffsetT = 8;
+  pub const VT_ORIGINAL: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    RetryLetter { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args RetryLetterArgs
+  ) -> ::flatbuffers::WIPOffset<RetryLetter<'bldr>> {
+    let mut builder = RetryLetterBuilder::new(_fbb);
+    builder.add_offset(args.offset);
+    builder.add_original(args.original);
+    builder.add_queue(args.queue);
+    builder.add_topic(args.topic);
+    builder.finish()
+  }
+
+
+  /// Of the dead-letter topic.
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(RetryLetter::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn queue(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(RetryLetter::VT_QUEUE, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn offset(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(RetryLetter::VT_OFFSET, Some(0)).unwrap()}
+  }
+  /// Id of the topic that the letter came from, if the sender has found the message at its origin there; otherwise 0.
+  #[inline]
+  pub fn original(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(RetryLetter::VT_ORIGINAL, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for RetryLetter<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
+     .visit_field::<u64>("offset", Self::VT_OFFSET, false)?
+     .visit_field::<u32>("original", Self::VT_ORIGINAL, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct RetryLetterArgs {
+    pub topic: u32,
+    pub queue: u32,
+    pub offset: u64,
+    pub original: u32,
+}
+impl<'a> Default for RetryLetterArgs {
+  #[inline]
+  fn default() -> Self {
+    RetryLetterArgs {
+      topic: 0,
+      queue: 0,
+      offset: 0,
+      original: 0,
+    }
+  }
+}
+
+pub struct RetryLetterBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RetryLetterBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(RetryLetter::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_queue(&mut self, queue: u32) {
+    self.fbb_.push_slot::<u32>(RetryLetter::VT_QUEUE, queue, 0);
+  }
+  #[inline]
+  pub fn add_offset(&mut self, offset: u64) {
+    self.fbb_.push_slot::<u64>(RetryLetter::VT_OFFSET, offset, 0);
+  }
+  #[inline]
+  pub fn add_original(&mut self, original: u32) {
+    self.fbb_.push_slot::<u32>(RetryLetter::VT_ORIGINAL, original, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RetryLetterBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    RetryLetterBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<RetryLetter<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for RetryLetter<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("RetryLetter");
+      ds.field("topic", &self.topic());
+      ds.field("queue", &self.queue());
+      ds.field("offset", &self.offset());
+      ds.field("original", &self.original());
+      ds.finish()
+  }
+}
+pub enum RetryLetterAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct RetryLetterAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for RetryLetterAnswer<'a> {
+  type Inner = RetryLetterAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> RetryLetterAnswer<'a> {
+  pub const VT_OUTCOME: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    RetryLetterAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args RetryLetterAnswerArgs
+  ) -> ::flatbuffers::WIPOffset<RetryLetterAnswer<'bldr>> {
+    let mut builder = RetryLetterAnswerBuilder::new(_fbb);
+    builder.add_outcome(args.outcome);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn outcome(&self) -> Retried {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<Retried>(RetryLetterAnswer::VT_OUTCOME, Some(Retried::Redelivered)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for RetryLetterAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<Retried>("outcome", Self::VT_OUTCOME, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct RetryLetterAnswerArgs {
+    pub outcome: Retried,
+}
+impl<'a> Default for RetryLetterAnswerArgs {
+  #[inline]
+  fn default() -> Self {
+    RetryLetterAnswerArgs {
+      outcome: Retried::Redelivered,
+    }
+  }
+}
+
+pub struct RetryLetterAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RetryLetterAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_outcome(&mut self, outcome: Retried) {
+    self.fbb_.push_slot::<Retried>(RetryLetterAnswer::VT_OUTCOME, outcome, Retried::Redelivered);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RetryLetterAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    RetryLetterAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<RetryLetterAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for RetryLetterAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("RetryLetterAnswer");
+      ds.field("outcome", &self.outcome());
+      ds.finish()
+  }
+}
+pub enum DiscardLettersOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Marks dead letters of a queue as handled. Answered when that is durable.
+pub struct DiscardLetters<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for DiscardLetters<'a> {
+  type Inner = DiscardLetters<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> DiscardLetters<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_QUEUE: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LETTERS: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    DiscardLetters { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args DiscardLettersArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<DiscardLetters<'bldr>> {
+    let mut builder = DiscardLettersBuilder::new(_fbb);
+    if let Some(x) = args.letters { builder.add_letters(x); }
+    builder.add_queue(args.queue);
+    builder.add_topic(args.topic);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(DiscardLetters::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn queue(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(DiscardLetters::VT_QUEUE, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn letters(&self) -> Option<::flatbuffers::Vector<'a, Offsets>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Offsets>>>(DiscardLetters::VT_LETTERS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for DiscardLetters<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Offsets>>>("letters", Self::VT_LETTERS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct DiscardLettersArgs<'a> {
+    pub topic: u32,
+    pub queue: u32,
+    pub letters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Offsets>>>,
+}
+impl<'a> Default for DiscardLettersArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    DiscardLettersArgs {
+      topic: 0,
+      queue: 0,
+      letters: None,
+    }
+  }
+}
+
+pub struct DiscardLettersBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DiscardLettersBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(DiscardLetters::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_queue(&mut self, queue: u32) {
+    self.fbb_.push_slot::<u32>(DiscardLetters::VT_QUEUE, queue, 0);
+  }
+  #[inline]
+  pub fn add_letters(&mut self, letters: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Offsets>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DiscardLetters::VT_LETTERS, letters);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DiscardLettersBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    DiscardLettersBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<DiscardLetters<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for DiscardLetters<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("DiscardLetters");
+      ds.field("topic", &self.topic());
+      ds.field("queue", &self.queue());
+      ds.field("letters", &self.letters());
+      ds.finish()
+  }
+}
+pub enum ListHandledOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Which dead letters of a queue are handled.
+pub struct ListHandled<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ListHandled<'a> {
+  type Inner = ListHandled<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ListHandled<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_QUEUE: ::flatbuffers::VOffsetT = 6;
+  pub const VT_AFTER: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ListHandled { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ListHandledArgs
+  ) -> ::flatbuffers::WIPOffset<ListHandled<'bldr>> {
+    let mut builder = ListHandledBuilder::new(_fbb);
+    builder.add_after(args.after);
+    builder.add_queue(args.queue);
+    builder.add_topic(args.topic);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ListHandled::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn queue(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ListHandled::VT_QUEUE, Some(0)).unwrap()}
+  }
+  /// Leave out what ends at or before this offset.
+  #[inline]
+  pub fn after(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ListHandled::VT_AFTER, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ListHandled<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
+     .visit_field::<u64>("after", Self::VT_AFTER, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ListHandledArgs {
+    pub topic: u32,
+    pub queue: u32,
+    pub after: u64,
+}
+impl<'a> Default for ListHandledArgs {
+  #[inline]
+  fn default() -> Self {
+    ListHandledArgs {
+      topic: 0,
+      queue: 0,
+      after: 0,
+    }
+  }
+}
+
+pub struct ListHandledBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListHandledBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(ListHandled::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_queue(&mut self, queue: u32) {
+    self.fbb_.push_slot::<u32>(ListHandled::VT_QUEUE, queue, 0);
+  }
+  #[inline]
+  pub fn add_after(&mut self, after: u64) {
+    self.fbb_.push_slot::<u64>(ListHandled::VT_AFTER, after, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListHandledBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ListHandledBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ListHandled<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ListHandled<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ListHandled");
+      ds.field("topic", &self.topic());
+      ds.field("queue", &self.queue());
+      ds.field("after", &self.after());
+      ds.finish()
+  }
+}
+pub enum ListHandledAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct ListHandledAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ListHandledAnswer<'a> {
+  type Inner = ListHandledAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ListHandledAnswer<'a> {
+  pub const VT_LETTERS: ::flatbuffers::VOffsetT = 4;
+  pub const VT_MORE: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ListHandledAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ListHandledAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<ListHandledAnswer<'bldr>> {
+    let mut builder = ListHandledAnswerBuilder::new(_fbb);
+    if let Some(x) = args.letters { builder.add_letters(x); }
+    builder.add_more(args.more);
+    builder.finish()
+  }
+
+
+  /// In ascending order.
+  #[inline]
+  pub fn letters(&self) -> Option<::flatbuffers::Vector<'a, Offsets>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Offsets>>>(ListHandledAnswer::VT_LETTERS, None)}
+  }
+  /// Ask again, after the last of them.
+  #[inline]
+  pub fn more(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ListHandledAnswer::VT_MORE, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ListHandledAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Offsets>>>("letters", Self::VT_LETTERS, false)?
+     .visit_field::<bool>("more", Self::VT_MORE, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ListHandledAnswerArgs<'a> {
+    pub letters: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Offsets>>>,
+    pub more: bool,
+}
+impl<'a> Default for ListHandledAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    ListHandledAnswerArgs {
+      letters: None,
+      more: false,
+    }
+  }
+}
+
+pub struct ListHandledAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListHandledAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_letters(&mut self, letters: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Offsets>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListHandledAnswer::VT_LETTERS, letters);
+  }
+  #[inline]
+  pub fn add_more(&mut self, more: bool) {
+    self.fbb_.push_slot::<bool>(ListHandledAnswer::VT_MORE, more, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListHandledAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ListHandledAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ListHandledAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ListHandledAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ListHandledAnswer");
+      ds.field("letters", &self.letters());
+      ds.field("more", &self.more());
+      ds.finish()
+  }
+}
+pub enum PurgeQueueOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Makes the messages of a queue before an offset unreadable. Answered when that is durable.
+pub struct PurgeQueue<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for PurgeQueue<'a> {
+  type Inner = PurgeQueue<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> PurgeQueue<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_QUEUE: ::flatbuffers::VOffsetT = 6;
+  pub const VT_BEFORE: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    PurgeQueue { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args PurgeQueueArgs
+  ) -> ::flatbuffers::WIPOffset<PurgeQueue<'bldr>> {
+    let mut builder = PurgeQueueBuilder::new(_fbb);
+    builder.add_before(args.before);
+    builder.add_queue(args.queue);
+    builder.add_topic(args.topic);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(PurgeQueue::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn queue(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(PurgeQueue::VT_QUEUE, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn before(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(PurgeQueue::VT_BEFORE, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for PurgeQueue<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
+     .visit_field::<u64>("before", Self::VT_BEFORE, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct PurgeQueueArgs {
+    pub topic: u32,
+    pub queue: u32,
+    pub before: u64,
+}
+impl<'a> Default for PurgeQueueArgs {
+  #[inline]
+  fn default() -> Self {
+    PurgeQueueArgs {
+      topic: 0,
+      queue: 0,
+      before: 0,
+    }
+  }
+}
+
+pub struct PurgeQueueBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PurgeQueueBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(PurgeQueue::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_queue(&mut self, queue: u32) {
+    self.fbb_.push_slot::<u32>(PurgeQueue::VT_QUEUE, queue, 0);
+  }
+  #[inline]
+  pub fn add_before(&mut self, before: u64) {
+    self.fbb_.push_slot::<u64>(PurgeQueue::VT_BEFORE, before, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PurgeQueueBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    PurgeQueueBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<PurgeQueue<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for PurgeQueue<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("PurgeQueue");
+      ds.field("topic", &self.topic());
+      ds.field("queue", &self.queue());
+      ds.field("before", &self.before());
+      ds.finish()
+  }
+}
+pub enum RemovedAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// To `DiscardLetters` and `PurgeQueue`.
+pub struct RemovedAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for RemovedAnswer<'a> {
+  type Inner = RemovedAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> RemovedAnswer<'a> {
+  pub const VT_MESSAGES: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    RemovedAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args RemovedAnswerArgs
+  ) -> ::flatbuffers::WIPOffset<RemovedAnswer<'bldr>> {
+    let mut builder = RemovedAnswerBuilder::new(_fbb);
+    builder.add_messages(args.messages);
+    builder.finish()
+  }
+
+
+  /// Without those that were handled, purged or expired before.
+  #[inline]
+  pub fn messages(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(RemovedAnswer::VT_MESSAGES, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for RemovedAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("messages", Self::VT_MESSAGES, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct RemovedAnswerArgs {
+    pub messages: u64,
+}
+impl<'a> Default for RemovedAnswerArgs {
+  #[inline]
+  fn default() -> Self {
+    RemovedAnswerArgs {
+      messages: 0,
+    }
+  }
+}
+
+pub struct RemovedAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RemovedAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_messages(&mut self, messages: u64) {
+    self.fbb_.push_slot::<u64>(RemovedAnswer::VT_MESSAGES, messages, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RemovedAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    RemovedAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<RemovedAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for RemovedAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("RemovedAnswer");
+      ds.field("messages", &self.messages());
       ds.finish()
   }
 }

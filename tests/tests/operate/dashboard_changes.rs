@@ -142,7 +142,7 @@ fn dead_letters_are_exported_and_sent_again_with_a_result_for_each() {
         let consumer = consumer.listen(|_| async { Err::<(), _>(HOSTILE) }).await.unwrap();
         tokio::task::block_in_place(|| {
             eventually("both failed for good", || {
-                page(&writable, "/dead-letters?group=billing").contains("Resend 2…")
+                page(&writable, "/dead-letters?group=billing").contains("Retry 2…")
             });
         });
         consumer.close(PATIENCE).await.unwrap();
@@ -172,7 +172,7 @@ fn dead_letters_are_exported_and_sent_again_with_a_result_for_each() {
         ("/topics/orders", "Send a test message"),
         ("/topics", "Create a topic…"),
         ("/brokers", "Drain"),
-        ("/dead-letters?group=billing", "Resend"),
+        ("/dead-letters?group=billing", "Retry"),
     ] {
         assert!(page(&writable, path).contains(button), "{path}");
         assert!(!page(&reads, path).contains(button), "{path}");
@@ -181,6 +181,15 @@ fn dead_letters_are_exported_and_sent_again_with_a_result_for_each() {
         assert_eq!(get(&reads, path).0, 403, "{path}");
         assert_eq!(post(&reads, path, "", &[]).0, 405, "{path}");
     }
+    // One is retried and the other discarded, each once.
+    for (verb, id, done) in [("retry", &ids[0], "retried"), ("discard", &ids[1], "discarded")] {
+        let path = format!("/dead-letters/{verb}?group=billing&id={id}");
+        assert_eq!(get(&reads, &path).0, 403, "{path}");
+        let (status, html) = submit(&writable, &path, &[]);
+        assert!(status == 200 && html.contains(&format!("1 message was {done}")), "{html}");
+        assert!(submit(&writable, &path, &[]).1.contains("had been handled"));
+    }
+    assert!(!get(&reads, "/dead-letters/export?group=billing").2.contains("last_error"));
     // Nobody reads what was sent again, and the page names who did before.
     let html = wait_for(&writable, "/groups/billing", "No consumer since");
     assert!(html.contains("left cleanly."), "{html}");

@@ -5,5 +5,8 @@ mod containers;
 mod dashboard;
 mod dashboard_access;
 mod dashboard_changes;
+mod lag;
+mod letters;
 mod mixed_versions;
 mod operator;
+mod purge;

@@ -1,16 +1,33 @@
-//! Appending messages that were checked.
+//! Appending messages that were checked, and records that remove them.
 
 use crate::config::FlushMode;
 use crate::context::Context;
+use crate::format::Format;
 use crate::index::Entry;
 use crate::log::Put;
 use crate::peer::TopicSettings;
 use crate::queue::{Queue, Waiter};
-use crate::seam::{Memory, Now, Outbox};
+use crate::seam::{Action, Memory, Now, Outbox};
+use crate::state::removals::Removal;
 use ringmq_schema::produce::Flush;
-use ringmq_schema::record::{self, RecordHeader};
+use ringmq_schema::record::{self, Kind, RecordHeader};
 
 impl<M: Memory> Context<M> {
+    /// The next record needs this format.
+    pub(crate) fn raise_format(&mut self, needed: Format, out: &mut Outbox<M::Block>) {
+        if needed > self.format {
+            self.format = needed;
+            out.actions.push(Action::RaiseFormat(needed));
+        }
+    }
+
+    /// Records that messages were purged or handled. Returns the end of the record.
+    pub(crate) fn append_removals(&mut self, all: &[Removal], out: &mut Outbox<M::Block>) -> u64 {
+        self.raise_format(Format::REMOVALS, out);
+        all.iter().for_each(|removal| self.state.remove(*removal));
+        self.log.append_state(Kind::Removal, &Removal::write_all(all), true, self.now, out)
+    }
+
     /// Appends a run to its queue. The run was checked, its payloads too. Returns the position of
     /// the first record and the end of the last.
     pub(crate) fn append_messages(

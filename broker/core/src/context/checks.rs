@@ -6,6 +6,7 @@ use crate::log::room::Need;
 use crate::peer::QueueId;
 use crate::request::{Handled, Refuse, refuse};
 use crate::seam::Memory;
+use crate::state::registry::Topic;
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::{shard_of_group, shard_of_queue};
 
@@ -90,6 +91,14 @@ impl<M: Memory> Context<M> {
         }
         let text = format!("there is no group with id {group} on broker {}", self.config.broker);
         Err(refuse(Status::UnknownGroup, text))
+    }
+
+    /// The topic of a queue of this shard, whatever its permission.
+    pub(crate) fn topic_of(&self, queue: QueueId) -> Result<&Topic, Refuse> {
+        let topic =
+            self.state.registry.topic(queue.topic).ok_or_else(|| unknown_topic(queue.topic))?;
+        self.check_shard(queue)?;
+        Ok(topic)
     }
 
     /// Checks that a queue can be read on this shard; returns its next offset.

@@ -3,22 +3,21 @@
 //! Invariants:
 //! - a step is bounded, whatever the number of groups and queues; metrics show the result of one
 //!   complete round;
-//! - no disk read is needed. The age of a record in a sealed segment is known only to the length of
-//!   that segment.
+//! - a group that consumes a topic on one shard is counted on all, within a round.
 //!
 //! With a filter, the shard counts lag and sends the number (`lookup/count.rs`): by tag from the
 //! indexes, by expression from the records, in steps with pauses between them.
 
 use crate::context::Context;
-use crate::peer::{QueueId, member_id};
-use crate::queue::Place;
+use crate::groups::standing::{AFTER_QUEUES, Spot, Standings, recorded_from};
+use crate::peer::{PeerMessage, QueueId, member_id};
 use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::flights::Flights;
-use crate::state::offsets::Progress;
 use crate::timers::Timers;
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagAnswerArgs, QueueLag};
 use ringmq_schema::error::Status;
+use ringmq_schema::names::DEAD_LETTER_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -28,8 +27,10 @@ const ROUND_US: u64 = 1_000_000;
 const OFFSETS_A_STEP: usize = 1000;
 /// This many messages whose time is over cost as much as one offset.
 const BACK_PER_OFFSET: usize = 16;
-/// Most groups and topics that are reported: those that are furthest behind.
+/// This many groups and topics with the most messages are reported, and as many with the oldest.
 const REPORTED_MAX: usize = 200;
+/// Other shards hear again what groups consume after this many rounds: one may have started later.
+const ROUNDS_TO_REPEAT: u64 = 10;
 /// Once a request has examined this many messages whose time is over (about 200 µs), its remaining
 /// queues are answered `Busy`, and the client asks again.
 const BACK_A_REQUEST: usize = 20_000;
@@ -46,8 +47,8 @@ pub struct GroupLag {
     /// Those of them that were sent to a member and are not committed, or that are popped and
     /// invisible.
     pub in_flight: u64,
-    /// When the oldest of them was stored, ms since epoch; for a message in a sealed segment, the
-    /// latest possible time. 0: there is none.
+    /// When the oldest of them was stored, ms since epoch; if that is not in memory, an earlier
+    /// time. 0: there is none.
     pub oldest_ms: i64,
 }
 
@@ -59,22 +60,26 @@ struct Found {
     oldest_ms: i64,
 }
 
-/// Where a round continues: first come the groups that commit, then those that pop.
+/// Where a round continues: first come the groups, then the dead letters.
 #[derive(Debug, Default, Clone, Copy)]
 enum Next {
     #[default]
     Nothing,
     /// After this group and queue.
-    Offsets(Option<(u32, QueueId)>),
-    /// From this group and queue on.
-    Pops((u32, QueueId)),
+    Groups(Spot),
+    /// From this topic on, with the letters that were found so far.
+    Letters(u32, u64),
 }
 
-/// See the module.
+/// The rounds over all groups of a shard, and the results of the last one.
 #[derive(Debug, Default)]
 pub(crate) struct Lags {
+    pub(super) standings: Standings,
     begun_us: u64,
+    rounds: u64,
     next: Next,
+    /// Dead letters that are not handled.
+    letters: u64,
     /// By group and topic.
     round: BTreeMap<(u32, u32), Found>,
     /// Queues that some group reads. Collected while the broker is
@@ -94,79 +99,118 @@ impl Lags {
         Arc::clone(&self.reported)
     }
 
-    pub(crate) fn step<M: Memory>(&mut self, cx: &mut Context<M>, timers: &mut Timers) {
+    /// Dead letters that were neither retried nor discarded, from the last complete round.
+    pub(crate) fn letters(&self) -> u64 {
+        self.letters
+    }
+
+    /// Another shard says that these groups consume these topics.
+    pub(crate) fn learn(&mut self, pairs: &[(u32, u32)]) {
+        pairs.iter().for_each(|pair| _ = self.standings.learn(*pair));
+    }
+
+    pub(crate) fn step<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        timers: &mut Timers,
+        out: &mut Outbox<M::Block>,
+    ) {
         let now = cx.now;
         match self.next {
             Next::Nothing if now.mono_us < self.begun_us + ROUND_US => {}
             Next::Nothing => {
-                self.begun_us = now.mono_us;
-                self.step_committed(cx, None);
+                (self.begun_us, self.rounds) = (now.mono_us, self.rounds + 1);
+                // No topic has the id 0.
+                self.step_groups(cx, (0, QueueId { topic: 0, queue: 0 }), out);
             }
-            Next::Offsets(last) => self.step_committed(cx, last),
-            Next::Pops(first) => self.step_popped(cx, timers, first, cx.state.pops.now_ms(now)),
+            Next::Groups(last) => self.step_groups(cx, last, out),
+            Next::Letters(first, found) => self.step_letters(cx, timers, first, found),
         }
     }
 
-    fn step_committed<M: Memory>(&mut self, cx: &mut Context<M>, last: Option<(u32, QueueId)>) {
-        let mut round = std::mem::take(&mut self.round);
-        let (mut seen, mut last) = (0, last);
-        for (group, queue, progress) in cx.state.offsets.after(last).take(OFFSETS_A_STEP) {
+    fn step_groups<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        last: Spot,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let spots: Vec<Spot> = self.standings.after(cx, last).take(OFFSETS_A_STEP).collect();
+        let (mut seen, mut news) = (0, Vec::new());
+        self.next = Next::Letters(0, 0);
+        for spot in spots {
+            let pair = (spot.0, spot.1.topic);
+            if spot.1.queue != AFTER_QUEUES {
+                seen += self.count(cx, spot) / BACK_PER_OFFSET;
+            } else if self.is_news(cx, pair) {
+                news.push(pair);
+            }
             seen += 1;
-            last = Some((group, queue));
-            let Some(found) = cx.state.queues.get(queue) else { continue };
-            let Some(committed) = next_offset(cx, group, queue, progress, found.min) else {
-                continue;
-            };
-            let fetched = progress.fetched;
-            if cx.state.registry.is_drained() {
-                self.read.insert(queue);
+            if seen >= OFFSETS_A_STEP {
+                self.next = Next::Groups(spot);
+                break;
             }
-            if cx.state.pops.get(group, queue).is_some() {
-                continue;
-            }
-            let from = committed.max(found.min);
-            let messages = found.visible.saturating_sub(from);
-            let fetched =
-                fetched.map_or(from, |offset| offset.clamp(from, found.visible.max(from)));
-            let of = round.entry((group, queue.topic)).or_default();
-            of.add(messages, fetched - from, oldest_ms(cx, queue, from, messages));
         }
-        self.round = round;
-        let first = (0, QueueId { topic: 0, queue: 0 });
-        self.next = if seen < OFFSETS_A_STEP { Next::Pops(first) } else { Next::Offsets(last) };
+        if !news.is_empty() {
+            let (own, message) = (cx.config.shard, PeerMessage::Consumed(news.into()));
+            for shard in (0..cx.config.shards).filter(|shard| *shard != own) {
+                cx.send(shard, message.clone(), out);
+            }
+        }
     }
 
-    fn step_popped<M: Memory>(
+    /// Adds a group in a queue to the round. Returns how many of its messages have come back.
+    fn count<M: Memory>(&mut self, cx: &Context<M>, spot: Spot) -> usize {
+        let (group, queue) = spot;
+        let standing = self.standings.of(cx, spot);
+        let Some(found) = standing.filter(|_| cx.state.registry.group(group).is_some()) else {
+            return 0;
+        };
+        self.standings.remember(cx, spot, found);
+        if cx.state.registry.is_drained() {
+            self.read.insert(queue);
+        }
+        let (in_flight, back) =
+            cx.state.pops.get(group, queue).map_or((found.taken, 0), |flights| {
+                let back = flights.back(cx.state.pops.now_ms(cx.now));
+                (((flights.len() - back) as u64).min(found.messages), back)
+            });
+        let of = self.round.entry((group, queue.topic)).or_default();
+        of.add(found.messages, in_flight, found.oldest_ms);
+        back
+    }
+
+    /// Whether the other shards must hear that a group consumes a topic.
+    fn is_news<M: Memory>(&mut self, cx: &Context<M>, pair: (u32, u32)) -> bool {
+        let registry = &cx.state.registry;
+        if registry.group(pair.0).is_none() || registry.topic(pair.1).is_none() {
+            self.standings.forget(pair);
+            return false;
+        }
+        let is_due = self.rounds.is_multiple_of(ROUNDS_TO_REPEAT);
+        self.standings.learn(pair) || is_due && recorded_from(cx, pair) == Some(pair)
+    }
+
+    fn step_letters<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
         timers: &mut Timers,
-        first: (u32, QueueId),
-        now_ms: i64,
+        first: u32,
+        mut found: u64,
     ) {
-        let mut round = std::mem::take(&mut self.round);
-        let (mut seen, mut next) = (0, None);
-        for (group, queue, flights) in cx.state.pops.from(first) {
-            if seen >= OFFSETS_A_STEP {
-                next = Some((group, queue));
-                break;
+        let queues = &cx.state.queues;
+        for (seen, topic) in cx.state.registry.topics_from(first).enumerate() {
+            if seen == OFFSETS_A_STEP {
+                self.next = Next::Letters(topic.id, found);
+                return;
             }
-            let Some(found) = cx.state.queues.get(queue) else { continue };
-            if cx.state.registry.is_drained() {
-                self.read.insert(queue);
+            if topic.settings.name.starts_with(DEAD_LETTER_PREFIX) {
+                let unhandled =
+                    |slot: &u32| cx.state.removals.unhandled(queues.at(*slot), 0..u64::MAX);
+                found += queues.slots_of(topic.id).iter().map(unhandled).sum::<u64>();
             }
-            let back = flights.back(now_ms);
-            seen += 1 + back / BACK_PER_OFFSET;
-            let ahead = found.visible.saturating_sub(flights.next().max(found.min));
-            let messages = ahead + flights.len() as u64;
-            let oldest_ms = oldest_ms(cx, queue, flights.done().max(found.min), messages);
-            let of = round.entry((group, queue.topic)).or_default();
-            of.add(messages, (flights.len() - back) as u64, oldest_ms);
         }
-        self.round = round;
-        match next {
-            Some(next) => self.next = Next::Pops(next),
-            None => self.end_round(cx, timers),
-        }
+        self.letters = found;
+        self.end_round(cx, timers);
     }
 
     /// Returns the number of messages left to consume. When a drained broker is stopped for good,
@@ -201,7 +245,10 @@ impl Lags {
         let mut reported: Vec<GroupLag> = named.collect();
         if reported.len() > REPORTED_MAX {
             reported.sort_unstable_by_key(|lag| std::cmp::Reverse(lag.messages));
-            reported.truncate(REPORTED_MAX);
+            // A dead consumer of a quiet topic has few messages, but old ones.
+            reported[REPORTED_MAX..].sort_by_key(|lag| (lag.messages == 0, lag.oldest_ms));
+            let others = reported[REPORTED_MAX..].partition_point(|lag| lag.messages > 0);
+            reported.truncate(REPORTED_MAX + others.min(REPORTED_MAX));
         }
         self.reported = reported.into();
     }
@@ -274,37 +321,6 @@ fn lag_of<M: Memory>(
         status.code(),
         0,
     )
-}
-
-/// The next offset that a group consumes in a queue that begins at `min`. `None`: it never read the queue.
-pub(super) fn next_offset<M: Memory>(
-    cx: &Context<M>,
-    group: u32,
-    queue: QueueId,
-    progress: &Progress,
-    min: u64,
-) -> Option<u64> {
-    let start = || cx.state.beginnings.end(group, queue);
-    // A member that has the group's first messages has committed nothing.
-    let is_owned = progress.owner != 0;
-    progress.committed.or_else(start).or(is_owned.then_some(min))
-}
-
-/// When a record was stored, as far as memory tells; 0 if `messages` is 0.
-pub(super) fn oldest_ms<M: Memory>(
-    cx: &Context<M>,
-    queue: QueueId,
-    offset: u64,
-    messages: u64,
-) -> i64 {
-    let found = cx.state.queues.get(queue).filter(|_| messages > 0);
-    match found.and_then(|found| found.find(offset)) {
-        Some(Place::Memory(_, entries)) => entries[0].latest_ms,
-        Some(Place::Disk(stretch, _)) => {
-            cx.state.contents.newest_ms(queue.topic, stretch.segment).unwrap_or(0)
-        }
-        Some(Place::Lost(_)) | None => 0,
-    }
 }
 
 /// Number of messages in all queues except these.

@@ -4,7 +4,9 @@
 //! Invariant: an answer examines a bounded number of queues, whatever the number of groups.
 
 use crate::context::Context;
-use crate::groups::lag::{next_offset, oldest_ms};
+use crate::groups::admin::find_group;
+use crate::groups::lag::Lags;
+use crate::groups::standing::{Spot, Standing, spots_of};
 use crate::peer::QueueId;
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
@@ -14,7 +16,6 @@ use ringmq_schema::admin::{
     ProgressPlace, QueueProgress,
 };
 use ringmq_schema::error::Status;
-use std::collections::BTreeSet;
 
 /// Most queues in an answer: about 300 µs.
 const QUEUES_MAX: usize = 2000;
@@ -29,37 +30,37 @@ struct Part {
 
 pub(crate) fn list_progress<M: Memory>(
     cx: &mut Context<M>,
+    lags: &Lags,
     asker: ReplyTo,
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
     let request = read::<ListProgress<'_>>(table)?;
-    let only = match request.group() {
-        Some(name) => {
-            Some(cx.state.registry.group_named(name).map(|group| group.id).ok_or_else(|| {
-                let text = format!("there is no group {name} on broker {}", cx.config.broker);
-                refuse(Status::UnknownGroup, text)
-            })?)
-        }
-        None => None,
-    };
+    let only = request.group().map(|name| find_group(cx, name).map(|it| it.id)).transpose()?;
     // No topic has the id 0, so this comes before all queues of the group.
     let begin = (only.unwrap_or(0), QueueId { topic: 0, queue: 0 });
     let after = request.after().map_or(begin, |place| {
         (place.group(), QueueId { topic: place.topic(), queue: place.queue() })
     });
-    let is_wanted = |group: u32| only.is_none_or(|only| only == group);
-    let committed = cx.state.offsets.after(Some(after)).map(|(group, queue, _)| (group, queue));
-    let popped = cx.state.pops.from(after).map(|(group, queue, _)| (group, queue));
-    let popped = popped.filter(|place| *place != after);
     // One more than an answer has says whether there are more.
-    let mut places: BTreeSet<(u32, QueueId)> =
-        committed.take_while(|(group, _)| is_wanted(*group)).take(QUEUES_MAX + 1).collect();
-    places.extend(popped.take_while(|(group, _)| is_wanted(*group)).take(QUEUES_MAX + 1));
-    let last = places.iter().nth(QUEUES_MAX - 1).copied().filter(|_| places.len() > QUEUES_MAX);
+    let places: Vec<Spot> = match only.zip(request.topic()) {
+        Some((group, name)) => {
+            let topic = cx.state.registry.topic_named(name).ok_or_else(|| {
+                let text = format!("there is no topic {name} on broker {}", cx.config.broker);
+                refuse(Status::UnknownTopic, text)
+            })?;
+            let all = spots_of(cx, (group, topic.id)).into_iter();
+            all.filter(|spot| *spot > after).take(QUEUES_MAX + 1).collect()
+        }
+        None => {
+            let all = lags.standings.after(cx, after).take(QUEUES_MAX + 1);
+            all.take_while(|(group, _)| only.is_none_or(|only| only == *group)).collect()
+        }
+    };
+    let last = places.get(QUEUES_MAX - 1).copied().filter(|_| places.len() > QUEUES_MAX);
     let mut parts: Vec<Part> = Vec::new();
     for (group, queue) in places.into_iter().take(QUEUES_MAX) {
-        let Some(found) = progress_of(cx, group, queue) else { continue };
+        let Some(found) = progress_of(cx, lags, (group, queue)) else { continue };
         match parts.last_mut() {
             Some(part) if (part.group, part.topic) == (group, queue.topic) => {
                 part.queues.push(found);
@@ -95,23 +96,12 @@ pub(crate) fn list_progress<M: Memory>(
     Ok(())
 }
 
-/// Returns `None` if the queue has no messages, or the group never read it.
-fn progress_of<M: Memory>(cx: &Context<M>, group: u32, id: QueueId) -> Option<QueueProgress> {
+/// Returns `None` if the queue never had a message.
+fn progress_of<M: Memory>(cx: &Context<M>, lags: &Lags, spot: Spot) -> Option<QueueProgress> {
+    let (group, id) = spot;
     let queue = cx.state.queues.get(id)?;
     let progress = cx.state.offsets.get(group, id);
-    let (committed, messages, in_flight) = match cx.state.pops.get(group, id) {
-        Some(flights) => {
-            let ahead = queue.visible.saturating_sub(flights.next().max(queue.min));
-            let messages = ahead + flights.len() as u64;
-            (flights.done().max(queue.min), messages, flights.taken() as u64)
-        }
-        None => {
-            let from = next_offset(cx, group, id, &progress, queue.min)?.max(queue.min);
-            let sent = progress.fetched.unwrap_or(from).clamp(from, queue.visible.max(from));
-            (from, queue.visible.saturating_sub(from), sent - from)
-        }
-    };
-    let oldest_ms = oldest_ms(cx, id, committed, messages);
+    let Standing { committed, messages, taken, oldest_ms } = lags.standings.of(cx, spot)?;
     let age_ms = if oldest_ms > 0 { (cx.now.wall_ms - oldest_ms).max(0) as u64 } else { 0 };
     Some(QueueProgress::new(
         id.queue,
@@ -119,7 +109,7 @@ fn progress_of<M: Memory>(cx: &Context<M>, group: u32, id: QueueId) -> Option<Qu
         committed,
         queue.visible,
         messages,
-        in_flight,
+        taken,
         cx.state.delayed.of(id),
         age_ms,
         progress.committed_ms,

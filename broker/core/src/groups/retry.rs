@@ -140,7 +140,7 @@ fn deliver_ms<M: Memory>(cx: &Context<M>, delay_ms: u64) -> Result<i64, Refuse> 
 
 /// Returns this shard's queue of the group's retry topic or dead-letter topic. If the topic does
 /// not exist it is requested from the home shard, and the consumer has to try again.
-fn group_queue<M: Memory>(
+pub(super) fn group_queue<M: Memory>(
     cx: &mut Context<M>,
     group: u32,
     dead_letters: bool,
@@ -159,7 +159,7 @@ fn group_queue<M: Memory>(
 }
 
 /// Returns the record with the header fields for a group's own topic.
-fn readdressed(run: &[u8], to: QueueId, attempts: u16, deliver_ms: i64) -> Vec<u8> {
+pub(super) fn readdressed(run: &[u8], to: QueueId, attempts: u16, deliver_ms: i64) -> Vec<u8> {
     let mut record = run.to_vec();
     let (header, _) = RecordHeader::mut_from_prefix(&mut record).expect("the run was checked");
     header.topic = to.topic.into();

@@ -88,6 +88,7 @@ impl SegmentRows {
             timer_rows: count_of(self.timers.len()),
             newest_due_ms: self.newest_due_ms(),
             timers_ms: self.timers_ms,
+            oldest_ms: oldest_ms(&directory),
         };
         Indexed { stretches: stretches.collect(), topics, pages }
     }
@@ -102,9 +103,6 @@ impl SegmentRows {
         sections: [Extent; Section::ALL.len()],
         pages: u32,
     ) -> Header {
-        let first =
-            |queue: &QueueRows| queue.entries.iter().find_map(|chunk| chunk.first().copied());
-        let oldest = directory.iter().filter_map(|(_, queue)| first(queue)).map(|e| e.latest_ms);
         Header {
             log_id: self.log_id,
             shard: self.shard,
@@ -113,7 +111,7 @@ impl SegmentRows {
             end: self.end,
             snapshot: self.snapshot,
             epoch: self.epoch,
-            oldest_ms: oldest.min().unwrap_or(0),
+            oldest_ms: oldest_ms(directory),
             newest_ms: directory.iter().map(|(stretch, _)| stretch.last_ms).max().unwrap_or(0),
             records: sections[Section::Order as usize].rows,
             messages: sections[Section::Entries as usize].rows,
@@ -242,6 +240,13 @@ fn write_rooms(out: &mut PageWriter<'_>, rooms: &[[u8; ROOM_BYTES]]) -> u32 {
         out.close();
     }
     count_of(rooms.len())
+}
+
+/// Store time of the oldest message; 0 if there is none.
+fn oldest_ms(directory: &[(Stretch, &QueueRows)]) -> i64 {
+    let first = |queue: &QueueRows| queue.entries.iter().find_map(|chunk| chunk.first().copied());
+    let firsts = directory.iter().filter_map(|(_, queue)| first(queue));
+    firsts.map(|entry| entry.latest_ms).min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -214,6 +214,7 @@ impl Header {
             timer_rows,
             newest_due_ms: self.newest_due_ms,
             timers_ms: self.timers_ms,
+            oldest_ms: self.oldest_ms,
         }
     }
 

@@ -151,6 +151,8 @@ pub struct Pages {
     pub newest_due_ms: i64,
     /// Newest store time of a delayed message; 0: there are none.
     pub timers_ms: i64,
+    /// Store time of the oldest message; 0: there are none.
+    pub oldest_ms: i64,
 }
 
 impl Pages {

@@ -262,6 +262,7 @@ impl Queue {
 
     /// Takes over the state in a snapshot. Records after the snapshot may have been added before.
     pub(crate) fn restore(&mut self, state: &QueueState) {
+        self.drop_before(state.min);
         self.min = self.min.max(state.min);
         self.next = self.next.max(state.next);
         self.last_store_ms = self.last_store_ms.max(state.last_store_ms);
@@ -421,13 +422,18 @@ impl Queue {
         let chunk = self.chunks.front().map_or(self.next, |chunk| chunk.first_offset);
         let first = self.stretches.front().map_or(chunk, |stretch| stretch.first_offset);
         // `min` also passes lost offsets before the first record that is left, but never `visible`.
-        let min = first.min(self.visible);
+        self.drop_before(first.min(self.visible))
+    }
+
+    /// Moves `min` forwards, at most to the end. Returns whether it moved.
+    pub(crate) fn drop_before(&mut self, offset: u64) -> bool {
+        let min = offset.min(self.next);
         let moved = min > self.min;
         if moved {
             let (gone, all) = (u128::from(min - self.min), u128::from(self.next - self.min));
             self.bytes -= (u128::from(self.bytes) * gone / all) as u64;
+            self.min = min;
         }
-        self.min = self.min.max(min);
         moved
     }
 }

@@ -15,6 +15,8 @@ mod settings;
 mod stalled;
 
 pub use crate::groups::lag::GroupLag;
+use crate::groups::letters::{discard_letters, list_handled, retry_letter};
+use crate::topics::purge::purge_queue;
 pub use open::check_segment;
 
 use crate::clients::Clients;
@@ -383,7 +385,9 @@ impl<M: Memory> Shard<M> {
                 self.lookups.find_messages(&mut self.cx, asker, frame.table, out)
             }
             Opcode::QueryLag => query_lag(&mut self.cx, asker, frame.table, out),
-            Opcode::ListProgress => list_progress(&mut self.cx, asker, frame.table, out),
+            Opcode::ListProgress => {
+                list_progress(&mut self.cx, &self.lags, asker, frame.table, out)
+            }
             Opcode::CountMessages => self.lookups.count_messages(
                 &mut self.cx,
                 &mut self.poppers,
@@ -398,6 +402,10 @@ impl<M: Memory> Shard<M> {
             Opcode::LockQueues => self.groups.lock(&mut self.cx, asker, frame.table, out),
             Opcode::GroupLeave => self.groups.leave(&mut self.cx, asker, frame.table, out),
             Opcode::RetryLater => retry_later(&mut self.cx, &mut self.timers, asker, frame, out),
+            Opcode::RetryLetter => retry_letter(&mut self.cx, asker, frame, out),
+            Opcode::DiscardLetters => discard_letters(&mut self.cx, asker, frame.table, out),
+            Opcode::ListHandled => list_handled(&mut self.cx, asker, frame.table, out),
+            Opcode::PurgeQueue => purge_queue(&mut self.cx, asker, frame.table, out),
             Opcode::AwaitReplies => {
                 self.replies.await_replies(&mut self.cx, asker, frame.table, out)
             }
@@ -483,6 +491,7 @@ impl<M: Memory> Shard<M> {
             PeerMessage::Began { number, group, consumed } => {
                 self.groups.began(from, (number, group), &consumed);
             }
+            PeerMessage::Consumed(pairs) => self.lags.learn(&pairs),
             PeerMessage::Owned(ownership) => self.groups.owned(&mut self.cx, &ownership),
         }
     }
@@ -527,7 +536,7 @@ impl<M: Memory> Shard<M> {
         }
         self.cx.log.retry_segment(now, out);
         self.cx.log.mark_if_idle(false, now, out);
-        self.lags.step(&mut self.cx, &mut self.timers);
+        self.lags.step(&mut self.cx, &mut self.timers, out);
         if self.cx.repairs.has_waits(now) {
             self.note_slaves();
         }
@@ -650,5 +659,6 @@ fn is_read_only(opcode: Opcode) -> bool {
             | Opcode::QueryLag
             | Opcode::ListProgress
             | Opcode::ListStored
+            | Opcode::ListHandled
     )
 }

@@ -208,6 +208,11 @@ impl SegmentTopics {
         (is_old || is_much).then_some(front.segment)
     }
 
+    /// The oldest segment with messages of a topic.
+    pub(crate) fn first_of(&self, topic: u32) -> Option<u32> {
+        self.topics.get(&topic)?.parts.front().map(|part| part.segment)
+    }
+
     /// Whether the topics of a segment are known.
     pub(crate) fn has(&self, segment: u32) -> bool {
         self.owners.contains_key(&segment)

@@ -19,6 +19,7 @@ pub(crate) mod ops;
 mod passed;
 pub(crate) mod records;
 pub(crate) mod registry;
+pub(crate) mod removals;
 pub(crate) mod replay;
 pub(crate) mod sealing;
 pub(crate) mod sequences;
@@ -42,6 +43,7 @@ use crate::state::latest::{Latest, Newest, key_of};
 use crate::state::offsets::Offsets;
 use crate::state::records::{Began, Committed};
 use crate::state::registry::{Registry, Topic};
+use crate::state::removals::{Removal, Removals};
 use crate::state::sequences::{Batch, Sequences};
 use crate::state::snapshot::Item;
 use crate::state::timer_key::Key;
@@ -62,6 +64,8 @@ pub(crate) struct State {
     pub(crate) beginnings: Beginnings,
     /// Messages that groups have popped.
     pub(crate) pops: Pops,
+    /// Purged messages and handled dead letters.
+    pub(crate) removals: Removals,
     /// Which delayed messages were delivered, recalled or copied to the end of the log.
     pub(crate) marks: Marks,
     /// Number of delayed messages that wait, by queue.
@@ -106,6 +110,7 @@ impl State {
             offsets: Offsets::default(),
             beginnings: Beginnings::default(),
             pops: Pops::default(),
+            removals: Removals::default(),
             marks: Marks::default(),
             delayed: Delayed::default(),
             transactions: Transactions::default(),
@@ -173,6 +178,10 @@ impl State {
                 })
                 .ok_or(NEWER)?;
                 pops.note_time(at_ms);
+            }
+            Kind::Removal => {
+                let all = Removal::read_all(payload).ok_or(NEWER)?;
+                all.into_iter().for_each(|removal| self.remove(removal));
             }
             Kind::Timer => self.apply_timer(header, log),
             Kind::TimerEnd => {
@@ -295,6 +304,7 @@ impl State {
                     self.pops.apply(group, queue, op);
                 }
             }
+            Item::Removal(removal) => self.remove(removal),
             Item::PopTime(at_ms) => self.pops.note_time(at_ms),
             Item::Half(first, half) => {
                 if !gone.topics.contains(&half.queue.topic) {
@@ -338,6 +348,20 @@ impl State {
         if !is_gone {
             self.beginnings.apply(&began);
         }
+    }
+
+    /// Takes over a purge or handled letters, unless the topic was deleted.
+    pub(crate) fn remove(&mut self, removal: Removal) {
+        if self.is_gone(removal.queue().topic) {
+            return;
+        }
+        self.removals.apply(removal);
+        let Some(slot) = self.queues.slot(removal.queue()) else { return };
+        let queue = self.queues.at_mut(slot);
+        if let Removal::Purged { before, .. } = removal {
+            queue.drop_before(before);
+        }
+        self.removals.forget_expired(queue);
     }
 
     /// Sets the committed offset of a group in a queue, forwards or backwards.
@@ -410,6 +434,7 @@ impl State {
         self.offsets.forget_topic(topic);
         self.beginnings.forget_topic(topic);
         self.pops.forget_topic(topic);
+        self.removals.forget_topic(topic);
         self.delayed.forget_topic(topic);
         self.contents.forget(topic);
         self.transactions.forget_topic(topic);

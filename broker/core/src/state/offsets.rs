@@ -154,6 +154,11 @@ impl Offsets {
         self.entries.range((from, Unbounded)).map(|((group, queue), p)| (*group, *queue, p))
     }
 
+    /// The first group and queue with an entry, from these on.
+    pub(crate) fn first_from(&self, first: (u32, QueueId)) -> Option<(u32, QueueId)> {
+        self.entries.range(first..).next().map(|(key, _)| *key)
+    }
+
     /// Owners of all queues that ever had one.
     pub(crate) fn owners(&self) -> impl Iterator<Item = Ownership> + '_ {
         self.entries.iter().filter(|(_, progress)| progress.generation > 0).map(

@@ -173,6 +173,10 @@ impl Tables {
                 queue.skip_to(queue.next_offset() + most);
             }
         }
+        // What was purged is not lost.
+        for removal in self.state.removals.after(None).collect::<Vec<_>>() {
+            self.state.remove(removal);
+        }
         fenced
     }
 

@@ -19,6 +19,7 @@
 //! 9 Holes     (u32 length, a hole as its record has it)*
 //! 10 Began    where groups began, each as its record has it
 //! 11 Leaps    all leaps of the wall clock, as their record has them
+//! 16 Removals purges and handled dead letters, each as its record has it; after Queues
 //! 20 Recalled (i64 due, u64 position)*, before Fired
 //! 21 Fired    i64 due, u64 position, then (u64 segment, i64 due, u64 position)*
 //! 22 Behind   (i64 due, u64 position, u32 bytes)*, after Fired
@@ -39,6 +40,7 @@ use crate::state::offsets::Progress;
 use crate::state::ops::{self, Op, OpWriter};
 use crate::state::records as state;
 use crate::state::records::Began;
+use crate::state::removals::Removal;
 use crate::state::sequences::Sent;
 use crate::state::timer_key::Key;
 use crate::state::transactions::{End, Half};
@@ -83,6 +85,8 @@ pub(crate) enum Item {
     Delayed(QueueId, u64),
     /// Where and when a group began.
     Began(Began),
+    /// A purge, or handled dead letters.
+    Removal(Removal),
     /// Leaps of the wall clock.
     Leaps(Vec<Leap>),
     /// What a group has popped from a queue.
@@ -187,6 +191,14 @@ impl Slice {
         self.0.extend_from_slice(&position.to_le_bytes());
         self.0.extend_from_slice(&newest.key);
         self.0.extend_from_slice(&newest.bytes.to_le_bytes());
+    }
+
+    pub(crate) fn removals() -> Slice {
+        Slice::new(16)
+    }
+
+    pub(crate) fn add_removal(&mut self, removal: &Removal) {
+        removal.write(&mut self.0);
     }
 
     pub(crate) fn recalled() -> Slice {
@@ -323,7 +335,7 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
             let at_ms = ops::read(ops, |group, queue, op| visit(Item::Pop(group, queue, op)))?;
             visit(Item::PopTime(at_ms));
         }
-        3..=5 | 8..=10 | 12..=15 | 20 | 22 => {
+        3..=5 | 8..=10 | 12..=16 | 20 | 22 => {
             while !reader.0.is_empty() {
                 visit(match part {
                     3 => {
@@ -350,6 +362,7 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
                         Item::Sent(queue, producer, sent)
                     }
                     15 => read_latest(&mut reader)?,
+                    16 => Item::Removal(Removal::read(&mut reader)?),
                     20 => Item::Recalled(read_timer(&mut reader)?),
                     22 => Item::Behind(read_timer(&mut reader)?, reader.u32()?),
                     _ => read_queue(&mut reader)?,

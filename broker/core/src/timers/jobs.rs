@@ -236,7 +236,7 @@ impl Timers {
     ) {
         let Some(job) = self.jobs.remove(&number) else { return };
         let What::List(list) = job.what else { return };
-        let pending = self.pending(&cx.state.marks);
+        let pending = self.reported(cx);
         cx.answer(job.asker, out, |fbb| {
             let timers = Some(fbb.create_vector(&list.found));
             let args = ListTimersAnswerArgs {

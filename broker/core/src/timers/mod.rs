@@ -102,6 +102,12 @@ impl Timers {
         all.saturating_sub(marks.recalled_len()) as u64
     }
 
+    /// The number to report. [`Timers::pending`] subtracts a recalled timer twice once its time has
+    /// passed, and the counts of the queues leave out deleted topics.
+    pub(crate) fn reported<M: Memory>(&self, cx: &Context<M>) -> u64 {
+        self.pending(&cx.state.marks).max(cx.state.delayed.all())
+    }
+
     /// Whether a segment is being emptied.
     pub(crate) fn is_moving(&self) -> bool {
         self.moving.is_some()

@@ -412,10 +412,7 @@ fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut
         | Change::Settings(_)
         | Change::User { .. } => Kind::Group,
     };
-    if change.change.format() > cx.format {
-        cx.format = change.change.format();
-        out.actions.push(Action::RaiseFormat(cx.format));
-    }
+    cx.raise_format(change.change.format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
     cx.waiting.push(end, true, Then::Registry { version: change.version });
     cx.state.registry.stage(change);

@@ -9,4 +9,5 @@ pub(crate) mod changes;
 mod closing;
 pub(crate) mod definitions;
 mod fixed;
+pub(crate) mod purge;
 pub(crate) mod stored;

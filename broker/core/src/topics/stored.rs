@@ -59,6 +59,8 @@ fn stored<M: Memory>(cx: &Context<M>, topic: &Topic) -> StoredTopicArgs<'static>
     for slot in cx.state.queues.slots_of(topic.id) {
         let queue = cx.state.queues.at(*slot);
         all.messages += queue.visible.saturating_sub(queue.min);
+        all.handled += queue.visible.saturating_sub(queue.min)
+            - cx.state.removals.unhandled(queue, 0..u64::MAX);
         all.bytes += queue.bytes;
         all.stored += queue.visible;
         all.last_store_ms = all.last_store_ms.max(queue.last_store_ms);

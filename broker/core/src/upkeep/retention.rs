@@ -2,7 +2,8 @@
 //!
 //! A topic's messages expire by whole segments, the oldest first: when the newest message that a
 //! segment holds of it is older than the topic's time, or when the later segments alone hold as
-//! much as the topic's bytes. A segment in which every topic has expired is deleted.
+//! much as the topic's bytes, or when all of them were purged. A segment in which every topic has
+//! expired is deleted.
 //!
 //! Invariants:
 //! - a message younger than its topic's time is kept, whatever the wall clock shows: its age is the
@@ -18,6 +19,7 @@ use crate::config::Figures;
 use crate::context::Context;
 use crate::index::TopicRows;
 use crate::log::Segment;
+use crate::queue::Place;
 use crate::seam::{Action, Memory, Now, Outbox};
 use crate::state::State;
 use crate::state::contents::{Keep, SegmentTopics, Span};
@@ -173,6 +175,31 @@ impl<M: Memory> Context<M> {
         }
     }
 
+    /// Gives up the segments in which a topic has only purged messages.
+    fn expire_purged(&mut self, topic: u32) {
+        let purged_at = *self.state.removals.purged_at.get_or_insert(self.log.appended());
+        if purged_at > self.log.watermark() {
+            return;
+        }
+        let queues = &self.state.queues;
+        let first_needed = queues.slots_of(topic).iter().filter_map(|slot| {
+            let queue = queues.at(*slot);
+            Some(match queue.find(queue.min)? {
+                Place::Memory(segment, _) => segment,
+                Place::Disk(stretch, _) => stretch.segment,
+                // A repair may bring it back into any segment.
+                Place::Lost(_) => 0,
+            })
+        });
+        let first_needed = first_needed.min().unwrap_or(u32::MAX);
+        while let Some(segment) = self.state.contents.first_of(topic)
+            && segment < first_needed
+        {
+            self.state.contents.expire_through(topic, segment);
+            self.hide_through(topic, segment);
+        }
+    }
+
     /// Whether no topic needs anything in a segment.
     pub(crate) fn has_expired(&self, segment: &Segment) -> bool {
         self.state.contents.is_expired(segment.number)
@@ -184,6 +211,9 @@ impl Retention {
         let Some(keep) = cx.keep_of(topic, day_ms) else { return };
         if cx.keeps_latest(topic) {
             return self.expire_latest(cx, topic, keep);
+        }
+        if cx.state.removals.was_purged(topic) {
+            cx.expire_purged(topic);
         }
         let Context { log, state: State { contents, leaps, .. }, .. } = cx;
         let base_of = |segment| log.segment_numbered(segment).map_or(0, |found| found.base);

@@ -13,6 +13,7 @@ use crate::queue::QueueState;
 use crate::seam::{Memory, Outbox};
 use crate::state::ops::{Op, OpWriter};
 use crate::state::records::Began;
+use crate::state::removals::Removal;
 use crate::state::snapshot::Slice;
 use crate::state::timer_key::Key;
 use crate::topics::changes::Changes;
@@ -41,6 +42,7 @@ enum Next {
     /// After this group and the hash of this topic's name.
     Begun(Option<(u32, u64)>),
     Queues(u32),
+    Removals(Option<Removal>),
     Holes(Option<u64>),
     /// Open transactions after this one.
     Halves(Option<u64>),
@@ -236,6 +238,11 @@ impl Snapshots {
                 (slice, next)
             }
             Next::Queues(first) => queue_slice(cx, first),
+            Next::Removals(after) => {
+                let all = cx.state.removals.after(after);
+                let (slice, last) = fill(Slice::removals(), all, Slice::add_removal);
+                (slice, last.map_or(Next::Holes(None), |last| Next::Removals(Some(last))))
+            }
             Next::Holes(after) => {
                 let all = cx.state.holes.after(after);
                 let (slice, last) = fill(Slice::holes(), all, |slice, hole| slice.add_hole(hole));
@@ -372,7 +379,8 @@ fn queue_slice<M: Memory>(cx: &Context<M>, first: u32) -> (Slice, Next) {
             });
         }
     }
-    (slice, Next::Holes(None))
+    let has_removals = cx.state.removals.after(None).next().is_some();
+    (slice, if has_removals { Next::Removals(None) } else { Next::Holes(None) })
 }
 
 /// Adds entries to a slice until it is full. Returns the last entry if there may be more.

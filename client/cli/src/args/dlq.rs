@@ -9,12 +9,20 @@ use std::convert::Infallible;
 /// `dlq`.
 #[derive(Debug, Subcommand)]
 pub enum DlqVerb {
-    /// List the groups that have dead letters, with their counts
+    /// List the groups that have dead letters, with the number of unhandled ones
     Ls,
     /// Show a group's dead letters: where each came from, its attempts, and its last error
     Show(Show),
-    /// Resend dead letters to their original topic; they also stay in the dead-letter topic
-    Resend(Resend),
+    /// Redeliver dead letters to their group alone, each once, and mark them as handled
+    ///
+    /// A message gets all its attempts again. If it fails them, it becomes a new dead letter.
+    Retry(Chosen),
+    /// Discard dead letters: mark them as handled without redelivering them
+    Rm(Chosen),
+    /// Resend dead letters to their original topic, where every consumer group gets them again
+    ///
+    /// They stay unhandled, so a second run sends them again. `dlq retry` has neither effect.
+    Resend(Chosen),
     /// Write a group's dead letters as JSON, one per line
     Export(Export),
 }
@@ -27,17 +35,20 @@ pub struct Show {
     /// Maximum number of dead letters to show, the newest ones
     #[arg(long, default_value = "32", value_name = "N")]
     pub max: usize,
+    /// Include dead letters that were retried or discarded
+    #[arg(long)]
+    pub include_handled: bool,
 }
 
-/// `dlq resend`.
+/// `dlq retry`, `dlq rm` and `dlq resend`.
 #[derive(Debug, Args)]
-pub struct Resend {
+pub struct Chosen {
     /// The group
     pub group: String,
     /// Unique ids of the messages, if not --all
     #[arg(value_name = "ID", conflicts_with = "all", value_parser = |id: &str| Ok::<_, Infallible>(MessageId::of(id)))]
     pub ids: Vec<MessageId>,
-    /// Send all dead letters that the group has now
+    /// All unhandled dead letters of the group
     #[arg(long)]
     pub all: bool,
 }
@@ -50,4 +61,7 @@ pub struct Export {
     /// Write to this new file [default: stdout]
     #[arg(long, value_name = "PATH")]
     pub file: Option<PathBuf>,
+    /// Include dead letters that were retried or discarded
+    #[arg(long)]
+    pub include_handled: bool,
 }

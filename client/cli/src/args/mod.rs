@@ -25,7 +25,7 @@ use clap::{Args, Parser, Subcommand};
 
 pub use clients::Clients;
 pub use dashboard::Dashboard;
-pub use dlq::{DlqVerb, Export, Resend, Show};
+pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
 #[cfg(target_os = "linux")]
 pub use log::{Copy, Dump, LogVerb};
@@ -160,7 +160,7 @@ pub enum Noun {
     /// Find, trace and resend messages by id, key or queue
     #[command(subcommand)]
     Message(MessageVerb),
-    /// Show, resend and export dead letters: messages that exhausted their attempts
+    /// Show, retry, discard and export dead letters: messages that exhausted their attempts
     #[command(subcommand)]
     Dlq(DlqVerb),
     /// List and recall delayed messages

@@ -52,6 +52,14 @@ pub enum TopicVerb {
         /// The topic
         topic: String,
     },
+    /// Remove all messages of a topic, and keep its settings and offsets
+    ///
+    /// Groups skip what they had not consumed. Pending delayed messages and open transactions are
+    /// still delivered. A compacted topic cannot be purged.
+    Purge {
+        /// The topic
+        topic: String,
+    },
     /// Show each queue's offsets, number of messages, and time since the last one
     Stats {
         /// The topic

@@ -1,19 +1,22 @@
 //! `dlq`: dead letters, the messages that used up their attempts.
 
-use std::collections::{HashMap, HashSet};
+mod handle;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::time::{Duration, SystemTime};
 
 use futures_util::stream::{self, StreamExt as _};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringmq::{Client, Filter, Message, MessageId, MessageType, Queue, Record};
+use ringmq::{Admin, Client, DeadLetters, Filter, Message, MessageId, MessageType, Queue, Record};
 use serde::Serialize;
 
 use super::away::{self, Away};
 use super::consume::{Losses, onlooker};
 use super::{CLOSE_LIMIT, connect};
-use crate::args::{DlqVerb, Export, Global, Resend, Show};
+use crate::args::{Chosen, DlqVerb, Export, Global, Show};
+use crate::confirm;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Column, Form, epoch_ms, utc};
 use crate::record_format::{DEAD_LETTER_PREFIX as PREFIX, JsonRecord, attempts, write_json};
@@ -26,7 +29,8 @@ const AT_ONCE: usize = 16;
 const CHARACTERS: usize = 40;
 
 pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> {
-    if let DlqVerb::Resend(Resend { group, ids, all: false }) = verb
+    if let DlqVerb::Resend(chosen) | DlqVerb::Retry(chosen) | DlqVerb::Rm(chosen) = verb
+        && let Chosen { group, ids, all: false } = chosen
         && ids.is_empty()
     {
         return Err(Failure::usage(
@@ -38,6 +42,8 @@ pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> 
     let done = match verb {
         DlqVerb::Ls => ls(&client, global).await,
         DlqVerb::Show(args) => show(args, &client, global).await,
+        DlqVerb::Retry(args) => handle::retry(args, &client, global).await,
+        DlqVerb::Rm(args) => handle::rm(args, &client, global).await,
         DlqVerb::Resend(args) => resend(args, &client, global).await,
         DlqVerb::Export(args) => export(args, &client, global).await,
     };
@@ -48,13 +54,16 @@ pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> 
 #[derive(Serialize)]
 struct GroupRow {
     group: String,
+    /// Without the handled ones.
     messages: u64,
+    handled: u64,
     last_ms: Option<u64>,
 }
 
 const GROUP_COLUMNS: &[Column<GroupRow>] = &[
     Column::text("GROUP", |row: &GroupRow| row.group.clone()),
     Column::number("MESSAGES", |row: &GroupRow| row.messages.to_string()),
+    Column::number("HANDLED", |row: &GroupRow| row.handled.to_string()).wide(),
     Column::text("LAST", |row: &GroupRow| {
         row.last_ms.map_or_else(|| "-".to_owned(), |ms| utc(ms as i64))
     }),
@@ -65,20 +74,21 @@ async fn ls(client: &Client, global: &Global) -> Result<(), Failure> {
     let mut rows = Vec::new();
     let topics = admin.topics(PREFIX).await?.into_iter();
     let asking = topics.map(async |topic| {
-        (away::ask(&admin, global, async || admin.topic_stats(&topic).await).await, topic)
+        let group = topic.strip_prefix(PREFIX).unwrap_or(&topic).to_owned();
+        (away::ask(&admin, global, async || admin.dead_letters(&group).await).await, group)
     });
     let asked: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
-    for (queues, topic) in asked {
+    for (queues, group) in asked {
         let queues = match queues {
             // Only brokers that are away have some, which is reported below.
             Err(failure) if failure.exit == Exit::Unreachable => continue,
             queues => queues?,
         };
-        rows.push(GroupRow {
-            group: topic.trim_start_matches(PREFIX).to_owned(),
-            messages: queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum(),
-            last_ms: queues.iter().filter_map(|queue| queue.last_stored_at).max().map(epoch_ms),
-        });
+        let stats = || queues.iter().map(|queue| &queue.stats);
+        let stored: u64 = stats().map(|stats| stats.max_offset - stats.min_offset).sum();
+        let messages = queues.iter().map(DeadLetters::count).sum();
+        let last_ms = stats().filter_map(|stats| stats.last_stored_at).max().map(epoch_ms);
+        rows.push(GroupRow { group, messages, handled: stored - messages, last_ms });
     }
     let away = Away::anywhere(&admin).await?;
     if global.output == Form::Json {
@@ -111,8 +121,8 @@ const LETTER_COLUMNS: &[Column<LetterRow>] = &[
 
 async fn show(args: &Show, client: &Client, global: &Global) -> Result<(), Failure> {
     let (mut letters, losses) = (Vec::<Record>::new(), Losses::default());
-    read(client, &args.group, global, &losses, |record| {
-        letters.push(record);
+    read(client, &args.group, global, &losses, |record, is_handled| {
+        letters.extend((args.include_handled || !is_handled).then_some(record));
         Ok(())
     })
     .await?;
@@ -150,32 +160,81 @@ fn letter_row(record: &Record) -> LetterRow {
 struct Resent {
     group: String,
     messages: u64,
+    /// Other groups that get the messages again; `None`: that could not be found out.
+    other_groups: Option<BTreeSet<String>>,
 }
 
-async fn resend(args: &Resend, client: &Client, global: &Global) -> Result<(), Failure> {
-    let mut wanted: HashSet<MessageId> = args.ids.iter().copied().collect();
-    let (mut letters, losses) = (Vec::<Record>::new(), Losses::default());
-    read(client, &args.group, global, &losses, |record| {
-        if args.all || wanted.remove(&record.message_id()) {
-            letters.push(record);
-        }
-        Ok(())
-    })
-    .await?;
-    if let Some(missing) = wanted.into_iter().next() {
-        return Err(Failure::not_found(
-            format!("{} has no dead letter {missing}; nothing was sent", args.group),
-            format!("`ringmq dlq show {}` lists them", args.group),
-        ));
+async fn resend(args: &Chosen, client: &Client, global: &Global) -> Result<(), Failure> {
+    let losses = Losses::default();
+    let letters = chosen(args, client, global, &losses).await?;
+    let mut seen = HashSet::new();
+    let is_wanted = |(letter, _): &(Record, bool)| args.all || seen.insert(letter.message_id());
+    let letters: Vec<Record> = letters.into_iter().filter(is_wanted).map(|it| it.0).collect();
+    let other_groups = other_groups(&client.admin(), &args.group, &letters).await.ok();
+    let reached = match &other_groups {
+        Some(groups) if groups.is_empty() => None,
+        Some(groups) => Some(Vec::from_iter(groups.iter().cloned()).join(", ")),
+        None => Some("any other group of their topics (they cannot be listed)".to_owned()),
+    };
+    if let Some(reached) = reached {
+        let group = &args.group;
+        eprintln!(
+            "warning: the messages also reach {reached} again; `ringmq dlq retry` reaches only {group}"
+        );
+        confirm::at_terminal("sends duplicates to other groups", global.yes)?;
     }
     let messages = send_again(client, &letters, global).await?;
     if global.output == Form::Json {
-        output::json("resent", &Resent { group: args.group.clone(), messages })?;
+        output::json("resent", &Resent { group: args.group.clone(), messages, other_groups })?;
     } else if !global.quiet {
         let sent = output::count(messages, "message");
         eprintln!("resent {sent}; the dead letters are kept");
     }
     losses.end()
+}
+
+/// The other groups that consume the topics which these letters came from.
+async fn other_groups(
+    admin: &Admin,
+    group: &str,
+    letters: &[Record],
+) -> ringmq::Result<BTreeSet<String>> {
+    let topics: HashSet<_> =
+        letters.iter().filter_map(|it| Some(it.origin()?.queue.topic)).collect();
+    let mut groups = BTreeSet::new();
+    for master in admin.brokers().await?.iter().filter(|broker| broker.broker_id == 0) {
+        let all = admin.progress(master, None).await?.into_iter();
+        let reading = all.filter(|it| *it.group != *group && topics.contains(&it.queue.topic));
+        groups.extend(reading.map(|progress| progress.group.to_string()));
+    }
+    Ok(groups)
+}
+
+/// The letters with the given ids, or all unhandled ones, each with whether it is handled. An id
+/// that no letter has is an error.
+async fn chosen(
+    args: &Chosen,
+    client: &Client,
+    global: &Global,
+    losses: &Losses,
+) -> Result<Vec<(Record, bool)>, Failure> {
+    let wanted: HashSet<MessageId> = args.ids.iter().copied().collect();
+    let (mut letters, group) = (Vec::new(), &args.group);
+    let away = read(client, group, global, losses, |record, is_handled| {
+        if args.all && !is_handled || wanted.contains(&record.message_id()) {
+            letters.push((record, is_handled));
+        }
+        Ok(())
+    })
+    .await?;
+    let found: HashSet<MessageId> = letters.iter().map(|(it, _)| it.message_id()).collect();
+    match args.ids.iter().find(|id| !found.contains(id)) {
+        Some(missing) => Err(away.doubt(Failure::not_found(
+            format!("{group} has no dead letter {missing}; nothing was changed"),
+            format!("`ringmq dlq show {group}` lists them"),
+        ))),
+        None => Ok(letters),
+    }
 }
 
 /// Sends records again to their original topics, under the same ids.
@@ -227,8 +286,12 @@ async fn export(args: &Export, client: &Client, global: &Global) -> Result<(), F
             Box::new(BufWriter::new(file))
         }
     };
-    let (mut line, losses) = (Vec::new(), Losses::default());
-    let count = read(client, &args.group, global, &losses, |record| {
+    let (mut line, mut count, losses) = (Vec::new(), 0, Losses::default());
+    read(client, &args.group, global, &losses, |record, is_handled| {
+        if is_handled && !args.include_handled {
+            return Ok(());
+        }
+        count += 1;
         line.clear();
         write_json(&record, &mut line);
         Ok(out.write_all(&line)?)
@@ -241,43 +304,47 @@ async fn export(args: &Export, client: &Client, global: &Global) -> Result<(), F
     losses.end()
 }
 
-/// Visits every dead letter that a group has now, and returns their number. `losses` collects those
-/// that cannot be read, for the caller to report at the end.
+/// Where a group's dead letters are, and the offline brokers that may have more.
+async fn find(
+    admin: &Admin,
+    group: &str,
+    global: &Global,
+) -> Result<(Vec<DeadLetters>, Away), Failure> {
+    match away::ask(admin, global, async || admin.dead_letters(group).await).await {
+        Ok(queues) => Ok((queues, Away::with(&format!("{PREFIX}{group}"), admin).await?)),
+        Err(failure) if failure.exit == Exit::NotFound => Err(Failure::not_found(
+            format!("the group {group} has no dead letters"),
+            "`ringmq dlq ls` lists the groups that have some",
+        )),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Visits every dead letter that a group has now, with whether it is handled. `losses` collects
+/// those that cannot be read, for the caller to report at the end.
 async fn read(
     client: &Client,
     group: &str,
     global: &Global,
     losses: &Losses,
-    mut visit: impl FnMut(Record) -> Result<(), Failure>,
-) -> Result<u64, Failure> {
-    let topic = format!("{PREFIX}{group}");
-    let admin = client.admin();
-    let queues = match away::ask(&admin, global, async || admin.topic_stats(&topic).await).await {
-        Ok(queues) => queues,
-        Err(failure) => {
-            return Err(match failure.exit {
-                Exit::NotFound => Failure::not_found(
-                    format!("the group {group} has no dead letters"),
-                    "`ringmq dlq ls` lists the groups that have some",
-                ),
-                _ => failure,
-            });
-        }
-    };
-    Away::with(&topic, &admin).await?.warn("dead letters there are not read");
-    let ends: HashMap<Queue, u64> =
-        queues.iter().map(|queue| (queue.queue.clone(), queue.max_offset)).collect();
-    let all = queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum();
+    mut visit: impl FnMut(Record, bool) -> Result<(), Failure>,
+) -> Result<Away, Failure> {
+    let (queues, away) = find(&client.admin(), group, global).await?;
+    away.warn("dead letters there are not read");
+    let queues: HashMap<&Queue, &DeadLetters> =
+        queues.iter().map(|letters| (&letters.stats.queue, letters)).collect();
+    let stats = || queues.values().map(|letters| &letters.stats);
+    let ends: HashMap<Queue, u64> = stats().map(|it| (it.queue.clone(), it.max_offset)).collect();
+    let all = stats().map(|it| it.max_offset - it.min_offset).sum();
     let bar = bar(all, "read", global.quiet);
     let mut consumer = onlooker(client, &Filter::all(), Place::First, &ends, losses).await?;
-    let mut visited = 0;
     let reading = async {
         while !consumer.positions().iter().all(|(queue, at)| *at >= ends[queue]) {
             for record in consumer.poll(POLL).await? {
                 if record.offset() < ends[record.queue()] {
-                    visited += 1;
                     bar.inc(1);
-                    visit(record)?;
+                    let is_handled = !queues[record.queue()].is_unhandled(record.offset());
+                    visit(record, is_handled)?;
                 }
             }
         }
@@ -286,7 +353,7 @@ async fn read(
     let done = reading.await;
     bar.finish_and_clear();
     consumer.close(CLOSE_LIMIT).await?;
-    done.map(|()| visited)
+    done.map(|()| away)
 }
 
 /// A progress bar. It is shown on a terminal only.

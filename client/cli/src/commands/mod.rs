@@ -32,6 +32,7 @@ mod message;
 mod mirror;
 mod pop;
 mod produce;
+mod purge;
 #[cfg(target_os = "linux")]
 mod quickstart;
 mod request;

@@ -30,6 +30,7 @@ pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure
         }
         TopicVerb::Route { topic } => route(topic, &admin(global).await?, global).await,
         TopicVerb::Rm { topic } => rm(topic, &admin(global).await?, global).await,
+        TopicVerb::Purge { topic } => super::purge::run(topic, &admin(global).await?, global).await,
         TopicVerb::Stats { topic } => stats(topic, &admin(global).await?, global).await,
         TopicVerb::Produce(args) => produce::run(args, global).await,
         TopicVerb::Consume(args) => consume::run(args, global).await,

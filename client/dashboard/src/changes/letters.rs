@@ -1,4 +1,4 @@
-//! Sends dead letters again to the topics that they came from, with a result for each.
+//! Retries dead letters, discards them, or resends them to their topics, with a result for each.
 
 use super::messages::again;
 use super::{Change, wrong};
@@ -9,22 +9,82 @@ use crate::text;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{MessageRef, Record};
 use std::collections::BTreeSet;
+use std::slice::from_ref;
 
-/// Most dead letters that are sent again at a time; `ringmq dlq resend --all` sends all of them.
+/// Most dead letters of one request; the command line takes all of them.
 const LETTERS_MAX: usize = 200;
 const AT_ONCE: usize = 16;
 
-pub(super) async fn resend(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
-    let ids = context.ask.all("id");
+pub(super) async fn retry(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
+    let letters = chosen(context).await?;
+    if form.is_none() {
+        let detail = "No other group gets them. Each has all its attempts again.";
+        return question(context, &letters, ("Retry", "retry", "redelivered"), detail)
+            .end(None, None);
+    }
+    let admin = context.admin()?;
+    let retrying = letters.iter().map(|letter| admin.retry_dead_letter(letter));
+    let retrying: Vec<_> = retrying.collect();
+    let results = stream::iter(retrying).buffered(AT_ONCE).collect::<Vec<_>>().await;
+    let results = results.into_iter().map(|result| result.map(|is_new| said(is_new, "retried")));
+    outcome(context, &letters, results, "retried")
+}
+
+pub(super) async fn discard(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
+    let letters = chosen(context).await?;
+    if form.is_none() {
+        let detail =
+            "The group never gets them. They stay in its dead-letter topic until they expire.";
+        let question = question(context, &letters, ("Discard", "rm", "discarded"), detail);
+        return question.danger().end(None, None);
+    }
+    let (admin, mut results) = (context.admin()?, Vec::new());
+    for letter in &letters {
+        let offsets = letter.offset()..letter.offset() + 1;
+        let discarded = admin.discard_dead_letters(letter.queue(), from_ref(&offsets)).await;
+        results.push(discarded.map(|count| said(count > 0, "discarded")));
+    }
+    outcome(context, &letters, results.into_iter(), "discarded")
+}
+
+fn said(is_new: bool, done: &str) -> String {
+    if is_new { done } else { "had been handled" }.to_owned()
+}
+
+fn crumb(context: &Context<'_>) -> String {
+    format!("dead-letters?group={}", text::encoded(context.ask.get("group")))
+}
+
+/// Asks before letters are handled. The words are the button's, the command's and the effect's.
+fn question(
+    context: &Context<'_>,
+    letters: &[Record],
+    (button, verb, done): (&str, &str, &str),
+    detail: &str,
+) -> Change {
     let group = context.ask.get("group");
-    let letters = find(context, &ids).await?;
-    let Some(first) = letters.first() else {
+    let counted = text::counted(letters.len() as u64, "dead letter");
+    let ids: Vec<String> = letters.iter().map(|letter| letter.message_id().to_string()).collect();
+    let command = format!("dlq {verb} {} {}", text::quoted(group), ids.join(" "));
+    let (title, crumb) = (format!("{button} {counted}"), crumb(context));
+    Change::new(context, &title, (&crumb, format!("Dead letters / {group}")), &command, &title)
+        .effect(format!("{counted} of {group} will be {done}."), detail)
+}
+
+async fn chosen(context: &Context<'_>) -> Result<Vec<Record>> {
+    let letters = find(context, &context.ask.all("id")).await?;
+    if letters.is_empty() {
         return Err(wrong("No dead letters were chosen, or they have expired"));
-    };
-    let crumb = format!("dead-letters?group={}", text::encoded(group));
+    }
+    Ok(letters)
+}
+
+pub(super) async fn resend(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
+    let (group, crumb) = (context.ask.get("group"), crumb(context));
+    let letters = chosen(context).await?;
     let messages = text::counted(letters.len() as u64, "message");
     if form.is_some() {
-        return sent(context, &crumb, &letters).await;
+        return sent(context, &letters).await;
     }
     let topics: BTreeSet<String> = letters
         .iter()
@@ -35,7 +95,7 @@ pub(super) async fn resend(context: &Context<'_>, form: Option<&Form>) -> Result
         .collect();
     let topics: Vec<String> = topics.into_iter().collect();
     let (title, button) = match letters.len() {
-        1 => (format!("Send {} again", records::name(first)), "Send it again".to_owned()),
+        1 => (format!("Send {} again", records::name(&letters[0])), "Send it again".to_owned()),
         _ => (format!("Send {messages} again"), format!("Send {messages} again")),
     };
     let command = format!("dlq show {}", text::quoted(group));
@@ -52,9 +112,8 @@ pub(super) async fn resend(context: &Context<'_>, form: Option<&Form>) -> Result
 async fn find(context: &Context<'_>, ids: &[String]) -> Result<Vec<Record>> {
     let admin = context.admin()?;
     if ids.len() > LETTERS_MAX {
-        let command = "`ringmq dlq resend --all` sends all";
         return Err(wrong(format!(
-            "At most {LETTERS_MAX} messages are sent again here: {command}"
+            "At most {LETTERS_MAX} dead letters can be chosen here: `ringmq dlq` takes --all"
         )));
     }
     let ids: Vec<MessageRef> = ids.iter().map(|id| id.parse()).collect::<ringmq::Result<_>>()?;
@@ -67,32 +126,44 @@ async fn find(context: &Context<'_>, ids: &[String]) -> Result<Vec<Record>> {
     Ok(found.into_iter().collect::<ringmq::Result<Vec<_>>>()?.into_iter().flatten().collect())
 }
 
-/// Sends them, and shows what came of each.
-async fn sent(context: &Context<'_>, crumb: &str, letters: &[Record]) -> Result<Shown> {
-    let results = again(&context.client()?, letters).await?;
+async fn sent(context: &Context<'_>, letters: &[Record]) -> Result<Shown> {
+    let results = again(&context.client()?, letters).await?.into_iter().map(|result| {
+        result.map(|receipt| match receipt.offset() {
+            Some(offset) => format!("stored in {} at offset {offset}", receipt.queue),
+            None => format!("waits in {}", receipt.queue.topic),
+        })
+    });
+    outcome(context, letters, results, "sent again")
+}
+
+/// Shows what came of each letter.
+fn outcome(
+    context: &Context<'_>,
+    letters: &[Record],
+    results: impl Iterator<Item = ringmq::Result<String>>,
+    done: &str,
+) -> Result<Shown> {
     let mut table = Table::new("sent", &[("Message", ""), ("Result", "")]);
     let mut failed = 0;
     for (letter, result) in letters.iter().zip(results) {
         let id = letter.stored_id().to_string();
-        let result = match result {
-            Ok(receipt) => Cell::quiet(match receipt.offset() {
-                Some(offset) => format!("stored in {} at offset {offset}", receipt.queue),
-                None => format!("waits in {}", receipt.queue.topic),
-            }),
-            Err(error) => {
+        let result = result.map_or_else(
+            |error| {
                 failed += 1;
                 Cell::from(error.to_string()).tone("late")
-            }
-        };
+            },
+            Cell::quiet,
+        );
         let name = Cell::link(records::name(letter), context.message(&id));
         table.push(id, vec![name, result]);
     }
     let all = letters.len() as u64;
     let title = match failed {
-        0 => format!("{} were sent again", text::counted(all, "message")),
-        _ => format!("{failed} of {} were not sent", text::counted(all, "message")),
+        0 => format!("{} were {done}", text::counted(all, "message")),
+        _ => format!("{failed} of {} were not {done}", text::counted(all, "message")),
     };
     let title = if all == 1 { title.replace(" were ", " was ") } else { title };
     let f = context.frame(&title, "dlq ls").still();
-    listed(f, "The dead letters stay until they expire.".to_owned(), table, Some(crumb))
+    let note = "Dead letters stay readable in their topic until they expire.".to_owned();
+    listed(f, note, table, Some(&crumb(context)))
 }

@@ -38,6 +38,7 @@ async fn change(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
         path.as_slice(),
         ["new-topic" | "new-user"]
             | ["message" | "dead-letters", "resend"]
+            | ["dead-letters", "retry" | "discard"]
             | ["delayed", "recall"]
             | ["transactions", "open"]
             | ["groups", _, "reset" | "undo" | "consuming" | "delete"]
@@ -68,6 +69,8 @@ async fn change(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
         ["topics", name, "send"] => messages::send(context, name, form).await,
         ["message", "resend"] => messages::resend(context, form).await,
         ["dead-letters", "resend"] => letters::resend(context, form).await,
+        ["dead-letters", "retry"] => letters::retry(context, form).await,
+        ["dead-letters", "discard"] => letters::discard(context, form).await,
         ["delayed", "recall"] => waiting::recall(context, form).await,
         ["transactions", "open"] => match form {
             Some(form) => waiting::end(context, form).await,

@@ -3,13 +3,13 @@
 use super::groups::Tab;
 use super::{Context, Frame, Result, Shown, records, shown};
 use crate::cluster::GroupRow;
-use crate::record_json::{DEAD_LETTER_PREFIX, attempts, write_json};
+use crate::record_json::{attempts, write_json};
 use crate::table::{Cell, Head, Table};
 use crate::text;
 use askama::Template;
 use axum::body::Body;
 use futures_util::stream;
-use ringmq::{Queue, Record};
+use ringmq::{Admin, Queue, Record};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
@@ -79,10 +79,7 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         None => "dlq ls".to_owned(),
     };
     let found = match chosen {
-        Some(group) => {
-            let topic = format!("%DLQ%{}", group.name);
-            records::find(&context.admin()?, &topic, None, None, MESSAGES).await?
-        }
+        Some(group) => newest(&context.admin()?, &group.name).await?,
         None => Vec::new(),
     };
     let wanted = context.ask.get("error");
@@ -108,6 +105,31 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         note,
     };
     shown(&page)
+}
+
+/// The newest unhandled letters of a group, the newest first.
+async fn newest(admin: &Admin, group: &str) -> Result<Vec<Record>> {
+    let mut found: Vec<Record> = Vec::new();
+    for letters in admin.dead_letters(group).await? {
+        let unhandled = letters.unhandled.iter().rev().flat_map(|offsets| offsets.clone().rev());
+        let wanted: Vec<u64> = unhandled.take(MESSAGES).collect();
+        let mut next = 0;
+        while let Some(&offset) = wanted.iter().rev().find(|offset| **offset >= next) {
+            match admin.pull(&letters.stats.queue, offset, EXPORTED_AT_ONCE).await {
+                Ok(pulled) => {
+                    next = pulled.next_offset;
+                    found.extend(
+                        pulled.records.into_iter().filter(|it| wanted.contains(&it.offset())),
+                    );
+                }
+                Err(error) => next = error.corrupt_offsets().ok_or(error)?.end,
+            }
+            next = next.max(offset + 1);
+        }
+        found.sort_by_key(|record| std::cmp::Reverse((record.stored_at(), record.offset())));
+        found.truncate(MESSAGES);
+    }
+    Ok(found)
 }
 
 fn errors(context: &Context<'_>, found: &[Record], wanted: &str) -> Table {
@@ -181,14 +203,18 @@ fn messages(context: &Context<'_>, found: &[&Record]) -> Table {
 /// What is left to read of a queue: the next offset, and the end.
 type Rest = (Queue, u64, u64);
 
-/// All dead letters of a group as a file, in the format of `ringmq dlq export`. They are read while they
+/// The unhandled letters of a group as a file, in the format of `ringmq dlq export`. They are read while they
 /// are sent, so their number does not matter.
 pub(super) async fn export(context: &Context<'_>) -> Result<Shown> {
     let group = context.ask.get("group");
     let admin = context.admin()?;
-    let stats = admin.topic_stats(&format!("{DEAD_LETTER_PREFIX}{group}")).await?;
-    let queues: Vec<Rest> =
-        stats.into_iter().map(|stat| (stat.queue, stat.min_offset, stat.max_offset)).collect();
+    let mut queues: Vec<Rest> = Vec::new();
+    for letters in admin.dead_letters(group).await? {
+        let ranges = letters.unhandled.iter().rev();
+        queues.extend(
+            ranges.map(|offsets| (letters.stats.queue.clone(), offsets.start, offsets.end)),
+        );
+    }
     let lines = stream::try_unfold((admin, queues), async |(admin, mut queues)| {
         while let Some((queue, next, end)) = queues.last_mut() {
             if next >= end {

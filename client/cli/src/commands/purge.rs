@@ -1,0 +1,53 @@
+//! `topic purge`: removes the messages of a topic, and keeps the topic.
+//!
+//! Invariant: only the messages that were counted in the question are removed, not those that arrive
+//! meanwhile.
+
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use ringmq::Admin;
+use serde::Serialize;
+
+use super::away::Away;
+use crate::args::Global;
+use crate::confirm;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Form, count};
+
+/// Queues that are purged at a time.
+const AT_ONCE: usize = 32;
+
+#[derive(Serialize)]
+struct Purged<'a> {
+    topic: &'a str,
+    messages: u64,
+}
+
+pub(super) async fn run(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
+    let mut queues = admin.topic_stats(topic).await?;
+    let away = Away::with(topic, admin).await?;
+    if !away.names().is_empty() {
+        let names = away.names().join(", ");
+        return Err(Failure {
+            exit: Exit::Unreachable,
+            message: format!("nothing was purged: {topic} may have messages on offline {names}"),
+            advice: "repeat the command when all brokers are back".to_owned(),
+        });
+    }
+    queues.retain(|queue| queue.max_offset > queue.min_offset);
+    let stored: u64 = queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum();
+    let effect = format!(
+        "permanently removes {} from the topic {topic}, also those that groups have not consumed",
+        count(stored, "message")
+    );
+    confirm::destructive(&effect, global.yes)?;
+    let purging = queues.iter().map(|queue| admin.purge(&queue.queue, queue.max_offset));
+    let purged: Vec<u64> = stream::iter(purging).buffered(AT_ONCE).try_collect().await?;
+    let messages = purged.into_iter().sum();
+    if global.output == Form::Json {
+        return output::json("purged", &Purged { topic, messages });
+    }
+    if !global.quiet {
+        eprintln!("purged {} from {topic}", count(messages, "message"));
+    }
+    Ok(())
+}
