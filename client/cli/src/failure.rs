@@ -3,7 +3,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use ringmq::ErrorKind;
+use ringmq::{ErrorKind, Status};
 
 /// Exit codes of the program. Scripts rely on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,11 +67,24 @@ impl Failure {
         }
         eprintln!("error: {}", self.message);
         if !quiet && !self.advice.is_empty() {
-            // The program may not be on the PATH, as after `cargo run`.
-            let called = format!("`{} ", crate::program::here());
-            eprintln!("try: {}", self.advice.replace("`ringmq ", &called));
+            advise(&self.advice);
         }
     }
+}
+
+/// Prints what to try after an error.
+pub fn advise(advice: &str) {
+    eprintln!("try: {}", callable(advice));
+}
+
+/// Prints how something is read that may be meant differently.
+pub fn note(text: &str) {
+    eprintln!("note: {}", callable(text));
+}
+
+/// The program may not be on the PATH, as after `cargo run`.
+fn callable(text: &str) -> String {
+    text.replace("`ringmq ", &format!("`{} ", crate::program::here()))
 }
 
 impl From<ringmq::Error> for Failure {
@@ -79,19 +92,60 @@ impl From<ringmq::Error> for Failure {
         let (exit, advice) = match error.kind() {
             // The message says what to do about TLS.
             ErrorKind::Denied if error.operation() == "connect" => (Exit::Denied, ""),
-            kind => advise(kind),
+            kind => of_kind(kind),
         };
+        let advice = about_subject(&error).unwrap_or(advice);
         Failure { exit, message: chain(&error), advice: advice.to_owned() }
     }
 }
 
-fn advise(kind: ErrorKind) -> (Exit, &'static str) {
+/// Advice that depends on what is missing, exists or is wrong.
+fn about_subject(error: &ringmq::Error) -> Option<&'static str> {
+    use ErrorKind as K;
+    let is_about = |noun| error.operation().contains(noun);
+    Some(match (error.status(), error.kind()) {
+        (Some(Status::UnknownTopic), _) => {
+            "`ringmq topic ls` lists the topics, `ringmq topic create` creates one"
+        }
+        (Some(Status::UnknownGroup), _) => {
+            "`ringmq group ls` lists the groups; a group exists after its first consumer or \
+             `ringmq group create`"
+        }
+        (Some(Status::UnknownQueue), _) => "`ringmq topic describe TOPIC` lists the queues",
+        (Some(Status::TopicExists), _) => {
+            "`ringmq topic describe` shows its settings, `ringmq topic alter` changes them"
+        }
+        (Some(Status::GroupExists), _) => {
+            "`ringmq group settings` shows its settings, `ringmq group alter` changes them"
+        }
+        (Some(Status::WrongMessageType), _) => {
+            "`ringmq topic describe TOPIC` shows its type: a fifo topic needs --group, a delay \
+             topic --delay, and a normal topic takes neither"
+        }
+        (Some(Status::TooMany | Status::MessageTooLarge), _) => {
+            "`ringmq config show BROKER` shows the limits"
+        }
+        (_, K::NotFound) if is_about("access key") => "`ringmq user key ls USER` lists the keys",
+        (_, K::NotFound) if is_about("user") => "`ringmq user ls` lists the users",
+        (_, K::NotFound) if is_about("queue") || is_about("offsets") => {
+            "`ringmq topic describe TOPIC` lists the queues"
+        }
+        // A missing topic or group has its own status.
+        (None, K::NotFound) if is_about("broker") || is_about("topic") => {
+            "`ringmq cluster status` lists the brokers"
+        }
+        (_, K::Exists) if is_about("topic") => {
+            "`ringmq topic describe` shows its settings, `ringmq topic alter` changes them"
+        }
+        (_, K::Exists) if is_about("user") => "`ringmq user alter` changes a user",
+        _ => return None,
+    })
+}
+
+fn of_kind(kind: ErrorKind) -> (Exit, &'static str) {
     use ErrorKind as K;
     match kind {
-        K::NotFound => (
-            Exit::NotFound,
-            "`ringmq topic ls` and `ringmq group ls` list what exists, `ringmq topic create` creates a topic",
-        ),
+        K::NotFound => (Exit::NotFound, ""),
         K::Denied => (Exit::Denied, "ask the administrator of the cluster for this permission"),
         // `connect` has other advice when there is no cluster at all.
         K::Unreachable => (
@@ -108,11 +162,8 @@ fn advise(kind: ErrorKind) -> (Exit, &'static str) {
             Exit::Failed,
             "repeat the command in a moment; `ringmq cluster status` shows the reason",
         ),
-        K::Invalid => (Exit::Failed, "correct what the error names; --help shows what is allowed"),
-        K::Exists => (
-            Exit::Failed,
-            "`ringmq topic describe` shows its settings, `ringmq topic alter` changes them",
-        ),
+        // The message names the rule or the limit.
+        K::Invalid | K::Exists => (Exit::Failed, ""),
         K::SubscriptionMismatch => (
             Exit::Failed,
             "`ringmq group members GROUP` shows its subscriptions; use the same one, or another --group",
@@ -155,11 +206,11 @@ mod tests {
 
     #[test]
     fn exit_codes_are_the_contract() {
-        assert_eq!(advise(ErrorKind::NotFound).0 as u8, 3);
-        assert_eq!(advise(ErrorKind::Denied).0 as u8, 4);
-        assert_eq!(advise(ErrorKind::Unreachable).0 as u8, 5);
-        assert_eq!(advise(ErrorKind::Timeout).0 as u8, 5);
-        assert_eq!(advise(ErrorKind::Server).0 as u8, 1);
+        assert_eq!(of_kind(ErrorKind::NotFound).0 as u8, 3);
+        assert_eq!(of_kind(ErrorKind::Denied).0 as u8, 4);
+        assert_eq!(of_kind(ErrorKind::Unreachable).0 as u8, 5);
+        assert_eq!(of_kind(ErrorKind::Timeout).0 as u8, 5);
+        assert_eq!(of_kind(ErrorKind::Server).0 as u8, 1);
         assert_eq!(Failure::usage("", "").exit as u8, 2);
     }
 

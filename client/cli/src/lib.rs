@@ -7,7 +7,7 @@
 //! - JSON is a contract: `"schema": 1`, raw numbers, units in the keys;
 //! - exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 denied, 5 unreachable or timed
 //!   out;
-//! - every error says what to try.
+//! - an error names the fix, or is followed by what to try.
 //!
 //! It uses only what a user's own program could use, with two exceptions on Linux, where the broker
 //! runs: `dev`, `quickstart` and the verbs of the servers start them in this process, and
@@ -18,8 +18,11 @@
 pub mod args;
 pub mod commands;
 pub mod confirm;
+pub mod contexts;
+pub mod doubts;
 pub mod failure;
 pub mod figures;
+pub mod habits;
 pub mod output;
 pub mod password;
 pub mod program;

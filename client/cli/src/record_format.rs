@@ -84,6 +84,20 @@ impl RecordFormat {
         Ok(RecordFormat { parts })
     }
 
+    /// Returns a note if the format looks like one of rpk or kcat, where it means something else.
+    pub fn doubt(&self) -> Option<&'static str> {
+        let has = |part| self.parts.contains(&part);
+        if matches!(&self.parts[..], [Part::Text(text)] if text.eq_ignore_ascii_case("json")) {
+            Some("-f json prints the word json for each message; -o json prints JSON")
+        } else if has(Part::BodyBytes) && !has(Part::Body) {
+            Some("%s is the size of the body; %v is the body")
+        } else if has(Part::Properties) && has(Part::Offset) && !has(Part::Queue) {
+            Some("%p is the properties; %q is the queue (partition)")
+        } else {
+            None
+        }
+    }
+
     /// Appends a message in this format, with the exact bytes of its body.
     pub fn write(&self, record: &Record, to: &mut Vec<u8>) {
         for part in &self.parts {

@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use clap::Parser as _;
 
 use crate::args::Arguments;
-use crate::commands;
+use crate::failure::{Exit, advise};
+use crate::{commands, doubts, habits};
 
 /// Runs a server or a command. `words` begin with the name of the program.
 pub fn main(words: Vec<OsString>) -> ExitCode {
@@ -15,7 +16,15 @@ pub fn main(words: Vec<OsString>) -> ExitCode {
     if let Some(code) = commands::server::run(&words) {
         return code;
     }
-    let arguments = Arguments::parse_from(words);
+    let arguments = match Arguments::try_parse_from(&words) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            return match habits::respelled(&words, &error) {
+                Some(words) => main(words),
+                None => refuse(&words, &error),
+            };
+        }
+    };
     let quiet = arguments.global.quiet;
     ringmq_service::start_logging(match arguments.global.verbose {
         0 if arguments.noun.runs_servers() => "warn,glommio::sys::uring=error",
@@ -23,6 +32,7 @@ pub fn main(words: Vec<OsString>) -> ExitCode {
         1 => "info",
         _ => "debug",
     });
+    doubts::show(&arguments);
     match commands::run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -30,4 +40,16 @@ pub fn main(words: Vec<OsString>) -> ExitCode {
             failure.exit.into()
         }
     }
+}
+
+/// Reports a wrong command line, with our spelling if it has one of another tool.
+fn refuse(words: &[OsString], error: &clap::Error) -> ExitCode {
+    let hints = if error.use_stderr() { habits::hints(words, error) } else { Vec::new() };
+    if hints.is_empty() {
+        error.exit();
+    }
+    // The parser's own tips go by similar letters, and would contradict ours.
+    eprintln!("{}", error.to_string().split("\n\n").next().unwrap_or_default().trim_end());
+    hints.into_iter().for_each(advise);
+    Exit::Usage.into()
 }

@@ -7,6 +7,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use ringmq::{MessageRef, RecallHandle, SeekTo, StoredMessageId};
 
+use crate::failure::note;
 use crate::output::utc;
 
 /// A place in a queue.
@@ -58,12 +59,21 @@ pub fn place(text: &str) -> Result<Place, String> {
     const FORMS: &str =
         "expected first, last, -10m (this long ago), 2026-01-31T12:00:00Z or an offset";
     match text {
-        "first" => return Ok(Place::First),
-        "last" => return Ok(Place::Last),
+        "first" | "earliest" | "oldest" | "start" | "beginning" => return Ok(Place::First),
+        "last" | "latest" | "newest" | "end" => return Ok(Place::Last),
         _ => {}
     }
     if let Some(ago) = text.strip_prefix('-') {
-        return ringmq_units::duration(ago).map(Place::Ago);
+        let time = ringmq_units::duration(ago)?;
+        if ago.trim().parse::<u64>().is_ok_and(|number| number > 0) {
+            note(&format!(
+                "{text} is read as {ago} seconds ago, not as a number of messages: write {text}s \
+                 for the time; `ringmq topic consume TOPIC --last {ago}` prints the newest messages"
+            ));
+        } else if let Some(doubt) = ringmq_units::doubt(ago) {
+            note(&doubt);
+        }
+        return Ok(Place::Ago(time));
     }
     if text.parse::<u64>().is_err() && ringmq_units::duration(text).is_ok() {
         return Err(format!("this is a duration: write -{text} for {text} ago"));
@@ -73,6 +83,10 @@ pub fn place(text: &str) -> Result<Place, String> {
         Ok(offset @ TIMES_S_FROM..) => {
             let time = utc(offset as i64 * 1_000);
             eprintln!("note: {offset} is read as an offset; if you mean a time, write {time}");
+            Ok(Place::Offset(offset))
+        }
+        Ok(offset) if text.starts_with('+') => {
+            note(&format!("{text} is read as the offset {offset}, not as a distance"));
             Ok(Place::Offset(offset))
         }
         Ok(offset) => Ok(Place::Offset(offset)),
@@ -173,6 +187,16 @@ pub fn property(text: &str) -> Result<(String, String), String> {
     }
 }
 
+/// Reads what separates a key from its body. `\t` is a tab, which is hard to type.
+pub fn separator(text: &str) -> Result<String, String> {
+    match text.replace("\\t", "\t") {
+        text if text.is_empty() || text.contains(['\n', '\r']) => {
+            Err("expected text within a line, as in : or \\t".to_owned())
+        }
+        text => Ok(text),
+    }
+}
+
 fn time_of_ms(ms: u64) -> Result<SystemTime, String> {
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     let fault = || format!("{ms} is too large for an offset and for a time in ms since 1970");
@@ -185,6 +209,9 @@ fn date(text: &str) -> Result<SystemTime, String> {
     let text = with_two_digits(text);
     let time = text.parse::<Timestamp>().or_else(|_| {
         let time: DateTime = text.strip_suffix('Z').unwrap_or(&text).parse()?;
+        if !text.ends_with('Z') {
+            note(&format!("{text} is read as UTC: write {time}Z, or a zone as in {time}+02:00"));
+        }
         TimeZone::UTC.to_timestamp(time)
     });
     match time {

@@ -353,7 +353,7 @@ fn groups_are_made_changed_and_reset_and_queues_printed() {
 }
 
 /// Fails every message of a topic in a group until there are this many dead letters.
-fn fail_all(dev: &Dev, group: &str, topic: &str, count: u64) {
+pub(crate) fn fail_all(dev: &Dev, group: &str, topic: &str, count: u64) {
     let runtime = tokio::runtime::Runtime::new().expect("threads can be made");
     runtime.block_on(async {
         let client = ringmq::Client::connect(&dev.namesrv).await.expect("it is there");

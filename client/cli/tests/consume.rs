@@ -33,8 +33,8 @@ async fn cluster(brokers: &[&str], lines: usize) -> Fake {
 }
 
 fn consume(fake: &Fake, more: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmq"));
-    command.env_remove("NAMESRV_ADDR").args(["--namesrv", &fake.name_server]);
+    let mut command = crate::program();
+    command.args(["--namesrv", &fake.name_server]);
     command.args(["topic", "consume", "t"]).args(more);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
@@ -303,8 +303,8 @@ async fn lines_that_are_not_stored_are_in_a_file_that_can_be_sent() {
     std::fs::write(&input, lines.join("\n")).unwrap();
     let produce = async |more: &[&str]| {
         fake.with(0, |broker| broker.refuse.push_back(Status::BadRecord));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringmq"));
-        command.env_remove("NAMESRV_ADDR").args(["--namesrv", &fake.name_server]);
+        let mut command = crate::program();
+        command.args(["--namesrv", &fake.name_server]);
         command.args(["topic", "produce", "t", "--file"]).arg(&input).args(more);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let output = ended(command.spawn().unwrap()).await;

@@ -4,11 +4,7 @@ use std::net::TcpListener;
 use std::process::{Command, Output};
 
 fn ringmq(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_ringmq"))
-        .args(arguments)
-        .env_remove("NAMESRV_ADDR")
-        .output()
-        .expect("the binary runs")
+    crate::program().args(arguments).output().expect("the binary runs")
 }
 
 fn stderr(output: &Output) -> String {

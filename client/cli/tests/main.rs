@@ -3,6 +3,7 @@
 mod brokers;
 mod cluster;
 mod consume;
+mod contexts;
 mod controller;
 #[cfg(target_os = "linux")]
 mod dev;
@@ -10,11 +11,28 @@ mod exit_codes;
 #[cfg(target_os = "linux")]
 #[path = "../../tests/fake/mod.rs"]
 mod fake;
+mod habits;
 mod help;
 mod links;
 mod log;
 mod manual;
+mod misreads;
+mod produce;
+mod ranges;
 mod reference;
 mod servers;
+mod top;
 mod trace;
 mod tune;
+
+/// The program, without the address, contexts and `client.toml` of whoever runs the tests.
+fn program() -> std::process::Command {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringmq"));
+    for name in ["NAMESRV_ADDR", "RINGMQ_NAMESRV_URL", "RINGMQ_CONTEXT"] {
+        command.env_remove(name);
+    }
+    for name in ["XDG_CONFIG_HOME", "APPDATA"] {
+        command.env(name, concat!(env!("CARGO_TARGET_TMPDIR"), "/no-configuration"));
+    }
+    command
+}

@@ -11,10 +11,10 @@ use rustix::process::Signal;
 use crate::dev::{directory, ringmq, signal, wait};
 
 /// A running server and the address in its ready line. It is killed if it is dropped.
-struct Server(Child, String);
+pub(crate) struct Server(Child, pub(crate) String);
 
 impl Server {
-    fn start(arguments: &[&str]) -> Server {
+    pub(crate) fn start(arguments: &[&str]) -> Server {
         let mut child = ringmq().args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let ready = BufReader::new(child.stdout.take().unwrap()).lines().next();
         let mut server = Server(child, String::new());

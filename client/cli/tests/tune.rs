@@ -1,14 +1,10 @@
 //! `tune check` on this host, and `bench`.
 #![cfg(target_os = "linux")]
 
-use std::process::{Command, Output};
+use std::process::Output;
 
 fn ringmq(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_ringmq"))
-        .args(arguments)
-        .env_remove("NAMESRV_ADDR")
-        .output()
-        .expect("the binary runs")
+    crate::program().args(arguments).output().expect("the binary runs")
 }
 
 fn text(bytes: &[u8]) -> String {

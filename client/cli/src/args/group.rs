@@ -97,10 +97,10 @@ pub struct Pop {
     /// The group; it is created if it does not exist
     pub group: String,
     /// The topic
-    #[arg(long)]
+    #[arg(short, long)]
     pub topic: String,
     /// Stop after this many messages
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 1)]
     pub count: u64,
     /// Invisible time, after which unacknowledged messages are redelivered; 10s to 12h, or less if
     /// the group's --shortest-invisible allows it
@@ -112,12 +112,12 @@ pub struct Pop {
     /// Acknowledge the printed messages, so that the group does not get them again
     #[arg(long)]
     pub ack: bool,
-    /// Where a new group starts: first, last, -10m or 2026-01-31T12:00:00Z
-    #[arg(long, value_parser = values::place, allow_hyphen_values = true, default_value = "first")]
-    pub from: Place,
+    /// Where a new group starts: first, last, -10m or 2026-01-31T12:00:00Z [default: first]
+    #[arg(long, value_parser = values::place, allow_hyphen_values = true)]
+    pub from: Option<Place>,
     /// Receive only messages with these tags, as in "paid || refunded"; the others count as
     /// consumed
-    #[arg(long, default_value = "*")]
+    #[arg(long, alias = "tag", default_value = "*")]
     pub tags: String,
     /// Receive only messages whose properties match, as in "region = 'eu' AND amount > 100"; the
     /// others count as consumed
@@ -144,7 +144,7 @@ pub struct Reset {
     /// The group
     pub group: String,
     /// The topic [default: all topics of the group except its retry topic]
-    #[arg(long)]
+    #[arg(short, long)]
     pub topic: Option<String>,
     /// The new position: first, last, -10m, 2026-01-31T12:00:00Z or an offset
     #[arg(long, value_parser = values::place, allow_hyphen_values = true)]

@@ -37,7 +37,7 @@ pub enum MessageVerb {
 #[derive(Debug, Args)]
 pub struct Print {
     /// The topic
-    #[arg(long)]
+    #[arg(short, long)]
     pub topic: String,
     /// The queue
     #[arg(long, value_name = "N")]
@@ -49,7 +49,7 @@ pub struct Print {
     #[arg(long, default_value = "first", value_parser = values::place, allow_hyphen_values = true)]
     pub from: Place,
     /// Print at most this many messages
-    #[arg(long, default_value = "32", value_name = "N")]
+    #[arg(short = 'n', long, default_value = "32", value_name = "N")]
     pub count: u64,
     /// Format of each message, as for `topic consume` [default: a table]
     #[arg(short, long, value_parser = RecordFormat::parse)]
@@ -63,7 +63,7 @@ pub struct Get {
     #[arg(value_parser = values::message)]
     pub id: MessageRef,
     /// Look only for messages of this topic, on the brokers that have it
-    #[arg(long)]
+    #[arg(short, long)]
     pub topic: Option<String>,
     /// Format, as for `topic consume` [default: everything about the message]
     #[arg(short, long, value_parser = RecordFormat::parse)]
@@ -74,10 +74,10 @@ pub struct Get {
 #[derive(Debug, Args)]
 pub struct Find {
     /// The topic
-    #[arg(long)]
+    #[arg(short, long)]
     pub topic: String,
     /// One of the keys of the message
-    #[arg(long)]
+    #[arg(short, long)]
     pub key: String,
     /// Only messages stored at or after this time: -10m or 2026-01-31T12:00:00Z
     #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]

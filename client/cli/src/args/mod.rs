@@ -1,6 +1,7 @@
 //! The command line: nouns, verbs, and the options that all of them take.
 
 mod clients;
+mod context;
 mod dashboard;
 mod dlq;
 mod group;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 pub use clients::Clients;
+pub use context::ContextVerb;
 pub use dashboard::Dashboard;
 pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
@@ -35,7 +37,7 @@ pub use mirror::Mirror;
 pub use operate::{Bundle, ConfigVerb, Top};
 pub use server::{Dev, Flush, Quickstart, ServerFlags};
 pub use timer::{Pending, Recall, TimerVerb};
-pub use topic::{Consume, Create, Kind, Produce, Request, Rights, Settings, TopicVerb};
+pub use topic::{Consume, Create, Input, Kind, Produce, Request, Rights, Settings, TopicVerb};
 pub use transaction::{OpenTransactions, TransactionIds, TxVerb};
 #[cfg(target_os = "linux")]
 pub use tune::{Bench, TuneCheck, TuneVerb};
@@ -54,8 +56,10 @@ use crate::values;
     after_help = "Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 denied, 5 unreachable or timed out.\n\
                   stdout carries data, stderr everything else.\n\
                   Name servers: --namesrv, or NAMESRV_ADDR, or namesrv = \"...\" in ~/.config/ringmq/client.toml, or\n\
-                  the list at the URL in RINGMQ_NAMESRV_URL. Each of these may be such a URL.",
-    max_term_width = 100
+                  the list at the URL in RINGMQ_NAMESRV_URL. Each of these may be such a URL.\n\
+                  A context (`ringmq context`) replaces that file; flags and variables override it.",
+    max_term_width = 100,
+    mut_subcommands(crate::habits::with_aliases)
 )]
 pub struct Arguments {
     /// Options that every command takes.
@@ -74,6 +78,12 @@ pub struct Global {
     // `servers_of` in `commands` reads the environment, with the client's own code.
     #[arg(long, global = true, value_name = "A;B")]
     pub namesrv: Option<String>,
+    /// The context from which `namesrv` was taken, for messages.
+    #[arg(skip)]
+    pub namesrv_context: Option<String>,
+    /// Use the address, user and TLS files of this context [env: RINGMQ_CONTEXT]
+    #[arg(long, alias = "profile", global = true, value_name = "NAME")]
+    pub context: Option<String>,
     /// Connect as this user [env: RINGMQ_USER]
     #[arg(id = "connect_as", long = "user", global = true, value_name = "NAME")]
     pub user: Option<String>,
@@ -100,7 +110,7 @@ pub struct Global {
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
     /// Do not ask for confirmation
-    #[arg(long, global = true)]
+    #[arg(short, long, global = true)]
     pub yes: bool,
     /// Time limit for each request
     #[arg(long, global = true, default_value = "5s", value_parser = values::duration)]
@@ -175,6 +185,9 @@ pub enum Noun {
     /// Manage ACLs: the permissions of users
     #[command(subcommand)]
     Acl(AclVerb),
+    /// Save and switch between named connections: address, user and TLS files
+    #[command(subcommand)]
+    Context(ContextVerb),
     /// Inspect, verify and back up a broker's files
     #[cfg(target_os = "linux")]
     #[command(subcommand)]

@@ -21,10 +21,10 @@ pub enum TopicVerb {
         #[arg(default_value = "")]
         prefix: String,
         /// Include system, retry and dead-letter topics
-        #[arg(short, long)]
+        #[arg(short, long, short_alias = 'i', alias = "internal")]
         all: bool,
     },
-    /// Show a topic's settings on each broker
+    /// Show a topic's settings, and the offsets, messages and size of each queue
     Describe {
         /// The topic
         topic: String,
@@ -65,7 +65,7 @@ pub enum TopicVerb {
         /// The topic
         topic: String,
     },
-    /// Send lines from stdin or a file, or generated messages
+    /// Send lines, a whole file, exported JSON or generated messages
     Produce(Produce),
     /// Print the messages of a topic; with --follow, new ones too
     Consume(Consume),
@@ -189,14 +189,37 @@ impl From<Rights> for Permission {
     }
 }
 
+/// How `topic produce` divides its input into messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Input {
+    /// Each line is a message
+    Lines,
+    /// The whole input is one message, byte for byte
+    Whole,
+    /// Each line is a message in JSON, as `topic consume -o json` and `dlq export` write it
+    Json,
+}
+
 /// `topic produce`.
 #[derive(Debug, Args)]
 pub struct Produce {
     /// The topic
     pub topic: String,
-    /// Read lines from this file instead of stdin
+    /// Read this file instead of stdin
     #[arg(long, value_name = "PATH", conflicts_with_all = ["count", "size"])]
     pub file: Option<PathBuf>,
+    /// How the input is divided into messages
+    #[arg(long, value_enum, default_value_t = Input::Lines, value_name = "FORM", conflicts_with = "count")]
+    pub input: Input,
+    /// Each line is a key, this separator, and the body; \t is a tab
+    #[arg(short = 'K', long, value_name = "TEXT", value_parser = values::separator, conflicts_with = "count")]
+    pub key_separator: Option<String>,
+    /// Skip empty lines, instead of sending empty messages
+    #[arg(long, conflicts_with = "count")]
+    pub skip_empty: bool,
+    /// Do not warn that an empty message deletes its key from a compacted topic
+    #[arg(short = 'Z', long, alias = "tombstones")]
+    pub tombstone: bool,
     /// Write lines that are not stored, and the unread rest of the input, to this new file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["count", "size"])]
     pub failed: Option<PathBuf>,
@@ -216,7 +239,7 @@ pub struct Produce {
     #[arg(long)]
     pub tag: Option<String>,
     /// Key of every message, for lookups; may be repeated. For order, use --group
-    #[arg(long = "key", value_name = "KEY")]
+    #[arg(short = 'k', long = "key", value_name = "KEY")]
     pub keys: Vec<String>,
     /// Message group of every message: all go to one queue, in order
     #[arg(long)]
@@ -252,23 +275,46 @@ pub struct Consume {
     /// --follow, last]
     #[arg(long, value_parser = values::place, allow_hyphen_values = true)]
     pub from: Option<Place>,
+    /// Print only the newest N messages of the topic that match the filter, the oldest of them
+    /// first
+    #[arg(
+        long,
+        alias = "tail",
+        value_name = "N",
+        conflicts_with_all = ["from", "group", "count", "reply"]
+    )]
+    pub last: Option<u64>,
+    /// Stop before this time or offset: -10m, 2026-01-31T12:00:00Z or an offset
+    #[arg(
+        long,
+        value_parser = values::place,
+        allow_hyphen_values = true,
+        conflicts_with = "follow"
+    )]
+    pub until: Option<Place>,
+    /// Read only this queue; may be repeated
+    #[arg(long = "queue", value_name = "N", value_delimiter = ',', conflicts_with = "group")]
+    pub queues: Vec<u32>,
+    /// Read only the queues of this broker
+    #[arg(long, value_name = "NAME", conflicts_with = "group")]
+    pub broker: Option<String>,
     /// Keep printing new messages until interrupted
     #[arg(long)]
     pub follow: bool,
     /// Read as a member of this group and commit what is printed; without this option, no group is
     /// affected
-    #[arg(long)]
+    #[arg(short, long)]
     pub group: Option<String>,
     /// Print only messages with these tags, as in "paid || refunded"; with --group, the others
     /// count as consumed
-    #[arg(long, default_value = "*")]
+    #[arg(long, alias = "tag", default_value = "*")]
     pub tags: String,
     /// Print only messages whose properties match, as in "region = 'eu' AND amount > 100"; with
     /// --group, the others count as consumed
     #[arg(long, value_name = "EXPRESSION", conflicts_with = "tags")]
     pub sql: Option<String>,
     /// Stop after this many messages
-    #[arg(long, value_name = "N")]
+    #[arg(short = 'n', long, short_alias = 'c', alias = "num", value_name = "N")]
     pub count: Option<u64>,
     /// Reply with this text to each message whose producer waits for a reply, as `topic request`
     /// does

@@ -7,6 +7,8 @@
 
 mod ends;
 mod losses;
+mod newest;
+mod range;
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -14,12 +16,13 @@ use std::time::{Duration, Instant};
 use ends::Ends;
 use futures_util::future::join_all;
 pub(super) use losses::Losses;
+pub(super) use range::note_ignored_start;
 use ringmq::{
-    Admin, Client, ConsumeFrom, ErrorKind, Filter, PullConsumer, PullConsumerBuilder, Queue,
-    Record, SeekTo,
+    Client, ConsumeFrom, ErrorKind, Filter, PullConsumer, PullConsumerBuilder, Queue, Record,
+    SeekTo,
 };
 
-use super::away::{self, Away};
+use super::away::Away;
 use super::interrupt::Interrupt;
 use super::trace::warn_dropped;
 use super::{CLOSE_LIMIT, connect_tracing, stdout};
@@ -41,10 +44,12 @@ const AWAY_LIMIT: Duration = Duration::from_secs(1);
 pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> {
     let client = connect_tracing(global, args.trace).await?;
     let admin = client.admin();
-    let from = args.from.unwrap_or(if args.follow { Place::Last } else { Place::First });
+    let from = range::start(args)?;
+    let is_whole_topic = args.queues.is_empty() && args.broker.is_none();
     // Without an end, a broker that does not answer need not hold up what comes from the others.
-    let needs_ends = !args.follow || matches!(from, Place::Offset(_));
-    let ends = if needs_ends { ends(args, global, &admin).await? } else { HashMap::new() };
+    let needs_ends =
+        !args.follow || matches!(from, Place::Offset(_)) || args.last.is_some() || !is_whole_topic;
+    let ends = if needs_ends { range::ends(args, global, &admin).await? } else { HashMap::new() };
     let away = if args.follow {
         Away::or_silent_with(&args.topic, &admin).await?
     } else {
@@ -53,10 +58,18 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
     if args.follow {
         away.warn("messages there follow later");
     }
+    if let Some(most) = args.last {
+        let printed = newest::print(&client, most, &ends, args, global).await;
+        if !args.follow {
+            away.warn(&format!("messages of {} there are not shown", args.topic));
+            return printed.and(client.shutdown(CLOSE_LIMIT).await.map_err(Failure::from));
+        }
+        printed?;
+    }
     let losses = Losses::default();
     let consumer = match &args.group {
         Some(group) => member(&client, group, args, from, &losses).await?,
-        None if args.follow => {
+        None if args.follow && is_whole_topic => {
             let builder = onlooker_builder(&client, beginning(from), &losses);
             start(builder.assign_topic(args.topic.as_str(), filter(args)), from, &ends).await?
         }
@@ -93,22 +106,6 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
     printed?;
     left?;
     losses.end()
-}
-
-/// Where the queues of the topic end.
-async fn ends(
-    args: &Consume,
-    global: &Global,
-    admin: &Admin,
-) -> Result<HashMap<Queue, u64>, Failure> {
-    let queues = away::ask(admin, global, async || admin.topic_stats(&args.topic).await).await?;
-    if queues.is_empty() {
-        return Err(Failure::not_found(
-            format!("no broker has the topic {}", args.topic),
-            format!("`ringmq topic create {}` creates it, `ringmq topic ls` lists all", args.topic),
-        ));
-    }
-    Ok(queues.into_iter().map(|queue| (queue.queue, queue.max_offset)).collect())
 }
 
 /// Copies messages to stdout.
@@ -400,6 +397,9 @@ async fn member(
             "a new group starts at first, last or a time, not at an offset",
             format!("run `ringmq group reset {group} --topic {} --to OFFSET` first", args.topic),
         ));
+    }
+    if args.from.is_some() {
+        note_ignored_start(&client.admin(), group, &args.topic).await;
     }
     let losses = losses.clone();
     // So that another member that gets a queue does not print the same messages.

@@ -14,6 +14,7 @@ pub(super) struct Lines<R> {
     begun: Vec<u8>,
     /// Longest allowed line, without its newline.
     bytes_max: usize,
+    has_ended: bool,
 }
 
 /// Why there is no next line.
@@ -27,7 +28,7 @@ pub(super) enum LineError {
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
     pub(super) fn new(from: R, bytes_max: usize) -> Lines<R> {
-        Lines { from, begun: Vec::new(), bytes_max }
+        Lines { from, begun: Vec::new(), bytes_max, has_ended: false }
     }
 
     /// The next line without its newline, or `None` at the end. A last line may lack the newline.
@@ -36,6 +37,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             // Only this line waits. It consumes nothing, so dropping the future loses nothing.
             let bytes = self.from.fill_buf().await.map_err(LineError::Io)?;
             if bytes.is_empty() {
+                self.has_ended = true;
                 let last = std::mem::take(&mut self.begun);
                 return Ok((!last.is_empty()).then_some(last));
             }
@@ -51,6 +53,11 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 return Ok(Some(std::mem::take(&mut self.begun)));
             }
         }
+    }
+
+    /// Whether the end of the stream was read. A line that came with it has no newline.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended
     }
 
     /// Number of bytes that were read of an unfinished line.

@@ -10,6 +10,7 @@ mod clients;
 mod cluster;
 mod config;
 mod consume;
+mod context;
 mod controller;
 mod dashboard;
 #[cfg(target_os = "linux")]
@@ -33,6 +34,7 @@ mod mirror;
 mod pop;
 mod produce;
 mod purge;
+mod queues;
 #[cfg(target_os = "linux")]
 mod quickstart;
 mod request;
@@ -56,7 +58,7 @@ use tokio::time::Instant;
 use crate::args::{Arguments, Global, Noun};
 use crate::failure::{Exit, Failure};
 use crate::output::age;
-use crate::password;
+use crate::{contexts, password};
 
 /// Time limit for sending what waits and for leaving groups.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
@@ -70,7 +72,7 @@ const LAST_WORD: Duration = Duration::from_millis(100);
 
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Result<(), Failure> {
-    let global = arguments.global;
+    let global = contexts::apply(&arguments.noun, arguments.global)?;
     match arguments.noun {
         #[cfg(target_os = "linux")]
         Noun::Dev(args) => dev::run(&args, &global),
@@ -89,6 +91,7 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
         #[cfg(target_os = "linux")]
         Noun::Tune(verb) => tune::run(&verb, &global),
         Noun::Dashboard(args) => dashboard::run(&args, &global),
+        Noun::Context(verb) => context::run(&verb, &global),
         Noun::Generate(verb) => generate::run(&verb),
         Noun::Doctor => with_client(doctor::run(&global)),
         Noun::Top(args) => with_client(top::run(&args, &global)),
@@ -150,7 +153,11 @@ fn servers_of(global: &Global) -> Result<Cluster, Failure> {
             None => NAMESRV_DEFAULT.to_owned(),
         },
     };
-    Ok(Cluster { shown: named.clone(), named })
+    let shown = match &global.namesrv_context {
+        Some(context) => format!("{named} (context {context})"),
+        None => named.clone(),
+    };
+    Ok(Cluster { named, shown })
 }
 
 /// Returns how connections are encrypted, if they are: the flags count, or else the environment.

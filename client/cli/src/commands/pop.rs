@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use ringmq::{Client, ConsumeFrom, Filter, Received, SeekTo, SimpleConsumer};
 
-use super::consume::Losses;
+use super::consume::{Losses, note_ignored_start};
 use super::interrupt::Interrupt;
 use super::{CLOSE_LIMIT, connect, stdout};
 use crate::args::{Global, Pop};
 use crate::failure::Failure;
 use crate::output::{Form, age, count};
 use crate::record_format::write_json;
+use crate::values::Place;
 
 /// Highest number of messages in one request.
 const AT_ONCE: u64 = 32;
@@ -20,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
-    let from = match args.from.seek() {
+    let from = match args.from.unwrap_or(Place::First).seek() {
         SeekTo::First => ConsumeFrom::First,
         SeekTo::Last => ConsumeFrom::Last,
         SeekTo::Time(time) => ConsumeFrom::Time(time),
@@ -39,6 +40,9 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
         None => Filter::tags(&args.tags),
     };
     let client = connect(global).await?;
+    if args.from.is_some() {
+        note_ignored_start(&client.admin(), &args.group, &args.topic).await;
+    }
     let losses = Losses::default();
     let noted = losses.clone();
     let consumer = client

@@ -1,33 +1,36 @@
-//! `topic produce`: sends lines or generated messages through one producer with a bounded window.
+//! `topic produce`: sends its input or generated messages through one producer with a bounded window.
 //!
 //! However the input ends (its end, an interrupt, a line that cannot be sent, a send that failed),
 //! the command waits for all messages that it has read, and the error names those that are not
 //! stored.
 
+mod json;
+mod messages;
 mod source;
 mod unsent;
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use ringmq::{Client, Delivery, ErrorKind, Message, Producer, SendReceipt};
+use ringmq::{Admin, Client, Delivery, ErrorKind, MessageId, Producer, SendReceipt};
 use serde::Serialize;
 
 use super::interrupt::Interrupt;
 use super::trace::warn_dropped;
 use super::{CLOSE_LIMIT, connect_tracing};
-use crate::args::{Global, Produce};
-use crate::failure::Failure;
+use crate::args::{Global, Input, Produce};
+use crate::failure::{Failure, note};
 use crate::output::{self, Form, count};
+use messages::Messages;
 use source::Source;
 use unsent::Unsent;
 
 /// Number of messages in flight at a time.
 const IN_FLIGHT: usize = 4096;
+const KEEP_ADVICE: &str = "--failed FILE keeps the lines that are not stored";
 
 #[derive(Serialize)]
 struct Summary {
@@ -35,10 +38,14 @@ struct Summary {
     messages: u64,
     bytes: u64,
     elapsed_ms: u64,
+    /// In the order of the input; `null` if it was empty.
+    first_message_id: Option<String>,
+    last_message_id: Option<String>,
 }
 
 pub(super) async fn run(args: &Produce, global: &Global) -> Result<(), Failure> {
     let mut interrupt = Interrupt::listen()?;
+    let messages = Messages::new(args)?;
     let mut source = Source::open(args, global)?;
     let mut unsent = Unsent::new(args.failed.as_deref())?;
     let (client, producer) = match begin(args, global).await {
@@ -48,15 +55,19 @@ pub(super) async fn run(args: &Produce, global: &Global) -> Result<(), Failure> 
         }
     };
     let start = Instant::now();
-    let mut sender = Sender::new(producer, args, unsent);
+    let mut sender = Sender::new(producer, client.admin(), args, messages, unsent);
     let sent = sender.send_all(source, &mut interrupt).await;
-    let Sender { stored, bytes, .. } = sender;
+    let Sender { stored, bytes, ids, .. } = sender;
     client.shutdown(CLOSE_LIMIT).await?;
     warn_dropped(&client);
     sent?;
     let (topic, elapsed) = (args.topic.clone(), start.elapsed());
     let elapsed_ms = output::milliseconds(elapsed);
-    report(&Summary { topic, messages: stored, bytes, elapsed_ms }, elapsed, global)
+    let (first_message_id, last_message_id) =
+        ids.map(|(first, last)| (first.to_string(), last.to_string())).unzip();
+    let summary =
+        Summary { topic, messages: stored, bytes, elapsed_ms, first_message_id, last_message_id };
+    report(&summary, elapsed, global)
 }
 
 async fn begin(args: &Produce, global: &Global) -> Result<(Client, Producer), Failure> {
@@ -95,8 +106,13 @@ fn report(summary: &Summary, elapsed: Duration, global: &Global) -> Result<(), F
     }
     if !global.quiet {
         let rate = summary.messages as f64 / elapsed.as_secs_f64().max(1e-9);
+        let id = match &summary.last_message_id {
+            Some(id) if summary.messages == 1 => format!("; ID {id}"),
+            Some(id) => format!("; last ID {id}"),
+            None => String::new(),
+        };
         eprintln!(
-            "sent {} ({}) to {} in {:.2} s, {rate:.0}/s",
+            "sent {} ({}) to {} in {:.2} s, {rate:.0}/s{id}",
             count(summary.messages, "message"),
             output::bytes(summary.bytes),
             summary.topic,
@@ -124,8 +140,13 @@ impl Future for Numbered {
 /// A producer with its messages in flight.
 struct Sender<'a> {
     producer: Producer,
+    admin: Admin,
     args: &'a Produce,
-    topic: Arc<str>,
+    messages: Messages<'a>,
+    /// IDs of the first and the last message.
+    ids: Option<(MessageId, MessageId)>,
+    /// Whether an empty message still calls for a warning about tombstones.
+    doubts_empty: bool,
     waiting: FuturesUnordered<Numbered>,
     /// Number of bodies read from the input.
     taken: u64,
@@ -147,11 +168,21 @@ struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    fn new(producer: Producer, args: &'a Produce, unsent: Unsent<'a>) -> Sender<'a> {
+    fn new(
+        producer: Producer,
+        admin: Admin,
+        args: &'a Produce,
+        messages: Messages<'a>,
+        unsent: Unsent<'a>,
+    ) -> Sender<'a> {
         Sender {
             producer,
+            admin,
             args,
-            topic: args.topic.as_str().into(),
+            messages,
+            ids: None,
+            // In JSON, an empty body is written out.
+            doubts_empty: !args.tombstone && args.input != Input::Json,
             waiting: FuturesUnordered::new(),
             taken: 0,
             stored: 0,
@@ -190,7 +221,7 @@ impl<'a> Sender<'a> {
                     }
                 }
                 body = source.next(), if has_room => match body {
-                    Ok(Some(body)) => self.send(body).await,
+                    Ok(Some(body)) => self.send(body, source.unit()).await,
                     Ok(None) => (is_over, self.has_all) = (true, true),
                     Err(failure) => self.fail(self.taken + 1, failure),
                 },
@@ -200,14 +231,44 @@ impl<'a> Sender<'a> {
         self.verdict(source, interrupt, interrupts > 0).await
     }
 
-    async fn send(&mut self, body: Vec<u8>) {
+    async fn send(&mut self, line: Vec<u8>, unit: &str) {
         self.taken += 1;
-        self.bytes += body.len() as u64;
-        let body = Bytes::from(body);
-        self.unsent.begin(self.taken, &body);
-        match self.producer.enqueue(self.message(body)).await {
-            Ok(delivery) => self.waiting.push(Numbered { number: self.taken, delivery }),
+        if self.messages.skips(&line) {
+            return;
+        }
+        let line = Bytes::from(line);
+        self.unsent.begin(self.taken, &line);
+        let message = match self.messages.read(line) {
+            Ok(message) => message,
+            Err(failure) => return self.fail(self.taken, failure),
+        };
+        self.bytes += message.body().len() as u64;
+        if message.body().is_empty() && std::mem::take(&mut self.doubts_empty) {
+            self.note_tombstone(unit).await;
+        }
+        match self.producer.enqueue(message).await {
+            Ok(delivery) => {
+                let id = delivery.message_id();
+                self.ids.get_or_insert((id, id)).1 = id;
+                self.waiting.push(Numbered { number: self.taken, delivery });
+            }
             Err(error) => self.note_failed(self.taken, error),
+        }
+    }
+
+    /// Warns, also with `--quiet`, if an empty message deletes a key.
+    async fn note_tombstone(&self, unit: &str) {
+        let topic = &self.args.topic;
+        // Without a route, the send fails too, and reports why.
+        let Ok(route) = self.admin.route(topic).await else { return };
+        if route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key) {
+            let is_blank_line = unit == "line" && self.args.key_separator.is_none();
+            note(&format!(
+                "{unit} {} has an empty body, so it is a tombstone and deletes its key from the \
+                 compacted topic {topic}; {}--tombstone says that this is intended",
+                self.taken,
+                if is_blank_line { "--skip-empty skips empty lines, " } else { "" }
+            ));
         }
     }
 
@@ -226,25 +287,12 @@ impl<'a> Sender<'a> {
             return self.note_first(number, Failure { advice: advice.to_owned(), ..error.into() });
         }
         self.unknown += u64::from(error.kind() == ErrorKind::Unknown);
-        self.fail(number, error.into());
-    }
-
-    fn message(&self, body: Bytes) -> Message {
-        let mut message =
-            Message::new(Arc::clone(&self.topic), body).keys(self.args.keys.iter().cloned());
-        for (key, value) in &self.args.properties {
-            message = message.property(key, value);
+        let mut failure = Failure::from(error);
+        // The broker has no status of its own for this.
+        if failure.message.contains("has no key") {
+            failure.advice = "give each message a key, with --key or --key-separator".to_owned();
         }
-        if let Some(tag) = &self.args.tag {
-            message = message.tag(tag);
-        }
-        if let Some(group) = &self.args.group {
-            message = message.group(group);
-        }
-        if let Some(delay) = self.args.delay {
-            message = message.deliver_after(delay);
-        }
-        message
+        self.fail(number, failure);
     }
 
     fn fail(&mut self, number: u64, failure: Failure) {
@@ -305,7 +353,7 @@ impl<'a> Sender<'a> {
                 Ok(0) => {}
                 Ok(lines) => {
                     notes.push(format!("{} not stored: see {path}", count(lines, "line")));
-                    let topic = &self.topic;
+                    let topic = &self.args.topic;
                     advice = Some(format!(
                         "`ringmq topic produce {topic} --raw --file {path}` with the same options sends the rest"
                     ));
@@ -329,9 +377,8 @@ impl<'a> Sender<'a> {
         if let Some((number, failure)) = first {
             let message = format!("{unit} {number}: {}; {}", failure.message, notes.join(", "));
             let advice = advice.unwrap_or_else(|| match unit {
-                "line" => {
-                    format!("{}; --failed FILE keeps the lines that are not stored", failure.advice)
-                }
+                "line" if failure.advice.is_empty() => KEEP_ADVICE.to_owned(),
+                "line" => format!("{}; {KEEP_ADVICE}", failure.advice),
                 _ => failure.advice,
             });
             return Err(Failure { message, advice, exit: failure.exit });

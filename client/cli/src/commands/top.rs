@@ -2,12 +2,16 @@
 //!
 //! Rates follow from two looks at counters, so the first table comes after the first pause.
 
-use std::collections::BTreeMap;
-use std::io::IsTerminal as _;
+mod layout;
+mod screen;
+
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
-use ringmq::{Admin, GroupLag, LagBounds};
+use ringmq::{Admin, ErrorKind, GroupLag, LagBounds};
+use screen::{Event, Screen};
 use serde::Serialize;
 
 use super::admin;
@@ -19,12 +23,10 @@ use crate::output::{self, Column, Form, age_or_dash, bytes, milliseconds};
 
 /// Number of topics and groups that are asked about at a time.
 const AT_ONCE: usize = 16;
-/// Most topics of one look.
+/// Most topics of one look, if they have to be asked about one by one.
 const TOPICS_MAX: usize = 500;
 /// Most groups of one look: those with the most messages left.
 const GROUPS_MAX: usize = 32;
-/// Clears a terminal.
-const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Counters that only grow, unless a broker starts again.
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,8 +43,9 @@ struct TopicRow {
     messages_in_per_s: f64,
     messages: u64,
     bytes: u64,
+    /// Messages that were ever stored, by broker, so that one that returns is not taken for load.
     #[serde(skip)]
-    end: u64,
+    ends: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -110,35 +113,53 @@ fn rate(rate: f64) -> String {
 
 pub(super) async fn run(args: &Top, global: &Global) -> Result<(), Failure> {
     let (admin, mut interrupt) = (admin(global).await?, Interrupt::listen()?);
-    let mut before = look(&admin).await?;
+    let is_live = !args.once && global.output != Form::Json;
+    let mut screen = if is_live { Screen::open()? } else { None };
+    let mut before: Option<Look> = None;
+    let mut shown: Option<Look> = None;
     loop {
-        tokio::select! {
-            () = interrupt.wait() => return Ok(()),
-            () = tokio::time::sleep(args.every) => {}
+        let pause = if before.is_some() { args.every } else { Duration::ZERO };
+        let looking = async {
+            tokio::time::sleep(pause).await;
+            look(&admin).await
+        };
+        tokio::pin!(looking);
+        // Keys work while a slow broker is asked, too.
+        let mut now = loop {
+            if let Some(screen) = &screen {
+                screen.draw(&layout::lines(shown.as_ref(), args, global.output, screen.size()))?;
+            }
+            tokio::select! {
+                now = &mut looking => break now?,
+                () = interrupt.wait() => return Ok(()),
+                event = Screen::event(&mut screen) => if event == Event::Quit { return Ok(()) },
+            }
+        };
+        let Some(then) = before.replace(now.clone()) else { continue };
+        now.compare(&then);
+        if screen.is_some() {
+            now.sort(usize::MAX);
+            shown = Some(now);
+            continue;
         }
-        let mut now = look(&admin).await?;
-        now.compare(&before);
-        before = now.clone();
         now.sort(args.rows);
-        show(&now, args.once, global)?;
+        print(&now, args.once, global.output)?;
         if args.once {
             return Ok(());
         }
     }
 }
 
-fn show(look: &Look, once: bool, global: &Global) -> Result<(), Failure> {
-    let form = global.output;
+fn print(look: &Look, once: bool, form: Form) -> Result<(), Failure> {
     if form == Form::Json {
         return output::json("top", look);
     }
-    let clear = if !once && std::io::stdout().is_terminal() { CLEAR } else { "" };
     let parts = [
         output::table(form, &look.topics, TOPICS),
         output::table(form, &look.groups, GROUPS),
         output::table(form, &look.shards, SHARDS),
     ];
-    output::print(&format!("{clear}{}{}", parts.join("\n"), if once { "" } else { "\n" }))
+    output::print(&format!("{}{}", parts.join("\n"), if once { "" } else { "\n" }))
 }
 
 impl Look {
@@ -147,9 +168,14 @@ impl Look {
         self.seconds = self.at.duration_since(before.at).as_secs_f64().max(1e-3);
         // A broker that started again counts from 0.
         let per_s = |now: u64, then: u64| now.saturating_sub(then) as f64 / self.seconds;
+        let topics: HashMap<&str, &TopicRow> =
+            before.topics.iter().map(|then| (then.topic.as_str(), then)).collect();
         for row in &mut self.topics {
-            if let Some(then) = before.topics.iter().find(|then| then.topic == row.topic) {
-                row.messages_in_per_s = per_s(row.end, then.end);
+            if let Some(then) = topics.get(row.topic.as_str()) {
+                let rate =
+                    |(broker, end): (&String, &u64)| Some(per_s(*end, *then.ends.get(broker)?));
+                // `sum` of nothing would be -0.
+                row.messages_in_per_s = row.ends.iter().filter_map(rate).fold(0.0, |a, b| a + b);
             }
         }
         for row in &mut self.groups {
@@ -172,7 +198,9 @@ impl Look {
     /// Keeps this many rows of each kind, the busiest first.
     fn sort(&mut self, rows: usize) {
         let busy = |row: &ShardRow| row.messages_in_per_s + row.messages_out_per_s;
-        self.topics.sort_by(|a, b| b.messages_in_per_s.total_cmp(&a.messages_in_per_s));
+        self.topics.sort_by(|a, b| {
+            b.messages_in_per_s.total_cmp(&a.messages_in_per_s).then(b.messages.cmp(&a.messages))
+        });
         self.groups.sort_by(|a, b| {
             let lag = b.lag_messages.cmp(&a.lag_messages);
             b.consumed_per_s.total_cmp(&a.consumed_per_s).then(lag)
@@ -218,24 +246,57 @@ fn shards(broker: &Known) -> Vec<ShardRow> {
 }
 
 async fn topics(admin: &Admin, known: &[Known]) -> Result<Vec<TopicRow>, Failure> {
-    // The live view outlasts a time without masters.
-    if !known.iter().any(|broker| broker.status.broker_id == 0) {
-        return Ok(Vec::new());
+    let mut rows = BTreeMap::new();
+    let masters = known.iter().filter(|broker| broker.status.broker_id == 0);
+    for listed in join_all(masters.map(|master| admin.topic_figures(&master.status))).await {
+        match listed {
+            Ok(topics) => {
+                for on in topics {
+                    add(&mut rows, &on.topic, &on.broker, on.messages, on.bytes, on.stored);
+                }
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Denied) => {
+                return topics_one_by_one(admin).await;
+            }
+            // The live view outlasts a broker that does not respond.
+            Err(error) => tracing::info!(%error, "the topics of a broker are not shown"),
+        }
     }
+    Ok(rows.into_values().collect())
+}
+
+/// For brokers of 0.1.0, and for users who may not list what a broker stores.
+async fn topics_one_by_one(admin: &Admin) -> Result<Vec<TopicRow>, Failure> {
     let topics = admin.topics("").await?.into_iter().take(TOPICS_MAX);
-    let asking = topics.map(async |topic| {
-        // Deleted meanwhile, or its broker does not answer.
-        let queues = admin.topic_stats(&topic).await.ok()?;
-        Some(TopicRow {
-            topic,
-            messages_in_per_s: 0.0,
-            messages: queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum(),
-            bytes: queues.iter().map(|queue| queue.bytes).sum(),
-            end: queues.iter().map(|queue| queue.max_offset).sum(),
-        })
+    // A topic may be deleted meanwhile, or its broker may not answer.
+    let asking = topics.map(async |topic| admin.topic_stats(&topic).await.unwrap_or_default());
+    let answers: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+    let mut rows = BTreeMap::new();
+    for of in answers.into_iter().flatten() {
+        let messages = of.max_offset.saturating_sub(of.min_offset);
+        add(&mut rows, &of.queue.topic, &of.queue.broker, messages, of.bytes, of.max_offset);
+    }
+    Ok(rows.into_values().collect())
+}
+
+fn add(
+    rows: &mut BTreeMap<String, TopicRow>,
+    topic: &str,
+    broker: &str,
+    messages: u64,
+    bytes: u64,
+    end: u64,
+) {
+    let row = rows.entry(topic.to_owned()).or_insert_with(|| TopicRow {
+        topic: topic.to_owned(),
+        messages_in_per_s: 0.0,
+        messages: 0,
+        bytes: 0,
+        ends: BTreeMap::new(),
     });
-    let rows: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
-    Ok(rows.into_iter().flatten().collect())
+    row.messages += messages;
+    row.bytes += bytes;
+    *row.ends.entry(broker.to_owned()).or_default() += end;
 }
 
 async fn groups(admin: &Admin, known: &[Known]) -> Vec<GroupRow> {
@@ -275,7 +336,7 @@ mod tests {
             messages_in_per_s: 0.0,
             messages: 0,
             bytes: 0,
-            end,
+            ends: [("broker".to_owned(), end)].into(),
         };
         let look = |at, topics| Look { seconds: 0.0, topics, groups: vec![], shards: vec![], at };
         let now = Instant::now();

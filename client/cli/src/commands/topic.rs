@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use ringmq::{Admin, Flush, QueueStats, TopicDescription, TopicSpec};
+use ringmq::{Admin, Flush, Permission, QueueStats, TopicDescription, TopicSpec};
 use ringmq_dashboard::TopicFigures;
 use serde::Serialize;
 
 use super::away::{self, Away};
+use super::queues::{self, Queues};
 use super::{admin, consume, produce, request};
 use crate::args::{Create, Global, Settings, TopicVerb};
 use crate::confirm;
@@ -22,12 +23,7 @@ pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure
         TopicVerb::Create(args) => create(args, &admin(global).await?, global).await,
         TopicVerb::Alter(args) => alter(args, &admin(global).await?, global).await,
         TopicVerb::Ls { prefix, all } => ls(prefix, *all, &admin(global).await?, global).await,
-        TopicVerb::Describe { topic } => {
-            let admin = admin(global).await?;
-            describe(topic, &admin, global).await?;
-            Away::with(topic, &admin).await?.warn("settings there are not shown");
-            Ok(())
-        }
+        TopicVerb::Describe { topic } => with_queues(topic, &admin(global).await?, global).await,
         TopicVerb::Route { topic } => route(topic, &admin(global).await?, global).await,
         TopicVerb::Rm { topic } => rm(topic, &admin(global).await?, global).await,
         TopicVerb::Purge { topic } => super::purge::run(topic, &admin(global).await?, global).await,
@@ -260,9 +256,12 @@ struct DescriptionRow {
     write_queues: u32,
     read_queues: u32,
     permission: String,
+    readable: bool,
+    writable: bool,
     message_type: String,
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
+    /// `default`: as the broker is set.
     flush: &'static str,
     latest_per_key: bool,
     fixed: bool,
@@ -283,7 +282,9 @@ const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
             (time, size) => [time, size].into_iter().flatten().collect::<Vec<_>>().join(", "),
         }
     }),
-    Column::text("FLUSH", |row: &DescriptionRow| row.flush.to_owned()),
+    Column::text("FLUSH", |row: &DescriptionRow| {
+        (if row.flush == "default" { "broker's" } else { row.flush }).to_owned()
+    }),
     Column::number("READ QUEUES", |row: &DescriptionRow| row.read_queues.to_string()).wide(),
     Column::number("ID", |row: &DescriptionRow| row.topic_id.to_string()).wide(),
     Column::number("VERSION", |row: &DescriptionRow| row.version.to_string()).wide(),
@@ -299,6 +300,22 @@ async fn describe(topic: &str, admin: &Admin, global: &Global) -> Result<(), Fai
     output::list(global.output, "topic", &rows, DESCRIPTION_COLUMNS)
 }
 
+/// `topic describe`: the settings, and what each queue holds.
+async fn with_queues(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
+    let described = away::ask(admin, global, async || admin.describe_topic(topic).await).await?;
+    let rows: Vec<DescriptionRow> = described.into_iter().map(description_row).collect();
+    let queues = Queues::of(topic, admin, global).await?;
+    if global.output == Form::Json {
+        output::json_beside("topic", &rows, queues.away.names(), queues.json())?;
+    } else {
+        let settings = output::table(global.output, &rows, DESCRIPTION_COLUMNS);
+        let is_compacted = rows.iter().any(|row| row.latest_per_key);
+        output::print(&format!("{settings}\n{}", queues.text(global.output, is_compacted)))?;
+    }
+    queues.away.warn("settings and queues there are unknown");
+    Ok(())
+}
+
 fn description_row(description: TopicDescription) -> DescriptionRow {
     DescriptionRow {
         topic: description.name,
@@ -308,11 +325,13 @@ fn description_row(description: TopicDescription) -> DescriptionRow {
         write_queues: description.write_queues,
         read_queues: description.read_queues,
         permission: description.permission.to_string(),
+        readable: matches!(description.permission, Permission::Read | Permission::ReadWrite),
+        writable: matches!(description.permission, Permission::Write | Permission::ReadWrite),
         message_type: description.message_type.to_string(),
         retention_ms: description.retention.map(milliseconds),
         retention_bytes: Some(description.retention_bytes).filter(|bytes| *bytes > 0),
         flush: match description.flush {
-            Flush::Default => "broker's",
+            Flush::Default => "default",
             Flush::Sync => "sync",
             Flush::Async => "async",
         },
@@ -332,6 +351,8 @@ struct RouteRow {
     write_queues: u32,
     read_queues: u32,
     permission: u8,
+    readable: bool,
+    writable: bool,
     instance: u64,
     fixed: bool,
 }
@@ -345,8 +366,8 @@ const ROUTE_COLUMNS: &[Column<RouteRow>] = &[
     Column::number("QUEUES", |row: &RouteRow| queues(row.write_queues, row.fixed)),
     Column::number("SHARDS", |row: &RouteRow| row.shards.to_string()),
     Column::text("PERMISSION", |row: &RouteRow| {
-        let right = |bit, name| if row.permission & bit != 0 { name } else { "" };
-        format!("{}{}", right(4, "R"), right(2, "W"))
+        let right = |is_given, name| if is_given { name } else { "" };
+        format!("{}{}", right(row.readable, "R"), right(row.writable, "W"))
     }),
     Column::text("CLUSTER", |row: &RouteRow| row.cluster.clone()).wide(),
     Column::number("READ QUEUES", |row: &RouteRow| row.read_queues.to_string()).wide(),
@@ -372,6 +393,8 @@ async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
         write_queues: broker.write_queues,
         read_queues: broker.read_queues,
         permission: broker.permission,
+        readable: broker.permission & 4 != 0,
+        writable: broker.permission & 2 != 0,
         instance: broker.instance,
         fixed: route.layout().is_some(),
     };
@@ -409,6 +432,7 @@ struct StatsRow {
     max_offset: u64,
     messages: u64,
     bytes: u64,
+    bytes_estimated: bool,
     last_stored_ms: Option<u64>,
     last_stored_age_ms: Option<u64>,
 }
@@ -422,7 +446,7 @@ const STATS_COLUMNS: &[Column<StatsRow>] = &[
     Column::number("LAST STORED", |row: &StatsRow| {
         age_or_dash(row.last_stored_age_ms.map(std::time::Duration::from_millis))
     }),
-    Column::number("BYTES", |row: &StatsRow| bytes(row.bytes)).wide(),
+    Column::number("BYTES", |row: &StatsRow| queues::size(row.bytes, row.bytes_estimated)).wide(),
     Column::number("SHARD", |row: &StatsRow| row.shard.to_string()).wide(),
 ];
 
@@ -449,6 +473,7 @@ fn stats_row(stats: &QueueStats) -> StatsRow {
         max_offset: stats.max_offset,
         messages: stats.max_offset.saturating_sub(stats.min_offset),
         bytes: stats.bytes,
+        bytes_estimated: queues::is_estimated(stats),
         last_stored_ms: stats.last_stored_at.map(epoch_ms),
         last_stored_age_ms: stats.last_stored_age.map(milliseconds),
     }

@@ -15,9 +15,7 @@ pub fn directory() -> TempDir {
 }
 
 pub fn ringmq() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringmq"));
-    command.env_remove("NAMESRV_ADDR");
-    command
+    crate::program()
 }
 
 pub fn signal(child: &Child, signal: Signal) {
@@ -46,6 +44,11 @@ pub struct Dev {
 impl Dev {
     pub fn start(directory: &Path) -> Dev {
         Dev::start_at(directory, 0)
+    }
+
+    /// With one shard, which is cheaper.
+    pub fn small(directory: &Path) -> Dev {
+        Dev::start_with(directory, &["--namesrv-port", "0", "--shards", "1"])
     }
 
     pub fn start_at(directory: &Path, namesrv_port: u16) -> Dev {
@@ -84,6 +87,22 @@ impl Dev {
         String::from_utf8(output.stdout).expect("text")
     }
 
+    /// Runs a command with this input in a pipe.
+    pub fn pipe(&self, arguments: &[&str], input: &[u8]) -> Output {
+        let mut command = ringmq();
+        command.args(["--namesrv", &self.namesrv]).args(arguments);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().expect("it runs");
+        // A command that fails need not read its input.
+        let _ = child.stdin.take().expect("it is piped").write_all(input);
+        child.wait_with_output().expect("it is ours")
+    }
+
+    /// The messages that `topic consume` prints as JSON.
+    pub fn messages(&self, topic: &str) -> Vec<serde_json::Value> {
+        self.ok(&["topic", "consume", topic, "-o", "json"]).lines().map(json).collect()
+    }
+
     pub fn code(&self, arguments: &[&str]) -> Option<i32> {
         self.run(arguments).status.code()
     }
@@ -119,4 +138,25 @@ pub fn json(text: &str) -> serde_json::Value {
     let value: serde_json::Value = serde_json::from_str(text).expect("one JSON document");
     assert_eq!(value["schema"], 1);
     value
+}
+
+/// The words of a command line that needs no quotes.
+pub fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+/// Returns stderr of a command that must end with this exit code.
+#[track_caller]
+pub fn told(output: &Output, code: i32) -> String {
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    text
+}
+
+/// Numbers below a bound that are the same for each run with a seed.
+pub fn numbers(mut seed: u64) -> impl FnMut(usize) -> usize {
+    move |below| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (seed >> 33) as usize % below
+    }
 }

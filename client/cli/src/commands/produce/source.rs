@@ -1,71 +1,103 @@
-//! The source of the bodies: lines of a file or of stdin, or generated text.
+//! The input in parts: lines of a file or of stdin, all of it, or generated text.
 //!
 //! Programs on Windows begin text files with a byte-order mark and end each line with a carriage
-//! return. Both are left out, carriage returns only if every line has one, and stderr says so.
-//! `--raw` keeps them.
+//! return. Both are left out of lines, carriage returns only if every line has one, and stderr says
+//! so. `--raw` keeps them. In JSON they mean nothing, and a whole input is never changed.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, stdin};
 
 use ringmq::Message;
-use tokio::io::{AsyncBufRead, BufReader};
+use ringmq_schema::limits::RECORD_BYTES_MAX;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader};
 
 use super::super::lines::{LineError, Lines};
-use crate::args::{Global, Produce};
+use crate::args::{Global, Input, Produce};
 use crate::failure::Failure;
 
 /// Default of `--size`.
 const SIZE_DEFAULT: u64 = 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Longest line of JSON: a byte takes up to six characters, and keys and properties come on top.
+const JSON_BYTES_MAX: usize = 7 * Message::BODY_BYTES_MAX;
 
-/// Yields the bodies of the messages.
+type Reader = Box<dyn AsyncBufRead + Unpin>;
+
+/// Yields the input of each message.
 pub(super) enum Source {
     Lines(Text),
-    Generated { next: u64, count: u64, bytes: u64 },
+    /// `read` is `None` after the one message.
+    Whole {
+        from: Reader,
+        read: Option<Vec<u8>>,
+    },
+    Generated {
+        next: u64,
+        count: u64,
+        bytes: usize,
+    },
 }
 
 /// Lines, without the marks of Windows.
 pub(super) struct Text {
-    lines: Lines<Box<dyn AsyncBufRead + Unpin>>,
+    lines: Lines<Reader>,
+    bytes_max: usize,
     is_first: bool,
     raw: bool,
     /// Whether each line ends with a carriage return. `None`: unknown, because the input is a pipe.
     ends_with_return: Option<bool>,
+    /// Whether there is nothing more to say about the marks.
     quiet: bool,
 }
 
 impl Source {
     pub(super) fn open(args: &Produce, global: &Global) -> Result<Source, Failure> {
         if let Some(count) = args.count {
-            let bytes = args.size.unwrap_or(SIZE_DEFAULT);
+            let bytes = usize::try_from(args.size.unwrap_or(SIZE_DEFAULT)).unwrap_or(usize::MAX);
+            if bytes > Message::BODY_BYTES_MAX {
+                let message = format!("--size is {}", above(Message::BODY_BYTES_MAX));
+                return Err(Failure::new(message, "choose a --size of at most 4MiB"));
+            }
             return Ok(Source::Generated { next: 0, count, bytes });
         }
-        let (file, from): (_, Box<dyn AsyncBufRead + Unpin>) = match &args.file {
+        let (file, from): (_, Reader) = match &args.file {
             Some(path) => {
                 let opened = File::open(path).and_then(|file| Ok((file.try_clone()?, file)));
                 let (clone, file) = opened.map_err(|error| {
                     let message = format!("cannot read {}: {error}", path.display());
-                    Failure::new(message, "choose another --file")
+                    Failure::new(message, "choose another --file, or omit it to read stdin")
                 })?;
                 (Some(clone), Box::new(BufReader::new(tokio::fs::File::from_std(file))))
             }
             None => {
                 if stdin().is_terminal() && !global.quiet {
-                    eprintln!("type one message per line; Ctrl-D ends the input");
+                    let is_whole = args.input == Input::Whole;
+                    let what = if is_whole { "the message" } else { "one message per line" };
+                    eprintln!("type {what}; Ctrl-D ends the input");
                 }
                 (redirected(), Box::new(BufReader::new(tokio::io::stdin())))
             }
         };
+        if args.input == Input::Whole {
+            return Ok(Source::Whole { from, read: Some(Vec::new()) });
+        }
+        let is_json = args.input == Input::Json;
         let ends_with_return = match file {
-            Some(file) if !args.raw => each_line_ends_with_return(file)?,
+            Some(file) if !args.raw && !is_json => each_line_ends_with_return(file)?,
             _ => None,
         };
+        let bytes_max = match &args.key_separator {
+            _ if is_json => JSON_BYTES_MAX,
+            Some(_) => RECORD_BYTES_MAX,
+            None => Message::BODY_BYTES_MAX,
+        };
         Ok(Source::Lines(Text {
-            lines: Lines::new(from, Message::BODY_BYTES_MAX),
+            lines: Lines::new(from, bytes_max),
+            bytes_max,
             is_first: true,
-            raw: args.raw,
+            raw: args.raw && !is_json,
             ends_with_return,
-            quiet: global.quiet,
+            quiet: global.quiet || is_json,
         }))
     }
 
@@ -73,6 +105,7 @@ impl Source {
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         match self {
             Source::Lines(text) => text.next().await,
+            Source::Whole { from, read } => whole(from, read).await,
             Source::Generated { next, count, .. } if next == count => Ok(None),
             Source::Generated { next, bytes, .. } => {
                 let body = generated(*next, *bytes);
@@ -86,7 +119,7 @@ impl Source {
     pub(super) fn unit(&self) -> &'static str {
         match self {
             Source::Lines(_) => "line",
-            Source::Generated { .. } => "message",
+            Source::Whole { .. } | Source::Generated { .. } => "message",
         }
     }
 
@@ -99,15 +132,36 @@ impl Source {
 impl Text {
     async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         // Only this line waits, so dropping the future loses nothing.
-        let Some(mut line) = self.lines.next().await.map_err(unreadable)? else { return Ok(None) };
+        let line = self.lines.next().await.map_err(|error| unreadable(error, self.bytes_max))?;
+        let Some(mut line) = line else { return Ok(None) };
         if self.raw {
             return Ok(Some(line));
         }
         if std::mem::take(&mut self.is_first) {
             self.look_at_first(&mut line)?;
+            // An empty file with a byte-order mark has no line.
+            if line.is_empty() && self.lines.has_ended() {
+                return Ok(None);
+            }
+            if self.lines.has_ended() && !self.quiet && line.trim_ascii_end().contains(&b'\r') {
+                self.quiet = true;
+                eprintln!(
+                    "note: the input is one line, because a carriage return does not end a line; \
+                     `tr '\\r' '\\n'` converts it"
+                );
+            }
         }
-        if self.ends_with_return == Some(true) && line.last() == Some(&b'\r') {
-            line.pop();
+        if line.last() == Some(&b'\r') {
+            match self.ends_with_return {
+                Some(true) => drop(line.pop()),
+                _ if std::mem::replace(&mut self.quiet, true) => {}
+                Some(false) => eprintln!(
+                    "note: only some lines end with a carriage return, so their messages keep it"
+                ),
+                None => eprintln!(
+                    "note: the lines and so the messages end with a carriage return; with --file it is left out"
+                ),
+            }
         }
         Ok(Some(line))
     }
@@ -128,19 +182,29 @@ impl Text {
         if self.ends_with_return == Some(true) {
             left_out.push("the carriage return at the end of each line");
         }
-        if self.quiet {
-            return Ok(());
-        }
-        if !left_out.is_empty() {
+        if !self.quiet && !left_out.is_empty() {
             eprintln!("note: left out {}; --raw keeps everything", left_out.join(", and "));
-        }
-        if self.ends_with_return.is_none() && line.last() == Some(&b'\r') {
-            eprintln!(
-                "note: the lines and so the messages end with a carriage return; with --file it is left out"
-            );
         }
         Ok(())
     }
+}
+
+/// Reads to the end. What was read stays in `read`, so dropping the future loses nothing.
+async fn whole(from: &mut Reader, read: &mut Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Failure> {
+    const MAX: usize = Message::BODY_BYTES_MAX;
+    while let Some(body) = read {
+        let bytes = from.fill_buf().await.map_err(|error| unreadable(LineError::Io(error), MAX))?;
+        let length = bytes.len();
+        if length == 0 {
+            break;
+        }
+        if body.len() + length > MAX {
+            return Err(unreadable(LineError::TooLong, MAX));
+        }
+        body.extend_from_slice(bytes);
+        from.consume(length);
+    }
+    Ok(read.take())
 }
 
 /// The file from which stdin is redirected.
@@ -192,17 +256,21 @@ fn is_utf_16(text: &[u8]) -> bool {
 
 /// Returns a body that begins with its number, for people to tell messages apart, and is filled
 /// with dots.
-fn generated(number: u64, bytes: u64) -> Vec<u8> {
+fn generated(number: u64, bytes: usize) -> Vec<u8> {
     let mut body = format!("message {number}").into_bytes();
-    body.resize(usize::try_from(bytes).unwrap_or(usize::MAX).max(1), b'.');
+    body.resize(bytes, b'.');
     body
 }
 
-fn unreadable(error: LineError) -> Failure {
+fn above(bytes_max: usize) -> String {
+    format!("more than {bytes_max} bytes, the limit for a message")
+}
+
+fn unreadable(error: LineError, bytes_max: usize) -> Failure {
     match error {
         LineError::TooLong => Failure::new(
-            format!("it has more than {} bytes, the limit of a message", Message::BODY_BYTES_MAX),
-            "split the line, or store the content elsewhere and send a link",
+            format!("it has {}", above(bytes_max)),
+            "split it, or store the content elsewhere and send a link",
         ),
         LineError::Io(error) => Failure::new(
             format!("the input cannot be read: {error}"),
@@ -219,7 +287,7 @@ mod tests {
     fn generated_bodies_have_the_size_asked_for() {
         assert_eq!(generated(7, 20), b"message 7...........");
         assert_eq!(generated(7, 3), b"mes");
-        assert_eq!(generated(7, 0).len(), 1);
+        assert_eq!(generated(7, 0).len(), 0);
     }
 
     #[test]

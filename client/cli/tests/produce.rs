@@ -1,0 +1,195 @@
+//! The forms of input of `topic produce`: lines with keys, a whole file, and exported JSON.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use std::fs;
+use std::path::Path;
+use std::process::Output;
+use std::time::Duration;
+
+use ringmq::{Client, Message};
+use serde_json::{Value, json};
+
+use crate::dev::{Dev, directory, json, numbers, told, words};
+
+const BOM: &str = "\u{feff}";
+
+/// Sends a file to a new topic with one queue.
+fn send_file(dev: &Dev, folder: &Path, topic: &str, options: &str, content: &[u8]) -> Output {
+    let file = folder.join(topic);
+    fs::write(&file, content).unwrap();
+    dev.ok(&["topic", "create", topic, "--queues", "1"]);
+    let command = ["topic", "produce", topic, "--file", file.to_str().unwrap()];
+    dev.run(&[&command[..], &words(options)].concat())
+}
+
+fn keys_and_bodies(dev: &Dev, topic: &str) -> String {
+    dev.ok(&["topic", "consume", topic, "-f", "%k=%v|"])
+}
+
+/// What a copy has in common with its original.
+fn content(messages: Vec<Value>) -> Vec<Value> {
+    let fields =
+        ["body", "body_hex", "tag", "keys", "properties", "group", "message_id", "born_ms"];
+    messages.iter().map(|message| json!(fields.map(|field| &message[field]))).collect()
+}
+
+#[test]
+fn the_id_of_what_was_sent_is_printed_and_sizes_are_exact() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create t --queues 1"));
+    let text = told(&dev.run(&words("topic produce t --count 1 --size 0")), 0);
+    let summary = json(&dev.ok(&words("topic produce t --count 3 --size 1 -o json")));
+    let stored = dev.messages("t");
+    assert_eq!(stored[0]["body_bytes"], 0);
+    assert!(text.contains(&format!("ID {}", stored[0]["message_id"].as_str().unwrap())), "{text}");
+    assert_eq!(summary["produced"]["first_message_id"], stored[1]["message_id"]);
+    assert_eq!(summary["produced"]["last_message_id"], stored[3]["message_id"]);
+    let text = told(&dev.run(&words("topic produce t --count 1 --size 9000TB")), 1);
+    assert!(text.contains("4194304 bytes"), "{text}");
+}
+
+#[test]
+fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create prices --latest-per-key --queues 1"));
+    let send = |options: &str, input: &str| {
+        let command = format!("topic produce prices -q {options}");
+        told(&dev.pipe(&words(&command), input.as_bytes()), 0)
+    };
+    let text = send("--key a", "1\n\n");
+    assert!(text.contains("line 2") && text.contains("tombstone"), "{text}");
+    assert_eq!(send("--key b --skip-empty", "2\n\n\r\n"), "");
+    assert_eq!(send("--key c --tombstone", "\n"), "");
+    assert_eq!(send("-K :", "d:4\n\n"), "");
+    assert!(send("-K :", "e:\n").contains("tombstone"));
+    assert!(send("--key f --input whole", "").contains("tombstone"));
+    assert_eq!(send("--key g", BOM), "", "an empty file, as Notepad saves it");
+    assert_eq!(keys_and_bodies(&dev, "prices"), "a=1|a=|b=2|c=|d=4|e=|f=|");
+    assert_eq!(told(&dev.pipe(&words("topic produce plain -q"), b"1\n\n"), 0), "");
+}
+
+#[test]
+fn each_line_can_have_its_key() {
+    let directory = directory();
+    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    let windows = format!("{BOM}tea:5:00\r\n\r\n  \r\n:none\r\ncafé:6");
+    told(&send_file(&dev, folder, "a", "-K :", windows.as_bytes()), 0);
+    assert_eq!(keys_and_bodies(&dev, "a"), "tea=5:00|=none|café=6|");
+    told(&send_file(&dev, folder, "b", "-K \\t --key all", b"k\tv\tw\n"), 0);
+    assert_eq!(keys_and_bodies(&dev, "b"), "k all=v\tw|");
+    let text = told(&send_file(&dev, folder, "c", "-K ::", b"a::1\nb::2\r\n"), 0);
+    assert!(text.contains("only some lines end with a carriage return"), "{text}");
+    assert_eq!(keys_and_bodies(&dev, "c"), "a=1|b=2\r|");
+    let text = told(&send_file(&dev, folder, "mac", "-K :", b"a:1\rb:2\r"), 0);
+    assert!(text.contains("the input is one line"), "{text}");
+
+    let failed = folder.join("failed");
+    let options = format!("-K : --failed {}", failed.display());
+    let text = told(&send_file(&dev, folder, "d", &options, b"a:1\n\nplain\nb:2\n"), 1);
+    assert!(text.contains("line 3: it has no \":\""), "{text}");
+    assert_eq!(keys_and_bodies(&dev, "d"), "a=1|");
+    assert_eq!(fs::read_to_string(failed).unwrap(), "plain\nb:2\n");
+    let text = told(&send_file(&dev, folder, "e", "-K :", b"caf\xe9:1\n"), 1);
+    assert!(text.contains("line 1: its key is not UTF-8"), "{text}");
+}
+
+#[test]
+fn a_whole_file_is_one_message_byte_for_byte() {
+    let directory = directory();
+    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    let longest = vec![b'\n'; Message::BODY_BYTES_MAX];
+    let files = [&b"\xef\xbb\xbfone\r\ntwo\r\n"[..], b"\xff\xfeo\0\n\0", b"", &longest];
+    for (topic, file) in ["a", "b", "c", "d"].into_iter().zip(files) {
+        told(&send_file(&dev, folder, topic, "--input whole", file), 0);
+        let printed = dev.run(&["topic", "consume", topic, "-f", "%v|"]).stdout;
+        assert!(printed == [file, b"|"].concat(), "{topic}");
+    }
+    let longer = [&longest[..], b"x"].concat();
+    let text = told(&dev.pipe(&words("topic produce c --input whole"), &longer), 1);
+    assert!(
+        text.contains("more than 4194304 bytes") && text.contains("0 messages stored"),
+        "{text}"
+    );
+    told(&dev.run(&words("topic produce c --input whole -K :")), 2);
+}
+
+#[test]
+fn exported_json_is_sent_back_unchanged() {
+    let directory = directory();
+    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    for topic in ["t", "copy"] {
+        dev.ok(&["topic", "create", topic, "--queues", "1", "--type", "unspecified"]);
+    }
+    let mut next = numbers(3);
+    let parts = ["a", "\"", "\\", "\n", "\r", "é", "😀", "=", BOM];
+    let mut messages = vec![
+        Message::new("t", "").id("ID:mainframe:17").group("ada"),
+        ringmq::gateway::lenient(Message::new("t", "x").keys((0..40).map(|n| n.to_string()))),
+    ];
+    for n in 0..40 {
+        let text: String = (0..=next(9)).map(|_| parts[next(parts.len())]).collect();
+        let binary: Vec<u8> = (0..next(40)).map(|_| next(256) as u8).collect();
+        let body = if n % 2 == 0 { binary } else { text.clone().into_bytes() };
+        let message = Message::new("t", body).tag(format!("tag{n}")).keys(["z", "a"]);
+        messages.push(message.property("text", text).property("empty", ""));
+    }
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::connect(&dev.namesrv).await.unwrap();
+        let producer = client.producer("p").build().await.unwrap();
+        for message in messages {
+            let _receipt = producer.send(message).await.unwrap();
+        }
+        client.shutdown(Duration::from_secs(10)).await.unwrap();
+    });
+    let exported = dev.ok(&words("topic consume t -o json"));
+    assert!(exported.contains("body_hex"));
+    told(&dev.pipe(&words("topic produce copy --input json"), exported.as_bytes()), 0);
+    let original = content(dev.messages("t"));
+    assert_eq!((original.len(), &content(dev.messages("copy"))), (42, &original));
+
+    // As an editor on Windows saves it; the first line has a message group.
+    let windows =
+        format!("{BOM}{}\r\n", exported.split_once('\n').unwrap().1.replace('\n', "\r\n"));
+    assert_eq!(told(&send_file(&dev, folder, "w", "--input json -q", windows.as_bytes()), 0), "");
+    assert_eq!(content(dev.messages("w")), original[1..]);
+}
+
+#[test]
+fn exported_dead_letters_are_sent_back() {
+    let directory = directory();
+    let (dev, folder) = (Dev::small(directory.path()), directory.path());
+    told(&send_file(&dev, folder, "t", "--tag paid --key k -p r=eu", b"\xff\x00\n"), 0);
+    dev.ok(&words("group create g --max-attempts 1"));
+    crate::cluster::fail_all(&dev, "g", "t", 1);
+    let exported = dev.ok(&words("dlq export g"));
+    told(&send_file(&dev, folder, "again", "--input json", exported.as_bytes()), 0);
+    assert_eq!(content(dev.messages("again")), content(dev.messages("t")));
+}
+
+#[test]
+fn json_that_is_no_message_is_refused_with_its_line() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create t --queues 1"));
+    let command = words("topic produce t --input json --tag new -p r=us");
+    for (line, why) in [
+        (&br#"{"value":"x"}"#[..], "\"value\" is unknown"),
+        (br#"{"body":"x","key":"k"}"#, "\"key\" is unknown"),
+        (br#"{"tag":"x"}"#, "either body or body_hex"),
+        (br#"{"body":"x","body_hex":"78"}"#, "either body or body_hex"),
+        (br#"{"body_hex":"abc"}"#, "hexadecimal"),
+        (br#"{"body_hex":"+1"}"#, "hexadecimal"),
+        (br#"{"body":{"a":1}}"#, "expected a string"),
+        (br#"{"schema":2,"body":"x"}"#, "schema 2"),
+        (b"{", "jq -c"),
+        (b"\xff\xfe{\0}\0", "UTF-16"),
+    ] {
+        let text = told(&dev.pipe(&command, line), 1);
+        assert!(text.contains("line 1: ") && text.contains(why), "{why}: {text}");
+    }
+    told(&dev.pipe(&command, br#"{"body":"x","tag":"old","properties":{"r":"eu","n":"1"}}"#), 0);
+    assert_eq!(dev.ok(&["topic", "consume", "t", "-f", "%v %g %p"]), "x new n=1 r=us");
+}
