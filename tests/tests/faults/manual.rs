@@ -31,6 +31,8 @@ fn every_command_of_the_operations_page_works() {
         .args(["--net", "timeout", "-k", "5", "120", "bash", "-c", &script])
         .current_dir(&folder)
         .env("PATH", path)
+        // The contexts of whoever runs the test must not apply.
+        .env("XDG_CONFIG_HOME", folder.path())
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
