@@ -117,7 +117,12 @@ impl Browser {
     pub fn resize(&self, width: u32, height: u32) {
         let size =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        let body = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": size });
+        self.emulate("setDeviceMetricsOverride", &size);
+    }
+
+    /// Changes what pages see of the machine, with a command of the DevTools protocol.
+    pub fn emulate(&self, command: &str, parameters: &Value) {
+        let body = json!({ "cmd": format!("Emulation.{command}"), "params": parameters });
         self.call("POST", "/goog/cdp/execute", &body);
     }
 

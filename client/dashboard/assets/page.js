@@ -1,10 +1,49 @@
-// Live values, keys and copying. Pages work without this script, except for live values.
+// Live values, the live tail, local times, keys and copying. Pages work without this script, except that nothing is
+// live and all times are UTC.
 "use strict";
 (() => {
   const root = document.body.dataset.root;
   const live = document.querySelector("button.live");
   const PAUSE = 2000;
+  // A live tail that is behind asks again after this pause. It keeps this many rows.
+  const PAUSE_BEHIND = 200;
+  const TAIL_ROWS = 500;
+  const tail = document.querySelector("[data-tail]");
   let isPaused = false;
+
+  const padded = (number, digits = 2) => String(number).padStart(digits, "0");
+  const dayOf = (at) => `${padded(at.getFullYear(), 4)}-${padded(at.getMonth() + 1)}-${padded(at.getDate())}`;
+  const zones = new Intl.DateTimeFormat("en", { timeZoneName: "short" });
+
+  // Each time names its own zone, which changes with daylight saving time.
+  function localize(page) {
+    for (const time of page.querySelectorAll("time[datetime]")) {
+      const at = new Date(time.dateTime);
+      if (Number.isNaN(at.getTime())) continue;
+      const day = dayOf(at) === dayOf(new Date()) ? "" : `${dayOf(at)} `;
+      const clock = [at.getHours(), at.getMinutes(), at.getSeconds()].map((part) => padded(part)).join(":");
+      const zone = zones.formatToParts(at).find((part) => part.type === "timeZoneName").value;
+      time.textContent = `${day}${clock}.${padded(at.getMilliseconds(), 3)} ${zone}`;
+      time.title = time.dateTime;
+    }
+  }
+  localize(document);
+
+  // Who reads local times types local times. With its offset, a link means the same to everybody.
+  function zoned(text) {
+    const typed = /^(\d{4}-\d\d-\d\d)?(?:(?:^|[T ])(\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/.exec(text.trim());
+    if (!typed?.[0]) return text;
+    const local = `${typed[1] ?? dayOf(new Date())}T${typed[2] ?? "00:00"}`;
+    const east = -new Date(local).getTimezoneOffset();
+    if (Number.isNaN(east)) return text;
+    const minutes = Math.round(Math.abs(east));
+    return `${local}${east < 0 ? "-" : "+"}${padded(Math.floor(minutes / 60))}:${padded(minutes % 60)}`;
+  }
+  document.getElementById("search")?.addEventListener("formdata", ({ formData }) => {
+    for (const name of ["from", "until"]) formData.set(name, zoned(formData.get(name)));
+    formData.set("q", formData.get("q").trim().replace(/(?<=^\S+\s+)\d\d:\d\d(:\d\d(\.\d+)?)?$/, (time) => zoned(time)));
+    for (const [name, value] of [...formData]) if (value === "") formData.delete(name);
+  });
 
   // A chosen text or a list that is filtered at the moment must not change under the reader.
   const isBusy = () =>
@@ -23,7 +62,8 @@
       element.replaceChildren(...[...now.childNodes].map((node) => document.importNode(node, true)));
       element.className = now.className;
     }
-    document.querySelectorAll("table[id]").forEach((table) => updateTable(table, fresh));
+    if (tail) follow(fresh);
+    else document.querySelectorAll("table[id]").forEach((table) => updateTable(table, fresh));
     for (const chart of document.querySelectorAll("[data-chart]")) {
       const now = fresh.getElementById(chart.id);
       if (now && now.dataset.chart !== chart.dataset.chart) {
@@ -33,6 +73,18 @@
     }
     document.dispatchEvent(new Event("charts"));
     document.title = fresh.title;
+  }
+
+  // Puts the messages of the tail's next page on top. Its place moves only with them, so none is lost or shown twice.
+  function follow(fresh) {
+    const next = fresh.querySelector("[data-tail]");
+    if (!next) return;
+    tail.dataset.tail = next.dataset.tail;
+    const [rows, arrived] = [document, fresh].map((page) => page.querySelector("#found tbody"));
+    if (!arrived) return;
+    if (!rows) return document.getElementById("found").replaceWith(fresh.getElementById("found"));
+    rows.prepend(...arrived.rows);
+    while (rows.rows.length > TAIL_ROWS) rows.deleteRow(-1);
   }
 
   // Rows keep their places: only their cells change. If another order is right by now, a link offers it.
@@ -97,25 +149,29 @@
 
   let lostSince = null;
   async function look() {
+    let wait = PAUSE;
     if (!isBusy()) {
       try {
         const headers = { accept: "text/html", "x-live": "1" };
-        const answer = await fetch(location.href, { headers, cache: "no-store" });
+        const answer = await fetch(tail?.dataset.tail ?? location.href, { headers, cache: "no-store" });
         // The session has ended: somebody has to sign in.
         if (answer.redirected && answer.url.includes("/sign-in")) return location.reload();
         const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
+        localize(fresh);
         const state = fresh.querySelector("button.live");
         lostSince = null;
         if (!isBusy()) {
           if (answer.ok) update(fresh);
-          if (state) say(state.textContent, state.classList.contains("lost"));
+          if (fresh.querySelector("[data-behind]")) wait = PAUSE_BEHIND;
+          if (tail && !answer.ok) say("Not live: the topic cannot be read", true);
+          else if (state) say(state.textContent, state.classList.contains("lost"));
         }
       } catch {
         lostSince ??= new Date().toISOString().slice(11, 19);
         say(`Not live since ${lostSince}`, true);
       }
     }
-    setTimeout(look, PAUSE);
+    setTimeout(look, wait);
   }
   if (live) setTimeout(look, PAUSE);
 

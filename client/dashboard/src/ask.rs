@@ -93,8 +93,8 @@ impl Ask {
     }
 
     /// The number of the page of a long list, from 1.
-    pub(crate) fn page(&self) -> usize {
-        self.get("page").parse().unwrap_or(1).clamp(1, 1_000_000)
+    pub(crate) fn page(&self, parameter: &str) -> usize {
+        self.get(parameter).parse().unwrap_or(1).clamp(1, 1_000_000)
     }
 
     /// A link to this page with one other parameter. The page of the list begins anew.
@@ -133,7 +133,7 @@ mod tests {
             ("../", "groups/a%7Cb?q=x+y&page=3")
         );
         assert_eq!(group.path, ["groups", "a|b"]);
-        assert_eq!((group.get("q"), group.page()), ("x y", 3));
+        assert_eq!((group.get("q"), group.page("page")), ("x y", 3));
         assert_eq!(group.with("sort", "name"), "?q=x+y&sort=name");
         assert_eq!(ask("/groups/a", "/mq").path, ["groups", "a"], "the proxy took its path off");
         assert_eq!(ask("/mqx/a", "/mq").path, ["mqx", "a"]);

@@ -1,11 +1,17 @@
 //! Tables of pages. Numbers stand right, words left; the least needed columns disappear on narrow
 //! screens.
 
+use crate::pages::Pager;
 use crate::strip::Strip;
 use askama::Template;
+use jiff::Timestamp;
+use std::time::SystemTime;
 
 /// Rows of a page of a long table.
 pub(crate) const ROWS: usize = 50;
+/// Longest text of a cell, in characters. Users choose keys, filters and errors of any length.
+const CELL_CHARACTERS: usize = 300;
+const SHORT_CHARACTERS: usize = 14;
 
 /// See the module.
 #[derive(Debug, Default, Template)]
@@ -19,6 +25,8 @@ pub(crate) struct Table {
     pub(crate) grows: bool,
     /// What the page says instead if there are no rows.
     pub(crate) empty: String,
+    /// Stands below the rows.
+    pub(crate) pager: Pager,
 }
 
 /// Heading of a column.
@@ -53,6 +61,30 @@ pub(crate) struct Cell {
     /// The row can be chosen for a form with this id, under this value.
     pub(crate) choice: Option<(&'static str, String)>,
     pub(crate) button: Option<Button>,
+    pub(crate) moment: Option<Moment>,
+}
+
+/// A time in UTC, which `page.js` rewrites in the viewer's zone. Either way it names its zone.
+#[derive(Debug, Template)]
+#[template(source = r#"<time datetime="{{ exact }}">{{ text }} UTC</time>"#, ext = "html")]
+pub(crate) struct Moment {
+    exact: String,
+    text: String,
+}
+
+impl Moment {
+    pub(crate) fn of(at: SystemTime) -> Moment {
+        let exact = Timestamp::try_from(at).map(|at| format!("{at:.3}")).unwrap_or_default();
+        Moment { exact, text: crate::text::exact_time(at) }
+    }
+}
+
+/// The beginning of a long text, with an ellipsis.
+pub(crate) fn clipped(text: &str, characters: usize) -> String {
+    match text.char_indices().nth(characters) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
 }
 
 /// Sends a form that stands elsewhere on the page, with one more value.
@@ -94,7 +126,10 @@ impl Table {
         Table { id, heads: heads.iter().map(head).collect(), ..Table::default() }
     }
 
-    pub(crate) fn push(&mut self, key: impl Into<String>, cells: Vec<Cell>) {
+    pub(crate) fn push(&mut self, key: impl Into<String>, mut cells: Vec<Cell>) {
+        for cell in cells.iter_mut().filter(|cell| cell.text.len() > CELL_CHARACTERS) {
+            cell.text = clipped(&cell.text, CELL_CHARACTERS);
+        }
         self.rows.push(Row { key: key.into(), is_chosen: false, cells });
     }
 }
@@ -124,6 +159,15 @@ impl Cell {
 
     pub(crate) fn quiet(text: impl Into<String>) -> Cell {
         Cell::from(text.into()).tone("quiet")
+    }
+
+    /// Whether the text may wrap. Short ones, such as numbers, never do.
+    fn is_long(&self) -> bool {
+        self.text.chars().count() > SHORT_CHARACTERS
+    }
+
+    pub(crate) fn time(at: SystemTime) -> Cell {
+        Cell { moment: Some(Moment::of(at)), ..Cell::default() }
     }
 
     pub(crate) fn strip(strip: Strip) -> Cell {

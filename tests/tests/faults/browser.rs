@@ -4,14 +4,14 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use futures_util::StreamExt as _;
-use ringmq::{Client, Message, MessageType, Resolution, TopicSpec};
+use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, Resolution, TopicSpec};
 use ringmq_tests::browser::Browser;
 use ringmq_tests::server::{PATIENCE, Process, binary};
-use ringmq_tests::site::Site;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::wait::{eventually, eventually_ok};
 use serde_json::{Value, json};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 const PLACES: [&str; 10] = [
     "",
@@ -211,6 +211,174 @@ fn among_10_000_topics_one_is_found_and_used_with_the_keyboard_alone() {
     site.end();
 }
 
+/// The bodies in the list of messages, from the top.
+fn bodies(browser: &Browser) -> Vec<String> {
+    let cells = "document.querySelectorAll('#found td.wide')";
+    serde_json::from_value(browser.run(&format!("return [...{cells}].map((td) => td.textContent)")))
+        .unwrap()
+}
+
+fn numbers(numbers: impl Iterator<Item = usize>) -> Vec<String> {
+    numbers.map(|number| number.to_string()).collect()
+}
+
+#[test]
+fn the_message_browser_pages_follows_a_topic_and_uses_local_time() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    let mut command = Command::new(binary("ringmq"));
+    command.args(["--namesrv", &site.namesrv(), "dashboard", "--port=0"]);
+    let dashboard = Process::try_run("dashboard", command).unwrap();
+    site.run(async |client| {
+        let admin = client.admin();
+        admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        let producer = client.producer("shop").build().await.unwrap();
+        let message = |number: usize| {
+            Message::new("orders", number.to_string()).tag(["even", "odd"][number % 2])
+        };
+        let receipts = send_all(&producer, (0..120).map(message)).await;
+        let first = admin.message(None, receipts[0].message_id).await.unwrap().stored_at();
+        let ms = first.duration_since(UNIX_EPOCH).unwrap().as_millis();
+        let browser = Browser::start(folder.path());
+        browser.emulate("setTimezoneOverride", &json!({ "timezoneId": "Asia/Kathmandu" }));
+        let home = format!("http://{}/", dashboard.value("http"));
+        browser.open(&format!("{home}messages?q=orders&from=first"));
+        check(&browser, "light", "the first messages");
+        let clock = |ms: u128| {
+            let (hours, minutes, seconds) = (ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1000 % 60);
+            format!("{hours:02}:{minutes:02}:{seconds:02}.{:03}", ms % 1000)
+        };
+        let time = || browser.run("return document.querySelector('td time').textContent");
+        let local = format!("{} GMT+5:45", clock(ms + 345 * 60_000));
+        assert!(time().as_str().unwrap().ends_with(&local), "{} is not {local}", time());
+
+        // What is typed is local time, too: as UTC it would be in the future.
+        let day = browser.run(&format!("return new Date({ms}).toLocaleDateString('sv')"));
+        let typed = format!("{} {}", day.as_str().unwrap(), clock(ms + 345 * 60_000));
+        browser.run(&format!("document.querySelector('[name=from]').value = '{typed}'"));
+        browser.click("#search button");
+        assert!(browser.run("return location.search").as_str().unwrap().ends_with("%2B05%3A45"));
+        assert_eq!(bodies(&browser), numbers(0..50));
+        browser.click(".pager a[href*='after=']");
+        assert_eq!(bodies(&browser), numbers(50..100));
+        browser.click(".pager a[href*='before=']");
+        assert_eq!(bodies(&browser), numbers(0..50));
+
+        // The tail keeps the filter. More messages arrive than one of its requests takes.
+        browser.run("document.querySelector('[name=tag]').value = 'odd'");
+        browser.click("#search button");
+        browser.click("a[href*='tail=1']");
+        assert_eq!(bodies(&browser), numbers((21..120).step_by(2).rev()));
+        send_all(&producer, (120..600).map(message)).await;
+        eventually("the tail has the last message", || bodies(&browser)[0] == "599");
+        assert_eq!(bodies(&browser), numbers((21..600).step_by(2).rev()));
+        assert!(time().as_str().unwrap().ends_with(" GMT+5:45"), "{}", time());
+        check(&browser, "light", "the tail");
+        // It begins without a message, too, and keeps the newest 500.
+        browser.open(&format!("{home}messages?q=orders&tail=1&tag=new"));
+        send_all(&producer, (0..520).map(|number| message(number).tag("new"))).await;
+        eventually("the tail has the last message", || {
+            bodies(&browser).first().is_some_and(|body| body == "519")
+        });
+        assert_eq!(bodies(&browser), numbers((20..520).rev()));
+        assert_eq!(browser.errors(), [] as [Value; 0]);
+
+        browser.emulate("setScriptExecutionDisabled", &json!({ "value": true }));
+        browser.open(&format!("{home}messages?q=orders&from=first"));
+        assert!(time().as_str().unwrap().ends_with(&format!("{} UTC", clock(ms))), "{}", time());
+    });
+    site.end();
+}
+
+#[test]
+fn no_page_scrolls_sideways_with_the_longest_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let broker = "b".repeat(60);
+    let site = Site::of(folder.path(), &[&broker], &[]);
+    let mut command = Command::new(binary("ringmq"));
+    command.args([
+        "--namesrv",
+        &site.namesrv(),
+        "dashboard",
+        "--port=0",
+        "--writable",
+        "--late-after=1s",
+    ]);
+    let dashboard = Process::try_run("dashboard", command).unwrap();
+    site.run(async |client| {
+        let admin = client.admin();
+        let [topic, later, paid] = ["T", "L", "P"].map(|letter| letter.repeat(127));
+        let [group, lagging, user] = [("G", 120), ("W", 120), ("U", 64)].map(|(letter, count)| letter.repeat(count));
+        let long = "X".repeat(200);
+        for (name, kind) in [(&topic, MessageType::Normal), (&later, MessageType::Delay), (&paid, MessageType::Transaction)] {
+            admin.create_topic(TopicSpec::new(&**name).queues(1).message_type(kind)).await.unwrap();
+        }
+        admin.create_user(ringmq::access::UserSpec::new(&*user).password("a long password").administrator(true)).await.unwrap();
+        let message = |topic: &str| {
+            Message::new(topic, long.clone()).key(&*long).tag(&long[..100]).property(&*long, &*long)
+        };
+        let producer = client.producer(&*lagging).transactional(|_| async { Resolution::Unknown });
+        let producer = producer.build().await.unwrap();
+        let receipt = producer.send(message(&topic)).await.unwrap();
+        let _ = producer.send(message(&later).deliver_after(Duration::from_secs(3600))).await.unwrap();
+        let _ = producer.begin(message(&paid)).await.unwrap();
+        let record = admin.message(None, receipt.message_id).await.unwrap();
+        for name in [&group, &lagging] {
+            admin.create_group(&**name).await.unwrap();
+            client.group_access(&**name).return_message(&record, None, true, &long).await.unwrap();
+        }
+        client.group_access(&*lagging).commit(record.queue(), 0).await.unwrap();
+        let consumer = client.push_consumer(&*group).from(ConsumeFrom::First);
+        let consumer = consumer.subscribe(&*topic, Filter::tags(&long[..100]));
+        let consumer = consumer.listen(|_| async { Ok::<(), String>(()) }).await.unwrap();
+        let browser = Browser::start(folder.path());
+        let home = format!("http://{}/", dashboard.value("http"));
+        eventually("a group is lagging, and both have dead letters", || {
+            browser.open(&format!("{home}dead-letters"));
+            browser.run("return document.querySelectorAll('main .tabs a[href*=\"group=\"]').length == 2 && document.querySelector('.side nav .late').textContent != ''") == json!(true)
+        });
+        let id = record.stored_id();
+        let mut pages: Vec<String> = PLACES.map(str::to_owned).to_vec();
+        pages.extend(CHANGES.iter().filter(|place| !place.ends_with("=x")).map(|place| {
+            place.replace("orders", &topic).replace("billing", &lagging).replace("broker-a", &broker)
+        }));
+        pages.extend([
+            format!("topics/{topic}"),
+            format!("groups/{group}"),
+            format!("groups/{lagging}"),
+            format!("messages?q={topic}"),
+            format!("messages?q={topic}&tail=1"),
+            format!("messages?q={long}"),
+            format!("messages?q={long}-none"),
+            format!("message?id={id}"),
+            format!("message?id={id}&as=hex"),
+            format!("message/resend?id={id}"),
+            format!("find?q={long}-none"),
+            format!("access/{user}"),
+            format!("access/{user}/password"),
+            format!("access/{user}/delete"),
+        ]);
+        let fits = |page: &str| {
+            check(&browser, "light", page);
+            // A table could scroll by itself. On a phone it has to fit, too.
+            browser.resize(390, 900);
+            let wide = "[...document.querySelectorAll('.scroll')].filter((e) => e.scrollWidth > e.clientWidth + 1)";
+            assert_eq!(browser.run(&format!("return {wide}.map((e) => e.firstChild.id)")), json!([]), "{page}");
+        };
+        for page in pages {
+            browser.open(&format!("{home}{page}"));
+            fits(&page);
+        }
+        for (place, link) in [("delayed", "delayed/recall"), ("transactions", "transactions/open")] {
+            browser.open(&format!("{home}{place}"));
+            browser.click(&format!("td a[href*='{link}']"));
+            fits(link);
+        }
+        consumer.close(PATIENCE).await.unwrap();
+    });
+    site.end();
+}
+
 /// On a laptop and on a phone, a page must fit its window, draw its charts, and have nothing that its
 /// policy refuses.
 fn check(browser: &Browser, theme: &str, page: &str) {
@@ -218,9 +386,11 @@ fn check(browser: &Browser, theme: &str, page: &str) {
         let at = format!("{page}, {theme}, {width} px");
         browser.resize(width, 900);
         // Charts are drawn anew with the next frame.
-        eventually(&format!("{at} does not scroll sideways"), || {
-            let found = browser.run("return document.documentElement.scrollWidth");
-            found.as_u64().unwrap() <= u64::from(width)
+        eventually_ok(&format!("{at} does not scroll sideways"), || {
+            let page = "const page = document.documentElement";
+            let beyond =
+                browser.run(&format!("{page}; return page.scrollWidth - page.clientWidth"));
+            if beyond == json!(0) { Ok(()) } else { Err(format!("({beyond} px too wide)")) }
         });
         let found = browser.run(
             "return [document.querySelectorAll('h1').length,

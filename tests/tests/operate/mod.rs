@@ -5,6 +5,8 @@ mod containers;
 mod dashboard;
 mod dashboard_access;
 mod dashboard_changes;
+mod dashboard_messages;
+mod dashboard_sizes;
 mod lag;
 mod letters;
 mod mixed_versions;

@@ -4,7 +4,7 @@
 use super::groups::place;
 use super::wrong;
 use crate::form::Form;
-use crate::pages::{Context, Frame, Result, Shown, messages, render, shown};
+use crate::pages::{Context, Frame, Pager, Result, Shown, messages, render, shown};
 use crate::table::{Cell, Table};
 use crate::text;
 use askama::Template;
@@ -12,9 +12,10 @@ use axum::http::StatusCode;
 use jiff::Timestamp;
 use ringmq::{Queue, QueueReset, ResetTo};
 
-/// Queues that the page shows at first, and at most.
+/// Queues that the page shows at first.
 const FEW: usize = 8;
-const QUEUES: usize = 1000;
+/// Most topics to choose from. Among more, the topic is typed.
+const CHOICES_MAX: usize = 200;
 
 #[derive(Template)]
 #[template(path = "reset.html")]
@@ -92,9 +93,8 @@ impl Choice {
             text if text.is_empty() => default.to_owned(),
             text => text,
         };
-        let topic = get("topic");
         Choice {
-            topic: if topics.contains(&topic) { topic } else { String::new() },
+            topic: get("topic"),
             topics,
             to: or("to", "time"),
             time: or("time", "-10m"),
@@ -106,6 +106,9 @@ impl Choice {
 
     /// The place in the client's terms, and the only queue if one is named.
     fn place(&self) -> Result<(ResetTo, Option<(String, u32)>)> {
+        if !self.topic.is_empty() && !self.topics.contains(&self.topic) {
+            return Err(wrong(format!("This group reads no topic {}", self.topic)));
+        }
         Ok(match self.to.as_str() {
             "first" => (ResetTo::First, None),
             "last" => (ResetTo::Last, None),
@@ -268,7 +271,15 @@ fn page_of(
     let command = command.unwrap_or_else(|| format!("group describe {}", text::quoted(name)));
     let shows_all = !context.ask.get("all").is_empty();
     let count = preview.queues.len();
-    let limit = if shows_all { QUEUES } else { FEW };
+    let mut queues: Vec<&QueueReset> = preview.queues.iter().collect();
+    let has_topics = queues.iter().any(|reset| reset.queue.topic != queues[0].queue.topic);
+    let pager = match shows_all {
+        true => Pager::cut(context, &mut queues),
+        false => {
+            queues.truncate(FEW);
+            Pager::default()
+        }
+    };
     let mut hidden = vec![("seen", preview.seen())];
     if let Some(Choice { topic, to, time, exact, queue, offset, .. }) = &choice {
         let time = exact.as_ref().unwrap_or(time);
@@ -288,13 +299,13 @@ fn page_of(
         choice,
         hidden,
         table: match is_known {
-            true => table(&preview.queues, limit),
+            true => Table { pager, ..table(&queues, has_topics) },
             false => Table {
                 empty: "Correct where to start from, then press Preview.".to_owned(),
                 ..Table::default()
             },
         },
-        more: count.saturating_sub(limit),
+        more: if shows_all { 0 } else { count.saturating_sub(FEW) },
         all: context.ask.with("all", "1"),
         effect,
         detail: format!("{consequence}{running}{undo}"),
@@ -303,15 +314,14 @@ fn page_of(
     }
 }
 
-fn table(queues: &[QueueReset], limit: usize) -> Table {
+fn table(queues: &[&QueueReset], has_topics: bool) -> Table {
     let heads =
         [("Queue", ""), ("Now at", "n min"), ("Goes to", "n"), ("Again", "n"), ("Skipped", "n")];
     let mut table = Table::new("resets", &heads);
-    let topics = queues.iter().any(|reset| reset.queue.topic != queues[0].queue.topic);
-    for reset in queues.iter().take(limit) {
+    for reset in queues {
         let Queue { topic, broker, id, .. } = &reset.queue;
         let place =
-            if topics { format!("{topic}/{broker}/{id}") } else { format!("{broker}/{id}") };
+            if has_topics { format!("{topic}/{broker}/{id}") } else { format!("{broker}/{id}") };
         let cells = vec![
             Cell::from(&*place),
             reset.from_offset.to_string().into(),

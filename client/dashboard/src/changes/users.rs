@@ -197,7 +197,7 @@ fn page_of(context: &Context<'_>, user: &User, trouble: &str) -> Page {
         name: user.name.clone(),
         name_link: context.link("access", &user.name),
         is_administrator: user.is_administrator,
-        rules: access::rules(user, true),
+        rules: access::rules(context, user, true),
         actions: Action::ALL.map(Action::name).to_vec(),
         trouble: trouble.to_owned(),
     }

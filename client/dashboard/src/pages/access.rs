@@ -64,7 +64,7 @@ pub(super) async fn user(context: &Context<'_>, name: &str) -> Result<Shown> {
         Trouble::missing(format!("There is no user {name}"), "The Access page lists them.")
     })?;
     let f = context.frame(name, &format!("acl ls {}", text::quoted(name)));
-    listed(f, may_do(&user), rules(&user, false), Some("access"))
+    listed(f, may_do(&user), rules(context, &user, false), Some("access"))
 }
 
 fn may_do(user: &User) -> String {
@@ -94,10 +94,12 @@ pub(crate) fn rule(rule: &Rule) -> String {
 }
 
 /// The rules of a user, each with a button that deletes it if the page can make changes.
-pub(crate) fn rules(user: &User, may_change: bool) -> Table {
+pub(crate) fn rules(context: &Context<'_>, user: &User, may_change: bool) -> Table {
     let heads = [("ACL", ""), ("", "n")];
     let mut table = Table::new("rules", &heads);
-    for one in &user.rules {
+    let mut rules: Vec<&Rule> = user.rules.iter().collect();
+    table.pager = Pager::cut(context, &mut rules);
+    for one in rules {
         let text = rule(one);
         let button =
             Button { form: "delete-rule", name: "rule", value: text.clone(), text: "Delete" };

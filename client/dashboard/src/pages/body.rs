@@ -7,7 +7,13 @@ use serde::de::IgnoredAny;
 use std::fmt::Write as _;
 
 /// Most bytes that a page shows. The rest can be downloaded.
-pub(super) const SHOWN_MAX: usize = 64 << 10;
+const SHOWN_MAX: usize = 64 << 10;
+/// What a page may have with its body, before compression. Escapes and indentation can make a body
+/// many times longer than it is.
+const PAGE_BYTES_MAX: usize = 480_000;
+/// Longest escape of a character, and the markup around a text of JSON.
+const ESCAPE_BYTES: usize = "&#60;".len();
+const MARKUP_BYTES: usize = r#"<span class="s"></span>"#.len();
 const HEX_ROW: usize = 16;
 
 /// How a body is shown.
@@ -46,7 +52,7 @@ fn is_json(body: &[u8]) -> bool {
 }
 
 /// Returns at most [`SHOWN_MAX`] bytes of a body in this form.
-pub(super) fn pieces(form: Form, body: &[u8]) -> Vec<Piece> {
+fn pieces(form: Form, body: &[u8]) -> Vec<Piece> {
     let cut = &body[..body.len().min(SHOWN_MAX)];
     let plain = |text| vec![Piece { is_text: false, text }];
     match form {
@@ -54,6 +60,30 @@ pub(super) fn pieces(form: Form, body: &[u8]) -> Vec<Piece> {
         Form::Json if is_json(body) => indented(&String::from_utf8_lossy(cut)),
         _ => plain(String::from_utf8_lossy(cut).into_owned()),
     }
+}
+
+/// The body for a page that has `page_bytes` without it, and a note if that is not all of it.
+pub(super) fn fitted(form: Form, body: &[u8], page_bytes: usize) -> (Vec<Piece>, String) {
+    let mut pieces = pieces(form, body);
+    let size = crate::text::bytes(body.len() as u64);
+    let mut left = PAGE_BYTES_MAX.saturating_sub(page_bytes);
+    for at in 0..pieces.len() {
+        let piece = &mut pieces[at];
+        left = left.saturating_sub(if piece.is_text { MARKUP_BYTES } else { 0 });
+        let end = piece.text.char_indices().find(|(_, character)| {
+            let is_escaped = matches!(character, '<' | '>' | '&' | '"' | '\'');
+            left =
+                left.saturating_sub(if is_escaped { ESCAPE_BYTES } else { character.len_utf8() });
+            left == 0
+        });
+        if let Some((end, _)) = end {
+            piece.text.truncate(end);
+            pieces.truncate(at + 1);
+            return (pieces, format!("The beginning of {size}"));
+        }
+    }
+    let note = (body.len() > SHOWN_MAX).then(|| format!("The first 64 KiB of {size}"));
+    (pieces, note.unwrap_or_default())
 }
 
 fn hex(bytes: &[u8]) -> String {

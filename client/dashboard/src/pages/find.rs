@@ -16,6 +16,10 @@ struct Page {
     /// For each kind its names with their links.
     kinds: Vec<(&'static str, Vec<(String, String)>)>,
     messages: Option<Table>,
+    /// What was not searched.
+    gaps: Vec<String>,
+    /// Filters a list by the same text.
+    filter: String,
 }
 
 pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
@@ -38,8 +42,8 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         return Ok(Shown::Redirect(link.clone()));
     }
     let admin = context.admin()?;
-    let records = match all().next() {
-        Some(_) => Vec::new(),
+    let (records, gaps) = match all().next() {
+        Some(_) => (Vec::new(), Vec::new()),
         None => {
             if let Some(id) = id_of(&admin, q).await {
                 return Ok(Shown::Redirect(context.message(&id)));
@@ -49,7 +53,7 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     };
     let only = match (all().count(), records.as_slice()) {
         (1, []) => all().next().map(|(_, link)| link.clone()),
-        (0, [record]) => Some(context.message(&record.stored_id().to_string())),
+        (0, [message]) => Some(context.message(&message.id)),
         _ => None,
     };
     if let Some(link) = only {
@@ -60,7 +64,9 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let page = Page {
         f: context.frame(&format!("“{q}”"), &command),
         kinds: kinds.into_iter().filter(|(_, names)| !names.is_empty()).collect(),
-        messages: (!records.is_empty()).then(|| records::table(context, &records)),
+        messages: (!records.is_empty()).then(|| records::table(context, records)),
+        gaps,
+        filter: text::encoded(q),
     };
     shown(&page)
 }

@@ -2,18 +2,16 @@
 
 use super::delayed::{addresses, library};
 use super::overview::Figures;
-use super::{Context, Facts, Frame, Result, Shown, Trouble, shown};
+use super::{Context, Facts, Frame, Pager, Result, Shown, Trouble, shown};
 use crate::chart::{Chart, Line};
 use crate::cluster::{GroupRow, QueueRow};
 use crate::strip::Strip;
-use crate::table::{Cell, Table};
+use crate::table::{Cell, ROWS, Table};
 use crate::text;
 use askama::Template;
 use ringmq::{ConnectedClient, GroupDescription, RetryPauses};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Queues that the page shows, the slowest ones.
-const QUEUES: usize = 50;
 /// Most lines of the chart with a name.
 const LINES: usize = 5;
 
@@ -38,6 +36,7 @@ struct Page {
     has_queues: bool,
     delays: Chart,
     topics: Vec<Part>,
+    pager: Pager,
     consumers: Table,
     facts: Facts,
 }
@@ -48,7 +47,6 @@ struct Part {
     link: String,
     count: String,
     table: Table,
-    more: usize,
 }
 
 pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
@@ -70,6 +68,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
     let described = described.ok();
     let cause = group.cause.as_ref();
     let limit = context.app.config.late_after;
+    let (topics, pager) = topics(context, &group, described.as_ref());
     let page = Page {
         f: context.frame(name, &format!("group describe {name}")).with_charts(),
         name: name.to_owned(),
@@ -91,7 +90,8 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         strip: Strip::large(&group.delays(), limit),
         has_queues: !group.queues.is_empty(),
         delays: delays(context, &group),
-        topics: topics(context, &group, described.as_ref()),
+        topics,
+        pager,
         consumers: consumers(context, &group, described.as_ref()),
         facts: Facts(facts(context, &group, described.as_ref())),
     };
@@ -138,11 +138,12 @@ fn delays(context: &Context<'_>, group: &GroupRow) -> Chart {
     Chart::ages("delays", title, "low", &series.at, drawn, limit)
 }
 
+/// A page of the group's queues, by topic. The slowest topics and queues come first.
 fn topics(
     context: &Context<'_>,
     group: &GroupRow,
     described: Option<&GroupDescription>,
-) -> Vec<Part> {
+) -> (Vec<Part>, Pager) {
     let members = described.iter().flat_map(|group| &group.members);
     let owners: HashMap<_, _> = members
         .flat_map(|member| member.queues.iter().map(move |owned| (&owned.queue, &*member.client)))
@@ -156,13 +157,12 @@ fn topics(
         ("Next", "n opt"),
         ("Consumer", "min"),
     ];
-    let part = |name: &String| {
-        let mut queues: Vec<&QueueRow> =
-            group.queues.iter().filter(|queue| *queue.queue.topic == **name).collect();
-        queues.sort_by(|a, b| b.delay.cmp(&a.delay).then_with(|| a.queue.cmp(&b.queue)));
+    let mut rows = queue_rows(group);
+    let pager = Pager::cut(context, &mut rows);
+    let part = |rows: &[Listed<'_>]| {
+        let Listed { topic: name, queues: count, .. } = rows[0];
         let mut table = Table::new("queues", &heads);
-        let count = queues.len();
-        for queue in queues.into_iter().take(QUEUES) {
+        for queue in rows.iter().filter_map(|row| row.queue) {
             let is_late = queue.delay > context.app.config.late_after;
             let place = format!("{}/{}", queue.queue.broker, queue.queue.id);
             let owner =
@@ -180,14 +180,42 @@ fn topics(
         }
         table.empty = "No message was stored or read yet.".to_owned();
         Part {
-            name: name.clone(),
+            name: name.to_owned(),
             link: context.link("topics", name),
             count: text::counted(count as u64, "queue"),
             table,
-            more: count.saturating_sub(QUEUES),
         }
     };
-    group.topics.keys().map(part).collect()
+    (rows.chunk_by(|a, b| a.topic == b.topic).map(part).collect(), pager)
+}
+
+/// A row of the list of queues.
+#[derive(Clone, Copy)]
+struct Listed<'a> {
+    topic: &'a str,
+    /// How many queues of the topic the group has read.
+    queues: usize,
+    /// `None` stands for a topic without any.
+    queue: Option<&'a QueueRow>,
+}
+
+fn queue_rows(group: &GroupRow) -> Vec<Listed<'_>> {
+    let mut topics: BTreeMap<&str, Vec<&QueueRow>> =
+        group.topics.keys().map(|topic| (topic.as_str(), Vec::new())).collect();
+    for queue in &group.queues {
+        topics.entry(&*queue.queue.topic).or_default().push(queue);
+    }
+    let mut topics: Vec<(&str, Vec<&QueueRow>)> = topics.into_iter().collect();
+    for (_, queues) in &mut topics {
+        queues.sort_by(|a, b| b.delay.cmp(&a.delay).then_with(|| a.queue.cmp(&b.queue)));
+    }
+    topics.sort_by_key(|(_, queues)| std::cmp::Reverse(queues.first().map(|queue| queue.delay)));
+    let mut rows = Vec::new();
+    for (topic, queues) in topics {
+        let row = |queue| Listed { topic, queues: queues.len(), queue };
+        rows.extend((0..queues.len().max(1)).map(|at| row(queues.get(at).copied())));
+    }
+    rows
 }
 
 fn consumers(
@@ -212,11 +240,14 @@ fn consumers(
         let address = client.map_or_else(none, |client| Cell::quiet(addresses(client)));
         [address, client.map_or_else(none, |client| Cell::quiet(library(client)))]
     };
-    for member in described.iter().flat_map(|group| &group.members) {
+    let mut members: Vec<_> = described.iter().flat_map(|group| &group.members).collect();
+    table.pager = Pager::cut_by(context, "consumers", ROWS, &mut members);
+    for member in members {
         let is_it = |client: &&ConnectedClient| {
             client.memberships.iter().any(|one| one.member == member.id)
         };
-        let owns = |queue: &&QueueRow| member.queues.iter().any(|own| own.queue == queue.queue);
+        let owned: HashSet<_> = member.queues.iter().map(|own| &own.queue).collect();
+        let owns = |queue: &&QueueRow| owned.contains(&queue.queue);
         let own = || group.queues.iter().filter(owns);
         let longest = member.longest_running.as_ref().map_or_else(none, |running| {
             let tone = if group.is_late() { "late" } else { "" };
@@ -239,7 +270,9 @@ fn consumers(
     }
     // Simple consumers are no members: nobody assigns queues to them.
     if table.rows.is_empty() {
-        for name in &group.consumers {
+        let mut names: Vec<&String> = group.consumers.iter().collect();
+        table.pager = Pager::cut_by(context, "consumers", ROWS, &mut names);
+        for name in names {
             let [address, client] = about(clients.iter().find(|client| client.name == *name));
             let mut row = vec![Cell::from(&**name), address, client];
             row.extend(std::iter::repeat_with(none).take(5));

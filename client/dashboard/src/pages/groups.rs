@@ -3,10 +3,12 @@
 use super::{Context, Frame, Result, Shown, shown};
 use crate::cluster::{GroupRow, State};
 use crate::strip::Strip;
-use crate::table::{Cell, ROWS, Table};
+use crate::table::{Cell, Table};
 use crate::text;
 use askama::Template;
 use std::cmp::Ordering;
+
+pub(super) use super::Pager;
 
 #[derive(Template)]
 #[template(path = "list.html")]
@@ -31,33 +33,14 @@ pub(super) struct Tab {
     pub(super) is_late: bool,
 }
 
-/// Where a page of a long list is.
-#[derive(Default)]
-pub(super) struct Pager {
-    pub(super) text: String,
-    pub(super) before: Option<String>,
-    pub(super) after: Option<String>,
-}
+/// Most tabs on each side of the chosen one.
+const TABS_BESIDE: usize = 6;
 
-impl Pager {
-    /// Cuts a list to the page that is asked for.
-    pub(super) fn cut<T>(context: &Context<'_>, rows: &mut Vec<T>) -> Pager {
-        let (all, ask) = (rows.len(), context.ask);
-        let pages = all.div_ceil(ROWS).max(1);
-        let page = ask.page().min(pages);
-        let from = (page - 1) * ROWS;
-        rows.truncate(from + ROWS);
-        rows.drain(..from);
-        if pages == 1 {
-            return Pager::default();
-        }
-        let link = |page: usize| ask.with("page", &page.to_string());
-        Pager {
-            text: format!("{}–{} of {}", from + 1, from + rows.len(), text::count(all as u64)),
-            before: (page > 1).then(|| link(page - 1)),
-            after: (page < pages).then(|| link(page + 1)),
-        }
-    }
+/// The tabs around the chosen one. Choosing the first or the last shows further ones.
+pub(super) fn nearby(tabs: &[Tab]) -> &[Tab] {
+    let here = tabs.iter().position(|tab| tab.is_here).unwrap_or(0);
+    let end = (here.max(TABS_BESIDE) + TABS_BESIDE + 1).min(tabs.len());
+    &tabs[end.saturating_sub(2 * TABS_BESIDE + 1)..end]
 }
 
 /// Makes the headings of sortable columns links, and marks the one that sorts. `names` are the
@@ -166,7 +149,12 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
             text::rate(group.finished).into(),
             Cell::count(group.consumers.len() as u64),
             Cell::count(group.retrying),
-            Cell::count(group.dead_letters),
+            Cell {
+                link: (group.dead_letters > 0).then(|| {
+                    format!("{}dead-letters?group={}", ask.root, text::encoded(&group.name))
+                }),
+                ..Cell::count(group.dead_letters)
+            },
         ];
         table.push(&*group.name, row);
     }

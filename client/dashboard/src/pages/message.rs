@@ -1,15 +1,19 @@
 //! One message: its way, its properties and its body.
 
 use super::body::{self, Form, Piece};
-use super::{Context, Frame, Result, Shown, Trouble, records, shown};
+use super::{Context, Frame, Pager, Result, Shown, Trouble, records, render, shown};
 use crate::cluster::GroupRow;
+use crate::table::{Moment, clipped};
 use crate::text;
 use askama::Template;
 use ringmq::{Admin, ErrorKind, MessageRef, Record, TraceReport, TraceResult};
 
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
-/// Groups for which the page asks whether the message failed.
+/// Groups on one page. For each, the page may ask whether the message failed.
 const GROUPS_MAX: usize = 10;
+/// Most reported deliveries that the page shows, and the characters of what each says.
+const REPORTS_MAX: usize = 50;
+const DETAIL_CHARACTERS: usize = 400;
 
 #[derive(Template)]
 #[template(path = "message.html")]
@@ -20,6 +24,9 @@ struct Page {
     search: String,
     summary: String,
     way: Vec<Step>,
+    pager: Pager,
+    /// The message's queue from this message on.
+    onwards: String,
     facts: Vec<(String, String)>,
     forms: Vec<(&'static str, String, bool)>,
     pieces: Vec<Piece>,
@@ -31,7 +38,7 @@ struct Page {
 /// Something that happened to the message.
 #[derive(Default)]
 struct Step {
-    time: String,
+    time: Option<Moment>,
     /// `done`, `held`, or nothing.
     class: &'static str,
     title: String,
@@ -55,29 +62,31 @@ async fn find(context: &Context<'_>) -> Result<(Admin, Record)> {
 pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let (admin, record) = find(context).await?;
     let id = record.stored_id().to_string();
-    let (way, summary) = way(context, &admin, &record).await;
+    let (way, summary, pager) = way(context, &admin, &record).await;
     let form = Form::of(context.ask.get("as"), record.body());
     let link = |name: &str| context.ask.with("as", name);
-    let size = record.body().len();
-    let note = match size > body::SHOWN_MAX {
-        true => format!("The first 64 KiB of {}", text::bytes(size as u64)),
-        false => String::new(),
-    };
     let topic = record.topic();
-    let page = Page {
+    let queue = record.queue();
+    let place = text::encoded(&format!("{}/{}", queue.broker, queue.id));
+    let onwards =
+        format!("q={}&queue={place}&from={}", text::encoded(&queue.topic), record.offset());
+    let mut page = Page {
         f: context.frame(&records::name(&record), &format!("message get {}", text::quoted(&id))),
         name: records::name(&record),
         topic: topic.to_owned(),
         search: format!("{}messages?q={}", context.ask.root, text::encoded(topic)),
         summary,
         way,
+        pager,
+        onwards: format!("{}messages?{onwards}", context.ask.root),
         facts: facts(&record),
         forms: Form::ALL.map(|(one, name, shown)| (shown, link(name), one == form)).to_vec(),
-        pieces: body::pieces(form, record.body()),
-        note,
+        pieces: Vec::new(),
+        note: String::new(),
         resend: format!("{}message/resend?id={}", context.ask.root, text::encoded(&id)),
         download: format!("{}message/body?id={}", context.ask.root, text::encoded(&id)),
     };
+    (page.pieces, page.note) = body::fitted(form, record.body(), render(&page).len());
     shown(&page)
 }
 
@@ -105,20 +114,20 @@ pub(super) fn facts(record: &Record) -> Vec<(String, String)> {
     facts
 }
 
-/// The steps, and one sentence about the groups.
-async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step>, String) {
+/// The steps, one sentence about the groups, and which groups those are.
+async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step>, String, Pager) {
     let (born, stored) = (record.born_at(), record.stored_at());
     let place = format!("{}/{}", record.broker(), record.queue().id);
     let mut steps = vec![
         Step {
-            time: text::exact_time(born),
+            time: Some(Moment::of(born)),
             class: "done",
             title: "Sent".to_owned(),
             detail: record.born_host().map(|host| format!("from {host}")).unwrap_or_default(),
             took: String::new(),
         },
         Step {
-            time: text::exact_time(stored),
+            time: Some(Moment::of(stored)),
             class: "done",
             title: format!("Stored on {}", record.broker()),
             detail: format!("queue {place}, offset {}", record.offset()),
@@ -133,11 +142,20 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
         None => Ok(Vec::new()),
     };
     let reports = reports.unwrap_or_default();
-    steps.extend(reports.iter().filter_map(reported));
+    let mut deliveries: Vec<Step> = reports.iter().filter_map(reported).collect();
+    if deliveries.len() > REPORTS_MAX {
+        let title = format!("{} more deliveries", deliveries.len() - REPORTS_MAX);
+        deliveries.truncate(REPORTS_MAX);
+        let detail = "`ringmq message trace` lists all.".to_owned();
+        deliveries.push(Step { title, detail, ..Step::default() });
+    }
+    steps.append(&mut deliveries);
     let (mut finished, mut waiting) = (0_u64, 0_u64);
     let readers =
         context.cluster.groups.iter().filter(|group| group.topics.contains_key(record.topic()));
-    for group in readers.take(GROUPS_MAX) {
+    let mut readers: Vec<&GroupRow> = readers.collect();
+    let mut pager = Pager::cut_by(context, "page", GROUPS_MAX, &mut readers);
+    for group in readers {
         // What a client reported is more exact.
         if reports.iter().any(|report| report.name == *group.name) {
             finished += 1;
@@ -159,7 +177,11 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
         (finished, 1) => format!("{} finished it, 1 has not.", groups(finished)),
         (finished, waiting) => format!("{} finished it, {waiting} have not.", groups(finished)),
     };
-    (steps, summary)
+    if pager.text.is_empty() {
+        return (steps, summary, pager);
+    }
+    pager.text = format!("Groups {}", pager.text);
+    (steps, format!("{}: {summary}", pager.text), pager)
 }
 
 fn groups(count: u64) -> String {
@@ -183,10 +205,10 @@ fn reported(report: &TraceReport) -> Option<Step> {
         detail += &format!(": “{error}”");
     }
     Some(Step {
-        time: text::exact_time(report.begun_at),
+        time: Some(Moment::of(report.begun_at)),
         class,
         title: format!("{} {what}", report.name),
-        detail,
+        detail: clipped(&detail, DETAIL_CHARACTERS),
         took: text::age(report.took),
     })
 }

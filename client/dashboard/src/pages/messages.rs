@@ -1,188 +1,93 @@
-//! Search for messages with one field: an id, a key, or a topic with a key, a time or an offset.
+//! Search for messages: by id, by key in all topics, or in one topic with the browser.
 
-use super::{Context, Frame, Result, Shown, records, shown};
+use super::browser::{self, Paging};
+use super::records::{self, Summary};
+use super::search::Search;
+use super::{Context, Frame, Result, Shown, render, shown};
 use crate::cluster::TopicRow;
-use crate::table::Table;
+use crate::table::{ROWS, Table};
 use crate::text;
 use askama::Template;
+use axum::http::StatusCode;
 use futures_util::stream::{self, StreamExt as _};
-use jiff::Timestamp;
-use ringmq::{Admin, KeyQuery, MessageRef, Queue, Record, SeekTo};
-use std::time::{Duration, SystemTime};
+use ringmq::{Admin, ErrorKind, KeyQuery, MessageRef};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-const MESSAGES: usize = 50;
+pub(crate) use super::search::time;
+
 /// A key without a topic is looked for in this many topics, those that got messages last.
 const TOPICS: usize = 100;
 const AT_ONCE: usize = 16;
 /// This search ends after this time with what it has.
 const SEARCH_LIMIT: Duration = Duration::from_secs(5);
+/// The command of a page without a search.
+const HELP: &str = "message find --help";
 
 #[derive(Template)]
 #[template(path = "messages.html")]
-struct Page {
-    f: Frame,
-    q: String,
-    found: Option<Table>,
-    note: String,
+pub(super) struct Page {
+    pub(super) f: Frame,
+    pub(super) search: Search,
+    /// What is wrong with the search.
+    pub(super) trouble: String,
+    pub(super) found: Option<Table>,
+    /// What was not searched.
+    pub(super) gaps: Vec<String>,
+    pub(super) paging: Option<Paging>,
 }
 
-/// What a search names.
-#[derive(Debug, PartialEq)]
-enum Wanted<'a> {
-    Last,
-    Key(&'a str),
-    Time(SystemTime),
-    Offset(u64),
-    /// Broker, queue and offset. Without one, the last messages of the queue.
-    Place(&'a str, u32, Option<u64>),
-}
+impl Page {
+    pub(super) fn new(f: Frame, search: Search) -> Page {
+        Page { f, search, trouble: String::new(), found: None, gaps: Vec::new(), paging: None }
+    }
 
-/// Reads what follows a topic: `14:02`, `-10m`, `2026-01-31T12:00:00Z`, `@4711`, `broker-a/5@4711`,
-/// `broker-a/5`, or a key. A queue without an offset is one only if there is such a broker.
-fn wanted<'a>(text: &'a str, now: Timestamp, is_broker: impl Fn(&str) -> bool) -> Wanted<'a> {
-    if text.is_empty() {
-        return Wanted::Last;
+    /// The form again, so that it can be corrected.
+    pub(super) fn refused(context: &Context<'_>, search: Search, trouble: String) -> Result<Shown> {
+        let page = Page { trouble, ..Page::new(context.frame("Messages", HELP).still(), search) };
+        Ok(Shown::Refused(StatusCode::BAD_REQUEST, render(&page)))
     }
-    let place = |queue: &'a str| {
-        let (broker, id) = queue.rsplit_once('/')?;
-        Some((broker, id.parse().ok()?))
-    };
-    if let Some((queue, offset)) = text.split_once('@')
-        && let Ok(offset) = offset.parse()
-    {
-        match place(queue) {
-            Some((broker, id)) => return Wanted::Place(broker, id, Some(offset)),
-            None if queue.is_empty() => return Wanted::Offset(offset),
-            None => {}
-        }
-    }
-    if let Some((broker, id)) = place(text).filter(|(broker, _)| is_broker(broker)) {
-        return Wanted::Place(broker, id, None);
-    }
-    time(text, now).map_or(Wanted::Key(text), Wanted::Time)
-}
-
-/// Reads `14:02`, `-10m` or `2026-01-31T12:00:00Z`.
-pub(crate) fn time(text: &str, now: Timestamp) -> Option<SystemTime> {
-    let system = |at: Timestamp| SystemTime::try_from(at).ok();
-    if let Some(ago) = text.strip_prefix('-').and_then(ago) {
-        return system(now)?.checked_sub(ago);
-    }
-    // A time without a day is one of today.
-    let day = now.strftime("%Y-%m-%dT").to_string();
-    let forms = [text.to_owned(), format!("{day}{text}Z"), format!("{day}{text}:00Z")];
-    forms.iter().find_map(|form| form.parse().ok()).and_then(system)
-}
-
-/// Reads `10m`, `2h` or `90s`.
-fn ago(text: &str) -> Option<Duration> {
-    let unit = text.find(|c: char| !c.is_ascii_digit())?;
-    let seconds = match &text[unit..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return None,
-    };
-    text[..unit].parse::<u64>().ok()?.checked_mul(seconds).map(Duration::from_secs)
 }
 
 pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
-    let q = context.ask.get("q");
-    if q.is_empty() {
-        let (found, note) = (None, String::new());
-        let f = context.frame("Messages", "message find --help");
-        return shown(&Page { f, q: String::new(), found, note });
+    let mut search = Search::read(context.ask);
+    if search.q.is_empty() && !search.has_filters() {
+        return shown(&Page::new(context.frame("Messages", HELP), search));
     }
-    let admin = context.admin()?;
-    let (first, rest) = q.split_once(char::is_whitespace).unwrap_or((q, ""));
-    let rest = rest.trim();
-    let (records, command, missing) = match context.cluster.topic(first) {
-        Some(topic) => {
-            let is_broker = |name: &str| context.cluster.brokers.iter().any(|b| b.name == name);
-            in_topic(&admin, topic, wanted(rest, Timestamp::now(), is_broker)).await?
+    let (admin, q) = (context.admin()?, context.ask.get("q"));
+    let first = q.split_whitespace().next().unwrap_or_default();
+    let mut is_topic = context.cluster.topic(first).is_some();
+    if !is_topic {
+        if let Some(id) = id_of(&admin, q).await {
+            return Ok(Shown::Redirect(context.message(&id)));
         }
-        None => {
-            if let Some(id) = id_of(&admin, q).await {
-                return Ok(Shown::Redirect(context.message(&id)));
-            }
-            let records = by_key(&admin, &context.cluster.topics, q).await;
-            let missing = format!(
-                "No topic, id or key is “{q}”. Messages expire with their topic's retention."
-            );
-            (records, format!("message get {}", text::quoted(q)), missing)
-        }
-    };
-    // A link to one message: it is shown at once.
-    if !context.ask.get("open").is_empty()
-        && let Some(record) = records.first()
-    {
-        return Ok(Shown::Redirect(context.message(&record.stored_id().to_string())));
+        // The topic may be new, or only on brokers that are offline.
+        is_topic = match admin.route(first).await {
+            Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error.into()),
+            route => route.is_ok(),
+        };
     }
-    let mut table = records::table(context, &records);
-    table.empty = missing;
-    let note = match records.len() {
-        MESSAGES => format!("The newest {MESSAGES}"),
-        _ => String::new(),
+    if is_topic {
+        search.spread(|name| context.cluster.brokers.iter().any(|broker| broker.name == name));
+        return browser::show(context, search).await;
+    }
+    if search.has_filters() {
+        let why = format!("There is no topic “{first}”. A range or a filter needs a topic");
+        return Page::refused(context, search, why);
+    }
+    let (messages, gaps) = by_key(&admin, &context.cluster.topics, q).await;
+    if let Some(message) = messages.first().filter(|_| !context.ask.get("open").is_empty()) {
+        return Ok(Shown::Redirect(context.message(&message.id)));
+    }
+    let mut table = records::table(context, messages);
+    table.empty = match gaps.is_empty() {
+        true => {
+            format!("No topic, id or key is “{q}”. Messages expire with their topic's retention.")
+        }
+        false => format!("“{q}” is no topic, and no id or key of the messages that were searched."),
     };
-    shown(&Page {
-        f: context.frame("Messages", &command),
-        q: q.to_owned(),
-        found: Some(table),
-        note,
-    })
-}
-
-/// Messages, the command that prints the same, and what to say if there are none.
-async fn in_topic(
-    admin: &Admin,
-    topic: &TopicRow,
-    wanted: Wanted<'_>,
-) -> Result<(Vec<Record>, String, String)> {
-    let name = &topic.name;
-    let kept = topic
-        .retention
-        .map_or_else(String::new, |kept| format!(" It keeps messages for {}.", text::span(kept)));
-    let search =
-        async |from, only: Option<&Queue>, most| records::find(admin, name, from, only, most).await;
-    Ok(match wanted {
-        Wanted::Last => {
-            let command = format!("topic consume {name} --from -10m --count {MESSAGES}");
-            (search(None, None, MESSAGES).await?, command, format!("No messages in {name} yet."))
-        }
-        Wanted::Key(key) => {
-            let found = admin.find_messages(name, KeyQuery::new(key).most(MESSAGES)).await?;
-            let command = format!("message find --topic {name} --key {}", text::quoted(key));
-            let missing = format!("No message with key {key} in {name}.{kept}");
-            (found.records, command, missing)
-        }
-        Wanted::Time(at) => {
-            let stamp =
-                Timestamp::try_from(at).map_or_else(|_| "-10m".to_owned(), |at| format!("{at:.0}"));
-            let command = format!("topic consume {name} --from {stamp} --count {MESSAGES}");
-            let found = search(Some(SeekTo::Time(at)), None, MESSAGES).await?;
-            (found, command, format!("No message was stored in {name} since then.{kept}"))
-        }
-        Wanted::Offset(offset) => {
-            let command = format!("topic consume {name} --from {offset} --count {MESSAGES}");
-            let found = search(Some(SeekTo::Offset(offset)), None, MESSAGES).await?;
-            (found, command, format!("No queue of {name} has the offset {offset}.{kept}"))
-        }
-        Wanted::Place(broker, id, None) => {
-            let queue = Queue::new(name.as_str(), broker, id);
-            let place = format!("--topic {name} --broker {} --queue {id}", text::quoted(broker));
-            let command = format!("message print {place} --from -10m --count {MESSAGES}");
-            let found = search(None, Some(&queue), MESSAGES).await?;
-            (found, command, format!("{queue} has no messages.{kept}"))
-        }
-        Wanted::Place(broker, id, Some(offset)) => {
-            let queue = Queue::new(name.as_str(), broker, id);
-            let place = format!("--topic {name} --broker {} --queue {id}", text::quoted(broker));
-            let command = format!("message print {place} --from {offset} --count 1");
-            let found = search(Some(SeekTo::Offset(offset)), Some(&queue), 1).await?;
-            (found, command, format!("{queue} has no offset {offset}.{kept}"))
-        }
-    })
+    let f = context.frame("Messages", &format!("message get {}", text::quoted(q))).still();
+    shown(&Page { found: Some(table), gaps, ..Page::new(f, search) })
 }
 
 /// Whether this is the id of a message: returns its stored id.
@@ -192,54 +97,56 @@ pub(crate) async fn id_of(admin: &Admin, text: &str) -> Option<String> {
     Some(record.stored_id().to_string())
 }
 
-/// Looks for a key in all topics of users.
-pub(super) async fn by_key(admin: &Admin, topics: &[TopicRow], key: &str) -> Vec<Record> {
+/// Looks for a key in all topics of users. Returns the newest messages, and what was not searched.
+pub(super) async fn by_key(
+    admin: &Admin,
+    topics: &[TopicRow],
+    key: &str,
+) -> (Vec<Summary>, Vec<String>) {
     let mut topics: Vec<&TopicRow> =
         topics.iter().filter(|topic| topic.messages > 0 && !topic.is_of_system()).collect();
     topics.sort_by_key(|topic| std::cmp::Reverse(topic.last_stored_at));
-    topics.truncate(TOPICS);
-    let ask = async |name: String| {
-        let found = admin.find_messages(&name, KeyQuery::new(key).most(MESSAGES)).await;
-        found.map(|found| found.records).unwrap_or_default()
-    };
-    let names: Vec<String> = topics.into_iter().map(|topic| topic.name.clone()).collect();
-    let mut found = stream::iter(names.into_iter().map(ask)).buffer_unordered(AT_ONCE);
-    let mut records = Vec::new();
+    let all = topics.len();
+    let ask = async |name: String| admin.find_messages(&name, KeyQuery::new(key).most(ROWS)).await;
+    let names: Vec<String> =
+        topics.into_iter().take(TOPICS).map(|topic| topic.name.clone()).collect();
+    let mut asked = stream::iter(names.into_iter().map(ask)).buffer_unordered(AT_ONCE);
+    let (mut messages, mut searched) = (Vec::new(), 0);
     let searching = async {
-        while let Some(more) = found.next().await {
-            records.extend(more);
+        while let Some(found) = asked.next().await {
+            let Ok(found) = found else { continue };
+            searched += usize::from(found.unreadable == 0);
+            messages.extend(found.records.iter().map(|one| (one.stored_at(), Summary::of(one))));
         }
     };
     // What was found in time is shown.
     let _ = tokio::time::timeout(SEARCH_LIMIT, searching).await;
-    records.sort_by_key(|record| std::cmp::Reverse(record.stored_at()));
-    records.truncate(MESSAGES);
-    records
+    let mut gaps = offline(admin).await;
+    let advice = "Put the topic before the key to search all of its messages.";
+    if searched < all {
+        gaps.push(format!(
+            "Only {searched} of {} were searched. {advice}",
+            text::counted(all as u64, "topic")
+        ));
+    } else if messages.len() >= ROWS {
+        gaps.push(format!("These are the newest {ROWS}. {advice}"));
+    }
+    messages.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
+    (messages.into_iter().take(ROWS).map(|(_, message)| message).collect(), gaps)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_field_takes_keys_times_and_offsets() {
-        let now: Timestamp = "2026-01-31T15:00:00Z".parse().expect("a time");
-        let at = |text: &str| {
-            let at: Timestamp = text.parse().expect("a time");
-            Wanted::Time(at.try_into().expect("it is after 1970"))
-        };
-        let wanted = |text, now| wanted(text, now, |broker| broker == "broker-a");
-        assert_eq!(wanted("", now), Wanted::Last);
-        assert_eq!(wanted("4711", now), Wanted::Key("4711"));
-        assert_eq!(wanted("a@b", now), Wanted::Key("a@b"));
-        assert_eq!(wanted("@4711", now), Wanted::Offset(4711));
-        assert_eq!(wanted("broker-a/5@4711", now), Wanted::Place("broker-a", 5, Some(4711)));
-        assert_eq!(wanted("broker-a/5", now), Wanted::Place("broker-a", 5, None));
-        assert_eq!(wanted("order/5", now), Wanted::Key("order/5"));
-        assert_eq!(wanted("14:02", now), at("2026-01-31T14:02:00Z"));
-        assert_eq!(wanted("14:02:31", now), at("2026-01-31T14:02:31Z"));
-        assert_eq!(wanted("-10m", now), at("2026-01-31T14:50:00Z"));
-        assert_eq!(wanted("2026-01-30T01:00:00Z", now), at("2026-01-30T01:00:00Z"));
-        assert_eq!(wanted("-x", now), Wanted::Key("-x"));
+/// A sentence for each replica set without a master. Not every user may list brokers.
+async fn offline(admin: &Admin) -> Vec<String> {
+    let away = admin.brokers_away().await.unwrap_or_default();
+    let mut sets: BTreeSet<String> = away.into_iter().map(|broker| broker.broker).collect();
+    if !sets.is_empty() {
+        for master in admin.brokers().await.unwrap_or_default() {
+            if master.broker_id == 0 {
+                sets.remove(&master.broker);
+            }
+        }
     }
+    sets.iter()
+        .map(|set| format!("Broker {set} is offline. Its messages were not searched."))
+        .collect()
 }

@@ -4,6 +4,8 @@ pub(crate) mod access;
 mod attention;
 mod body;
 mod brokers;
+mod browse;
+mod browser;
 mod dead_letters;
 mod delayed;
 mod find;
@@ -12,7 +14,9 @@ pub(crate) mod groups;
 mod message;
 pub(crate) mod messages;
 mod overview;
+mod pager;
 pub(crate) mod records;
+mod search;
 mod topic;
 mod topics;
 pub(crate) mod transaction;
@@ -30,6 +34,8 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use ringmq::{Admin, Client, Queue};
 use std::sync::Arc;
+
+pub(crate) use pager::Pager;
 
 /// An answer.
 pub(crate) enum Shown {

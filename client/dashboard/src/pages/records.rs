@@ -1,19 +1,39 @@
 //! Messages of a topic: finds the last ones, and shows them as rows.
 
+use super::browse::{Cursor, Direction, QUEUES_MAX, Queues, Scan, Selection};
 use super::{Context, Result, Trouble};
-use crate::table::{Cell, Table};
-use crate::text;
-use futures_util::future::join_all;
-use ringmq::{Admin, Queue, QueueStats, Record, SeekTo};
+use crate::table::{Cell, Table, clipped};
+use ringmq::{Admin, Queue, Record, SeekTo};
+use std::time::SystemTime;
 
-/// Most queues that are read for one page: those that got messages last.
-const QUEUES_MAX: usize = 32;
-/// At least this many messages are read from each queue, because some get more than others.
-const PER_QUEUE: usize = 10;
-/// Longest body in a row, in characters.
+/// Longest body and longest key or tag in a row, in characters.
 const BODY_CHARACTERS: usize = 160;
+const NAME_CHARACTERS: usize = 120;
 
-/// Returns messages of a topic, the newest first: the last ones, or those from a position on.
+/// What a row shows of a message.
+pub(super) struct Summary {
+    pub(super) id: String,
+    stored_at: SystemTime,
+    place: String,
+    name: String,
+    tag: String,
+    body: String,
+}
+
+impl Summary {
+    pub(super) fn of(record: &Record) -> Summary {
+        Summary {
+            id: record.stored_id().to_string(),
+            stored_at: record.stored_at(),
+            place: format!("{}/{}@{}", record.broker(), record.queue().id, record.offset()),
+            name: name(record),
+            tag: clipped(record.tag().unwrap_or_default(), NAME_CHARACTERS),
+            body: preview(record),
+        }
+    }
+}
+
+/// Returns messages of a topic, the newest first: the last ones, or the first from a position on.
 pub(super) async fn find(
     admin: &Admin,
     topic: &str,
@@ -21,55 +41,67 @@ pub(super) async fn find(
     only: Option<&Queue>,
     most: usize,
 ) -> Result<Vec<Record>> {
-    let mut queues = admin.topic_stats(topic).await?;
-    queues.retain(|stats| {
-        stats.max_offset > stats.min_offset && only.is_none_or(|only| *only == stats.queue)
-    });
-    queues.sort_by_key(|stats| std::cmp::Reverse(stats.last_stored_at));
-    queues.truncate(QUEUES_MAX);
-    let each = (2 * most / queues.len().max(1)).max(PER_QUEUE).min(most);
-    let read = join_all(queues.iter().map(|stats| read(admin, stats, from, each))).await;
-    let (mut records, mut failed) = (Vec::new(), None);
-    for read in read {
-        match read {
-            Ok(read) => records.extend(read),
-            Err(error) => failed = Some(error),
-        }
+    let (records, gaps) = read(admin, topic, (from, only), most, Record::clone).await?;
+    match gaps.into_iter().next().filter(|_| records.is_empty()) {
+        Some(gap) => Err(Trouble::away(gap, "The page works again when the brokers do.")),
+        None => Ok(records),
     }
-    if let Some(error) = failed.filter(|_| records.is_empty()) {
-        return Err(Trouble::from(error));
-    }
-    records.sort_by_key(|record| std::cmp::Reverse((record.stored_at(), record.offset())));
-    records.truncate(most);
-    Ok(records)
 }
 
-async fn read(
+/// Returns the last messages of a topic, the newest first, and what could not be read.
+pub(super) async fn last(
     admin: &Admin,
-    stats: &QueueStats,
-    from: Option<SeekTo>,
+    topic: &str,
     most: usize,
-) -> ringmq::Result<Vec<Record>> {
-    let last = stats.max_offset.saturating_sub(most as u64).max(stats.min_offset);
-    let mut offset = match from {
-        Some(from) => admin.find_offset(&stats.queue, from).await?,
-        None => last,
-    };
-    let mut records = Vec::new();
-    while records.len() < most && offset < stats.max_offset {
-        let pulled = admin.pull(&stats.queue, offset, most - records.len()).await?;
-        if pulled.next_offset <= offset {
-            break;
-        }
-        offset = pulled.next_offset;
-        records.extend(pulled.records);
+) -> Result<(Vec<Summary>, Vec<String>)> {
+    read(admin, topic, (None, None), most, Summary::of).await
+}
+
+async fn read<T>(
+    admin: &Admin,
+    topic: &str,
+    (from, only): (Option<SeekTo>, Option<&Queue>),
+    most: usize,
+    keep: fn(&Record) -> T,
+) -> Result<(Vec<T>, Vec<String>)> {
+    let known = Queues::of(admin, topic).await?;
+    let (mut queues, mut gaps) = known.online(only.map_or(&known.all[..], std::slice::from_ref));
+    // The last messages are in the queues that got one last.
+    if from.is_none()
+        && queues.len() > most
+        && let Ok(mut stats) = admin.topic_stats(topic).await
+    {
+        stats.retain(|stats| stats.max_offset > stats.min_offset);
+        stats.retain(|stats| queues.binary_search(&stats.queue).is_ok());
+        stats.sort_by(|a, b| (b.last_stored_at, &b.queue).cmp(&(a.last_stored_at, &a.queue)));
+        queues = stats.into_iter().take(most).map(|stats| stats.queue).collect();
+        queues.sort();
     }
-    Ok(records)
+    if queues.len() > QUEUES_MAX {
+        gaps.push(format!("Only {QUEUES_MAX} of {} queues were read.", queues.len()));
+        queues.truncate(QUEUES_MAX);
+    }
+    let scan = Scan {
+        admin,
+        queues: &queues,
+        from,
+        until: None,
+        cursor: &Cursor::new(),
+        direction: if from.is_some() { Direction::Newer } else { Direction::Older },
+        selection: &Selection::default(),
+        most,
+        keep,
+    };
+    let mut batch = scan.read().await?;
+    batch.messages.reverse();
+    gaps.append(&mut batch.gaps);
+    Ok((batch.messages, gaps))
 }
 
 /// What people call a message: its first key, or its id.
 pub(crate) fn name(record: &Record) -> String {
-    record.keys().first().map_or_else(|| record.id(), |key| (*key).to_owned())
+    let name = record.keys().first().map_or_else(|| record.id(), |key| (*key).to_owned());
+    clipped(&name, NAME_CHARACTERS)
 }
 
 /// A body in one line without control characters.
@@ -82,18 +114,17 @@ pub(super) fn preview(record: &Record) -> String {
     text.chars().take(BODY_CHARACTERS).map(plain).collect()
 }
 
-pub(super) fn table(context: &Context<'_>, records: &[Record]) -> Table {
-    let heads = [("Stored at", ""), ("Queue", "opt"), ("Key", ""), ("Tag", "opt"), ("Body", "min")];
-    let mut table = Table::new("messages", &heads);
-    for record in records {
-        let id = record.stored_id().to_string();
-        let place = format!("{}/{}", record.broker(), record.queue().id);
+pub(super) fn table(context: &Context<'_>, messages: Vec<Summary>) -> Table {
+    let heads =
+        [("Stored at", ""), ("Queue@offset", "opt"), ("Key", ""), ("Tag", "opt"), ("Body", "")];
+    let mut table = Table::new("records", &heads);
+    for Summary { id, stored_at, place, name, tag, body } in messages {
         let row = vec![
-            Cell::quiet(text::exact_time(record.stored_at())),
+            Cell::time(stored_at).tone("quiet"),
             Cell::quiet(place),
-            Cell::link(name(record), context.message(&id)),
-            Cell::from(record.tag().unwrap_or_default()),
-            Cell::from(preview(record)).tone("wide mono"),
+            Cell::link(name, context.message(&id)),
+            Cell::from(tag),
+            Cell::from(body).tone("wide mono"),
         ];
         table.push(id, row);
     }

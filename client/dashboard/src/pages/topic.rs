@@ -1,7 +1,8 @@
 //! One topic: who reads it, its last messages, and what is stored.
 
-use super::{Context, Facts, Frame, Result, Shown, Trouble, records, shown};
+use super::{Context, Facts, Frame, Pager, Result, Shown, Trouble, records, shown};
 use crate::chart::{Chart, Line};
+use crate::cluster::GroupRow;
 use crate::strip::Strip;
 use crate::table::{Cell, Table};
 use crate::text;
@@ -20,7 +21,7 @@ struct Page {
     rates: Chart,
     groups: Table,
     messages: Table,
-    trouble: String,
+    gaps: Vec<String>,
     search: String,
     facts: Facts,
     stored: Facts,
@@ -41,15 +42,17 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
     }
     let (described, known) = (described.unwrap_or_default(), known.unwrap_or_default());
     // The page works without messages, if their brokers are away.
-    let (found, trouble) = match records::find(&admin, name, None, None, MESSAGES).await {
-        Ok(found) => (found, String::new()),
-        Err(trouble) => (Vec::new(), trouble.title),
+    let (found, gaps) = match records::last(&admin, name, MESSAGES).await {
+        Ok(last) => last,
+        Err(trouble) => (Vec::new(), vec![trouble.title]),
     };
-    let mut messages = records::table(context, &found);
+    let mut messages = records::table(context, found);
     messages.grows = true;
-    let program = &context.app.config.command;
-    messages.empty =
-        format!("No messages. `echo hello | {program} topic produce {name}` sends one.");
+    if gaps.is_empty() {
+        let program = &context.app.config.command;
+        messages.empty =
+            format!("No messages. `echo hello | {program} topic produce {name}` sends one.");
+    }
     let (at, values) = context.visitor.watch.topic(name);
     let line = Line { name: "in".to_owned(), tone: "first", values };
     let mut facts = Vec::new();
@@ -77,7 +80,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         stored.push(("Average size", text::bytes(average)));
     }
     if let Some(last) = known.last_stored_at {
-        stored.push(("Last message", text::time(last)));
+        stored.push(("Last message", format!("{} UTC", text::time(last))));
     }
     let page = Page {
         f: context.frame(name, &format!("topic describe {name}")).with_charts(),
@@ -86,7 +89,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         rates: Chart::rates("rates", "Messages per second", &at, vec![line]),
         groups: groups(context, name),
         messages,
-        trouble,
+        gaps,
         search: format!("{}messages?q={}", context.ask.root, text::encoded(name)),
         facts: Facts(facts),
         stored: Facts(stored),
@@ -105,7 +108,10 @@ fn groups(context: &Context<'_>, topic: &str) -> Table {
     ];
     let mut table = Table::new("groups", &heads);
     let limit = context.app.config.late_after;
-    for group in &context.cluster.groups {
+    let mut readers: Vec<&GroupRow> =
+        context.cluster.groups.iter().filter(|group| group.topics.contains_key(topic)).collect();
+    table.pager = Pager::cut(context, &mut readers);
+    for group in readers {
         let Some(filter) = group.topics.get(topic) else { continue };
         let queues = || group.queues.iter().filter(|queue| *queue.queue.topic == *topic);
         let delays: Vec<Duration> = queues().map(|queue| queue.delay).collect();

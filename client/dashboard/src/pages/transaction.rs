@@ -1,7 +1,7 @@
 //! One open transaction: its message, and how somebody ends it in place of its producer.
 
 use super::body::{self, Form, Piece};
-use super::{Context, Frame, Result, Shown, Trouble, message, records, shown};
+use super::{Context, Frame, Result, Shown, Trouble, message, records, render, shown};
 use crate::text;
 use askama::Template;
 use ringmq::{ErrorKind, OpenTransaction, Record, StoredMessageId};
@@ -16,6 +16,7 @@ struct Page {
     summary: String,
     facts: Vec<(String, String)>,
     pieces: Vec<Piece>,
+    note: String,
 }
 
 /// Finds the transaction that the address names.
@@ -49,7 +50,7 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     facts.extend(message::facts(&record));
     let form = Form::of("", record.body());
     let topic = one.queue.topic.to_string();
-    let page = Page {
+    let mut page = Page {
         f: context
             .frame("Transaction", &format!("tx show {}", text::quoted(context.ask.get("id"))))
             .still(),
@@ -58,7 +59,9 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         topic,
         summary,
         facts,
-        pieces: body::pieces(form, record.body()),
+        pieces: Vec::new(),
+        note: String::new(),
     };
+    (page.pieces, page.note) = body::fitted(form, record.body(), render(&page).len());
     shown(&page)
 }

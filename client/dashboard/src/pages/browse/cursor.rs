@@ -1,0 +1,103 @@
+//! A place between two pages of messages, as it stands in a link.
+//!
+//! Its text is `BEGUN.NEAR`, then `*BROKER*QUEUE.OFFSET.OFFSET…` for each run of consecutive queues
+//! from `QUEUE` on. Numbers are hexadecimal.
+
+use super::{time_of, unix_ms};
+use crate::text;
+use jiff::Timestamp;
+use percent_encoding::percent_decode_str;
+use ringmq::Queue;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// See the module.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Cursor {
+    /// When the first page was shown. Times such as `-10m` count from then on all pages.
+    begun_ms: u64,
+    /// Store time of a message next to this place. It only guides the key index.
+    near_ms: Option<u64>,
+    /// For each broker and queue, the offset of the first message after this place.
+    offsets: BTreeMap<Arc<str>, BTreeMap<u32, u64>>,
+    /// No page was shown yet.
+    is_new: bool,
+}
+
+impl Cursor {
+    /// Where a search begins.
+    pub(crate) fn new() -> Cursor {
+        let begun_ms = unix_ms(SystemTime::now());
+        Cursor { begun_ms, near_ms: None, offsets: BTreeMap::new(), is_new: true }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Cursor> {
+        let time = |text: &str| {
+            let ms = i64::from_str_radix(text, 16).ok()?;
+            Timestamp::from_millisecond(ms).ok().and(u64::try_from(ms).ok())
+        };
+        let mut parts = text.split('*');
+        let (begun, near) = parts.next()?.split_once('.')?;
+        let near_ms = if near.is_empty() { None } else { Some(time(near)?) };
+        let mut offsets: BTreeMap<Arc<str>, BTreeMap<u32, u64>> = BTreeMap::new();
+        while let Some(broker) = parts.next() {
+            let mut numbers = parts.next()?.split('.');
+            let first = u32::from_str_radix(numbers.next()?, 16).ok()?;
+            let broker = percent_decode_str(broker).decode_utf8().ok()?;
+            let queues = offsets.entry(Arc::from(&*broker)).or_default();
+            for (at, offset) in numbers.enumerate() {
+                let id = first.checked_add(u32::try_from(at).ok()?)?;
+                queues.insert(id, u64::from_str_radix(offset, 16).ok()?);
+            }
+        }
+        Some(Cursor { begun_ms: time(begun)?, near_ms, offsets, is_new: false })
+    }
+
+    pub(crate) fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    pub(crate) fn begun(&self) -> SystemTime {
+        time_of(self.begun_ms)
+    }
+
+    pub(super) fn near_ms(&self) -> Option<u64> {
+        self.near_ms
+    }
+
+    pub(super) fn offset(&self, queue: &Queue) -> Option<u64> {
+        self.offsets.get(&queue.broker)?.get(&queue.id).copied()
+    }
+
+    /// A cursor for the next page, with the same offsets so far.
+    pub(super) fn near(&self, ms: Option<u64>) -> Cursor {
+        Cursor { near_ms: ms.or(self.near_ms), is_new: false, ..self.clone() }
+    }
+
+    pub(super) fn set(&mut self, queue: &Queue, offset: u64) {
+        self.offsets.entry(Arc::clone(&queue.broker)).or_default().insert(queue.id, offset);
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.", self.begun_ms)?;
+        if let Some(ms) = self.near_ms {
+            write!(f, "{ms:x}")?;
+        }
+        for (broker, offsets) in &self.offsets {
+            let mut next = None;
+            for (id, offset) in offsets {
+                // Each run of consecutive queues names its broker.
+                if next != Some(*id) {
+                    write!(f, "*{}*{id:x}", text::encoded(broker))?;
+                }
+                write!(f, ".{offset:x}")?;
+                next = id.checked_add(1);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! The queues of a topic. Those of offline brokers are known too, and are not taken for empty.
+
+use ringmq::{Admin, BrokerRoute, Queue};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Most queues that one page merges. Its links have an offset for each, and proxies commonly refuse
+/// addresses of more than 8 KiB.
+pub(crate) const QUEUES_MAX: usize = 512;
+
+/// See the module.
+pub(crate) struct Queues {
+    /// Sorted, also those of offline brokers.
+    pub(crate) all: Vec<Queue>,
+    offline: BTreeSet<Arc<str>>,
+    /// Replica sets that have been offline since the name servers started: their topics are unknown.
+    pub(crate) unheard: Vec<String>,
+}
+
+impl Queues {
+    pub(crate) async fn of(admin: &Admin, topic: &str) -> ringmq::Result<Queues> {
+        let route = admin.route(topic).await?;
+        let masters: Vec<&BrokerRoute> =
+            route.brokers.iter().filter(|on| on.broker_id == 0).collect();
+        let mut counts: BTreeMap<Arc<str>, u32> = BTreeMap::new();
+        // What a master says counts, so it comes last.
+        for on in route.away.iter().chain(&route.brokers) {
+            counts.insert(Arc::clone(&on.broker), on.read_queues);
+        }
+        counts.extend(route.layout().unwrap_or_default().iter().cloned());
+        counts.extend(masters.iter().map(|on| (Arc::clone(&on.broker), on.read_queues)));
+        let is_offline = |broker: &&Arc<str>| masters.iter().all(|on| on.broker != **broker);
+        let offline = counts.keys().filter(is_offline).cloned().collect();
+        let mut all = Vec::new();
+        for (broker, count) in &counts {
+            all.extend(
+                (0..*count).map(|id| Queue::new(Arc::clone(&route.topic), Arc::clone(broker), id)),
+            );
+        }
+        // A layout names all brokers of its topic. Not every user may list brokers.
+        let away = match route.layout() {
+            Some(_) => Vec::new(),
+            None => admin.brokers_away().await.unwrap_or_default(),
+        };
+        let unheard = away.into_iter().filter(|set| set.shards == 0).map(|set| set.broker);
+        let unheard = unheard.filter(|set| !counts.contains_key(set.as_str())).collect();
+        Ok(Queues { all, offline, unheard })
+    }
+
+    /// Those of these queues that can be read, and a sentence for each broker that is missing.
+    pub(crate) fn online(&self, chosen: &[Queue]) -> (Vec<Queue>, Vec<String>) {
+        let (missing, online): (Vec<Queue>, Vec<Queue>) =
+            chosen.iter().cloned().partition(|queue| self.offline.contains(&queue.broker));
+        let missing: BTreeSet<&str> = missing.iter().map(|queue| &*queue.broker).collect();
+        let unheard = self
+            .unheard
+            .iter()
+            .map(|set| format!("Broker {set} is offline. It may have messages of this topic too."));
+        (online, missing.into_iter().map(offline).chain(unheard).collect())
+    }
+}
+
+pub(super) fn offline(broker: &str) -> String {
+    format!("Broker {broker} is offline or does not respond. Its messages are missing here.")
+}

@@ -1,0 +1,71 @@
+//! Filters by tag, key and SQL92 expression. A message must match all that are given.
+
+use ringmq::{Filter, Record};
+use ringmq_filter::{Expression, KEYS, TAGS, evaluate};
+
+/// See the module. The default selects every message.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// One of these; none: any.
+    tags: Vec<String>,
+    key: Option<String>,
+    sql: Option<Expression>,
+}
+
+impl Selection {
+    /// Reads the filters as consumers write them. An empty one selects every message.
+    pub(crate) fn parse(tags: &str, key: &str, sql: &str) -> Result<Selection, String> {
+        let filter = Filter::tags(tags);
+        if filter.check().is_err() {
+            return Err("Tag: * selects every message, so it cannot stand beside other tags".into());
+        }
+        let tags = match filter == Filter::all() {
+            true => Vec::new(),
+            false => filter.expression().split(" || ").map(str::to_owned).collect(),
+        };
+        let sql = (!sql.is_empty()).then(|| Expression::parse(sql)).transpose();
+        let sql = sql.map_err(|error| format!("SQL: {error}"))?;
+        Ok(Selection { tags, key: (!key.is_empty()).then(|| key.to_owned()), sql })
+    }
+
+    pub(crate) fn is_all(&self) -> bool {
+        self.tags.is_empty() && self.key.is_none() && self.sql.is_none()
+    }
+
+    pub(crate) fn key(&self) -> Option<&str> {
+        self.key.as_deref()
+    }
+
+    /// Tags and expression as one option of `topic consume`, which takes only one of them.
+    pub(crate) fn option(&self) -> Option<(&'static str, String)> {
+        match (&self.sql, self.tags.as_slice()) {
+            (None, []) => None,
+            (None, tags) => Some(("--tags", tags.join(" || "))),
+            (Some(sql), []) => Some(("--sql", sql.to_string())),
+            (Some(sql), tags) => {
+                let quoted = |tag: &String| format!("'{}'", tag.replace('\'', "''"));
+                let tags: Vec<String> = tags.iter().map(quoted).collect();
+                Some(("--sql", format!("{TAGS} IN ({}) AND ({sql})", tags.join(", "))))
+            }
+        }
+    }
+
+    pub(super) fn matches(&self, record: &Record) -> bool {
+        let has_tag = |tag: &String| record.tag() == Some(tag.as_str());
+        (self.tags.is_empty() || self.tags.iter().any(has_tag))
+            && self.key().is_none_or(|key| record.keys().contains(&key))
+            && self.sql.as_ref().is_none_or(|sql| is_true(sql, record))
+    }
+}
+
+/// Evaluates an expression with the names that a broker gives it.
+fn is_true(sql: &Expression, record: &Record) -> bool {
+    let keys = record.keys().join(" ");
+    let mut properties = record.properties();
+    properties.retain(|(name, _)| ![TAGS, KEYS].contains(name));
+    properties.extend(record.tag().map(|tag| (TAGS, tag)));
+    if !keys.is_empty() {
+        properties.push((KEYS, &keys));
+    }
+    evaluate(sql, properties.as_slice()) == Some(true)
+}

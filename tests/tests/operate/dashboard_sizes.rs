@@ -1,0 +1,192 @@
+//! Every page of the dashboard stays small, however many topics and groups there are and whatever
+//! their messages contain. `TEST_ROUNDS=all` compares 1 000 of each with 10 000, and `PAGE_TOPICS` sets
+//! the larger number.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use crate::operate::dashboard::{dashboard, get, page, unescaped};
+use futures_util::{StreamExt as _, stream};
+use ringmq::access::UserSpec;
+use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
+use ringmq_tests::server::Process;
+use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::wait::eventually_ok;
+use ringmq_tests::{rounds, say};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+const PAGE_BYTES_MAX: usize = 500_000;
+
+/// A name of the greatest length that a group may have.
+fn name(kind: &str, number: usize) -> String {
+    format!("{kind}-{number:05}-{}", "x".repeat(113 - kind.len()))
+}
+
+/// Adds topics that the group `wide` reads, and groups that read `orders` and have a dead letter.
+async fn grow(client: &Client, failed: &Record, numbers: Range<usize>) {
+    let producer = client.producer("shop").build().await.unwrap();
+    let adding = numbers.map(async |number| {
+        let (admin, topic, group) = (client.admin(), name("topic", number), name("group", number));
+        admin.create_topic(TopicSpec::new(&*topic).queues(1)).await.unwrap();
+        let _ = producer.send(Message::new(&*topic, "x")).await.unwrap();
+        client.group_access("wide").commit(&Queue::new(topic, "broker-a", 0), 0).await.unwrap();
+        admin.create_group(&*group).await.unwrap();
+        let group = client.group_access(group);
+        group.commit(failed.queue(), 0).await.unwrap();
+        group.return_message(failed, None, true, "it failed").await.unwrap();
+    });
+    stream::iter(adding).buffer_unordered(64).count().await;
+}
+
+/// Sends messages that grow most when they are shown. Returns the paths of their pages.
+async fn send_large(client: &Client) -> Vec<String> {
+    let admin = client.admin();
+    for (topic, kind) in [
+        ("large", MessageType::Normal),
+        ("later", MessageType::Delay),
+        ("paid", MessageType::Transaction),
+    ] {
+        admin.create_topic(TopicSpec::new(topic).queues(1).message_type(kind)).await.unwrap();
+    }
+    let producer = client.producer("shop").transactional(|_| async { Resolution::Unknown });
+    let producer = producer.build().await.unwrap();
+    let message = |topic: &str, body: String| {
+        Message::new(topic, body).key("<".repeat(10_000)).property("note", "<".repeat(20_000))
+    };
+    let nested = format!("{}{}\"\"{}", "[".repeat(40), "\"\",".repeat(100_000), "]".repeat(40));
+    let bodies =
+        ["<".repeat(4_000_000), nested.clone()].into_iter().chain(vec!["<".repeat(1000); 60]);
+    let receipts = send_all(&producer, bodies.map(|body| message("large", body))).await;
+    let later = |_| Message::new("later", "x").deliver_after(Duration::from_secs(3600));
+    send_all(&producer, (0..60).map(later)).await;
+    let _ = producer.begin(message("paid", nested)).await.unwrap();
+    let open = admin.open_transactions(1).await.unwrap();
+    let (text, json) = (receipts[0].message_id, receipts[1].message_id);
+    vec![
+        format!("/message?id={text}"),
+        format!("/message?id={text}&as=hex"),
+        format!("/message?id={json}"),
+        format!("/message/resend?id={text}"),
+        format!("/transactions/open?id={}", open[0].id),
+    ]
+}
+
+const PAGES: [&str; 35] = [
+    "/",
+    "/groups",
+    "/groups?sort=name&page=2",
+    "/groups?q=topic-000",
+    "/groups/wide",
+    "/groups/wide?page=2",
+    "/groups/wide/reset?to=first",
+    "/groups/wide/reset?to=first&all=1",
+    "/groups/wide/consuming",
+    "/groups/wide/delete",
+    "/topics",
+    "/topics?show=system",
+    "/topics/orders",
+    "/topics/orders/send",
+    "/topics/orders/settings",
+    "/topics/orders/delete",
+    "/topics/large",
+    "/new-topic",
+    "/messages",
+    "/messages?q=orders",
+    "/messages?q=large",
+    "/messages?q=large&from=first",
+    "/messages?q=large&tail=1",
+    "/messages?q=4711",
+    "/find?q=000",
+    "/dead-letters",
+    "/brokers",
+    "/brokers/broker-a/drain",
+    "/delayed",
+    "/transactions",
+    "/clients",
+    "/access",
+    "/access/ann",
+    "/access/ann/password",
+    "/new-user",
+];
+
+/// The size of each page, and the shortest of three times.
+fn measure(dashboard: &Process, paths: &[String], count: usize) -> Vec<(usize, Duration)> {
+    eventually_ok("the dashboard knows all groups and topics", || {
+        for (path, text) in [
+            ("/topics/orders", format!(" of {count} ")),
+            ("/groups/wide", format!(" of {count} ")),
+            ("/dead-letters", format!("All {count} groups")),
+        ] {
+            let html = get(dashboard, path).2.replace('\u{202f}', "");
+            if !html.contains(&text) {
+                let pager = html.split("\"pager\">").nth(1).and_then(|rest| rest.lines().next());
+                return Err(format!("{path} lacks {text:?}: {pager:?}"));
+            }
+        }
+        Ok(())
+    });
+    let once = |path: &str| {
+        let begun = Instant::now();
+        (page(dashboard, path).len(), begun.elapsed())
+    };
+    paths
+        .iter()
+        .map(|path| (0..3).map(|_| once(path)).min_by_key(|(_, took)| *took).unwrap())
+        .collect()
+}
+
+/// The keys of the rows of all pages of a list.
+fn rows(dashboard: &Process, path: &str, table: &str) -> BTreeSet<String> {
+    let (mut keys, mut query) = (BTreeSet::new(), String::new());
+    loop {
+        let html = page(dashboard, &format!("{path}{query}"));
+        for table in html.split(&format!("<table id=\"{table}\"")).skip(1) {
+            let rows = table.split("</table>").next().unwrap().split("data-row=\"").skip(1);
+            keys.extend(rows.map(|row| row.split('"').next().unwrap().to_owned()));
+        }
+        let Some((before, _)) = html.split_once("\">Next</a>") else { return keys };
+        query = unescaped(before.rsplit_once("href=\"").unwrap().1);
+    }
+}
+
+#[test]
+fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
+    let many = rounds("PAGE_TOPICS", 600, 10_000) as usize;
+    let few = many / 10;
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["broker-a"], &["--max-groups=100000"]);
+    let dashboard = dashboard(&site, &["--writable"]);
+    site.run(async |client| {
+        let admin = client.admin();
+        admin.create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        admin.create_group("wide").await.unwrap();
+        admin
+            .create_user(UserSpec::new("ann").password("a long password").administrator(true))
+            .await
+            .unwrap();
+        let producer = client.producer("shop").build().await.unwrap();
+        let receipt = producer.send(Message::new("orders", "x").key("4711")).await.unwrap();
+        let failed = admin.message(None, receipt.message_id).await.unwrap();
+        let mut paths = PAGES.map(str::to_owned).to_vec();
+        paths.push(format!("/message?id={}", receipt.message_id));
+        paths.extend(send_large(&client).await);
+        grow(&client, &failed, 0..few).await;
+        let small = tokio::task::block_in_place(|| measure(&dashboard, &paths, few));
+        // Paging leaves nothing out.
+        assert_eq!(rows(&dashboard, "/topics/orders", "groups").len(), few);
+        assert_eq!(rows(&dashboard, "/groups/wide", "queues").len(), few);
+        grow(&client, &failed, few..many).await;
+        let large = tokio::task::block_in_place(|| measure(&dashboard, &paths, many));
+        let mut report = format!("pages with {few} and with {many} topics and groups:\n");
+        let measured = || paths.iter().zip(small.iter().zip(&large));
+        for (path, ((small, short), (large, long))) in measured() {
+            report += &format!("{small:>7} {large:>7} B {short:>9.1?} {long:>9.1?}  {path}\n");
+        }
+        say(report);
+        for (path, ((small, _), (large, _))) in measured() {
+            assert!(*small.max(large) <= PAGE_BYTES_MAX, "{path} has {small} and {large} bytes");
+            assert!(*large <= 10 * small, "{path} grows from {small} to {large} bytes");
+        }
+    });
+    site.end();
+}
