@@ -21,7 +21,6 @@ pub mod confirm;
 pub mod contexts;
 pub mod doubts;
 pub mod failure;
-pub mod figures;
 pub mod habits;
 pub mod output;
 pub mod password;
@@ -30,5 +29,6 @@ pub mod record_format;
 #[cfg(target_os = "linux")]
 pub mod servers;
 pub mod start;
-pub mod thresholds;
 pub mod values;
+
+pub use ringmq_inspect::{figures, thresholds};

@@ -1,5 +1,6 @@
 //! The program `ringmq`, as users run it.
 
+mod alerts;
 mod brokers;
 mod cluster;
 mod consume;

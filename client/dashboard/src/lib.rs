@@ -8,8 +8,6 @@
 //! | in `src/` | |
 //! |---|---|
 //! | `cluster/` | what the dashboard knows of the cluster: one task for each user asks, all pages read |
-//! | `late.rs`, `cause.rs` | when a group is late, and why; the command line says the same |
-//! | `lists.rs` | the columns of its lists, for the command line |
 //! | `pages/` | one module for each page |
 //! | `changes/` | one module for each kind of change, with its page |
 //! | `table.rs`, `chart.rs`, `strip.rs` | what pages are made of |
@@ -19,23 +17,20 @@
 mod access;
 mod ask;
 mod assets;
-mod cause;
 mod changes;
 mod chart;
 mod cluster;
 mod form;
-mod late;
-mod lists;
 mod pages;
-pub mod record_json;
 mod refusal;
 mod server;
 mod sessions;
 mod sign_in;
 mod strip;
 mod table;
-pub mod text;
 
-pub use cause::{Cause, explain};
-pub use lists::{GroupFigures, TopicFigures, list};
+use ringmq_inspect::cause;
+pub use ringmq_inspect::cause::{Cause, explain};
+pub use ringmq_inspect::lists::{GroupFigures, TopicFigures, list};
+pub use ringmq_inspect::{record_json, text};
 pub use server::{Config, Login, Running, start};

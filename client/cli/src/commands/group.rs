@@ -7,7 +7,7 @@ use ringmq::{
     Admin, ConnectedClient, ErrorKind, GroupLag, GroupSettings, GroupSpec, LagBounds, Queue,
     QueueLag, QueueReset, QueueStats, RetryPauses,
 };
-use ringmq_dashboard::GroupFigures;
+use ringmq_inspect::lists::{self, GroupFigures};
 use serde::Serialize;
 
 use super::away::{self, Away};
@@ -102,7 +102,7 @@ async fn ls(prefix: &str, admin: &Admin, global: &Global) -> Result<(), Failure>
     // Names alone are there at once. Brokers of older versions do not know the rest.
     let known = match global.output {
         Form::Table => Vec::new(),
-        _ => ringmq_dashboard::list(admin).await.map(|(groups, _)| groups).unwrap_or_default(),
+        _ => lists::list(admin).await.map(|(groups, _)| groups).unwrap_or_default(),
     };
     let mut known: HashMap<String, GroupFigures> =
         known.into_iter().map(|group| (group.name.clone(), group)).collect();
@@ -328,7 +328,7 @@ async fn describe(
         rows.push(row);
     }
     // The lag is known all the same if nobody says why there is one.
-    let cause = ringmq_dashboard::explain(admin, group, late_after).await.unwrap_or_default();
+    let cause = ringmq_inspect::cause::explain(admin, group, late_after).await.unwrap_or_default();
     if global.output == Form::Json {
         let why = cause.map(|cause| cause.to_string());
         let total = serde_json::json!(total);

@@ -2,6 +2,7 @@
 //! steps of ten seconds. Merged steps keep the longest delays.
 
 use ringmq::Queue;
+use ringmq_inspect::cluster::{GroupRow, Snapshot, State};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,7 +18,7 @@ const TOPICS_MAX: usize = 100;
 const SHARDS_MAX: usize = 256;
 
 /// A delay below this is drawn as none.
-pub(super) const SHORT: Duration = Duration::from_secs(1);
+const SHORT: Duration = Duration::from_secs(1);
 
 type Place = (Arc<str>, Queue);
 /// A broker and the number of its shard.
@@ -157,6 +158,29 @@ impl Point {
             let known = self.delays.entry(place.clone()).or_default();
             *known = (*known).max(*delay);
         }
+    }
+}
+
+/// What charts need of a snapshot.
+pub(super) fn figures(snapshot: &Snapshot) -> Found {
+    let of = |group: &GroupRow| {
+        let name = Arc::clone(&group.name);
+        let queues = group.queues.clone().into_iter();
+        queues.map(move |queue| ((Arc::clone(&name), queue.queue), queue.delay))
+    };
+    let used = snapshot.groups.iter().filter(|group| group.state != State::Forgotten);
+    let topics = snapshot.topics.iter().map(|topic| (topic.name.clone(), topic.arrived));
+    let busy = snapshot.brokers.iter().filter(|broker| broker.silent_since.is_none());
+    let busy = busy.flat_map(|broker| {
+        let shares = broker.shards.iter().map(|shard| (shard.status.shard, shard.busy));
+        shares.map(|(shard, busy)| ((broker.name.clone(), shard), busy))
+    });
+    Found {
+        busy: busy.collect(),
+        arrived: snapshot.arrived,
+        sent: snapshot.sent,
+        delays: used.flat_map(of).filter(|(_, delay)| *delay >= SHORT).collect(),
+        topics: topics.filter(|(_, rate)| *rate > 0.0).collect(),
     }
 }
 

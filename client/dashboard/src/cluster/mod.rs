@@ -1,18 +1,9 @@
-//! What the dashboard knows of the cluster.
+//! What the dashboard knows of the cluster: the view of `ringmq-inspect`, kept up to date.
 //!
-//! Invariants:
-//! - one task asks the brokers, whatever the number of open pages; pages read its last result;
-//! - a broker that does not answer keeps its last figures, and the others are not held up by it.
+//! Invariant: one task asks the brokers, whatever the number of open pages; pages read its last result.
 
-mod disk;
-mod groups;
 mod history;
-mod rate;
-mod round;
-mod upkeep;
 mod watch;
 
-pub(crate) use groups::{GroupRow, GroupRows, QueueRow, State, add_clients};
-pub(crate) use round::{BrokerRow, Looker, Sees, Snapshot, TopicRow};
-pub(crate) use upkeep::clocks;
+pub(crate) use ringmq_inspect::cluster::*;
 pub(crate) use watch::{Seen, Watch, connect, is_refusal};

@@ -1,10 +1,10 @@
 //! The task that looks at the cluster, and its last result.
 
-use super::history::{History, Series, Shard};
-use super::round::{Looker, Snapshot, figures};
+use super::history::{History, Series, Shard, figures};
 use crate::cause;
 use crate::server::{Config, Login};
 use ringmq::{Client, Status};
+use ringmq_inspect::cluster::{Looker, Snapshot};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};

@@ -125,7 +125,7 @@ async fn causes(admin: &Admin, facts: &Facts) -> BTreeMap<String, String> {
     let limit = Duration::from_secs(GROUP_LATE_S);
     let late = checks::late(facts).into_keys().take(CAUSES_MAX);
     let explaining = late.map(async |group| {
-        let cause = ringmq_dashboard::explain(admin, group, limit).await.ok().flatten()?;
+        let cause = ringmq_inspect::cause::explain(admin, group, limit).await.ok().flatten()?;
         Some((group.to_owned(), cause.to_string()))
     });
     join_all(explaining).await.into_iter().flatten().collect()

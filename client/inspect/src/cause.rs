@@ -32,17 +32,18 @@ pub struct Cause {
     /// The message that holds up its queue: the queue and the offset.
     pub message: Option<(Queue, u64)>,
     /// What helps.
-    pub(crate) step: Option<Step>,
+    pub step: Option<Step>,
 }
 
 /// A page on which somebody looks further, or makes the change that helps.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Step {
-    pub(crate) text: &'static str,
+pub struct Step {
+    /// Text of the link.
+    pub text: &'static str,
     /// From the first page.
-    pub(crate) place: String,
+    pub place: String,
     /// The page is for visitors who may make changes.
-    pub(crate) changes: bool,
+    pub changes: bool,
 }
 
 /// What is known of a late group.
@@ -287,7 +288,7 @@ fn slowest<'a>(known: &Known<'a>) -> Option<&'a QueueRow> {
 }
 
 /// Finds the cause for a late group. What cannot be asked does not count.
-pub(crate) async fn of(
+pub async fn of(
     admin: &Admin,
     group: &GroupRow,
     away: &[(String, SystemTime)],

@@ -19,8 +19,10 @@ const MOVES_TIME: Duration = Duration::from_secs(300);
 
 /// Whether a group needs attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum State {
+pub enum State {
+    /// Its oldest message has waited for longer than the limit.
     Late,
+    /// It keeps up.
     #[default]
     OnTime,
     /// It has had no consumer for a day.
@@ -29,68 +31,84 @@ pub(crate) enum State {
 
 /// A group in a queue.
 #[derive(Debug, Clone)]
-pub(crate) struct QueueRow {
-    pub(crate) queue: Queue,
-    pub(crate) delay: Duration,
-    pub(crate) waiting: u64,
+pub struct QueueRow {
+    /// The queue.
+    pub queue: Queue,
+    /// Age of the oldest message that waits.
+    pub delay: Duration,
+    /// Messages that the group has not consumed.
+    pub waiting: u64,
     /// Messages among them that consumers have.
-    pub(crate) held: u64,
-    pub(crate) committed: u64,
-    pub(crate) next: u64,
+    pub held: u64,
+    /// The group has consumed everything before this offset.
+    pub committed: u64,
+    /// Offset of the next message.
+    pub next: u64,
     /// Messages a second that arrive, and that the group finishes.
-    pub(crate) arrived: f64,
-    pub(crate) finished: f64,
+    pub arrived: f64,
+    /// See `arrived`.
+    pub finished: f64,
 }
 
 /// A group.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct GroupRow {
-    pub(crate) name: Arc<str>,
+pub struct GroupRow {
+    /// Its name.
+    pub name: Arc<str>,
     /// What it reads, with its filters as far as they are known.
-    pub(crate) topics: BTreeMap<String, Option<String>>,
+    pub topics: BTreeMap<String, Option<String>>,
     /// Without those of its retry topic.
-    pub(crate) queues: Vec<QueueRow>,
+    pub queues: Vec<QueueRow>,
     /// Age of the oldest message that waits.
-    pub(crate) oldest: Duration,
-    pub(crate) waiting: u64,
-    pub(crate) arrived: f64,
-    pub(crate) finished: f64,
+    pub oldest: Duration,
+    /// Messages that it has not consumed.
+    pub waiting: u64,
+    /// Messages a second that arrive, and that it finishes.
+    pub arrived: f64,
+    /// See `arrived`.
+    pub finished: f64,
     /// Names of the clients that consume.
-    pub(crate) consumers: BTreeSet<String>,
+    pub consumers: BTreeSet<String>,
     /// Failed messages that wait for another attempt.
-    pub(crate) retrying: u64,
+    pub retrying: u64,
     /// Failed attempts a second.
-    pub(crate) failed: f64,
+    pub failed: f64,
     /// The retry topic's queue with the newest failed message, and the offset after it.
-    pub(crate) last_failed: Option<(Queue, u64)>,
-    pub(crate) dead_letters: u64,
-    pub(crate) last_dead_letter: Option<SystemTime>,
+    pub last_failed: Option<(Queue, u64)>,
+    /// Messages that used up their attempts.
+    pub dead_letters: u64,
+    /// When the newest dead letter was stored.
+    pub last_dead_letter: Option<SystemTime>,
     /// Messages that expire soon, before the group reads them.
-    pub(crate) expiry: Option<Expiry>,
+    pub expiry: Option<Expiry>,
     /// How often queues got another owner in the last five minutes.
-    pub(crate) moves: u32,
-    pub(crate) last_commit: Option<SystemTime>,
-    pub(crate) state: State,
+    pub moves: u32,
+    /// When it last committed an offset.
+    pub last_commit: Option<SystemTime>,
+    /// Whether it needs attention.
+    pub state: State,
     /// 1: its delay grows, -1: it shrinks.
-    pub(crate) trend: i8,
+    pub trend: i8,
     /// Why it is late.
-    pub(crate) cause: Option<Cause>,
+    pub cause: Option<Cause>,
 }
 
 /// Unread messages of a topic that expire soon.
 #[derive(Debug, Clone)]
-pub(crate) struct Expiry {
-    pub(crate) topic: String,
+pub struct Expiry {
+    /// The topic.
+    pub topic: String,
     /// Until the first ones are gone.
-    pub(crate) left: Duration,
+    pub left: Duration,
     /// How long the topic keeps messages, and the age of the oldest unread one.
-    pub(crate) kept: Duration,
-    pub(crate) oldest: Duration,
+    pub kept: Duration,
+    /// See `kept`.
+    pub oldest: Duration,
 }
 
 impl Expiry {
     /// `None`: there is time left.
-    pub(crate) fn of(topic: &str, oldest: Duration, kept: Duration) -> Option<Expiry> {
+    pub fn of(topic: &str, oldest: Duration, kept: Duration) -> Option<Expiry> {
         let left = kept.saturating_sub(oldest);
         let is_soon = oldest > YOUNG && left < kept / EXPIRES_SOON;
         is_soon.then(|| Expiry { topic: topic.to_owned(), left, kept, oldest })
@@ -98,11 +116,13 @@ impl Expiry {
 }
 
 impl GroupRow {
-    pub(crate) fn is_late(&self) -> bool {
+    /// Whether it is lagging.
+    pub fn is_late(&self) -> bool {
         self.state == State::Late
     }
 
-    pub(crate) fn delays(&self) -> Vec<Duration> {
+    /// Age of the oldest waiting message of each queue.
+    pub fn delays(&self) -> Vec<Duration> {
         self.queues.iter().map(|queue| queue.delay).collect()
     }
 }

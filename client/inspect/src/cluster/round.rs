@@ -2,7 +2,6 @@
 
 use super::disk::Disk;
 use super::groups::{Expiry, GroupRow, GroupRows, State, add_clients};
-use super::history::{Found, SHORT};
 use super::rate::Rate;
 use super::upkeep::Upkeep;
 use futures_util::future::join_all;
@@ -24,34 +23,47 @@ pub(crate) const DEAD_LETTERS: &str = "%DLQ%";
 
 /// What the cluster was like at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Snapshot {
-    pub(crate) at: Option<SystemTime>,
-    pub(crate) cluster: String,
-    pub(crate) brokers: Vec<BrokerRow>,
+pub struct Snapshot {
+    /// When the brokers were asked.
+    pub at: Option<SystemTime>,
+    /// Name of the cluster.
+    pub cluster: String,
+    /// The master of each replica set, online or not, sorted by name.
+    pub brokers: Vec<BrokerRow>,
     /// Slaves that are away: the broker, the number in its set, and since when.
-    pub(crate) lost_copies: Vec<(String, u32, SystemTime)>,
+    pub lost_copies: Vec<(String, u32, SystemTime)>,
     /// The longest delay first.
-    pub(crate) groups: Vec<GroupRow>,
+    pub groups: Vec<GroupRow>,
     /// Sorted by name, those of the system too.
-    pub(crate) topics: Vec<TopicRow>,
-    pub(crate) clients: Vec<ConnectedClient>,
-    pub(crate) dead_letters: u64,
-    pub(crate) arrived: f64,
-    pub(crate) sent: f64,
+    pub topics: Vec<TopicRow>,
+    /// Connected clients.
+    pub clients: Vec<ConnectedClient>,
+    /// Dead letters of all groups.
+    pub dead_letters: u64,
+    /// Messages a second that arrive, and that consumers get.
+    pub arrived: f64,
+    /// See `arrived`.
+    pub sent: f64,
     /// The cluster has access control.
-    pub(crate) is_guarded: bool,
-    pub(crate) sees: Sees,
+    pub is_guarded: bool,
+    /// What the user may see.
+    pub sees: Sees,
 }
 
 /// What the user of the client may see beside topics and groups. Brokers decide it: this is what
 /// they refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sees {
-    pub(crate) brokers: bool,
-    pub(crate) clients: bool,
-    pub(crate) delayed: bool,
-    pub(crate) transactions: bool,
-    pub(crate) users: bool,
+pub struct Sees {
+    /// The state of brokers.
+    pub brokers: bool,
+    /// Connected clients.
+    pub clients: bool,
+    /// Delayed messages.
+    pub delayed: bool,
+    /// Open transactions.
+    pub transactions: bool,
+    /// Users and their ACLs.
+    pub users: bool,
 }
 
 impl Default for Sees {
@@ -62,54 +74,72 @@ impl Default for Sees {
 
 /// A broker.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct BrokerRow {
-    pub(crate) name: String,
-    pub(crate) address: String,
+pub struct BrokerRow {
+    /// Its name.
+    pub name: String,
+    /// `host:port`.
+    pub address: String,
     /// Since when it has not answered.
-    pub(crate) silent_since: Option<SystemTime>,
-    pub(crate) shards: Vec<ShardRow>,
+    pub silent_since: Option<SystemTime>,
+    /// Its shards, as of its last response.
+    pub shards: Vec<ShardRow>,
     /// When its disk has no room for messages, if it fills as it did lately.
-    pub(crate) full_in: Option<Duration>,
-    pub(crate) upkeep: Upkeep,
+    pub full_in: Option<Duration>,
+    /// What changes slowly.
+    pub upkeep: Upkeep,
 }
 
 /// A shard of a broker.
 #[derive(Debug, Clone)]
-pub(crate) struct ShardRow {
-    pub(crate) status: ShardStatus,
+pub struct ShardRow {
+    /// What it says of itself.
+    pub status: ShardStatus,
     /// Messages a second that arrive, and that consumers get.
-    pub(crate) arrived: f64,
-    pub(crate) sent: f64,
+    pub arrived: f64,
+    /// See `arrived`.
+    pub sent: f64,
     /// Share of the time in which its thread has work, from 0 to 1.
-    pub(crate) busy: f64,
+    pub busy: f64,
 }
 
 /// A topic, over all brokers.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TopicRow {
-    pub(crate) name: String,
-    pub(crate) message_type: MessageType,
-    pub(crate) latest_per_key: bool,
-    pub(crate) brokers: u64,
-    pub(crate) queues: u64,
-    pub(crate) retention: Option<Duration>,
-    pub(crate) messages: u64,
-    pub(crate) bytes: u64,
-    pub(crate) arrived: f64,
-    pub(crate) last_stored_at: Option<SystemTime>,
+pub struct TopicRow {
+    /// Its name.
+    pub name: String,
+    /// Type of the messages that it takes.
+    pub message_type: MessageType,
+    /// It is a compacted topic.
+    pub latest_per_key: bool,
+    /// Number of brokers that have it.
+    pub brokers: u64,
+    /// Number of readable queues.
+    pub queues: u64,
+    /// How long messages are kept; `None`: the broker's default.
+    pub retention: Option<Duration>,
+    /// Messages that can be read, and their size.
+    pub messages: u64,
+    /// See `messages`.
+    pub bytes: u64,
+    /// Messages a second that arrive.
+    pub arrived: f64,
+    /// When the last message was stored.
+    pub last_stored_at: Option<SystemTime>,
     /// How many groups read it, and the one with the longest delay.
-    pub(crate) groups: u64,
-    pub(crate) slowest: Option<(Arc<str>, Duration)>,
+    pub groups: u64,
+    /// See `groups`.
+    pub slowest: Option<(Arc<str>, Duration)>,
 }
 
 impl Snapshot {
-    pub(crate) fn late(&self) -> impl Iterator<Item = &GroupRow> {
+    /// The lagging groups.
+    pub fn late(&self) -> impl Iterator<Item = &GroupRow> {
         self.groups.iter().filter(|group| group.is_late())
     }
 
     /// The shard that is much busier than its neighbours: its broker, number and busy share, and the
     /// median share of the others.
-    pub(crate) fn unusual_shard(&self) -> Option<(&str, u16, f64, f64)> {
+    pub fn unusual_shard(&self) -> Option<(&str, u16, f64, f64)> {
         let of = |broker: &BrokerRow| broker.silent_since.is_none();
         let brokers = self.brokers.iter().filter(|broker| of(broker));
         let mut shards: Vec<(&str, u16, f64)> = brokers
@@ -125,40 +155,44 @@ impl Snapshot {
     }
 
     /// How long topics keep messages that say nothing else, if all brokers agree.
-    pub(crate) fn usual_retention(&self) -> Option<Duration> {
+    pub fn usual_retention(&self) -> Option<Duration> {
         let mut known = self.brokers.iter().filter_map(|broker| broker.upkeep.retention);
         known.next().filter(|first| known.all(|other| other == *first))
     }
 
-    pub(crate) fn group(&self, name: &str) -> Option<&GroupRow> {
+    /// The group with this name.
+    pub fn group(&self, name: &str) -> Option<&GroupRow> {
         self.groups.iter().find(|group| *group.name == *name)
     }
 
-    pub(crate) fn topic(&self, name: &str) -> Option<&TopicRow> {
+    /// The topic with this name.
+    pub fn topic(&self, name: &str) -> Option<&TopicRow> {
         let at = self.topics.binary_search_by(|topic| topic.name.as_str().cmp(name)).ok()?;
         self.topics.get(at)
     }
 
     /// Brokers that do not answer, and since when.
-    pub(crate) fn away(&self) -> Vec<(String, SystemTime)> {
+    pub fn away(&self) -> Vec<(String, SystemTime)> {
         let silent = |broker: &BrokerRow| Some((broker.name.clone(), broker.silent_since?));
         self.brokers.iter().filter_map(silent).collect()
     }
 }
 
 impl BrokerRow {
-    pub(crate) fn arrived(&self) -> f64 {
+    /// Messages a second that arrive.
+    pub fn arrived(&self) -> f64 {
         self.shards.iter().map(|shard| shard.arrived).sum()
     }
 
-    pub(crate) fn sent(&self) -> f64 {
+    /// Messages a second that consumers get.
+    pub fn sent(&self) -> f64 {
         self.shards.iter().map(|shard| shard.sent).sum()
     }
 }
 
 impl TopicRow {
     /// Topics that the system made, for failed messages, for example.
-    pub(crate) fn is_of_system(&self) -> bool {
+    pub fn is_of_system(&self) -> bool {
         is_of_system(&self.name)
     }
 }
@@ -185,7 +219,7 @@ struct Told {
 
 /// Looks at the cluster, and remembers what rates and silent brokers need.
 #[derive(Debug, Default)]
-pub(crate) struct Looker {
+pub struct Looker {
     /// Asks for clocks and certificates too.
     is_thorough: bool,
     brokers: BTreeMap<String, Told>,
@@ -300,12 +334,12 @@ async fn ask(
 
 impl Looker {
     /// Asks for clocks and certificates too.
-    pub(super) fn thorough() -> Looker {
+    pub fn thorough() -> Looker {
         Looker { is_thorough: true, ..Looker::default() }
     }
 
     /// Asks all brokers. Fails only if no name server answers, or none serves this client.
-    pub(crate) async fn look(
+    pub async fn look(
         &mut self,
         admin: &Admin,
         has_user: bool,
@@ -469,27 +503,4 @@ async fn clients(admin: &Admin) -> Vec<ConnectedClient> {
 async fn names(admin: &Admin) -> Vec<String> {
     let names = tokio::time::timeout(PATIENCE, admin.groups("")).await;
     names.map_or_else(|_| Vec::new(), Result::unwrap_or_default)
-}
-
-/// What charts need of a snapshot.
-pub(super) fn figures(snapshot: &Snapshot) -> Found {
-    let of = |group: &GroupRow| {
-        let name = Arc::clone(&group.name);
-        let queues = group.queues.clone().into_iter();
-        queues.map(move |queue| ((Arc::clone(&name), queue.queue), queue.delay))
-    };
-    let used = snapshot.groups.iter().filter(|group| group.state != State::Forgotten);
-    let topics = snapshot.topics.iter().map(|topic| (topic.name.clone(), topic.arrived));
-    let busy = snapshot.brokers.iter().filter(|broker| broker.silent_since.is_none());
-    let busy = busy.flat_map(|broker| {
-        let shares = broker.shards.iter().map(|shard| (shard.status.shard, shard.busy));
-        shares.map(|(shard, busy)| ((broker.name.clone(), shard), busy))
-    });
-    Found {
-        busy: busy.collect(),
-        arrived: snapshot.arrived,
-        sent: snapshot.sent,
-        delays: used.flat_map(of).filter(|(_, delay)| *delay >= SHORT).collect(),
-        topics: topics.filter(|(_, rate)| *rate > 0.0).collect(),
-    }
 }

@@ -1,5 +1,5 @@
 //! From where on something needs attention. `ringmq doctor` and the alerts for Prometheus share
-//! these: a test compares them with `assets/alerts.yml`.
+//! these: a test compares them with the CLI's `assets/alerts.yml`.
 
 /// A disk is nearly full while less than this many times its watermark is free.
 pub const WATERMARKS_FREE: u64 = 2;
@@ -12,21 +12,3 @@ pub const CERTIFICATE_DAYS: u64 = 14;
 /// A clock is wrong when it differs by more than this, in milliseconds. Ages and delays are wrong by
 /// as much.
 pub const CLOCK_WRONG_MS: i64 = 1_000;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_alerts_have_the_same() {
-        let alerts = include_str!("../assets/alerts.yml");
-        for expression in [
-            format!("ringmq_disk_free_bytes < {WATERMARKS_FREE} * ringmq_disk_watermark_bytes"),
-            format!("(ringmq_consumer_lag_seconds) > {GROUP_LATE_S}\n"),
-            format!("- time() < {CERTIFICATE_DAYS} * 86400\n"),
-            format!("(ringmq_replica_lag_seconds) > {SLAVE_BEHIND_S}\n"),
-        ] {
-            assert!(alerts.contains(&expression), "{expression}");
-        }
-    }
-}

@@ -14,13 +14,14 @@ const CERTIFICATE: &str = "ringmq_certificate_expiry_seconds";
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Upkeep {
+pub struct Upkeep {
     at: Option<Instant>,
     /// How far its clock is ahead of the one here; negative: behind. With the largest error.
     clock_ms: Option<(i64, i64)>,
-    pub(crate) certificate_ends: Option<SystemTime>,
+    /// When its certificate expires.
+    pub certificate_ends: Option<SystemTime>,
     /// How long it keeps messages of topics that say nothing else.
-    pub(crate) retention: Option<Duration>,
+    pub retention: Option<Duration>,
 }
 
 impl Upkeep {
@@ -54,7 +55,7 @@ impl Upkeep {
 }
 
 /// The brokers whose clocks differ most, and by how much at least. `None`: all are right.
-pub(crate) fn clocks<'a>(
+pub fn clocks<'a>(
     brokers: impl IntoIterator<Item = (&'a str, Upkeep)>,
 ) -> Option<(&'a str, &'a str, Duration)> {
     let known = brokers.into_iter().filter_map(|(name, upkeep)| Some((name, upkeep.clock_ms?)));

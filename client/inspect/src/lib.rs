@@ -1,0 +1,22 @@
+//! One view of a cluster, for the command line and the dashboard.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
+//! It is an ordinary client, changes nothing, and knows neither HTTP nor terminals.
+//!
+//! | in `src/` | |
+//! |---|---|
+//! | `cluster/` | asks name servers and brokers, and joins their responses |
+//! | `thresholds.rs` | from where on something needs attention; the Prometheus alerts have the same |
+//! | `late.rs`, `cause.rs` | when a group is lagging, and why |
+//! | `lists.rs`, `record_json.rs` | the columns of lists; messages as JSON |
+//! | `figures.rs`, `text.rs` | reads metrics; formats numbers, times and names |
+
+pub mod cause;
+pub mod cluster;
+pub mod figures;
+mod late;
+pub mod lists;
+pub mod record_json;
+pub mod text;
+pub mod thresholds;
