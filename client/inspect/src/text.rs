@@ -1,7 +1,9 @@
-//! Numbers, times and names as the dashboard shows them.
+//! Numbers, times and names for pages and sentences. Every name in a command to copy goes through
+//! [`quoted`].
 
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use ringmq_units::Precision;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Groups the digits of a count with a narrow space. Offsets and ids stay as they are, because people
@@ -39,17 +41,7 @@ pub fn rate(per_second: f64) -> String {
 
 /// Formats a duration with its two largest units, as in `3d 4h`, `4m 12s`, `2.1s` or `830ms`.
 pub fn age(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
-    match seconds {
-        0 if duration.as_millis() == 0 => "0".to_owned(),
-        0 => format!("{}ms", duration.as_millis()),
-        1..10 => format!("{:.1}s", duration.as_millis() as f64 / 1000.0),
-        10..60 => format!("{seconds}s"),
-        60..3_600 => format!("{minutes}m {}s", seconds % 60),
-        3_600..86_400 => format!("{hours}h {minutes}m"),
-        _ => format!("{days}d {hours}h"),
-    }
+    ringmq_units::format_age(duration, Precision::Significant)
 }
 
 /// Formats a setting, as in `72h` or `1m`: without units that are zero.
@@ -76,17 +68,7 @@ pub fn about(duration: Duration) -> String {
 
 /// Formats a number of bytes, as in `1.5 MiB`.
 pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let (mut value, mut unit) = (count as f64, 0);
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    match (unit, value >= 100.0) {
-        (0, _) => format!("{count} B"),
-        (_, true) => format!("{value:.0} {}", UNITS[unit]),
-        (_, false) => format!("{value:.1} {}", UNITS[unit]),
-    }
+    ringmq_units::format_bytes(count, Precision::Significant)
 }
 
 /// Formats a time of today as in `14:02:31`, and an earlier or later one with its day.

@@ -3,7 +3,7 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! All settings of the servers and all flags of the programs are read here, so they take the same
-//! forms.
+//! forms. [`format_age`] and [`format_bytes`] write them for people.
 //!
 //! - A size is a number and a unit. `KiB` to `TiB` are powers of 1024, `kB` to `TB` powers of 1000.
 //!   `k`, `M`, `G` and `T` are short for `kB` to `TB`, and `K` for `KiB`. A number without a unit
@@ -12,7 +12,11 @@
 //!   single number without a unit is seconds, see [`doubt`].
 //! - Upper and lower case only matter between units that differ in nothing else.
 
+mod format;
+
 use std::time::Duration;
+
+pub use format::{Precision, format_age, format_bytes};
 
 const SIZES: &[(&str, u128)] = &[
     ("B", 1),
