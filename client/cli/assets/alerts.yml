@@ -1,7 +1,7 @@
 # Alerts for RingMQ. Made by `ringmq generate prometheus-rules`.
 #
 # They expect that Prometheus scrapes /metrics of every broker and name server. `manual` names the page and
-# heading that say what an alert means and what to do. `ringmq doctor` finds the same without Prometheus.
+# heading that say what an alert means and what to do. `ringmq doctor` and the dashboard use the same thresholds.
 groups:
   - name: ringmq
     rules:

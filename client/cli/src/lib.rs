@@ -31,4 +31,4 @@ pub mod servers;
 pub mod start;
 pub mod values;
 
-pub use ringmq_inspect::{figures, thresholds};
+pub use ringmq_inspect::figures;

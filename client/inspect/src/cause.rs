@@ -51,7 +51,8 @@ struct Known<'a> {
     group: &'a GroupRow,
     limit: Duration,
     consume_enabled: bool,
-    members: Vec<Member>,
+    /// `None`: a broker did not respond.
+    members: Option<Vec<Member>>,
     /// Brokers that do not answer, and since when.
     away: &'a [(String, SystemTime)],
     last_error: Option<String>,
@@ -124,7 +125,7 @@ fn find(known: &Known<'_>) -> Cause {
 }
 
 fn no_consumer(known: &Known<'_>) -> Option<Cause> {
-    if !known.members.is_empty() || !known.group.consumers.is_empty() {
+    if !known.members.as_ref()?.is_empty() || !known.group.consumers.is_empty() {
         return None;
     }
     let last = known.group.last_commit.map(text::time);
@@ -146,7 +147,8 @@ fn no_consumer(known: &Known<'_>) -> Option<Cause> {
 }
 
 fn switched_off(known: &Known<'_>) -> Option<Cause> {
-    let on = format!("`ringmq group alter {} --consume on` enables it.", known.group.name);
+    let name = text::quoted(&known.group.name);
+    let on = format!("`ringmq group alter {name} --consume on` enables it.");
     let off = "Consumption is disabled".to_owned();
     (!known.consume_enabled).then(|| {
         let place = format!("{}/consuming", page(known));
@@ -174,7 +176,7 @@ fn stuck(known: &Known<'_>) -> Option<Cause> {
         running
             .is_some_and(|(queue, _, lasts)| *queue == slowest.queue && *lasts >= slowest.delay / 2)
     };
-    let member = known.members.iter().find(holds_up)?;
+    let member = known.members.as_ref()?.iter().find(holds_up)?;
     let (queue, offset, lasts) = member.running.clone()?;
     let title =
         format!("Queue {}/{} of {} is stuck on one message", queue.broker, queue.id, queue.topic);
@@ -238,7 +240,8 @@ fn one_queue(known: &Known<'_>) -> Option<Cause> {
 }
 
 fn idle(known: &Known<'_>) -> Option<Cause> {
-    let (all, idle) = (known.members.len(), known.members.iter().filter(|m| m.queues == 0).count());
+    let members = known.members.as_ref()?;
+    let (all, idle) = (members.len(), members.iter().filter(|m| m.queues == 0).count());
     if idle == 0 || idle == all {
         return None;
     }
@@ -260,7 +263,8 @@ fn idle(known: &Known<'_>) -> Option<Cause> {
 
 fn too_slow(known: &Known<'_>) -> Option<Cause> {
     let GroupRow { arrived, finished, waiting, .. } = *known.group;
-    let consumers = known.members.len().max(known.group.consumers.len()) as u64;
+    let consumers =
+        known.members.as_ref().map_or(0, Vec::len).max(known.group.consumers.len()) as u64;
     if arrived > finished {
         let title = "More messages arrive than consumers finish".to_owned();
         let detail = format!(
@@ -302,7 +306,7 @@ pub async fn of(
     };
     let consume_enabled = described.as_ref().is_none_or(|group| group.settings.consume_enabled);
     let last_left = described.as_ref().and_then(|group| group.last_left.clone());
-    let members = described.map(members).unwrap_or_default();
+    let members = described.map(members);
     let now = SystemTime::now();
     find(&Known { group, limit, consume_enabled, members, away, last_error, last_left, now })
 }

@@ -7,6 +7,8 @@
 //! | in `src/` | |
 //! |---|---|
 //! | `cluster/` | asks name servers and brokers, and joins their responses |
+//! | `findings/` | what needs attention, how urgently, and what to do |
+//! | `elections.rs` | why a replica set has no master |
 //! | `thresholds.rs` | from where on something needs attention; the Prometheus alerts have the same |
 //! | `late.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs` | the columns of lists; messages as JSON |
@@ -14,7 +16,9 @@
 
 pub mod cause;
 pub mod cluster;
+pub mod elections;
 pub mod figures;
+pub mod findings;
 mod late;
 pub mod lists;
 pub mod record_json;

@@ -1,7 +1,7 @@
 //! The columns of the lists of groups and topics, for `ringmq group ls` and `ringmq topic ls`. Rates are
 //! left out: they need two looks.
 
-use crate::cluster::Looker;
+use crate::cluster::{Looker, Purpose};
 use futures_util::future::BoxFuture;
 use ringmq::{Admin, MessageType};
 use std::time::Duration;
@@ -20,12 +20,14 @@ pub struct GroupFigures {
     pub oldest: Duration,
     /// Messages that wait.
     pub waiting: u64,
-    /// Connected consumers.
-    pub consumers: u64,
+    /// Connected consumers; `None`: unknown.
+    pub consumers: Option<u64>,
     /// Failed messages that wait for another attempt.
     pub retrying: u64,
     /// Messages that used up their attempts.
     pub dead_letters: u64,
+    /// A master is offline or did not respond, so all numbers are lower bounds.
+    pub is_partial: bool,
 }
 
 /// A topic, over all brokers.
@@ -56,16 +58,18 @@ pub fn list(
 ) -> BoxFuture<'_, ringmq::Result<(Vec<GroupFigures>, Vec<TopicFigures>)>> {
     Box::pin(async move {
         // Whether a group is late is not asked here.
-        let seen = Looker::default().look(admin, true, Duration::MAX / 8).await?;
+        let seen = Looker::new(Purpose::List).look(admin, true, Duration::MAX / 8).await?;
+        let is_partial = !seen.away().is_empty();
         let groups = seen.groups.iter().map(|group| GroupFigures {
             name: group.name.to_string(),
             reads: group.topics.keys().cloned().collect(),
             delays: group.delays(),
             oldest: group.oldest,
             waiting: group.waiting,
-            consumers: group.consumers.len() as u64,
+            consumers: seen.are_clients_known.then_some(group.consumers.len() as u64),
             retrying: group.retrying,
             dead_letters: group.dead_letters,
+            is_partial,
         });
         let mut groups: Vec<GroupFigures> = groups.collect();
         groups.sort_by(|a, b| a.name.cmp(&b.name));

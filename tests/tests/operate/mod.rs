@@ -7,6 +7,8 @@ mod dashboard_access;
 mod dashboard_changes;
 mod dashboard_messages;
 mod dashboard_sizes;
+mod forget;
+mod health;
 mod lag;
 mod letters;
 mod mixed_versions;

@@ -4,7 +4,7 @@ mod candidates;
 mod chaos;
 mod corruption;
 mod promoted;
-mod replicas;
+pub(crate) mod replicas;
 mod settings;
 mod slave_readers;
 mod waiting_pops;

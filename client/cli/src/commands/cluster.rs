@@ -1,15 +1,18 @@
 //! `cluster`.
 
-use ringmq::{Admin, BrokerStatus, ErrorKind, ReplicaStatus, ShardStatus, SlaveStatus};
+mod forget;
+
+use ringmq::{Admin, BrokerStatus, ErrorKind, ShardStatus, SlaveStatus};
 use ringmq_gateway::homes;
+use ringmq_inspect::cluster::{Health, NoResponse, Offline, Probe, Replication};
+use ringmq_inspect::findings::{self, Finding, Kind};
+use ringmq_inspect::text::quoted;
 use serde::Serialize;
 
-use super::doctor::Known;
 use super::fixed;
 use super::{admin, left, reach, servers_of};
 use crate::args::{ClusterVerb, Global};
-use crate::confirm;
-use crate::failure::{Exit, Failure, chain};
+use crate::failure::{Exit, Failure};
 use crate::output::{self, Column, age, age_or_dash, bytes, milliseconds};
 
 pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failure> {
@@ -41,7 +44,8 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
         ClusterVerb::Demote { broker } => {
             admin.demote(broker).await.map_err(no_broker)?;
             if !global.quiet {
-                eprintln!("{broker} has no master: `ringmq cluster promote {broker}` makes one");
+                let name = quoted(broker);
+                eprintln!("{broker} has no master: `ringmq cluster promote {name}` makes one");
             }
             Ok(())
         }
@@ -70,63 +74,13 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             }
             Ok(())
         }
-        ClusterVerb::Forget { broker, number, force, delete_topics } => {
-            let lost =
-                if *delete_topics { fixed::only_on(&admin, broker).await } else { Vec::new() };
-            if !lost.is_empty() {
-                let effect = format!(
-                    "permanently deletes {}, also on {broker} if it returns",
-                    fixed::named(&lost)
-                );
-                confirm::destructive(&effect, global.yes)?;
-            }
-            let name = match number {
-                Some(number) => {
-                    admin.forget_replica(broker, *number).await.map_err(no_broker)?;
-                    format!("replica {number} of {broker}")
-                }
-                None => forget(broker, *force, &lost, &admin).await.map(|()| broker.clone())?,
-            };
-            if !global.quiet {
-                eprintln!("{name} is forgotten until it connects again");
-                if !lost.is_empty() {
-                    eprintln!("deleted {}", fixed::named(&lost));
-                }
-                if let Some(topics) = fixed::Survey::of(&admin).await.missing.get(broker) {
-                    let (topics, advice) = (fixed::named(topics), fixed::advice(broker));
-                    eprintln!(
-                        "sends to its queues of fixed topics still fail ({topics}): {advice}"
-                    );
-                }
-            }
-            Ok(())
+        ClusterVerb::Forget { broker, number: Some(number), .. } => {
+            forget::replica(broker, *number, &admin, global).await
+        }
+        ClusterVerb::Forget { broker, number: None, force, delete_topics } => {
+            forget::set(broker, (*force, *delete_topics), &admin, global).await
         }
     }
-}
-
-/// Forgets a whole replica set, and deletes the topics in `lost`.
-async fn forget(broker: &str, force: bool, lost: &[String], admin: &Admin) -> Result<(), Failure> {
-    let topics = homes::topics_on(admin, broker).await;
-    if !topics.is_empty() && !force {
-        let message = format!("{broker} has the gateways' state: {}", topics.join(", "));
-        let advice = "start it again, or move its data directory to another host; with --force, \
-                      MQTT sessions and retained messages are lost, and gateways start anew";
-        return Err(Failure::new(message, advice));
-    }
-    let is_remembered = !topics.is_empty() || !lost.is_empty();
-    match admin.forget_broker(broker).await {
-        // Name servers also forget by themselves, and gateways and layouts do not.
-        Err(error) if error.kind() == ringmq::ErrorKind::NotFound && is_remembered => {}
-        forgotten => forgotten.map_err(no_broker)?,
-    }
-    // Without a master nothing can be changed, and a broker that takes this name has no such topics.
-    if !topics.is_empty() && admin.brokers().await?.iter().any(|other| other.broker_id == 0) {
-        homes::give_up(admin, &topics).await?;
-    }
-    for topic in lost {
-        admin.delete_topic(topic).await?;
-    }
-    Ok(())
 }
 
 /// What to try when a broker has another name.
@@ -139,6 +93,12 @@ fn no_broker(error: ringmq::Error) -> Failure {
         failure.advice = BROKERS_ADVICE.to_owned();
     }
     failure
+}
+
+/// The failure of a command whose user may not see something.
+pub(super) fn denied(refusal: &NoResponse) -> Failure {
+    let advice = "ask the administrator of the cluster for this permission";
+    Failure { exit: Exit::Denied, ..Failure::new(refusal.why.as_str(), advice) }
 }
 
 async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
@@ -166,7 +126,7 @@ async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failu
     Ok(())
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct BrokerRow {
     cluster: String,
     broker: String,
@@ -218,7 +178,7 @@ async fn brokers(admin: &Admin, global: &Global) -> Result<(), Failure> {
     output::list(global.output, "brokers", &rows, BROKER_COLUMNS)
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct StatusRow {
     #[serde(flatten)]
     broker: BrokerRow,
@@ -238,9 +198,6 @@ pub(super) struct StatusRow {
     connections: u64,
     log_bytes: u64,
     shard_states: Vec<ShardRow>,
-    /// Its disk has less room than it needs to take messages.
-    #[serde(skip)]
-    is_full: bool,
 }
 
 #[derive(Serialize)]
@@ -351,104 +308,24 @@ const STATUS_COLUMNS: &[Column<StatusRow>] = &[
 /// The state of every broker.
 pub(super) struct States {
     pub(super) rows: Vec<StatusRow>,
-    /// Which of them do not answer.
-    pub(super) silent: Vec<String>,
-    /// Why one of them does not show its state to this user.
-    refusal: Option<ringmq::Error>,
+    health: Health,
 }
 
 pub(super) async fn states(admin: &Admin) -> Result<States, Failure> {
-    let mut rows = Vec::new();
-    let mut silent = Vec::new();
-    let mut refusal = None;
-    let asking = admin.brokers().await?.into_iter().map(async |broker| {
-        // One broker that does not answer must not hide the others.
-        let asked = match broker.broker_id {
-            0 => admin.shards(&broker.broker).await,
-            _ => Ok(Vec::new()),
-        };
-        (broker, asked)
-    });
-    let mut answers = futures_util::future::join_all(asking).await;
-    let brokers: Vec<BrokerStatus> = answers.iter().map(|(broker, _)| broker.clone()).collect();
-    for (broker, asked) in &mut answers {
-        if let Ok(shards) = asked
-            && let Some(shard) = shards.iter_mut().find(|shard| shard.drained)
-        {
-            shard.behind += left::not_begun(admin, &brokers, broker).await?;
+    let mut health = Health::ask(admin).await?;
+    for Probe { status, shards, .. } in &mut health.probes {
+        if let Some(shard) = shards.iter_mut().flatten().find(|shard| shard.drained) {
+            shard.behind += left::not_begun(admin, &health.roster.connected, status).await?;
         }
     }
-    let away = admin.brokers_away().await?;
-    // The name servers may drop a broker while it is asked.
-    let is_away = |broker: &BrokerStatus| {
-        away.iter().any(|b| (&b.broker, b.broker_id) == (&broker.broker, broker.broker_id))
-    };
-    for (broker, asked) in answers.into_iter().filter(|(broker, _)| !is_away(broker)) {
-        let asked = asked.map_err(|error| {
-            if error.kind() == ErrorKind::Denied {
-                refusal = Some(error);
-                return "shows its state to other users only".to_owned();
-            }
-            silent.push(format!("{} does not respond", broker.broker));
-            chain(&error)
-        });
-        rows.push(status_row(&broker, asked));
-    }
-    for broker in away {
-        let state = format!("away for {}", age(broker.idle));
-        let which = match broker.broker_id {
-            0 => broker.broker.clone(),
-            slave => format!("slave {} of {}", slave - 1, broker.broker),
-        };
-        silent.push(format!("{which} is {}", displayed(&state)));
-        let mut row = status_row(&broker, Err(state));
-        row.away_ms = Some(milliseconds(broker.idle));
-        rows.push(row);
-    }
-    complete(&mut rows, &mut silent, admin).await;
+    let connected = health.probes.iter().map(|probe| connected_row(probe, &health));
+    let mut rows: Vec<_> = connected.chain(health.roster.offline.iter().map(offline_row)).collect();
     rows.sort_by_key(|row| (row.broker.broker.clone(), row.broker.broker_id));
-    say_what_slaves_lack(&mut rows);
-    say_which_slaves_are_full(&mut rows, &brokers, admin).await;
-    Ok(States { rows, silent, refusal })
-}
-
-/// Name servers list one master and each slave by its number, so a master that was replaced is not
-/// listed, and one that was a slave before may be listed twice. The controller knows them by number.
-async fn complete(rows: &mut Vec<StatusRow>, silent: &mut Vec<String>, admin: &Admin) {
-    let here = |rows: &[StatusRow], set: &str, address: &str| {
-        let is_it = |row: &StatusRow| row.broker.broker == set && row.broker.address == address;
-        rows.iter().any(|row| is_it(row) && row.away_ms.is_none())
-    };
-    let is_twice = |row: &StatusRow| {
-        row.away_ms.is_some() && here(rows, &row.broker.broker, &row.broker.address)
-    };
-    let twice: Vec<_> = rows.iter().map(is_twice).collect();
-    let mut twice = twice.into_iter();
-    rows.retain(|_| !twice.next().unwrap_or_default());
-    // Without a controller, there is nothing to add.
-    let sets = admin.controller().await.map(|controller| controller.sets).unwrap_or_default();
-    for set in &sets {
-        for replica in set.replicas.iter().filter(|replica| super::controller::is_silent(replica)) {
-            let (number, name) = (replica.number, &set.name);
-            let is_it = |row: &StatusRow| {
-                row.broker.broker == *name
-                    && (row.broker.number == Some(number) || row.broker.address == replica.address)
-            };
-            if !rows.iter().any(is_it) {
-                let state =
-                    replica.idle.map_or("away".to_owned(), |i| format!("away for {}", age(i)));
-                silent.push(format!("slave {number} of {name} is {}", displayed(&state)));
-                rows.push(StatusRow::away(name, replica, state));
-            }
-        }
-        if let Some((fault, _)) = super::controller::fault(set) {
-            silent.push(format!("{name}: {fault}", name = set.name));
-        }
-    }
+    Ok(States { rows, health })
 }
 
 async fn status(admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let States { rows, silent, refusal } = states(admin).await?;
+    let States { rows, health } = states(admin).await?;
     output::list(global.output, "brokers", &rows, STATUS_COLUMNS)?;
     if rows.is_empty() {
         let namesrv = servers_of(global)?.shown;
@@ -458,118 +335,93 @@ async fn status(admin: &Admin, global: &Global) -> Result<(), Failure> {
             advice: "start a broker with --namesrv, or `ringmq dev`, which runs both".to_owned(),
         });
     }
-    if !silent.is_empty() {
-        let advice = "start it again; its messages are still there";
-        return Err(Failure { exit: Exit::Unreachable, ..Failure::new(silent.join(", "), advice) });
+    let findings = findings::of_brokers(&health);
+    let mut failures = health.probes.iter().filter_map(|probe| probe.shards.as_ref().err());
+    let refusal = failures.find(|failure| failure.kind == ErrorKind::Denied);
+    let failure = failure(&findings, Exit::Unreachable)
+        .or_else(|| refusal.map(denied))
+        .or_else(|| failure(&findings, Exit::Failed));
+    failure.map_or(Ok(()), Err)
+}
+
+/// The exit code of `cluster status` for a finding. Only `doctor` reports the other kinds.
+fn exit_code(kind: Kind) -> Exit {
+    match kind {
+        Kind::BrokerOffline | Kind::BrokerUnresponsive | Kind::NoMaster => Exit::Unreachable,
+        Kind::ShardFailed
+        | Kind::RejectsMessages
+        | Kind::Corruption
+        | Kind::MessagesLost
+        | Kind::SlaveFull
+        | Kind::NotReplicating => Exit::Failed,
+        _ => Exit::Done,
     }
-    if let Some(error) = refusal {
-        return Err(error.into());
-    }
-    // Damage and loss in the past do not count: they cannot be repaired, and would hide a new
-    // fault.
-    let takes_messages = |row: &StatusRow| {
-        row.shard_states.iter().all(|shard| shard.failed.is_none() && shard.refuses.is_none())
+}
+
+/// Names all findings with this exit code, and gives the advice of the most urgent one.
+fn failure(findings: &[Finding], exit: Exit) -> Option<Failure> {
+    let found: Vec<&Finding> = findings.iter().filter(|it| exit_code(it.kind) == exit).collect();
+    let advice = found.first()?.advice.clone();
+    let sentence = |it: &&Finding| {
+        let link = if it.found.starts_with("offline") { " is" } else { ":" };
+        format!("{}{link} {}", it.subject, it.found)
     };
-    let refusing: Vec<&StatusRow> = rows.iter().filter(|row| !takes_messages(row)).collect();
-    if refusing.is_empty() {
-        return Ok(());
-    }
-    let name = |row: &&StatusRow| format!("{} {}", row.broker.broker, displayed(&row.state));
-    let message = refusing.iter().map(name).collect::<Vec<_>>().join("; ");
-    let has_slaves =
-        |row: &&&StatusRow| row.shard_states.iter().any(|shard| !shard.slaves.is_empty());
-    let full = refusing.iter().filter(|row| row.is_full).find(has_slaves);
-    let advice = full.map_or_else(
-        || {
-            "see its log; `ringmq cluster controller` shows whether name servers are missing"
-                .to_owned()
-        },
-        |row| {
-            let name = &row.broker.broker;
-            format!(
-                "`ringmq cluster failover {name}` makes a slave the master, which may have free \
-                 disk space"
-            )
-        },
-    );
-    Err(Failure::new(message, advice))
+    let message = found.iter().map(sentence).collect::<Vec<_>>().join("; ");
+    Some(Failure { exit, message, advice })
 }
 
-impl StatusRow {
-    /// A replica that only the controller knows.
-    fn away(set: &str, replica: &ReplicaStatus, state: String) -> StatusRow {
-        let broker = BrokerRow {
-            cluster: String::new(),
-            broker: set.to_owned(),
-            broker_id: replica.number + 1,
-            number: Some(replica.number),
-            role: "slave",
-            address: replica.address.clone(),
-            shards: 0,
-            topics: 0,
-            topics_version: 0,
-            instance: 0,
-            last_heartbeat_ms: replica.idle.map_or(0, milliseconds),
-        };
-        StatusRow {
-            broker,
-            state,
-            away_ms: Some(replica.idle.map_or(0, milliseconds)),
-            topics_lost: 0,
-            drained: false,
-            messages_behind: 0,
-            uptime_ms: 0,
-            messages_in: 0,
-            messages_out: 0,
-            bytes_in: 0,
-            bytes_out: 0,
-            queues: 0,
-            connections: 0,
-            log_bytes: 0,
-            shard_states: Vec::new(),
-            is_full: false,
-        }
+fn offline_row(offline: &Offline) -> StatusRow {
+    let away_ms = offline.absent.map_or(0, milliseconds);
+    let only_at_controller = || BrokerRow {
+        broker: offline.set.clone(),
+        broker_id: offline.number.map_or(0, |number| number.saturating_add(1)),
+        number: offline.number,
+        role: "slave",
+        address: offline.address.clone(),
+        last_heartbeat_ms: away_ms,
+        ..BrokerRow::default()
+    };
+    let state = match offline.absent {
+        _ if offline.is_running => "away: not registered with the name servers".to_owned(),
+        Some(absent) => format!("away for {}", age(absent)),
+        None => "away".to_owned(),
+    };
+    StatusRow {
+        broker: offline.listed.as_ref().map_or_else(only_at_controller, BrokerRow::from),
+        state,
+        away_ms: Some(away_ms),
+        topics_lost: offline.listed.as_ref().map_or(0, |listed| listed.topics_lost),
+        ..StatusRow::default()
     }
 }
 
-/// Only the master of a set knows how far its slaves are.
-fn say_what_slaves_lack(rows: &mut [StatusRow]) {
-    let mut known = std::collections::BTreeMap::<(String, u32), (bool, u64)>::new();
-    for row in rows.iter() {
-        for slave in row.shard_states.iter().flat_map(|shard| &shard.slaves) {
-            let all = known.entry((row.broker.broker.clone(), slave.number)).or_insert((true, 0));
-            *all = (all.0 && slave.in_sync, all.1 + slave.lacks_bytes);
-        }
+fn connected_row(probe: &Probe, health: &Health) -> StatusRow {
+    let broker = &probe.status;
+    let shards = probe.shards.clone().map_err(|failure| match failure.kind {
+        ErrorKind::Denied => "shows its state to other users only".to_owned(),
+        _ => failure.why,
+    });
+    let mut row = status_row(broker, shards);
+    if let Some(number) = row.broker.number {
+        row.state = slave_state(probe, health.replication(&broker.broker, number));
+    } else if health.roster.is_disputed(&broker.broker) {
+        row.state = "two brokers claim to be the master".to_owned();
     }
-    for row in rows.iter_mut().filter(|row| row.broker.broker_id > 0 && row.away_ms.is_none()) {
-        let slave = (row.broker.broker.clone(), row.broker.broker_id - 1);
-        if let Some(why) = row.shard_states.iter().find_map(|shard| shard.refuses.as_deref()) {
-            row.state = format!("copies nothing: {why}");
-            continue;
-        }
-        row.state = match known.get(&slave) {
-            Some((true, _)) => "in sync".to_owned(),
-            Some((false, lacks)) => format!("behind by {}", bytes(*lacks)),
-            None => "copies nothing: it has no master".to_owned(),
-        };
-    }
+    row
 }
 
-/// A slave that is behind may lack room for the next file of its log.
-async fn say_which_slaves_are_full(
-    rows: &mut [StatusRow],
-    brokers: &[BrokerStatus],
-    admin: &Admin,
-) {
-    for row in rows.iter_mut().filter(|row| row.state.starts_with("behind")) {
-        let is_it = |broker: &&BrokerStatus| {
-            (&broker.broker, broker.broker_id) == (&row.broker.broker, row.broker.broker_id)
-        };
-        let Some(broker) = brokers.iter().find(is_it) else { continue };
-        let report = admin.broker_report(broker).await.map_err(|error| chain(&error));
-        if let Some(why) = Known::new(broker.clone(), report).lacks_room() {
-            row.state = format!("{}: {why}", row.state);
-        }
+fn slave_state(slave: &Probe, replication: Replication) -> String {
+    let state = match replication {
+        Replication::InSync => "in sync".to_owned(),
+        Replication::Behind(lacks) => format!("behind by {}", bytes(lacks)),
+        Replication::Detached => "copies nothing: it is not connected to its master".to_owned(),
+        Replication::NoMaster => "copies nothing: it has no master".to_owned(),
+        Replication::Unknown(why) => format!("unknown: {why}"),
+    };
+    match (&slave.report, findings::full_slave(slave)) {
+        (Err(failure), _) if !failure.is_refusal() => failure.why.clone(),
+        (_, Some(full)) => format!("{state}: {full}"),
+        (_, None) => state,
     }
 }
 
@@ -623,6 +475,5 @@ fn status_row(broker: &BrokerStatus, asked: Result<Vec<ShardStatus>, String>) ->
         connections: sum(|shard| u64::from(shard.connections)),
         log_bytes: sum(|shard| shard.log_bytes),
         shard_states: shards.iter().map(ShardRow::from).collect(),
-        is_full: shards.iter().any(|shard| shard.disk_free_bytes < shard.disk_reserve_bytes),
     }
 }

@@ -3,6 +3,7 @@
 use ringmq::{
     Admin, BrokerSetStatus, ControllerServer, ControllerStatus, ErrorKind, ReplicaStatus,
 };
+pub(super) use ringmq_inspect::elections::{fault, is_silent};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -11,9 +12,6 @@ use crate::args::Global;
 use crate::confirm;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Column, Form, age_or_dash, bytes, milliseconds};
-
-/// A master that was not heard of for this long does not answer.
-const SILENT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize)]
 struct ControllerRow {
@@ -54,6 +52,8 @@ struct SetRow {
     previous_master: Option<u32>,
     state: String,
     loss_accepted: bool,
+    /// Replicas that both claim to be the master.
+    rivals: Vec<u32>,
     replicas: Vec<ReplicaRow>,
 }
 
@@ -78,114 +78,6 @@ impl From<&ReplicaStatus> for ReplicaRow {
             log_end: replica.log_end,
         }
     }
-}
-
-/// Whether a replica does not answer.
-pub(super) fn is_silent(replica: &ReplicaStatus) -> bool {
-    replica.idle.is_none_or(|idle| idle > SILENT)
-}
-
-/// What is wrong with the master of a set that was not replaced, and what helps.
-pub(super) fn fault(set: &BrokerSetStatus) -> Option<(String, String)> {
-    let (fault, advice) = diagnose(set)?;
-    let offline = set.replicas.iter().filter(|replica| is_silent(replica));
-    Some((fault, cautious(advice, offline.map(|replica| replica.number))))
-}
-
-/// Even a replica that is not in sync may have more than those that run.
-fn cautious(advice: String, offline: impl Iterator<Item = u32>) -> String {
-    let offline: Vec<String> = offline.map(|number| number.to_string()).collect();
-    if offline.is_empty() || !advice.contains("--accept-loss") {
-        return advice;
-    }
-    format!(
-        "{advice}. Before you accept a loss, start every offline replica that still has its data \
-         ({}): messages that only they have would be destroyed",
-        offline.join(", ")
-    )
-}
-
-fn diagnose(set: &BrokerSetStatus) -> Option<(String, String)> {
-    if set.electing.is_some() || !set.rivals.is_empty() {
-        return stuck(set);
-    }
-    let Some(master) = set.replicas.iter().find(|replica| Some(replica.number) == set.master)
-    else {
-        return leaderless(set);
-    };
-    let what = if !master.in_sync {
-        "its master has a different data directory"
-    } else if is_silent(master) {
-        "its master is unreachable"
-    } else {
-        return None;
-    };
-    let name = &set.name;
-    let others = set.replicas.iter().filter(|other| other.in_sync && other.number != master.number);
-    let (away, here): (Vec<_>, Vec<_>) = others.partition(|other| is_silent(other));
-    if let Some(other) = here.first() {
-        let fault = format!("{what}, and replica {} can become the master", other.number);
-        let advice = format!(
-            "wait for the election; if none begins, `ringmq cluster failover {name} --to {}` \
-             starts one",
-            other.number
-        );
-        return Some((fault, advice));
-    }
-    let without = format!("`ringmq cluster failover {name} --accept-loss` continues without");
-    let Some(other) = away.first() else {
-        let advice = format!("start the previous master with its data; {without} it");
-        return Some((format!("{what}, and no other broker is in sync"), advice));
-    };
-    let (number, more) = (other.number, away.len() - 1);
-    let others = if more > 0 { format!(" (and {more} more)") } else { String::new() };
-    let fault = format!("{what}, and replica {number}{others}, which is in sync, is unreachable");
-    Some((fault, format!("start one of them with its data; {without} them")))
-}
-
-/// An election that no broker can win as things are.
-fn stuck(set: &BrokerSetStatus) -> Option<(String, String)> {
-    let name = &set.name;
-    if !set.rivals.is_empty() {
-        let advice = format!(
-            "`ringmq cluster failover {name} --to N` chooses one; the others then need an empty \
-             data directory"
-        );
-        return Some(("two brokers claim to be its master".to_owned(), advice));
-    }
-    if let Some((fault, advice)) = set.obstacle.as_ref().and_then(|text| text.split_once(": ")) {
-        return Some((format!("it has no master: {fault}"), advice.to_owned()));
-    }
-    let mut members = set.replicas.iter().filter(|replica| replica.in_sync);
-    if members.any(|member| !is_silent(member)) {
-        return None;
-    }
-    let numbers = set.replicas.iter().filter(|replica| replica.in_sync);
-    let numbers =
-        numbers.map(|replica| replica.number.to_string()).collect::<Vec<_>>().join(" or ");
-    let without = format!("`ringmq cluster failover {name} --accept-loss`");
-    Some(match numbers.is_empty() {
-        true => (
-            "it has no master: no broker has the latest data of the replica set".to_owned(),
-            format!("after a restore, {without} elects a master from the restored data"),
-        ),
-        false => (
-            format!("it has no master, and waits for replica {numbers}"),
-            format!("start it with its data; {without} continues without it"),
-        ),
-    })
-}
-
-/// No broker of the set claims to lead it: the controller is new, and all of them were slaves.
-fn leaderless(set: &BrokerSetStatus) -> Option<(String, String)> {
-    let here = set.replicas.iter().filter(|replica| !is_silent(replica));
-    let longest = here.max_by_key(|replica| replica.log_end)?;
-    let (name, number) = (&set.name, longest.number);
-    let fault = format!("it has no master; replica {number} has the longest log");
-    let advice = format!(
-        "if all of its brokers run, `ringmq cluster failover {name} --to {number} --accept-loss`"
-    );
-    Some((fault, advice))
 }
 
 /// Which replicas of a set that serves could not take over.
@@ -220,6 +112,11 @@ impl From<&BrokerSetStatus> for SetRow {
                 None => "ok".to_owned(),
             },
         };
+        // Nobody knows which of two logs counts, so no replica has all of it.
+        let replica = |replica: &ReplicaStatus| ReplicaRow {
+            in_sync: replica.in_sync && set.rivals.is_empty(),
+            ..ReplicaRow::from(replica)
+        };
         SetRow {
             set: set.name.clone(),
             epoch: set.epoch,
@@ -227,7 +124,8 @@ impl From<&BrokerSetStatus> for SetRow {
             previous_master: set.master.filter(|_| set.electing.is_some()),
             state,
             loss_accepted: set.loss_accepted,
-            replicas: set.replicas.iter().map(ReplicaRow::from).collect(),
+            rivals: set.rivals.clone(),
+            replicas: set.replicas.iter().map(replica).collect(),
         }
     }
 }
@@ -262,12 +160,14 @@ struct Line {
 
 impl SetRow {
     fn lines(self) -> impl Iterator<Item = Line> {
-        let SetRow { set, epoch, master, state, replicas, .. } = self;
+        let SetRow { set, epoch, master, state, rivals, replicas, .. } = self;
         replicas.into_iter().map(move |replica| {
             let role = match replica.in_sync {
                 _ if master == Some(replica.replica) && replica.offline => "offline master",
                 _ if master == Some(replica.replica) => "master",
                 _ if replica.offline => "offline",
+                _ if rivals.contains(&replica.replica) => "rival",
+                _ if !rivals.is_empty() => "unknown",
                 true => "in sync",
                 false => "behind",
             };
@@ -372,16 +272,4 @@ pub(super) fn no_controller(error: ringmq::Error) -> Failure {
     let mut failure = Failure::from(error);
     failure.advice = advice.map_or(failure.advice, str::to_owned);
     failure
-}
-
-#[cfg(test)]
-mod tests {
-    use super::cautious;
-
-    #[test]
-    fn advice_to_accept_a_loss_names_the_offline_replicas() {
-        let told = |advice: &str, offline: &[u32]| cautious(advice.into(), offline.iter().copied());
-        assert!(told("--accept-loss", &[1, 2]).contains("still has its data (1, 2)"));
-        assert_eq!([told("--accept-loss", &[]), told("wait", &[1])], ["--accept-loss", "wait"]);
-    }
 }

@@ -8,6 +8,7 @@ use ringmq::{
     QueueLag, QueueReset, QueueStats, RetryPauses,
 };
 use ringmq_inspect::lists::{self, GroupFigures};
+use ringmq_inspect::text::quoted;
 use serde::Serialize;
 
 use super::away::{self, Away};
@@ -53,9 +54,12 @@ struct FiguresRow {
     queue_delays_ms: Vec<u64>,
     oldest_ms: u64,
     waiting_messages: u64,
-    consumers: u64,
+    /// `null`: unknown.
+    consumers: Option<u64>,
     retrying_messages: u64,
     dead_letters: u64,
+    /// A broker is offline or did not respond: there may be more, and older ones.
+    lag_is_at_least: bool,
 }
 
 const LIST_COLUMNS: &[Column<ListRow>] = &[
@@ -63,18 +67,29 @@ const LIST_COLUMNS: &[Column<ListRow>] = &[
     Column::text("TOPICS", |row: &ListRow| figure(row, |of| of.topics.join(", "))).wide(),
     Column::text("QUEUES", |row: &ListRow| figure(row, |of| strip(&of.queue_delays_ms))).wide(),
     Column::number("OLDEST", |row: &ListRow| {
-        figure(row, |of| age(Duration::from_millis(of.oldest_ms)))
+        lower_bound(row, |of| age(Duration::from_millis(of.oldest_ms)))
     })
     .wide(),
-    Column::number("LAG", |row: &ListRow| figure(row, |of| of.waiting_messages.to_string())).wide(),
-    Column::number("CONSUMERS", |row: &ListRow| figure(row, |of| of.consumers.to_string())).wide(),
-    Column::number("RETRYING", |row: &ListRow| figure(row, |of| of.retrying_messages.to_string()))
+    Column::number("LAG", |row: &ListRow| lower_bound(row, |of| of.waiting_messages.to_string()))
         .wide(),
-    Column::number("DEAD", |row: &ListRow| figure(row, |of| of.dead_letters.to_string())).wide(),
+    Column::number("CONSUMERS", |row: &ListRow| {
+        figure(row, |of| of.consumers.map(|count| count.to_string()).unwrap_or_default())
+    })
+    .wide(),
+    Column::number("RETRYING", |row: &ListRow| {
+        lower_bound(row, |of| of.retrying_messages.to_string())
+    })
+    .wide(),
+    Column::number("DEAD", |row: &ListRow| lower_bound(row, |of| of.dead_letters.to_string()))
+        .wide(),
 ];
 
 fn figure(row: &ListRow, of: impl Fn(&FiguresRow) -> String) -> String {
     row.figures.as_ref().map(of).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
+fn lower_bound(row: &ListRow, of: impl Fn(&FiguresRow) -> String) -> String {
+    figure(row, |figures| format!("{}{}", at_least(figures.lag_is_at_least), of(figures)))
 }
 
 /// Most queues of a strip: those with the longest delays are among them.
@@ -108,9 +123,12 @@ async fn ls(prefix: &str, admin: &Admin, global: &Global) -> Result<(), Failure>
         known.into_iter().map(|group| (group.name.clone(), group)).collect();
     let row = |name: String| ListRow { figures: known.remove(&name).map(figures_row), name };
     let rows: Vec<ListRow> = names.map(row).collect();
-    output::list(global.output, "groups", &rows, LIST_COLUMNS)?;
-    Away::anywhere(admin).await?.warn("groups that exist only there are not shown");
-    Ok(())
+    let away = Away::anywhere(admin).await?;
+    away.warn("groups that exist only there are not shown, and messages there are not counted");
+    match global.output {
+        Form::Json => output::json_beside("groups", &rows, away.names(), []),
+        form => output::list(form, "groups", &rows, LIST_COLUMNS),
+    }
 }
 
 fn figures_row(group: GroupFigures) -> FiguresRow {
@@ -122,6 +140,7 @@ fn figures_row(group: GroupFigures) -> FiguresRow {
         consumers: group.consumers,
         retrying_messages: group.retrying,
         dead_letters: group.dead_letters,
+        lag_is_at_least: group.is_partial,
     }
 }
 
@@ -668,7 +687,7 @@ async fn chosen(args: &Reset, topic: &str, admin: &Admin) -> Result<Vec<Queue>, 
         let has = if args.broker.is_some() { "does not have" } else { "has" };
         return Err(Failure::not_found(
             format!("{broker} {has} {what}the topic {topic}"),
-            format!("`ringmq topic route {topic}` shows the brokers and queues of the topic"),
+            format!("`ringmq topic route {}` shows its brokers and queues", quoted(topic)),
         ));
     }
     Ok(queues)

@@ -2,7 +2,7 @@
 //! not have begun there.
 
 use futures_util::future::join_all;
-use ringmq::{Admin, BrokerStatus, ErrorKind, QueueLag, QueueProgress, QueueStats};
+use ringmq::{Admin, BrokerStatus, ErrorKind, Queue, QueueLag, QueueProgress, QueueStats};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -46,12 +46,11 @@ pub(super) async fn not_begun(
 /// know the group.
 pub(super) async fn unread(admin: &Admin, lag: &[QueueLag]) -> ringmq::Result<Vec<QueueStats>> {
     let topics: BTreeSet<&str> = lag.iter().map(|lag| &*lag.queue.topic).collect();
+    let known: BTreeSet<&Queue> = lag.iter().map(|lag| &lag.queue).collect();
     let mut unread = Vec::new();
     for topic in topics {
         let mut queues = admin.topic_stats(topic).await?;
-        queues.retain(|stats| {
-            stats.max_offset > stats.min_offset && lag.iter().all(|lag| lag.queue != stats.queue)
-        });
+        queues.retain(|stats| stats.max_offset > stats.min_offset && !known.contains(&stats.queue));
         unread.extend(queues);
     }
     Ok(unread)

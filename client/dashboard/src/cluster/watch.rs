@@ -4,7 +4,7 @@ use super::history::{History, Series, Shard, figures};
 use crate::cause;
 use crate::server::{Config, Login};
 use ringmq::{Client, Status};
-use ringmq_inspect::cluster::{Looker, Snapshot};
+use ringmq_inspect::cluster::{Looker, Purpose, Snapshot};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -129,7 +129,7 @@ impl Watch {
 
     /// Looks at the cluster until the future is dropped.
     pub(crate) async fn run(&self, config: &Config) {
-        let mut looker = Looker::thorough();
+        let mut looker = Looker::new(Purpose::Watch);
         loop {
             let begun = Instant::now();
             match self.look(config, &mut looker).await {

@@ -32,6 +32,7 @@ struct Broker {
 pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     if !context.cluster.sees.brokers {
         let user = context.visitor.user.as_deref().unwrap_or("NAME");
+        let user = text::quoted(user);
         let command = format!("ringmq acl create {user} --allow get --cluster");
         let advice = format!("An administrator can allow it: `{command}`");
         return Err(Trouble::denied("You may not see the brokers", advice));
@@ -45,7 +46,8 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         0 => format!("{masters}, all online."),
         _ => format!("{masters}, {away} offline."),
     };
-    let lost = context.cluster.lost_copies.len() as u64;
+    let offline = context.cluster.health.roster.offline.iter();
+    let lost = offline.filter(|broker| broker.number.is_some()).count() as u64;
     if lost > 0 {
         summary.push_str(&format!(" {} offline.", text::counted(lost, "replica")));
     }
@@ -110,7 +112,8 @@ fn broker(context: &Context<'_>, broker: &BrokerRow) -> Broker {
     table.empty = "It has not responded since this dashboard was started.".to_owned();
     let heads = [("Replica", ""), ("Address", ""), ("Bytes behind", "n"), ("Behind", "n")];
     let mut copies = Table::new("replicas", &heads);
-    for slave in replicas(broker) {
+    // What a silent master last said of its slaves no longer holds.
+    for slave in replicas(broker).into_iter().filter(|_| broker.silent_since.is_none()) {
         let tone = if slave.is_in_sync { "" } else { "warn" };
         let cells = vec![
             Cell::from(slave.number.to_string()),

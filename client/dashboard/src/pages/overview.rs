@@ -4,11 +4,12 @@ use super::attention::{self, Note};
 use super::groups::{delay, reads};
 use super::{Context, Frame, Result, Shown, shown};
 use crate::chart::{Chart, Line};
-use crate::cluster::{BrokerRow, GroupRow, State};
+use crate::cluster::{BrokerRow, GroupRow, Health, Replication, State};
 use crate::table::{Bar, Cell, Table};
 use crate::text;
 use askama::Template;
 use ringmq::SlaveStatus;
+use ringmq_inspect::thresholds::DISK_FULL_IN;
 
 /// Late groups whose cause the page shows.
 const LATE_MAX: usize = 3;
@@ -85,7 +86,10 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     let of = |state: State| cluster.groups.iter().filter(|group| group.state == state).count();
     let (late, on_time, forgotten) = (of(State::Late), of(State::OnTime), of(State::Forgotten));
     let is_empty = cluster.topics.iter().all(|topic| topic.is_of_system());
+    let silent: Vec<String> = cluster.away().into_iter().map(|(name, _)| name).collect();
+    let (is_partial, silent) = (!silent.is_empty(), silent.join(", "));
     let headline = match (late, on_time) {
+        (0, _) if is_partial => format!("The lag on {silent} is unknown"),
         (0, 0) if is_empty => "No topics yet".to_owned(),
         (0, 0) => "No group reads messages".to_owned(),
         (0, _) => "No group is lagging".to_owned(),
@@ -94,6 +98,7 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
     };
     let slowest = cluster.groups.iter().find(|group| group.state == State::OnTime);
     let mut detail = match (late, slowest) {
+        _ if is_partial => format!("No master responds for {silent}, so more messages may wait."),
         (0, Some(slowest)) if slowest.waiting > 0 => {
             let behind = text::age(slowest.oldest);
             format!("The slowest of {on_time}, {}, is {behind} behind.", slowest.name)
@@ -134,7 +139,7 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         detail: detail.trim().to_owned(),
         late: shown_late.collect(),
         more: late.saturating_sub(LATE_MAX),
-        is_empty,
+        is_empty: is_empty && !is_partial,
         program: context.app.config.command.clone(),
         rates: Chart::rates("rates", "Messages per second", &at, lines),
         notes: attention::notes(context),
@@ -185,20 +190,34 @@ fn brokers(context: &Context<'_>) -> Table {
         let row =
             if broker.silent_since.is_some() { row.into_iter().map(greyed).collect() } else { row };
         table.push(&*broker.name, row);
-        for slave in replicas(broker) {
-            let tone = if slave.is_in_sync { "quiet" } else { "warn" };
-            let state = match slave.is_in_sync {
-                true => "in sync".to_owned(),
-                false => format!("{} behind", text::age(slave.behind)),
-            };
-            let name = format!("{}, replica {}", broker.name, slave.number);
+        for (number, state) in replica_states(&context.cluster.health, &broker.name) {
+            let name = format!("{}, replica {number}", broker.name);
             let mut row = vec![Cell::from(&*name), Cell::quiet("replica")];
             row.extend(std::iter::repeat_with(none).take(5));
-            row.push(Cell::from(state).tone(tone));
+            row.push(state);
             table.push(name, row);
         }
     }
     table
+}
+
+/// The slaves of a replica set, online or not, by number.
+fn replica_states(health: &Health, set: &str) -> Vec<(u32, Cell)> {
+    let numbers = health.roster.slaves(set).filter_map(|slave| slave.broker_id.checked_sub(1));
+    let online = numbers.map(|number| {
+        let state = match health.replication(set, number) {
+            Replication::InSync => return (number, Cell::quiet("in sync")),
+            Replication::Behind(lacks) => format!("{} behind", text::bytes(lacks)),
+            Replication::Detached | Replication::NoMaster => "not replicating".to_owned(),
+            Replication::Unknown(_) => "unknown".to_owned(),
+        };
+        (number, Cell::from(state).tone("warn"))
+    });
+    let offline = health.roster.offline.iter().filter(|broker| broker.set == set);
+    let offline = offline.filter_map(|it| Some((it.number?, Cell::from("offline").tone("late"))));
+    let mut states: Vec<_> = online.chain(offline).collect();
+    states.sort_by_key(|(number, _)| *number);
+    states
 }
 
 /// The replicas of a broker. Each shard has the same ones: the one that is furthest behind counts.
@@ -231,7 +250,7 @@ fn state(broker: &BrokerRow) -> Cell {
         return Cell::from("drained").tone("warn");
     }
     match broker.full_in {
-        Some(left) if left < attention::DISK_SOON => Cell::from(text::about(left)).tone("warn"),
+        Some(left) if left < DISK_FULL_IN => Cell::from(text::about(left)).tone("warn"),
         Some(left) => Cell::quiet(text::about(left)),
         // It does not fill.
         None => Cell::quiet("–"),

@@ -39,7 +39,7 @@ fn known(group: &GroupRow) -> Known<'_> {
         group,
         limit: LIMIT,
         consume_enabled: true,
-        members: vec![member("a@1"), member("b@2")],
+        members: Some(vec![member("a@1"), member("b@2")]),
         away: &[],
         last_error: None,
         last_left: None,
@@ -54,9 +54,10 @@ fn said(known: &Known<'_>) -> String {
 #[test]
 fn nobody_consumes() {
     let group = GroupRow { consumers: Default::default(), ..late() };
-    let cause = find(&Known { members: Vec::new(), ..known(&group) });
+    let cause = find(&Known { members: Some(Vec::new()), ..known(&group) });
     assert_eq!(cause.to_string(), "No consumer is connected. It has never finished a message.");
     assert_eq!(cause.summary, "has no consumer");
+    assert_ne!(find(&Known { members: None, ..known(&group) }).summary, cause.summary);
 }
 
 #[test]
@@ -80,7 +81,7 @@ fn one_message_holds_up_its_queue() {
     let group = late();
     let mut known = known(&group);
     let running = (Queue::new("orders", "broker-a", 0), 5, Duration::from_secs(69));
-    known.members[1].running = Some(running);
+    known.members.as_mut().unwrap()[1].running = Some(running);
     let cause = find(&known);
     assert_eq!(cause.title, "Queue broker-a/0 of orders is stuck on one message");
     assert!(cause.detail.starts_with("Consumer b@2 received it at"), "{}", cause.detail);
@@ -115,7 +116,7 @@ fn one_queue_gets_most() {
 fn consumers_have_no_queue() {
     let group = late();
     let mut known = known(&group);
-    known.members[0].queues = 0;
+    known.members.as_mut().unwrap()[0].queues = 0;
     assert_eq!(said(&known), "1 of 2 consumers are idle. orders has only 4 queues. Add queues.");
 }
 

@@ -134,6 +134,9 @@ struct Track {
     oldest: Option<(Instant, Duration)>,
     /// Changes of the number of moves.
     moves: VecDeque<(Instant, u32)>,
+    /// When the group was first seen, and when last with a consumer.
+    first_seen: Option<Instant>,
+    last_used: Option<Instant>,
 }
 
 /// Rates of a group in a queue.
@@ -217,6 +220,25 @@ impl GroupRows {
         rows.sort_by(|a, b| b.oldest.cmp(&a.oldest).then_with(|| a.name.cmp(&b.name)));
         rows
     }
+
+    /// Marks the groups that are known to have had no consumer for a day. Such a group is never
+    /// reported as lagging, so none is marked unless the list of consumers `is_complete`.
+    pub(super) fn mark_unused(&mut self, rows: &mut [GroupRow], is_complete: bool, now: Instant) {
+        for row in rows {
+            let track = self.groups.entry(Arc::clone(&row.name)).or_default();
+            let first_seen = *track.first_seen.get_or_insert(now);
+            if !row.consumers.is_empty() {
+                track.last_used = Some(now);
+            }
+            // A group that is new or pops has no commit, so only the time that was watched counts.
+            let since_commit = row.last_commit.map(|at| at.elapsed().unwrap_or_default());
+            let unused = since_commit.unwrap_or_else(|| now.duration_since(first_seen));
+            let was_used = track.last_used.is_some_and(|at| now.duration_since(at) <= FORGOTTEN);
+            if is_complete && unused > FORGOTTEN && !was_used {
+                row.state = State::Forgotten;
+            }
+        }
+    }
 }
 
 impl Track {
@@ -240,7 +262,7 @@ impl Track {
     }
 }
 
-/// Adds what is known of the clients: who consumes, and which groups nobody has used for a day.
+/// Adds what is known of the clients: who consumes, and with which filters.
 pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
     let mut by_group: HashMap<&str, Vec<(&ConnectedClient, &str, &str)>> = HashMap::new();
     for client in clients {
@@ -258,11 +280,33 @@ pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
                 row.topics.insert(topic.to_owned(), filter);
             }
         }
-        // Groups that pop commit nothing: what waits says since when.
-        let unused = row.last_commit.map(|at| at.elapsed().unwrap_or_default());
-        let unused = unused.or_else(|| (row.waiting > 0).then_some(row.oldest));
-        if row.consumers.is_empty() && unused.is_none_or(|unused| unused > FORGOTTEN) {
-            row.state = State::Forgotten;
-        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_is_unused_only_when_a_day_without_consumers_is_known() {
+        let (begin, mut groups) = (Instant::now(), GroupRows::default());
+        let mut state = |hours: u64, row: &GroupRow, is_complete: bool| {
+            let mut rows = [row.clone()];
+            groups.mark_unused(&mut rows, is_complete, begin + Duration::from_secs(hours * 3600));
+            rows[0].state
+        };
+        let old = 2 * FORGOTTEN;
+        let new = GroupRow { name: "new".into(), waiting: 1, oldest: old, ..GroupRow::default() };
+        assert_eq!(state(0, &new, true), State::OnTime, "old messages say nothing of consumers");
+        assert_eq!(state(25, &new, true), State::Forgotten);
+
+        let last_commit = Some(SystemTime::now() - old);
+        let quiet = GroupRow { name: "quiet".into(), last_commit, ..GroupRow::default() };
+        assert_eq!(state(0, &quiet, false), State::OnTime, "its consumers are unknown");
+        assert_eq!(state(0, &quiet, true), State::Forgotten);
+        let used = GroupRow { consumers: ["a@1".to_owned()].into(), ..quiet.clone() };
+        assert_eq!(state(1, &used, true), State::OnTime);
+        assert_eq!(state(2, &quiet, true), State::OnTime, "it had one an hour ago");
+        assert_eq!(state(26, &quiet, true), State::Forgotten);
     }
 }

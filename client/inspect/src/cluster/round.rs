@@ -1,227 +1,56 @@
 //! One look at the cluster: what all brokers say, joined.
 
+use super::dead_letters;
 use super::disk::Disk;
 use super::groups::{Expiry, GroupRow, GroupRows, State, add_clients};
+use super::health::{Health, Prober};
 use super::rate::Rate;
-use super::upkeep::Upkeep;
-use futures_util::future::join_all;
-use ringmq::{
-    Admin, BrokerStatus, ConnectedClient, ErrorKind, MessageType, QueueProgress, ShardStatus,
-    TopicFigures,
-};
+use super::response::{NoResponse, Response, within};
+use super::rights::{RIGHTS_FOR, Rights, rights};
+use super::roster::Roster;
+use super::snapshot::{BrokerRow, ShardRow, Snapshot, TopicRow};
+use futures_util::future::{BoxFuture, join_all};
+use ringmq::{Admin, BrokerStatus, ErrorKind, QueueProgress, ShardStatus, TopicFigures};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-/// A broker that says nothing for this long does not hold up the others.
+/// A broker that says nothing for this long does not hold up the next round of a watch.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// A shard stands out if it is busy for at least this share of the time, and for this many times the
-/// share of others.
-const BUSY: f64 = 0.6;
-const BUSIER: f64 = 1.5;
-pub(crate) const DEAD_LETTERS: &str = "%DLQ%";
 
-/// What the cluster was like at a time.
+/// What a look is for, which decides what it asks and how long it waits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Purpose {
+    /// Groups and topics, once.
+    #[default]
+    List,
+    /// Everything, once. What the user may not see is unknown.
+    Check,
+    /// Everything that the user may see, continuously.
+    Watch,
+}
+
+/// The last response of a master.
 #[derive(Debug, Default)]
-pub struct Snapshot {
-    /// When the brokers were asked.
-    pub at: Option<SystemTime>,
-    /// Name of the cluster.
-    pub cluster: String,
-    /// The master of each replica set, online or not, sorted by name.
-    pub brokers: Vec<BrokerRow>,
-    /// Slaves that are away: the broker, the number in its set, and since when.
-    pub lost_copies: Vec<(String, u32, SystemTime)>,
-    /// The longest delay first.
-    pub groups: Vec<GroupRow>,
-    /// Sorted by name, those of the system too.
-    pub topics: Vec<TopicRow>,
-    /// Connected clients.
-    pub clients: Vec<ConnectedClient>,
-    /// Dead letters of all groups.
-    pub dead_letters: u64,
-    /// Messages a second that arrive, and that consumers get.
-    pub arrived: f64,
-    /// See `arrived`.
-    pub sent: f64,
-    /// The cluster has access control.
-    pub is_guarded: bool,
-    /// What the user may see.
-    pub sees: Sees,
-}
-
-/// What the user of the client may see beside topics and groups. Brokers decide it: this is what
-/// they refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sees {
-    /// The state of brokers.
-    pub brokers: bool,
-    /// Connected clients.
-    pub clients: bool,
-    /// Delayed messages.
-    pub delayed: bool,
-    /// Open transactions.
-    pub transactions: bool,
-    /// Users and their ACLs.
-    pub users: bool,
-}
-
-impl Default for Sees {
-    fn default() -> Sees {
-        Sees { brokers: true, clients: true, delayed: true, transactions: true, users: true }
-    }
-}
-
-/// A broker.
-#[derive(Debug, Clone, Default)]
-pub struct BrokerRow {
-    /// Its name.
-    pub name: String,
-    /// `host:port`.
-    pub address: String,
-    /// Since when it has not answered.
-    pub silent_since: Option<SystemTime>,
-    /// Its shards, as of its last response.
-    pub shards: Vec<ShardRow>,
-    /// When its disk has no room for messages, if it fills as it did lately.
-    pub full_in: Option<Duration>,
-    /// What changes slowly.
-    pub upkeep: Upkeep,
-}
-
-/// A shard of a broker.
-#[derive(Debug, Clone)]
-pub struct ShardRow {
-    /// What it says of itself.
-    pub status: ShardStatus,
-    /// Messages a second that arrive, and that consumers get.
-    pub arrived: f64,
-    /// See `arrived`.
-    pub sent: f64,
-    /// Share of the time in which its thread has work, from 0 to 1.
-    pub busy: f64,
-}
-
-/// A topic, over all brokers.
-#[derive(Debug, Clone, Default)]
-pub struct TopicRow {
-    /// Its name.
-    pub name: String,
-    /// Type of the messages that it takes.
-    pub message_type: MessageType,
-    /// It is a compacted topic.
-    pub latest_per_key: bool,
-    /// Number of brokers that have it.
-    pub brokers: u64,
-    /// Number of readable queues.
-    pub queues: u64,
-    /// How long messages are kept; `None`: the broker's default.
-    pub retention: Option<Duration>,
-    /// Messages that can be read, and their size.
-    pub messages: u64,
-    /// See `messages`.
-    pub bytes: u64,
-    /// Messages a second that arrive.
-    pub arrived: f64,
-    /// When the last message was stored.
-    pub last_stored_at: Option<SystemTime>,
-    /// How many groups read it, and the one with the longest delay.
-    pub groups: u64,
-    /// See `groups`.
-    pub slowest: Option<(Arc<str>, Duration)>,
-}
-
-impl Snapshot {
-    /// The lagging groups.
-    pub fn late(&self) -> impl Iterator<Item = &GroupRow> {
-        self.groups.iter().filter(|group| group.is_late())
-    }
-
-    /// The shard that is much busier than its neighbours: its broker, number and busy share, and the
-    /// median share of the others.
-    pub fn unusual_shard(&self) -> Option<(&str, u16, f64, f64)> {
-        let of = |broker: &BrokerRow| broker.silent_since.is_none();
-        let brokers = self.brokers.iter().filter(|broker| of(broker));
-        let mut shards: Vec<(&str, u16, f64)> = brokers
-            .flat_map(|broker| {
-                let shards = broker.shards.iter();
-                shards.map(|shard| (broker.name.as_str(), shard.status.shard, shard.busy))
-            })
-            .collect();
-        shards.sort_by(|a, b| b.2.total_cmp(&a.2));
-        let (broker, number, busy) = *shards.first()?;
-        let median = shards.get(1..)?.get((shards.len() - 1) / 2)?.2;
-        (busy >= BUSY && busy >= BUSIER * median).then_some((broker, number, busy, median))
-    }
-
-    /// How long topics keep messages that say nothing else, if all brokers agree.
-    pub fn usual_retention(&self) -> Option<Duration> {
-        let mut known = self.brokers.iter().filter_map(|broker| broker.upkeep.retention);
-        known.next().filter(|first| known.all(|other| other == *first))
-    }
-
-    /// The group with this name.
-    pub fn group(&self, name: &str) -> Option<&GroupRow> {
-        self.groups.iter().find(|group| *group.name == *name)
-    }
-
-    /// The topic with this name.
-    pub fn topic(&self, name: &str) -> Option<&TopicRow> {
-        let at = self.topics.binary_search_by(|topic| topic.name.as_str().cmp(name)).ok()?;
-        self.topics.get(at)
-    }
-
-    /// Brokers that do not answer, and since when.
-    pub fn away(&self) -> Vec<(String, SystemTime)> {
-        let silent = |broker: &BrokerRow| Some((broker.name.clone(), broker.silent_since?));
-        self.brokers.iter().filter_map(silent).collect()
-    }
-}
-
-impl BrokerRow {
-    /// Messages a second that arrive.
-    pub fn arrived(&self) -> f64 {
-        self.shards.iter().map(|shard| shard.arrived).sum()
-    }
-
-    /// Messages a second that consumers get.
-    pub fn sent(&self) -> f64 {
-        self.shards.iter().map(|shard| shard.sent).sum()
-    }
-}
-
-impl TopicRow {
-    /// Topics that the system made, for failed messages, for example.
-    pub fn is_of_system(&self) -> bool {
-        is_of_system(&self.name)
-    }
-}
-
-pub(crate) fn is_of_system(topic: &str) -> bool {
-    ["%RETRY%", DEAD_LETTERS, "RMQ_SYS_"].iter().any(|prefix| topic.starts_with(prefix))
-}
-
-fn busy_us(status: &ShardStatus) -> u64 {
-    u64::try_from(status.busy.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// What one broker said.
-#[derive(Debug, Clone, Default)]
 struct Told {
     address: String,
     shards: Vec<ShardStatus>,
     progress: Vec<QueueProgress>,
     topics: Vec<TopicFigures>,
-    upkeep: Upkeep,
+    retention: Option<Duration>,
+    failure: Option<NoResponse>,
     silent_since: Option<SystemTime>,
     at: Option<Instant>,
 }
 
+/// The groups and topics of a master.
+type Lists = (Vec<QueueProgress>, Vec<TopicFigures>);
+
 /// Looks at the cluster, and remembers what rates and silent brokers need.
 #[derive(Debug, Default)]
 pub struct Looker {
-    /// Asks for clocks and certificates too.
-    is_thorough: bool,
+    purpose: Purpose,
+    prober: Prober,
     brokers: BTreeMap<String, Told>,
     groups: GroupRows,
     shards: HashMap<(String, u16), ShardRates>,
@@ -238,198 +67,118 @@ struct ShardRates {
     busy_us: Rate,
 }
 
-/// What the cluster thinks of the client's user.
-#[derive(Debug, Clone, Copy, Default)]
-struct Rights {
-    is_guarded: bool,
-    sees: Sees,
-}
-
-/// Rules rarely change: what a user may see is asked again after this time.
-const RIGHTS_FOR: Duration = Duration::from_secs(30);
-const GUARDS_PATIENCE: Duration = Duration::from_secs(1);
-/// No user has such a name.
-const NO_USER: &str = "~";
-
-fn is_denied<T>(asked: &ringmq::Result<T>) -> bool {
-    asked.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied)
-}
-
-/// Asks for as little as possible of everything that a rule may hide. Fails if the cluster serves
-/// nobody without a user, and the client has none.
-async fn rights(
-    admin: &Admin,
-    has_user: bool,
-    connected: &[BrokerStatus],
-) -> ringmq::Result<Rights> {
-    // A broker that hangs does not hold up the others, and has to be asked by each look.
-    let asked = tokio::time::timeout(GUARDS_PATIENCE, admin.has_access_control()).await;
-    if !asked.unwrap_or(Ok(false))? {
-        return Ok(Rights::default());
-    }
-    if !has_user {
-        // Name servers may serve everybody while brokers do not.
-        admin.users(NO_USER).await?;
-    }
-    let shards = async {
-        match connected.first() {
-            Some(broker) => is_denied(&admin.shards(&broker.broker).await),
-            None => false,
-        }
-    };
-    let (brokers, clients, delayed, transactions, users) = tokio::join!(
-        shards,
-        async { is_denied(&admin.clients().await) },
-        async { is_denied(&admin.pending_messages(None, 1).await) },
-        async { is_denied(&admin.open_transactions(1).await) },
-        async { is_denied(&admin.users(NO_USER).await) },
-    );
-    let sees = Sees {
-        brokers: !brokers,
-        clients: !clients,
-        delayed: !delayed,
-        transactions: !transactions,
-        users: !users,
-    };
-    Ok(Rights { is_guarded: true, sees })
-}
-
-/// Brokers of older versions do not list groups and topics. Everything else of them is shown.
-fn or_nothing<T>(asked: ringmq::Result<Vec<T>>) -> ringmq::Result<Vec<T>> {
-    match asked {
-        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(Vec::new()),
-        asked => asked,
-    }
-}
-
-async fn ask(
-    admin: &Admin,
-    broker: &BrokerStatus,
-    sees: Sees,
-    before: Option<Upkeep>,
-) -> Result<Told, String> {
-    let asking = async {
-        tokio::try_join!(
-            async {
-                if sees.brokers { admin.shards(&broker.broker).await } else { Ok(Vec::new()) }
-            },
-            async { or_nothing(admin.progress(broker, None).await) },
-            async { or_nothing(admin.topic_figures(broker).await) },
-            async {
-                Ok(match before {
-                    Some(before) if sees.brokers => Upkeep::ask(admin, broker, before).await,
-                    _ => Upkeep::default(),
-                })
-            }
-        )
-    };
-    let (shards, progress, topics, upkeep) = match tokio::time::timeout(PATIENCE, asking).await {
-        Ok(answered) => answered.map_err(|error: ringmq::Error| error.to_string())?,
-        Err(_) => return Err(format!("no response within {PATIENCE:?}")),
-    };
-    let address = broker.address.clone();
-    let at = Some(Instant::now());
-    Ok(Told { address, shards, progress, topics, upkeep, silent_since: None, at })
-}
-
 impl Looker {
-    /// Asks for clocks and certificates too.
-    pub fn thorough() -> Looker {
-        Looker { is_thorough: true, ..Looker::default() }
+    /// One that has seen nothing yet.
+    pub fn new(purpose: Purpose) -> Looker {
+        Looker { purpose, ..Looker::default() }
     }
 
-    /// Asks all brokers. Fails only if no name server answers, or none serves this client.
-    pub async fn look(
-        &mut self,
-        admin: &Admin,
+    /// Asks all brokers. A group whose oldest message has waited for longer than `limit` is lagging.
+    /// Fails only if no name server responds, or none serves this client.
+    pub fn look<'a>(
+        &'a mut self,
+        admin: &'a Admin,
         has_user: bool,
         limit: Duration,
-    ) -> ringmq::Result<Snapshot> {
-        let (mut connected, away) = tokio::try_join!(admin.brokers(), admin.brokers_away())?;
-        let cluster = connected.first().map(|broker| broker.cluster.clone()).unwrap_or_default();
-        connected.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
-        let Rights { is_guarded, sees } = match self.rights {
-            Some((at, known)) if at.elapsed() < RIGHTS_FOR => known,
-            _ => {
-                let found = rights(admin, has_user, &connected).await?;
-                // Without access control nothing is hidden, and it may be switched on at any time.
-                self.rights = found.is_guarded.then(|| (Instant::now(), found));
-                found
+    ) -> BoxFuture<'a, ringmq::Result<Snapshot>> {
+        Box::pin(async move {
+            let Rights { is_guarded, sees } = self.rights(admin, has_user).await?;
+            let patience = (self.purpose == Purpose::Watch).then_some(PATIENCE);
+            let with_brokers = sees.brokers && self.purpose != Purpose::List;
+            // The controller needs the same permission as the list of clients.
+            let roster = Roster::ask(admin, with_brokers && sees.clients, patience).await?;
+            let mut masters = roster.connected.clone();
+            masters.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
+            let mut asking = Vec::new();
+            for master in &masters {
+                asking.push(within(patience, lists(admin, master)));
             }
-        };
-        let asking = connected.iter().map(|broker| {
-            let before = self.brokers.get(&broker.broker).map(|told| told.upkeep);
-            ask(admin, broker, sees, self.is_thorough.then(|| before.unwrap_or_default()))
-        });
-        let (told, clients, names) =
-            tokio::join!(join_all(asking), self::clients(admin), names(admin));
-        let now = SystemTime::now();
-        for (broker, told) in connected.iter().zip(told) {
-            match told {
-                Ok(told) => _ = self.brokers.insert(broker.broker.clone(), told),
-                Err(error) => {
-                    tracing::debug!(%error, broker = broker.broker, "a broker does not respond");
-                    let known = self.brokers.entry(broker.broker.clone()).or_default();
-                    known.silent_since.get_or_insert(now);
-                }
-            }
-        }
-        for broker in away.iter().filter(|broker| broker.broker_id == 0) {
-            let known = self.brokers.entry(broker.broker.clone()).or_default();
-            known.silent_since.get_or_insert(now - broker.idle);
-            known.address.clone_from(&broker.address);
-        }
-        let is_known =
-            |name: &String| connected.iter().chain(&away).any(|broker| broker.broker == *name);
-        self.brokers.retain(|name, _| is_known(name));
-        let mut snapshot = self.join(cluster, names, &clients, limit);
-        (snapshot.is_guarded, snapshot.sees) = (is_guarded, sees);
-        snapshot.clients = clients;
-        let slaves = away.iter().filter(|broker| broker.broker_id > 0);
-        let lost = slaves.map(|b| (b.broker.clone(), b.broker_id - 1, now - b.idle));
-        snapshot.lost_copies = lost.collect();
-        if !sees.brokers {
-            // The next best figures, of what the user sees.
-            snapshot.arrived = snapshot.topics.iter().map(|topic| topic.arrived).sum();
-            snapshot.sent = snapshot.groups.iter().map(|group| group.finished).sum();
-        }
-        Ok(snapshot)
+            let probed: &[BrokerStatus] = if with_brokers { &roster.connected } else { &[] };
+            // Without a master, both requests would wait for one.
+            let has_master = !masters.is_empty();
+            let (probes, lists, clients, names) = tokio::join!(
+                self.prober.probe(admin, probed, patience),
+                join_all(asking),
+                optional(has_master && sees.clients, patience, admin.clients()),
+                optional(has_master, patience, admin.groups("")),
+            );
+            let cluster = roster.connected.first().map(|broker| broker.cluster.clone());
+            let health = Health { roster, probes };
+            self.remember(&health, masters.into_iter().zip(lists).collect());
+            let mut snapshot = Snapshot {
+                at: Some(SystemTime::now()),
+                cluster: cluster.unwrap_or_default(),
+                health,
+                are_clients_known: clients.is_some(),
+                clients: clients.unwrap_or_default(),
+                is_guarded,
+                sees,
+                ..Snapshot::default()
+            };
+            self.join(&mut snapshot, names.unwrap_or_default(), limit);
+            Ok(snapshot)
+        })
     }
 
-    fn join(
-        &mut self,
-        cluster: String,
-        names: Vec<String>,
-        clients: &[ConnectedClient],
-        limit: Duration,
-    ) -> Snapshot {
-        let now = Instant::now();
-        let mut snapshot = Snapshot { at: Some(SystemTime::now()), cluster, ..Snapshot::default() };
-        let mut progress = Vec::new();
-        let mut topics: BTreeMap<String, (TopicRow, u64)> = BTreeMap::new();
-        for (name, told) in &self.brokers {
-            let shards = told.shards.iter().map(|status| {
-                let rates = self.shards.entry((name.clone(), status.shard)).or_default();
-                ShardRow {
-                    status: status.clone(),
-                    arrived: rates.arrived.note(status.messages_in, now),
-                    sent: rates.sent.note(status.messages_out, now),
-                    busy: (rates.busy_us.note(busy_us(status), now) / 1e6).min(1.0),
+    async fn rights(&mut self, admin: &Admin, has_user: bool) -> ringmq::Result<Rights> {
+        match self.rights {
+            _ if self.purpose != Purpose::Watch => Ok(Rights::default()),
+            Some((at, known)) if at.elapsed() < RIGHTS_FOR => Ok(known),
+            _ => {
+                let found = rights(admin, has_user, &admin.brokers().await?).await?;
+                // Without access control nothing is hidden, and it may be switched on at any time.
+                self.rights = found.is_guarded.then(|| (Instant::now(), found));
+                Ok(found)
+            }
+        }
+    }
+
+    /// Takes the responses of masters. The others keep their last ones.
+    fn remember(&mut self, health: &Health, responses: Vec<(BrokerStatus, Response<Lists>)>) {
+        let (now, roster) = (SystemTime::now(), &health.roster);
+        let without_master = roster.without_master();
+        self.brokers
+            .retain(|name, _| roster.master(name).is_some() || without_master.contains(&**name));
+        for (master, response) in responses {
+            let probe = health.master(&master.broker);
+            let told = self.brokers.entry(master.broker).or_default();
+            told.address = master.address;
+            if let Some(shards) = probe.and_then(|probe| probe.shards.as_ref().ok()) {
+                told.shards.clone_from(shards);
+            }
+            if let Some(report) = probe.and_then(|probe| probe.report.as_ref().ok()) {
+                told.retention = report.retention;
+            }
+            match response {
+                Ok(lists) => {
+                    (told.progress, told.topics) = lists;
+                    (told.failure, told.silent_since, told.at) = (None, None, Some(Instant::now()));
                 }
-            });
-            let row = BrokerRow {
-                name: name.clone(),
-                address: told.address.clone(),
-                silent_since: told.silent_since,
-                shards: shards.collect(),
-                full_in: told.shards.first().filter(|_| told.silent_since.is_none()).and_then(
-                    |status| self.disks.entry(name.clone()).or_default().note(status, now),
-                ),
-                upkeep: told.upkeep,
-            };
-            snapshot.arrived += row.arrived();
-            snapshot.sent += row.sent();
-            snapshot.brokers.push(row);
+                Err(failure) => {
+                    told.failure = Some(failure);
+                    told.silent_since.get_or_insert(now);
+                }
+            }
+        }
+        for set in without_master {
+            let told = self.brokers.entry(set.to_owned()).or_default();
+            let master = roster.offline.iter().find(|it| it.set == set && it.number.is_none());
+            let since = master.and_then(|master| now.checked_sub(master.absent?));
+            told.failure = None;
+            told.silent_since.get_or_insert(since.unwrap_or(now));
+            if let Some(master) = master {
+                told.address.clone_from(&master.address);
+            }
+        }
+    }
+
+    fn join(&mut self, snapshot: &mut Snapshot, names: Vec<String>, limit: Duration) {
+        let now = Instant::now();
+        snapshot.brokers = self.broker_rows(now);
+        snapshot.topics = self.topic_rows(now);
+        snapshot.letters = dead_letters::count(&snapshot.topics);
+        let mut progress = Vec::new();
+        for told in self.brokers.values() {
             // What waits at a silent broker gets older.
             let older = told.at.filter(|_| told.silent_since.is_some());
             let older = older.map_or(Duration::ZERO, |at| now.duration_since(at));
@@ -437,70 +186,126 @@ impl Looker {
                 queue.age = queue.age.map(|age| age + older);
                 queue
             }));
-            for figures in &told.topics {
-                let (topic, stored) = topics.entry(figures.topic.clone()).or_default();
-                topic.message_type = figures.message_type;
-                topic.latest_per_key = figures.latest_per_key;
-                topic.retention = figures.retention;
-                topic.brokers += 1;
-                topic.queues += u64::from(figures.queues);
-                topic.messages += figures.messages;
-                topic.bytes += figures.bytes;
-                topic.last_stored_at = topic.last_stored_at.max(figures.last_stored_at);
-                *stored += figures.stored;
-            }
         }
         let mut groups = self.groups.read(&progress, names, limit, now);
-        add_clients(&mut groups, clients);
+        add_clients(&mut groups, &snapshot.clients);
+        let is_complete = snapshot.are_clients_known && snapshot.away().is_empty();
+        self.groups.mark_unused(&mut groups, is_complete, now);
         let usual = snapshot.usual_retention();
         for group in &mut groups {
-            let letters = topics.get(&format!("{DEAD_LETTERS}{}", group.name));
-            group.dead_letters = letters.map_or(0, |(topic, _)| topic.messages);
-            group.last_dead_letter = letters.and_then(|(topic, _)| topic.last_stored_at);
-            let mut expiring = Vec::new();
-            for name in group.topics.keys() {
-                let Some((topic, _)) = topics.get_mut(name) else { continue };
-                topic.groups += 1;
-                let queues = group.queues.iter().filter(|queue| *queue.queue.topic == **name);
-                let delay = queues.map(|queue| queue.delay).max().unwrap_or_default();
-                let kept = topic.retention.or(usual);
-                expiring.extend(kept.and_then(|kept| Expiry::of(name, delay, kept)));
-                if group.state != State::Forgotten
-                    && topic.slowest.as_ref().is_none_or(|(_, known)| delay > *known)
-                {
-                    topic.slowest = Some((Arc::clone(&group.name), delay));
+            let letters = snapshot.letters.get(&*group.name).copied().unwrap_or_default();
+            (group.dead_letters, group.last_dead_letter) = (letters.count, letters.last_at);
+            add_reader(&mut snapshot.topics, group, usual);
+        }
+        snapshot.dead_letters = groups.iter().map(|group| group.dead_letters).sum();
+        snapshot.groups = groups;
+        if snapshot.sees.brokers {
+            snapshot.arrived = snapshot.brokers.iter().map(BrokerRow::arrived).sum();
+            snapshot.sent = snapshot.brokers.iter().map(BrokerRow::sent).sum();
+        } else {
+            // The next best figures, of what the user sees.
+            snapshot.arrived = snapshot.topics.iter().map(|topic| topic.arrived).sum();
+            snapshot.sent = snapshot.groups.iter().map(|group| group.finished).sum();
+        }
+    }
+
+    fn broker_rows(&mut self, now: Instant) -> Vec<BrokerRow> {
+        let mut rows = Vec::new();
+        for (name, told) in &self.brokers {
+            let shards = told.shards.iter().map(|status| {
+                let rates = self.shards.entry((name.clone(), status.shard)).or_default();
+                let busy_us = u64::try_from(status.busy.as_micros()).unwrap_or(u64::MAX);
+                ShardRow {
+                    status: status.clone(),
+                    arrived: rates.arrived.note(status.messages_in, now),
+                    sent: rates.sent.note(status.messages_out, now),
+                    busy: (rates.busy_us.note(busy_us, now) / 1e6).min(1.0),
                 }
-            }
-            group.expiry = expiring.into_iter().min_by_key(|expiry| expiry.left);
+            });
+            rows.push(BrokerRow {
+                name: name.clone(),
+                address: told.address.clone(),
+                silent_since: told.silent_since,
+                shards: shards.collect(),
+                full_in: told.shards.first().filter(|_| told.silent_since.is_none()).and_then(
+                    |status| self.disks.entry(name.clone()).or_default().note(status, now),
+                ),
+                retention: told.retention,
+                failure: told.failure.clone(),
+            });
+        }
+        self.shards.retain(|_, rates| rates.arrived.is_of(now));
+        self.disks.retain(|name, _| self.brokers.contains_key(name));
+        rows
+    }
+
+    /// Sorted by name.
+    fn topic_rows(&mut self, now: Instant) -> Vec<TopicRow> {
+        let mut topics: BTreeMap<String, (TopicRow, u64)> = BTreeMap::new();
+        for figures in self.brokers.values().flat_map(|told| &told.topics) {
+            let (topic, stored) = topics.entry(figures.topic.clone()).or_default();
+            topic.message_type = figures.message_type;
+            topic.latest_per_key = figures.latest_per_key;
+            topic.retention = figures.retention;
+            topic.brokers += 1;
+            topic.queues += u64::from(figures.queues);
+            topic.messages += figures.messages;
+            topic.bytes += figures.bytes;
+            topic.last_stored_at = topic.last_stored_at.max(figures.last_stored_at);
+            *stored += figures.stored;
         }
         let rows = topics.into_iter().map(|(name, (topic, stored))| {
             let rate = self.topics.entry(name.clone()).or_default();
             TopicRow { arrived: rate.note(stored, now), name, ..topic }
         });
-        snapshot.topics = rows.collect();
+        let rows = rows.collect();
         self.topics.retain(|_, rate| rate.is_of(now));
-        self.shards.retain(|_, rates| rates.arrived.is_of(now));
-        self.disks.retain(|name, _| self.brokers.contains_key(name));
-        snapshot.dead_letters = groups.iter().map(|group| group.dead_letters).sum();
-        snapshot.groups = groups;
-        snapshot
+        rows
     }
 }
 
-/// Pages work without this, so an error costs only the names of consumers.
-async fn clients(admin: &Admin) -> Vec<ConnectedClient> {
-    tokio::time::timeout(PATIENCE, admin.clients()).await.map_or_else(
-        |_| Vec::new(),
-        |clients| {
-            clients
-                .inspect_err(|error| tracing::debug!(%error, "clients are not known"))
-                .unwrap_or_default()
-        },
-    )
+/// Counts a group in the topics that it reads, and finds its unread messages that expire first.
+fn add_reader(topics: &mut [TopicRow], group: &mut GroupRow, usual: Option<Duration>) {
+    // One pass over the queues: a group may read thousands of topics.
+    let mut delays: HashMap<&str, Duration> = HashMap::new();
+    for queue in &group.queues {
+        let longest = delays.entry(&queue.queue.topic).or_default();
+        *longest = queue.delay.max(*longest);
+    }
+    let mut expiring = Vec::new();
+    for name in group.topics.keys() {
+        let Ok(at) = topics.binary_search_by(|topic| topic.name.cmp(name)) else { continue };
+        let (topic, delay) = (&mut topics[at], delays.get(&**name).copied().unwrap_or_default());
+        topic.groups += 1;
+        // A compacted topic keeps the newest message of each key.
+        let kept = topic.retention.or(usual).filter(|_| !topic.latest_per_key);
+        expiring.extend(kept.and_then(|kept| Expiry::of(name, delay, kept)));
+        if group.state != State::Forgotten
+            && topic.slowest.as_ref().is_none_or(|(_, known)| delay > *known)
+        {
+            topic.slowest = Some((Arc::clone(&group.name), delay));
+        }
+    }
+    group.expiry = expiring.into_iter().min_by_key(|expiry| expiry.left);
 }
 
-/// Names of groups: some may have read nothing yet.
-async fn names(admin: &Admin) -> Vec<String> {
-    let names = tokio::time::timeout(PATIENCE, admin.groups("")).await;
-    names.map_or_else(|_| Vec::new(), Result::unwrap_or_default)
+async fn lists(admin: &Admin, master: &BrokerStatus) -> ringmq::Result<Lists> {
+    match tokio::try_join!(admin.progress(master, None), admin.topic_figures(master)) {
+        // Brokers of 0.1.0 do not list groups and topics. A finding names them.
+        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(Lists::default()),
+        lists => lists,
+    }
+}
+
+/// Asks for something without which the rest is still of use.
+async fn optional<T>(
+    is_wanted: bool,
+    patience: Option<Duration>,
+    asking: impl Future<Output = ringmq::Result<T>>,
+) -> Option<T> {
+    if !is_wanted {
+        return None;
+    }
+    let response = within(patience, asking).await;
+    response.inspect_err(|failure| tracing::debug!(why = failure.why, "a list is unknown")).ok()
 }

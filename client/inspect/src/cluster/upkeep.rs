@@ -1,85 +1,70 @@
-//! What of a broker changes slowly: its clock, its certificate, and how long it keeps messages. It is
-//! asked once a minute.
+//! What findings need of a broker's report: its settings, metrics and clock. Slaves report too.
 
-use ringmq::{Admin, BrokerReport, BrokerStatus};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use crate::figures::Figures;
+use ringmq::BrokerReport;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Pause between two questions.
-const PAUSE: Duration = Duration::from_secs(60);
-/// The answer may take this long. Everything else of the broker does not wait for it.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Clocks that differ by less are right.
-const CLOCKS_MS: i64 = 1_000;
-const CERTIFICATE: &str = "ringmq_certificate_expiry_seconds";
-
-/// See the module.
-#[derive(Debug, Clone, Copy, Default)]
+/// The part of a report that is kept. The whole grows with the number of topics and groups.
+#[derive(Debug, Clone, Default)]
 pub struct Upkeep {
-    at: Option<Instant>,
-    /// How far its clock is ahead of the one here; negative: behind. With the largest error.
-    clock_ms: Option<(i64, i64)>,
-    /// When its certificate expires.
-    pub certificate_ends: Option<SystemTime>,
+    /// Its data directory, on its own host.
+    pub data_dir: String,
+    pub(crate) release: String,
+    /// How far its clock is ahead of the one here; negative: behind.
+    pub(crate) clock_ahead_ms: i64,
+    /// The largest error of `clock_ahead_ms`.
+    pub(crate) clock_error_ms: u64,
+    /// How far its clock is ahead of the time that retention uses.
+    pub(crate) clock_jump: Duration,
+    pub(crate) certificate_ends: Option<SystemTime>,
     /// How long it keeps messages of topics that say nothing else.
-    pub retention: Option<Duration>,
+    pub(crate) retention: Option<Duration>,
+    /// Replicas that it needs in sync, itself included, if it waits for them.
+    pub(crate) min_in_sync: Option<usize>,
+    /// Free bytes on its disk, and the minimum; `None`: not measured yet.
+    pub(crate) disk: Option<(u64, u64)>,
+    pub(crate) segment_bytes: u64,
+    pub(crate) has_failed: bool,
+    pub(crate) unrepaired_bytes: u64,
+    pub(crate) queues_set_back: u64,
+}
+
+/// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
+pub fn release_of(report: &BrokerReport) -> &str {
+    if report.version == "0.1.0" { "0.2.0" } else { &report.version }
 }
 
 impl Upkeep {
-    /// Returns what was known before, if that is new enough. A broker that does not answer is asked
-    /// again in time.
-    pub(super) async fn ask(admin: &Admin, broker: &BrokerStatus, before: Upkeep) -> Upkeep {
-        if before.at.is_some_and(|at| at.elapsed() < PAUSE) {
-            return before;
-        }
-        let at = Some(Instant::now());
-        match tokio::time::timeout(PATIENCE, admin.broker_report(broker)).await {
-            Ok(Ok(report)) => Upkeep { at, ..Upkeep::read(&report) },
-            _ => Upkeep { at, ..before },
-        }
-    }
-
-    fn read(report: &BrokerReport) -> Upkeep {
-        let expiry = report.metrics.lines().find_map(|line| line.strip_prefix(CERTIFICATE));
-        let expiry = expiry.and_then(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok());
-        let expiry = expiry.filter(|seconds| *seconds > 0.0);
-        let expiry = expiry.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let retention = report.settings.iter().find(|setting| setting.key == "retention");
-        let error_ms = i64::try_from(report.took_ms / 2 + 1).unwrap_or(i64::MAX);
+    pub(super) fn read(report: &BrokerReport) -> Upkeep {
+        let figures = Figures::read(&report.metrics);
+        let sum = |name| figures.sum(name) as u64;
+        let seconds = |name| Duration::try_from_secs_f64(figures.max(name)).unwrap_or_default();
+        let setting = |key: &str| {
+            let found = report.settings.iter().find(|setting| setting.key == key);
+            found.map_or("", |setting| setting.value.as_str())
+        };
+        let expiry = Some(seconds("ringmq_certificate_expiry_seconds")).filter(|at| !at.is_zero());
+        let disk = (sum("ringmq_disk_free_bytes"), sum("ringmq_disk_watermark_bytes"));
+        let waits = setting("role") == "sync_master";
         Upkeep {
-            at: None,
-            clock_ms: Some((report.clock_ahead_ms, error_ms)),
+            data_dir: setting("data_dir").to_owned(),
+            release: release_of(report).to_owned(),
+            clock_ahead_ms: report.clock_ahead_ms,
+            clock_error_ms: report.took_ms / 2,
+            clock_jump: seconds("ringmq_clock_ahead_seconds"),
             certificate_ends: expiry.and_then(|since| UNIX_EPOCH.checked_add(since)),
-            retention: retention.and_then(|kept| ringmq_units::duration(&kept.value).ok()),
+            retention: ringmq_units::duration(setting("retention")).ok(),
+            min_in_sync: setting("min_in_sync").parse().ok().filter(|_| waits),
+            disk: Some(disk).filter(|disk| *disk != (0, 0)),
+            segment_bytes: ringmq_units::bytes(setting("segment_bytes")).unwrap_or(0),
+            has_failed: sum("ringmq_shard_failed") > 0,
+            unrepaired_bytes: sum("ringmq_unrepaired_bytes"),
+            queues_set_back: sum("ringmq_queues_set_back_total"),
         }
     }
-}
 
-/// The brokers whose clocks differ most, and by how much at least. `None`: all are right.
-pub fn clocks<'a>(
-    brokers: impl IntoIterator<Item = (&'a str, Upkeep)>,
-) -> Option<(&'a str, &'a str, Duration)> {
-    let known = brokers.into_iter().filter_map(|(name, upkeep)| Some((name, upkeep.clock_ms?)));
-    let known: Vec<(&str, (i64, i64))> = known.collect();
-    // One is behind by at least this, and another one ahead.
-    let (behind, least) =
-        known.iter().map(|(name, (ms, error))| (*name, ms + error)).min_by_key(|c| c.1)?;
-    let (ahead, most) =
-        known.iter().map(|(name, (ms, error))| (*name, ms - error)).max_by_key(|c| c.1)?;
-    let differ_ms = u64::try_from(most - least).ok().filter(|_| most - least > CLOCKS_MS)?;
-    Some((ahead, behind, Duration::from_millis(differ_ms)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clocks_differ_only_by_more_than_the_questions_took() {
-        let clock = |ms, error| Upkeep { clock_ms: Some((ms, error)), ..Upkeep::default() };
-        let brokers = [("a", clock(0, 10)), ("b", clock(4_020, 10)), ("c", Upkeep::default())];
-        assert_eq!(clocks(brokers), Some(("b", "a", Duration::from_secs(4))));
-        assert_eq!(clocks([("a", clock(0, 10)), ("b", clock(4_000, 3_000))]), None);
-        assert_eq!(clocks([("a", clock(9_000, 1))]), None, "it is the clock here");
-        assert_eq!(clocks([]), None);
+    /// The free bytes, if the next segment of its log does not fit into them.
+    pub(crate) fn too_little_space(&self) -> Option<u64> {
+        self.disk.map(|(free, _)| free).filter(|free| *free < self.segment_bytes)
     }
 }

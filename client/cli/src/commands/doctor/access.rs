@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use ringmq::{Admin, ConnectedClient};
+use ringmq_inspect::findings::{Finding, Kind, Urgency};
 
-use super::checks::{Finding, Urgency};
 use crate::output::count;
 
 /// Most names in a finding.
@@ -46,12 +46,8 @@ fn shown(client: &ConnectedClient) -> String {
 
 impl Unready {
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let note = |found: String, advice: &str| Finding {
-            urgency: Urgency::Note,
-            subject: "access control".to_owned(),
-            found,
-            advice: advice.to_owned(),
-            runbook: None,
+        let note = |found: String, advice: &str| {
+            Finding::new(Kind::Access, Urgency::Note, "access control", found, advice)
         };
         let mut findings = Vec::new();
         if !self.clients.is_empty() {

@@ -2,25 +2,34 @@
 //!
 //! Invariants:
 //! - it changes nothing;
-//! - one server that does not answer hides nothing of the others.
+//! - one server that does not respond hides nothing of the others.
+//!
+//! The rules that the dashboard applies too are in `ringmq-inspect`. Here are those that need the
+//! command's own name servers or host, or a request for each topic.
 
 mod access;
-mod checks;
-mod controller;
-mod facts;
-mod slaves;
+mod reports;
+mod topics;
 
-use ringmq::Admin;
+use futures_util::future::join_all;
+use ringmq::{Admin, Client, ErrorKind};
+use ringmq_inspect::cause;
+use ringmq_inspect::cluster::{Looker, Purpose, Snapshot};
+use ringmq_inspect::findings::{self as rules, Finding, Kind, Urgency};
+use ringmq_inspect::thresholds::GROUP_LAG;
 use serde::Serialize;
 
-use super::{Cluster, reach, servers_of};
+use super::cluster::denied;
+use super::fixed::Survey;
+use super::{Cluster, reach, servers_of, tls_of};
 use crate::args::Global;
-use crate::failure::Failure;
+use crate::failure::{Failure, chain};
 use crate::output::{self, Form, count};
-use checks::{Finding, Urgency};
-use facts::Facts;
 
-pub(super) use facts::{Known, reports};
+pub(super) use reports::{Known, reports};
+
+/// The cause is looked for in this many lagging groups, those with the oldest messages.
+const CAUSES_MAX: usize = 10;
 
 #[derive(Serialize)]
 struct Document<'a> {
@@ -31,9 +40,7 @@ struct Document<'a> {
 pub(super) async fn run(global: &Global) -> Result<(), Failure> {
     let servers = servers_of(global)?;
     let admin = reach(&servers, global, false).await?.admin();
-    let facts = facts::gather(&admin, &servers, global).await?;
-    let findings = examine(&facts);
-    let brokers = facts.brokers.len();
+    let (findings, brokers) = examine(&admin, &servers, global).await?;
     match global.output {
         Form::Json => output::json("doctor", &Document { brokers, findings: &findings })?,
         _ => output::print(&text(&findings))?,
@@ -57,72 +64,95 @@ pub(super) async fn findings(
     servers: &Cluster,
     global: &Global,
 ) -> Result<String, Failure> {
-    let facts = facts::gather(admin, servers, global).await?;
-    let (findings, brokers) = (examine(&facts), facts.brokers.len());
+    let (findings, brokers) = examine(admin, servers, global).await?;
     let doctor = Document { brokers, findings: &findings };
     Ok(format!("{:#}\n", serde_json::json!({ "schema": output::SCHEMA, "doctor": doctor })))
 }
 
-/// Returns all findings, with those on this host if brokers run here.
-fn examine(facts: &Facts) -> Vec<Finding> {
-    let mut findings = checks::check(facts);
-    findings.extend(facts.unready.findings());
-    findings.extend(facts.controller.iter().flat_map(controller::findings));
-    findings.extend(facts.detached.iter().map(slaves::Detached::finding));
-    if facts.brokers.is_empty() {
-        findings.push(Finding {
-            urgency: Urgency::Critical,
-            subject: "cluster".to_owned(),
-            found: "no broker is connected to the name servers".to_owned(),
-            advice: "start one with --namesrv, or `ringmq dev`, which runs both".to_owned(),
-            runbook: Some("RingmqBrokerAway"),
-        });
+/// Returns all findings, the most urgent first, and the number of connected brokers.
+async fn examine(
+    admin: &Admin,
+    servers: &Cluster,
+    global: &Global,
+) -> Result<(Vec<Finding>, usize), Failure> {
+    let (cluster, name_servers, ordered, unready) = tokio::join!(
+        look(admin),
+        name_servers(servers, global),
+        Survey::of(admin),
+        access::unready(admin)
+    );
+    let cluster = cluster?;
+    let roster = &cluster.health.roster;
+    if let Some(failure) =
+        roster.controller_failure.as_ref().filter(|it| it.kind == ErrorKind::Denied)
+    {
+        return Err(denied(failure));
     }
+    let mut findings = name_servers?;
+    findings.extend(rules::of_cluster(&cluster));
+    let is_upgrading = findings.iter().any(|finding| finding.kind == Kind::Versions);
+    findings.extend(topics::findings(&ordered, is_upgrading));
+    findings.extend(unready.findings());
     #[cfg(target_os = "linux")]
-    findings.extend(host(facts));
+    findings.extend(host(&cluster));
     findings.sort_by_key(|finding| finding.urgency);
-    findings
+    Ok((findings, roster.connected.len()))
+}
+
+/// The cluster, with the causes of lag. A group whose cause cannot be found is reported all the same.
+async fn look(admin: &Admin) -> ringmq::Result<Snapshot> {
+    let mut cluster = Looker::new(Purpose::Check).look(admin, true, GROUP_LAG).await?;
+    let lagging = cluster.groups.iter_mut().filter(|group| group.oldest > GROUP_LAG);
+    let explaining = lagging.take(CAUSES_MAX).map(async |group| {
+        group.cause = cause::explain(admin, &group.name, GROUP_LAG).await.ok().flatten();
+    });
+    join_all(explaining).await;
+    Ok(cluster)
+}
+
+/// Name servers that are unreachable. Those behind a URL are not asked one by one.
+async fn name_servers(servers: &Cluster, global: &Global) -> Result<Vec<Finding>, Failure> {
+    if ringmq_addresses::is_url(&servers.named) {
+        return Ok(Vec::new());
+    }
+    let tls = tls_of(global)?;
+    let asking = ringmq_addresses::split(&servers.named).map(async |address| {
+        let builder = Client::builder(address).tls(tls.clone()).connect_timeout(global.timeout);
+        let why = chain(&builder.connect().await.err()?);
+        let text = format!("this name server is unreachable: {why}");
+        let advice = "restart it, or remove it from the name server list of clients and brokers";
+        Some(Finding::new(Kind::NameServer, Urgency::Warning, address, text, advice))
+    });
+    Ok(join_all(asking).await.into_iter().flatten().collect())
 }
 
 /// What `tune check` finds for the brokers whose data directories are here.
 #[cfg(target_os = "linux")]
-fn host(facts: &Facts) -> Vec<Finding> {
+fn host(cluster: &Snapshot) -> Vec<Finding> {
     use super::tune::{self, State};
     use crate::args::TuneCheck;
+    use ringmq_inspect::text::quoted;
 
-    let directories = facts.brokers.iter().map(|broker| broker.setting("data_dir"));
+    let reports = cluster.health.probes.iter().flat_map(|probe| &probe.report);
     let is_here = |directory: &&str| {
         !directory.is_empty() && std::path::Path::new(directory).join("ringmq.toml").exists()
     };
-    let Some(directory) = directories.into_iter().find(is_here) else { return Vec::new() };
+    let mut directories = reports.map(|report| report.data_dir.as_str());
+    let Some(directory) = directories.find(is_here) else { return Vec::new() };
     let args = TuneCheck { dir: directory.into(), cpus: None, root: "/".into() };
     let checked = tune::check(&args).unwrap_or_default();
-    let bad = checked.iter().filter(|finding| finding.state == State::Bad);
-    let mut findings: Vec<Finding> = bad
-        .map(|finding| Finding {
-            urgency: Urgency::Warning,
-            subject: "this host".to_owned(),
-            found: format!("{}: {}", finding.check, finding.found),
-            advice: finding.remedy.clone().unwrap_or_default(),
-            runbook: None,
-        })
-        .collect();
+    let bad = checked.iter().filter(|finding| finding.state == State::Bad).map(|finding| {
+        let text = format!("{}: {}", finding.check, finding.found);
+        let advice = finding.remedy.clone().unwrap_or_default();
+        Finding::new(Kind::Host, Urgency::Warning, "this host", text, advice)
+    });
+    let mut findings: Vec<Finding> = bad.collect();
     let slow = checked.iter().filter(|finding| finding.state == State::Warn).count();
     if slow > 0 {
-        findings.push(Finding {
-            urgency: Urgency::Note,
-            subject: "this host".to_owned(),
-            found: format!(
-                "{} latency",
-                if slow == 1 {
-                    "1 setting costs".to_owned()
-                } else {
-                    format!("{slow} settings cost")
-                }
-            ),
-            advice: format!("`ringmq tune check --dir {directory}` names them"),
-            runbook: None,
-        });
+        let verb = if slow == 1 { "costs" } else { "cost" };
+        let text = format!("{} {verb} latency", count(slow as u64, "setting"));
+        let advice = format!("`ringmq tune check --dir {}` names them", quoted(directory));
+        findings.push(Finding::new(Kind::Host, Urgency::Note, "this host", text, advice));
     }
     findings
 }
