@@ -3,7 +3,7 @@
 
 use super::dashboard::{page, unescaped, wait_for};
 use crate::replication::replicas::{in_sync, replica_set};
-use ringmq::{ConsumeFrom, Filter, GroupSettings, GroupSpec, Message, TopicSpec};
+use ringmq::{ConsumeFrom, Filter, GroupSettings, GroupSpec, Message, ResetTo, TopicSpec};
 use ringmq_schema::admin::{QueryBrokerAnswer, QueryBrokerAnswerArgs, Setting, SettingArgs};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{HelloAnswer, HelloAnswerArgs};
@@ -499,4 +499,24 @@ fn commands_in_findings_and_causes_run_in_a_shell() {
         release.add_permits(1);
         consumer.close(PATIENCE).await.unwrap();
     });
+}
+
+#[test]
+fn a_group_with_many_topics_does_not_widen_every_row_of_the_list() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    site.run(async |client| {
+        let admin = client.admin();
+        admin.create_group("all").await.unwrap();
+        let producer = client.producer("p").build().await.unwrap();
+        for topic in (0..12).map(|number| format!("topic-{number}")) {
+            admin.create_topic(TopicSpec::new(topic.as_str()).queues(1)).await.unwrap();
+            let _ = producer.send(Message::new(topic.as_str(), "body")).await.unwrap();
+            admin.reset_offsets("all", &topic, ResetTo::First).await.unwrap();
+        }
+    });
+    let operator = Operator(site.namesrv());
+    operator.until("group ls -o wide", 0, " and 2 more");
+    let groups: Value = serde_json::from_str(&operator.run("group ls -o json").1).unwrap();
+    assert_eq!(groups["groups"][0]["topics"].as_array().unwrap().len(), 12, "{groups}");
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::away::{self, Away};
 use super::clients::{TEXT_MAX, hosts, listed, or_dash};
-use super::{admin, left};
+use super::{admin, fixed, left};
 use crate::args::{Change, Consumption, Global, GroupVerb, Reset};
 use crate::confirm;
 use crate::failure::Failure;
@@ -64,7 +64,8 @@ struct FiguresRow {
 
 const LIST_COLUMNS: &[Column<ListRow>] = &[
     Column::text("GROUP", |row: &ListRow| row.name.clone()),
-    Column::text("TOPICS", |row: &ListRow| figure(row, |of| of.topics.join(", "))).wide(),
+    // Every row is as wide as the widest, so all topics of one group would cost groups times topics.
+    Column::text("TOPICS", |row: &ListRow| figure(row, |of| fixed::named(&of.topics))).wide(),
     Column::text("QUEUES", |row: &ListRow| figure(row, |of| strip(&of.queue_delays_ms))).wide(),
     Column::number("OLDEST", |row: &ListRow| {
         lower_bound(row, |of| age(Duration::from_millis(of.oldest_ms)))

@@ -180,3 +180,36 @@ fn bytes(count: u64) -> String {
 fn count(number: u64, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::{DeadLetters, GroupRow};
+    use crate::thresholds::GROUP_LAG;
+    use std::time::SystemTime;
+
+    #[test]
+    fn the_most_urgent_comes_first() {
+        let letters = |group: &str, hours: u64| {
+            let last_at = Some(SystemTime::now() - Duration::from_secs(hours * 3600));
+            (group.to_owned(), DeadLetters { count: 1, last_at })
+        };
+        let group =
+            |name: &str, oldest| GroupRow { name: name.into(), oldest, ..GroupRow::default() };
+        let cluster = Snapshot {
+            groups: vec![group("a|b", GROUP_LAG + Duration::from_secs(1)), group("c", GROUP_LAG)],
+            letters: [letters("earlier", 30), letters("new", 1)].into(),
+            ..Snapshot::default()
+        };
+        let found = of_cluster(&cluster);
+        let kinds: Vec<_> = found.iter().map(|it| (it.urgency, it.kind, &*it.subject)).collect();
+        let expected = [
+            (Urgency::Critical, Kind::BrokerOffline, "cluster"),
+            (Urgency::Warning, Kind::GroupLag, "a|b"),
+            (Urgency::Warning, Kind::DeadLetters, "new"),
+            (Urgency::Note, Kind::DeadLetters, "earlier"),
+        ];
+        assert_eq!(kinds, expected);
+        assert_eq!(found[1].advice, "`ringmq group describe 'a|b'`");
+    }
+}
