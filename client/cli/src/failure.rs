@@ -3,6 +3,8 @@
 use std::io;
 use std::process::ExitCode;
 
+use ringmq_schema::names::check_topic;
+
 use ringmq::{ErrorKind, Status};
 
 /// Exit codes of the program. Scripts rely on them.
@@ -65,7 +67,7 @@ impl Failure {
         if self.exit == Exit::Done {
             return;
         }
-        eprintln!("error: {}", self.message);
+        eprintln!("error: {}", with_names_quoted(&self.message));
         if !quiet && !self.advice.is_empty() {
             advise(&self.advice);
         }
@@ -74,7 +76,7 @@ impl Failure {
 
 /// Prints what to try after an error.
 pub fn advise(advice: &str) {
-    eprintln!("try: {}", callable(advice));
+    eprintln!("try: {}", callable(&with_names_quoted(advice)));
 }
 
 /// Prints how something is read that may be meant differently.
@@ -85,6 +87,18 @@ pub fn note(text: &str) {
 /// The program may not be on the PATH, as after `cargo run`.
 fn callable(text: &str) -> String {
     text.replace("`ringmq ", &format!("`{} ", crate::program::here()))
+}
+
+/// Quotes names with a `|` in the commands of a text, which may come from a server. No other character
+/// of a topic's or group's name means anything to a shell.
+fn with_names_quoted(text: &str) -> String {
+    let is_name = |word: &str| word.len() > 1 && word.contains('|') && check_topic(word).is_ok();
+    let quote = |word: &str| if is_name(word) { format!("'{word}'") } else { word.to_owned() };
+    let part = |part: &str| match part.starts_with("ringmq ") && !part.contains('\'') {
+        true => part.split(' ').map(quote).collect::<Vec<_>>().join(" "),
+        false => part.to_owned(),
+    };
+    text.split('`').map(part).collect::<Vec<_>>().join("`")
 }
 
 impl From<ringmq::Error> for Failure {

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use jiff::Timestamp;
+use ringmq_units::{Precision, format_age, format_bytes};
 use serde::Serialize;
 
 use crate::failure::Failure;
@@ -124,17 +125,7 @@ pub fn table<T>(form: Form, rows: &[T], columns: &[Column<T>]) -> String {
 
 /// Formats a number of bytes, as in `1.5 MiB`.
 pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    match unit {
-        0 => format!("{count} B"),
-        _ => format!("{value:.1} {}", UNITS[unit]),
-    }
+    format_bytes(count, Precision::Fixed)
 }
 
 /// Formats a number with its noun: `1 message`, `2 messages`.
@@ -144,15 +135,7 @@ pub fn count(number: u64, what: &str) -> String {
 
 /// Formats a duration with its two largest units, as in `3d 4h`, `5m 12s` or `830ms`.
 pub fn age(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
-    match seconds {
-        0 => format!("{}ms", duration.as_millis()),
-        1..60 => format!("{seconds}s"),
-        60..3_600 => format!("{minutes}m {}s", seconds % 60),
-        3_600..86_400 => format!("{hours}h {minutes}m"),
-        _ => format!("{days}d {hours}h"),
-    }
+    format_age(duration, Precision::Fixed)
 }
 
 /// Like [`age`], with `-` for `None`.

@@ -2,6 +2,7 @@
 //!
 //! The causes are checked in the order of [`find`], and the first that fits is the answer.
 
+use crate::cluster::unread;
 use crate::cluster::{GroupRow, GroupRows, QueueRow, add_clients};
 use crate::text;
 use ringmq::{Admin, ErrorKind, GroupDescription, LeftMember, Queue, QueueProgress};
@@ -354,7 +355,7 @@ pub async fn explain(admin: &Admin, group: &str, limit: Duration) -> ringmq::Res
 
 /// How a group stands on all brokers.
 async fn progress(admin: &Admin, group: &str) -> ringmq::Result<Vec<QueueProgress>> {
-    let mut progress = Vec::new();
+    let mut told = Vec::new();
     for broker in admin.brokers().await? {
         if broker.broker_id > 0 || broker.shards == 0 {
             continue;
@@ -363,10 +364,16 @@ async fn progress(admin: &Admin, group: &str) -> ringmq::Result<Vec<QueueProgres
             // Brokers of older versions do not tell, and not every broker has each group.
             Err(error) if [ErrorKind::NotFound, ErrorKind::Unsupported].contains(&error.kind()) => {
             }
-            told => progress.extend(told?),
+            progress => told.push((broker, progress?)),
         }
     }
-    Ok(progress)
+    let everywhere = unread::consumed(told.iter().flat_map(|(_, progress)| progress));
+    let mut all = Vec::new();
+    for (broker, progress) in told {
+        all.extend(unread::missing(admin, &broker, &progress, everywhere.clone()).await?);
+        all.extend(progress);
+    }
+    Ok(all)
 }
 
 #[cfg(test)]

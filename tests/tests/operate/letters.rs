@@ -98,6 +98,8 @@ fn letters_are_retried_once_for_their_group_alone_with_a_broker_offline() {
     let retried = json(&at, &format!("dlq retry shipping {} {}", ids[0], ids[1]));
     assert!(retried["retried"]["messages"] == 1 && retried["retried"]["already_handled"] == 1);
     assert_eq!(ringmq(&at, &format!("dlq retry shipping {} unknown", ids[2])).code, Some(3));
+    assert!(ringmq(&at, "dlq retry a%b|c").err.contains(" dlq show 'a%b|c'`"), "it can be copied");
+    assert!(ringmq(&at, "doctor").out.contains("10 dead letters"));
     let listed = json(&at, "dlq ls");
     assert!(
         listed["groups"][0]["messages"] == 10 && listed["groups"][0]["handled"] == 2,
@@ -176,7 +178,10 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
     // Other messages have the same offsets in a topic of the same name.
     site.run(async |client| drop(orders(&client, 6).await));
     refuses("the group does not consume");
-    assert_eq!(ringmq(&at, "group pop shipping --topic orders --ack").code, Some(0));
+    assert_eq!(
+        ringmq(&at, "group pop shipping --topic orders --ack --count 6 --wait 30s").code,
+        Some(0)
+    );
     refuses("has expired or was purged");
     assert_eq!(json(&at, "dlq rm shipping --all --yes")["discarded"]["messages"], 2);
 }

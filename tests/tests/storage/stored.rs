@@ -19,6 +19,9 @@
 //! `log-format-2-fixed-topic` is of 0.3.0, too. Its topic `orders` is fixed with 2 queues here and 2 on the broker `other`, and
 //! has 3 messages here.
 //!
+//! `log-format-3-removals` is of 0.3.0, with marks both in a snapshot and after it. `shipping` has 5 dead letters from `orders`:
+//! the first is discarded and the third retried. `purged` had 9 messages, and only the last is left.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -204,6 +207,23 @@ fn a_directory_with_a_fixed_topic_opens_whole() {
         assert_eq!(read_topic(client, "orders").await.values().flatten().count(), 3);
         let altered = client.admin().alter_topic(TopicSpec::new("orders").queues(3)).await;
         assert!(altered.unwrap_err().to_string().contains("is fixed"));
+    });
+}
+
+#[test]
+fn a_directory_with_purged_messages_and_handled_letters_opens_whole() {
+    opens_whole("log-format-3-removals", async |client| {
+        wait_for_topic(client, "purged").await;
+        wait_for_topic(client, "%DLQ%shipping").await;
+        let left: Vec<_> = read_topic(client, "purged").await[&0].iter().map(text).collect();
+        assert_eq!(left, ["9"]);
+        let letters = client.admin().dead_letters("shipping").await.unwrap();
+        assert_eq!(letters[0].unhandled, [1..2, 3..5]);
+        let shipping = client.simple_consumer("shipping").subscribe("orders", Filter::all());
+        let shipping = shipping.build().await.unwrap();
+        let retried = shipping.receive(32, PATIENCE).await.unwrap();
+        assert_eq!(retried.iter().map(|it| text(it)).collect::<Vec<_>>(), ["order 2"]);
+        shipping.close(PATIENCE).await.unwrap();
     });
 }
 

@@ -289,8 +289,3 @@ fn silent(servers: &Cluster, global: &Global) -> Failure {
 async fn admin(global: &Global) -> Result<Admin, Failure> {
     Ok(connect(global).await?.admin())
 }
-
-/// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
-fn release_of(report: &ringmq::BrokerReport) -> &str {
-    if report.version == "0.1.0" { "0.2.0" } else { &report.version }
-}

@@ -1,7 +1,7 @@
 //! Messages that used up their attempts, by group and by error.
 
 use super::groups::Tab;
-use super::{Context, Frame, Result, Shown, records, shown};
+use super::{Context, Frame, Pager, Result, Shown, records, shown};
 use crate::cluster::GroupRow;
 use crate::record_json::{attempts, write_json};
 use crate::table::{Cell, Head, Table};
@@ -85,9 +85,15 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let wanted = context.ask.get("error");
     let of_kind =
         found.iter().filter(|record| wanted.is_empty() || kind_of(error_of(record)) == *wanted);
-    let of_kind: Vec<&Record> = of_kind.collect();
-    let count = of_kind.len();
-    let note = if count > SHOWN { format!("The newest {SHOWN} of {count}") } else { String::new() };
+    let mut of_kind: Vec<&Record> = of_kind.collect();
+    let pager = Pager::cut_by(context, "page", SHOWN, &mut of_kind);
+    let mut notes = Vec::new();
+    if found.len() == MESSAGES {
+        notes.push(format!("These are the newest {MESSAGES}; the export has all."));
+    }
+    if !context.cluster.away().is_empty() {
+        notes.push("Dead letters on offline brokers are not shown.".to_owned());
+    }
     let title = match of_kind.first().filter(|_| !wanted.is_empty()) {
         Some(record) => error_of(record).chars().take(ERROR_CHARACTERS).collect(),
         None => "Messages".to_owned(),
@@ -95,14 +101,14 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let group = chosen.map(|group| group.name.to_string()).unwrap_or_default();
     let page = Page {
         export: format!("{}dead-letters/export?group={}", context.ask.root, text::encoded(&group)),
-        shown: of_kind.len().min(SHOWN),
+        shown: of_kind.len(),
         group,
         f: context.frame("Dead letters", &command),
         tabs: groups.iter().map(tab).collect(),
         errors: errors(context, &found, wanted),
         title,
-        messages: messages(context, &of_kind),
-        note,
+        messages: Table { pager, ..messages(context, &of_kind) },
+        note: notes.join(" "),
     };
     shown(&page)
 }
@@ -182,7 +188,7 @@ fn messages(context: &Context<'_>, found: &[&Record]) -> Table {
     if may_change {
         table.heads.insert(0, Head { class: "check", ..Head::default() });
     }
-    for record in found.iter().take(SHOWN) {
+    for record in found {
         let id = record.stored_id().to_string();
         let origin = record.origin().map(|origin| origin.queue.topic.to_string());
         let tried = record.stored_at().duration_since(record.born_at()).unwrap_or_default();

@@ -9,6 +9,9 @@ use ringmq::ConnectedClient;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+/// Most delayed messages and transactions that the pages list. Brokers read each from the log.
+const LISTED_MAX: usize = 10 * ROWS;
+
 #[derive(Template)]
 #[template(path = "table-page.html")]
 struct Page {
@@ -45,7 +48,8 @@ pub(crate) fn listed_page(
 }
 
 pub(super) async fn messages(context: &Context<'_>) -> Result<Shown> {
-    let pending = context.admin()?.pending_messages(None, ROWS).await?;
+    let mut pending = context.admin()?.pending_messages(None, LISTED_MAX).await?;
+    let pager = Pager::cut(context, &mut pending.messages);
     let heads = [
         ("Due in", "n"),
         ("Due at", "n min"),
@@ -85,11 +89,16 @@ pub(super) async fn messages(context: &Context<'_>) -> Result<Shown> {
         }
     };
     let f = context.frame("Delayed", "timer ls");
-    page(f, summary, table, Pager::default(), None)
+    page(f, summary, table, pager, None)
 }
 
 pub(super) async fn transactions(context: &Context<'_>) -> Result<Shown> {
-    let open = context.admin()?.open_transactions(ROWS).await?;
+    let mut open = context.admin()?.open_transactions(LISTED_MAX).await?;
+    let summary = match open.len() {
+        LISTED_MAX => format!("The oldest {}.", text::count(LISTED_MAX as u64)),
+        _ => String::new(),
+    };
+    let pager = Pager::cut(context, &mut open);
     let heads = [
         ("Open for", "n"),
         ("Topic", ""),
@@ -118,7 +127,7 @@ pub(super) async fn transactions(context: &Context<'_>) -> Result<Shown> {
     }
     table.empty = "No transaction is open.".to_owned();
     let f = context.frame("Transactions", "tx ls");
-    page(f, String::new(), table, Pager::default(), None)
+    page(f, summary, table, pager, None)
 }
 
 pub(super) async fn clients(context: &Context<'_>) -> Result<Shown> {

@@ -1,9 +1,9 @@
 //! Messages of a topic: finds the last ones, and shows them as rows.
 
 use super::browse::{Cursor, Direction, QUEUES_MAX, Queues, Scan, Selection};
-use super::{Context, Result, Trouble};
+use super::{Context, Result};
 use crate::table::{Cell, Table, clipped};
-use ringmq::{Admin, Queue, Record, SeekTo};
+use ringmq::{Admin, Record};
 use std::time::SystemTime;
 
 /// Longest body and longest key or tag in a row, in characters.
@@ -33,42 +33,16 @@ impl Summary {
     }
 }
 
-/// Returns messages of a topic, the newest first: the last ones, or the first from a position on.
-pub(super) async fn find(
-    admin: &Admin,
-    topic: &str,
-    from: Option<SeekTo>,
-    only: Option<&Queue>,
-    most: usize,
-) -> Result<Vec<Record>> {
-    let (records, gaps) = read(admin, topic, (from, only), most, Record::clone).await?;
-    match gaps.into_iter().next().filter(|_| records.is_empty()) {
-        Some(gap) => Err(Trouble::away(gap, "The page works again when the brokers do.")),
-        None => Ok(records),
-    }
-}
-
 /// Returns the last messages of a topic, the newest first, and what could not be read.
 pub(super) async fn last(
     admin: &Admin,
     topic: &str,
     most: usize,
 ) -> Result<(Vec<Summary>, Vec<String>)> {
-    read(admin, topic, (None, None), most, Summary::of).await
-}
-
-async fn read<T>(
-    admin: &Admin,
-    topic: &str,
-    (from, only): (Option<SeekTo>, Option<&Queue>),
-    most: usize,
-    keep: fn(&Record) -> T,
-) -> Result<(Vec<T>, Vec<String>)> {
     let known = Queues::of(admin, topic).await?;
-    let (mut queues, mut gaps) = known.online(only.map_or(&known.all[..], std::slice::from_ref));
+    let (mut queues, mut gaps) = known.online(&known.all);
     // The last messages are in the queues that got one last.
-    if from.is_none()
-        && queues.len() > most
+    if queues.len() > most
         && let Ok(mut stats) = admin.topic_stats(topic).await
     {
         stats.retain(|stats| stats.max_offset > stats.min_offset);
@@ -84,13 +58,13 @@ async fn read<T>(
     let scan = Scan {
         admin,
         queues: &queues,
-        from,
+        from: None,
         until: None,
         cursor: &Cursor::new(),
-        direction: if from.is_some() { Direction::Newer } else { Direction::Older },
+        direction: Direction::Older,
         selection: &Selection::default(),
         most,
-        keep,
+        keep: Summary::of,
     };
     let mut batch = scan.read().await?;
     batch.messages.reverse();

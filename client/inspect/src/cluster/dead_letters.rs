@@ -8,7 +8,7 @@ use std::time::SystemTime;
 /// The dead letters of a group.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeadLetters {
-    /// How many there are.
+    /// How many were neither retried nor discarded.
     pub count: u64,
     /// When the newest one was stored.
     pub last_at: Option<SystemTime>,
@@ -18,7 +18,8 @@ pub struct DeadLetters {
 pub(super) fn count(topics: &[TopicRow]) -> BTreeMap<String, DeadLetters> {
     let of_group = |topic: &TopicRow| {
         let group = topic.name.strip_prefix(DEAD_LETTER_PREFIX)?.to_owned();
-        Some((group, DeadLetters { count: topic.messages, last_at: topic.last_stored_at }))
+        let count = topic.messages.saturating_sub(topic.handled);
+        (count > 0).then_some((group, DeadLetters { count, last_at: topic.last_stored_at }))
     };
     topics.iter().filter_map(of_group).collect()
 }

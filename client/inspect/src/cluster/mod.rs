@@ -15,6 +15,7 @@ mod rights;
 mod roster;
 mod round;
 mod snapshot;
+pub(crate) mod unread;
 mod upkeep;
 
 pub use dead_letters::DeadLetters;

@@ -9,9 +9,10 @@ use super::response::{NoResponse, Response, within};
 use super::rights::{RIGHTS_FOR, Rights, rights};
 use super::roster::Roster;
 use super::snapshot::{BrokerRow, ShardRow, Snapshot, TopicRow};
+use super::unread::{Consumed, consumed, missing};
 use futures_util::future::{BoxFuture, join_all};
 use ringmq::{Admin, BrokerStatus, ErrorKind, QueueProgress, ShardStatus, TopicFigures};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -104,6 +105,12 @@ impl Looker {
             );
             let cluster = roster.connected.first().map(|broker| broker.cluster.clone());
             let health = Health { roster, probes };
+            let everywhere = consumed(lists.iter().flatten().flat_map(|(progress, _)| progress));
+            let mut asking = Vec::new();
+            for (master, response) in masters.iter().zip(lists) {
+                asking.push(with_unread(admin, master, response, (&everywhere, patience)));
+            }
+            let lists = join_all(asking).await;
             self.remember(&health, masters.into_iter().zip(lists).collect());
             let mut snapshot = Snapshot {
                 at: Some(SystemTime::now()),
@@ -250,6 +257,7 @@ impl Looker {
             topic.brokers += 1;
             topic.queues += u64::from(figures.queues);
             topic.messages += figures.messages;
+            topic.handled += figures.handled;
             topic.bytes += figures.bytes;
             topic.last_stored_at = topic.last_stored_at.max(figures.last_stored_at);
             *stored += figures.stored;
@@ -295,6 +303,23 @@ async fn lists(admin: &Admin, master: &BrokerStatus) -> ringmq::Result<Lists> {
         Err(error) if error.kind() == ErrorKind::Unsupported => Ok(Lists::default()),
         lists => lists,
     }
+}
+
+/// Adds the topics with messages on a master that groups have consumed only on other brokers.
+async fn with_unread(
+    admin: &Admin,
+    master: &BrokerStatus,
+    response: Response<Lists>,
+    (everywhere, patience): (&Consumed, Option<Duration>),
+) -> Response<Lists> {
+    let (mut progress, topics) = response?;
+    let stored: HashSet<&str> =
+        topics.iter().filter(|it| it.messages > 0).map(|it| &*it.topic).collect();
+    let wanted =
+        everywhere.iter().filter(|(_, topic)| stored.contains(&**topic)).cloned().collect();
+    let more = within(patience, missing(admin, master, &progress, wanted)).await?;
+    progress.extend(more);
+    Ok((progress, topics))
 }
 
 /// Asks for something without which the rest is still of use.

@@ -100,6 +100,8 @@ pub struct TopicRow {
     pub messages: u64,
     /// See `messages`.
     pub bytes: u64,
+    /// Those of `messages` that are dead letters which were retried or discarded.
+    pub handled: u64,
     /// Messages a second that arrive.
     pub arrived: f64,
     /// When the last message was stored.

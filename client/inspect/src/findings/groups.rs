@@ -35,7 +35,10 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
         let ago = letters.last_at.map(|at| at.elapsed().unwrap_or_default());
         let last = ago.map_or_else(String::new, |ago| format!(", the last {} ago", age(ago)));
         let text = format!("{at_least}{}{last}", count(letters.count, "dead letter"));
-        let advice = format!("`ringmq dlq show {}` says why", quoted(group));
+        let advice = format!(
+            "`ringmq dlq show {0}` says why, and `ringmq dlq retry {0} --all` redelivers them",
+            quoted(group)
+        );
         let urgency = if ago.is_none_or(|ago| ago < DEAD_LETTERS_NEW) { Warning } else { Note };
         found.push(Finding::new(Kind::DeadLetters, urgency, group, text, advice));
     }

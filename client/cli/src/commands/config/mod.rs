@@ -8,7 +8,9 @@ use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use serde::Serialize;
 
 use super::cluster::BROKERS_ADVICE;
-use super::{reach, release_of, servers_of};
+use ringmq_inspect::cluster::release_of;
+
+use super::{reach, servers_of};
 use crate::args::{ConfigVerb, Global};
 use crate::confirm;
 use crate::failure::{Failure, chain};
