@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
+use ringmq_text::Text;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -21,6 +22,11 @@ pub fn write_json(directory: &Path, name: &str, value: &impl Serialize) -> anyho
 
 /// Reads a file.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = fs::read(path).with_context(|| format!("reading {}", path.display()))?;
-    serde_json::from_slice(&text).with_context(|| format!("reading {}", path.display()))
+    serde_json::from_str(&read_text(path)?).with_context(|| format!("reading {}", path.display()))
+}
+
+/// Reads the text of a file, which an editor may have saved.
+pub(crate) fn read_text(path: &Path) -> anyhow::Result<String> {
+    let text = Text::read(path).and_then(|text| Ok(text.strict()?));
+    text.with_context(|| format!("reading {}", path.display()))
 }

@@ -102,8 +102,8 @@ impl Outcome {
     /// file.
     pub fn read(path: &Path) -> anyhow::Result<Outcome> {
         let file = if path.is_dir() { path.join(RUN_FILE) } else { path.to_owned() };
-        let text = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;
-        let report: Report = serde_json::from_slice(&text)
+        let text = crate::json::read_text(&file)?;
+        let report: Report = serde_json::from_str(&text)
             .with_context(|| format!("{} is no run.json of this version", file.display()))?;
         let has_latencies =
             |figures: Option<&Figures>| figures.is_some_and(|f| f.response.is_some());

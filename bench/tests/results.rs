@@ -184,7 +184,7 @@ fn the_examples_are_workloads() {
     for entry in fs::read_dir(directory).expect("examples") {
         let path = entry.expect("an entry").path();
         if path.extension().is_some_and(|extension| extension == "yaml") {
-            ringmq_bench::workload::Workload::read(&path).expect("a workload");
+            ringmq_bench::workload::Workload::read(&path, &Default::default()).expect("a workload");
             read += 1;
         }
     }

@@ -14,9 +14,11 @@ use crate::error::{Error, ErrorKind, Result};
 use ringmq_access as rules;
 use ringmq_access::exchange::Credentials;
 use ringmq_access::signing::{self, SigningKey};
+use ringmq_text::{BOM, secret};
 use std::env::{self, VarError};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 pub use ringmq_access::Action;
 
@@ -26,8 +28,6 @@ const USER: &str = "RINGMQ_USER";
 const PASSWORD_FILE: &str = "RINGMQ_PASSWORD_FILE";
 /// The password itself.
 const PASSWORD: &str = "RINGMQ_PASSWORD";
-/// Longest password that is read from a file.
-const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// An ACL rule: what a user may or may not do. A deny rule overrides all allow rules, and anything
 /// that no rule allows is denied. A rule without a resource matches nothing.
@@ -330,7 +330,7 @@ impl fmt::Debug for UserSpec {
 pub(crate) fn configured() -> Result<Option<Credentials>> {
     let Some(user) = variable(USER)? else { return Ok(None) };
     let password = match (variable(PASSWORD_FILE)?, variable(PASSWORD)?) {
-        (Some(path), _) => read_password(&path)
+        (Some(path), _) => secret::password_in(path.as_ref())
             .map_err(|error| invalid(PASSWORD_FILE, format!("cannot read {path}: {error}")))?,
         (None, Some(password)) => password,
         (None, None) => {
@@ -338,7 +338,19 @@ pub(crate) fn configured() -> Result<Option<Credentials>> {
             return Err(invalid(USER, why));
         }
     };
-    Ok(Some(Credentials::new(user, password)))
+    Ok(Some(credentials(user.into(), &password)))
+}
+
+/// A password that begins with a byte order mark is tried with and without it: release 0.2.0 made
+/// the mark of a file a part of a new password, and later ones do not.
+pub(crate) fn credentials(user: Arc<str>, password: &str) -> Credentials {
+    // The cluster key also encrypts access keys, so it must be exactly that of the servers.
+    let is_user = *user != *rules::SERVER;
+    let credentials = Credentials::new(user, password);
+    if let Some(unmarked) = password.strip_prefix(BOM).filter(|_| is_user) {
+        credentials.expect(unmarked);
+    }
+    credentials
 }
 
 fn invalid(name: &str, why: impl Into<String>) -> Error {
@@ -352,12 +364,4 @@ fn variable(name: &str) -> Result<Option<String>> {
         Err(VarError::NotPresent) => Ok(None),
         Err(VarError::NotUnicode(_)) => Err(invalid(name, "its value is not text")),
     }
-}
-
-/// The first line of a file.
-fn read_password(path: &str) -> std::io::Result<String> {
-    use std::io::Read as _;
-    let mut text = String::new();
-    std::fs::File::open(path)?.take(PASSWORD_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(text.lines().next().unwrap_or_default().to_owned())
 }

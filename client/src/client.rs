@@ -1,6 +1,6 @@
 //! The client. A program needs one for each cluster; producers and consumers are made from it.
 
-use crate::access::configured;
+use crate::access::{configured, credentials};
 use crate::admin::Admin;
 use crate::boxed::BoxFuture;
 use crate::connection::{Actor, PingInterval};
@@ -288,7 +288,8 @@ impl ClientBuilder {
     }
 
     /// Name and password of the user as which this client connects. Servers get no password: each
-    /// side proves to the other that it knows the user.
+    /// side proves to the other that it knows the user. A password that begins with a byte order
+    /// mark, as a file may, is tried with and without it.
     ///
     /// Default: `RINGMQ_USER` in the environment, with the password in the file `RINGMQ_PASSWORD_FILE`
     /// or in `RINGMQ_PASSWORD`.
@@ -297,7 +298,7 @@ impl ClientBuilder {
         user: impl Into<Arc<str>>,
         password: impl Into<Arc<str>>,
     ) -> ClientBuilder {
-        self.credentials = Some(Credentials::new(user, password));
+        self.credentials = Some(credentials(user.into(), &password.into()));
         self
     }
 

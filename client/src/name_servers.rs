@@ -4,9 +4,10 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_addresses::{Endpoint, Poll, is_address, is_url, split};
+use ringmq_text::Text;
 use std::env::{self, VarError};
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,7 +112,7 @@ fn path() -> Option<PathBuf> {
 fn file() -> Result<Option<NameServers>> {
     let Some(path) = path() else { return Ok(None) };
     let source = path.display().to_string();
-    let text = match std::fs::read_to_string(&path) {
+    let text = match read_toml(&path) {
         Ok(text) => text,
         Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(cause) => {
@@ -122,6 +123,11 @@ fn file() -> Result<Option<NameServers>> {
     let addresses = read_file(&text)
         .map_err(|reason| Error::new(ErrorKind::Invalid, "read", reason).on(source.as_str()))?;
     Ok(addresses.map(|addresses| NameServers { addresses, source }))
+}
+
+/// Reads a client's file. Its comments may have any encoding.
+fn read_toml(path: &Path) -> std::io::Result<String> {
+    Ok(Text::read(path)?.unless_it_affects(|text| text.parse::<toml::Table>().ok())?)
 }
 
 /// Returns the addresses in the text of a client's file, if it has some.

@@ -5,7 +5,7 @@ use crate::{NameServer, NameServerHandle, NamesrvConfig};
 use anyhow::Context;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use ringmq_service::Supervisor;
-use ringmq_service::settings::arguments;
+use ringmq_service::settings::{arguments, read};
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
@@ -53,7 +53,7 @@ pub fn command() -> Command {
 fn settings(matches: &ArgMatches) -> anyhow::Result<Settings> {
     let mut settings = Settings::default();
     if let Some(path) = matches.get_one::<String>("config") {
-        let text = std::fs::read_to_string(path).with_context(|| format!("reading {path}"))?;
+        let text = read(path.as_ref()).with_context(|| format!("reading {path}"))?;
         settings.file(path, &text)?;
     }
     settings.environment(std::env::vars())?;

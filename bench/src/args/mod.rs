@@ -17,6 +17,7 @@ pub use load::{FlushMode, Load, Target, Watch};
 pub use values::Rate;
 pub use verbs::{
     Compare, Consume, EndToEnd, Limits, Of, Produce, Receive, Reproduce, Sweep, Workload,
+    WorkloadLimits,
 };
 
 /// Load generator for RingMQ: rates, latency percentiles, and a check of every message.

@@ -212,6 +212,10 @@ pub struct Workload {
     /// Connections to each broker and shard: this many clients share the load
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub connections: u32,
+    /// They do not change the work, so they are no parameters of the result.
+    #[command(flatten)]
+    #[serde(skip)]
+    pub limits: WorkloadLimits,
     /// From the environment, or from the flags of `ringmq bench`.
     #[arg(skip)]
     #[serde(skip)]
@@ -220,6 +224,26 @@ pub struct Workload {
     #[command(flatten)]
     #[serde(flatten)]
     pub watch: Watch,
+}
+
+/// The size of the largest workload that is run.
+#[derive(Debug, Clone, Args)]
+pub struct WorkloadLimits {
+    /// Reject a file with more topics
+    #[arg(long, value_name = "N", default_value_t = WorkloadLimits::default().max_topics)]
+    pub max_topics: u32,
+    /// Reject a file with more producers over all topics; at a fixed rate, each is a thread
+    #[arg(long, value_name = "N", default_value_t = WorkloadLimits::default().max_producers)]
+    pub max_producers: u32,
+    /// Reject a file with more consumers over all topics and subscriptions
+    #[arg(long, value_name = "N", default_value_t = WorkloadLimits::default().max_consumers)]
+    pub max_consumers: u32,
+}
+
+impl Default for WorkloadLimits {
+    fn default() -> WorkloadLimits {
+        WorkloadLimits { max_topics: 10_000, max_producers: 1_024, max_consumers: 1_024 }
+    }
 }
 
 /// `compare`.

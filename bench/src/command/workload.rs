@@ -45,7 +45,7 @@ struct Parameters<'a> {
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     let (workload, fillers) =
-        Workload::read(&args.file).map_err(|refused| Usage(refused.to_string()))?;
+        Workload::read(&args.file, &args.limits).map_err(|refused| Usage(refused.to_string()))?;
     let load = load_of(args, &workload);
     load.check().map_err(Usage)?;
     let session = Session::open_fresh(

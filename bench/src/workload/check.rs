@@ -2,45 +2,59 @@
 
 use super::file::Workload;
 use super::refused::{Refused, refuse};
+use crate::args::WorkloadLimits;
 use crate::payload::STAMP_BYTES;
 
-/// Limits of one process.
-const TOPICS_MAX: u32 = 10_000;
-const STREAMS_MAX: u32 = 1_024;
-const CONSUMERS_MAX: u32 = 1_024;
+const QUEUES_MAX: u32 = 65_536;
 const BODY_BYTES_MAX: usize = 4 << 20;
 
 /// Refuses values that make no sense, alone or together.
 pub(super) fn check(workload: &Workload) -> Result<(), Refused> {
-    for (key, count, most) in [
-        ("topics", workload.topics, TOPICS_MAX),
-        ("partitionsPerTopic", workload.partitions_per_topic, 65_536),
-        ("producersPerTopic", workload.producers_per_topic, STREAMS_MAX),
-    ] {
-        if count == 0 || count > most {
-            return refuse(format!("{key}: from 1 to {most}, not {count}"));
+    for (key, count) in
+        [("topics", workload.topics), ("producersPerTopic", workload.producers_per_topic)]
+    {
+        if count == 0 {
+            return refuse(format!("{key}: at least 1, not 0"));
         }
     }
-    let streams = workload.topics.saturating_mul(workload.producers_per_topic);
-    if streams > STREAMS_MAX {
-        return refuse(format!(
-            "topics x producersPerTopic is {streams}: one process has at most {STREAMS_MAX} producers"
-        ));
+    let queues = workload.partitions_per_topic;
+    if !(1..=QUEUES_MAX).contains(&queues) {
+        return refuse(format!("partitionsPerTopic: from 1 to {QUEUES_MAX}, not {queues}"));
     }
-    let members =
-        workload.subscriptions_per_topic.saturating_mul(workload.consumer_per_subscription);
     if workload.subscriptions_per_topic > 0 && workload.consumer_per_subscription == 0 {
         return refuse("consumerPerSubscription is 0: the subscriptions would have no consumers");
     }
-    let members = workload.topics.saturating_mul(members);
-    if members > CONSUMERS_MAX {
-        return refuse(format!(
-            "topics x subscriptionsPerTopic x consumerPerSubscription is {members}: one process \
-             has at most {CONSUMERS_MAX} consumers"
-        ));
-    }
     check_payload(workload)?;
     check_numbers(workload)
+}
+
+/// Refuses a workload that is larger than the limits, and names every flag that it needs.
+pub(super) fn check_size(workload: &Workload, limits: &WorkloadLimits) -> Result<(), Refused> {
+    let topics = u128::from(workload.topics);
+    let producers = topics * u128::from(workload.producers_per_topic);
+    let groups = topics * u128::from(workload.subscriptions_per_topic);
+    let consumers = groups * u128::from(workload.consumer_per_subscription);
+    let sizes = [
+        ("topics", topics, limits.max_topics),
+        ("producers", producers, limits.max_producers),
+        ("consumers", consumers, limits.max_consumers),
+    ];
+    let (over, flags): (Vec<String>, Vec<String>) = sizes
+        .into_iter()
+        .filter(|(_, count, most)| *count > u128::from(*most))
+        .map(|(what, count, most)| {
+            (format!("{count} {what} (at most {most})"), format!("--max-{what} {count}"))
+        })
+        .unzip();
+    if over.is_empty() {
+        return Ok(());
+    }
+    refuse(format!(
+        "the workload has {}. One process runs all of them, with a thread for each producer: add \
+         `{}` if this host can do that",
+        over.join(" and "),
+        flags.join(" ")
+    ))
 }
 
 fn check_payload(workload: &Workload) -> Result<(), Refused> {

@@ -19,20 +19,25 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use ringmq_text::Text;
 use serde::de::IgnoredAny;
 
 pub use file::{KeyDistributor, Workload};
 pub use refused::Refused;
 
+use crate::args::WorkloadLimits;
 use crate::payload::Fillers;
 use refused::refuse;
 
 impl Workload {
     /// Reads a file and the payload that it names.
-    pub fn read(path: &Path) -> Result<(Workload, Fillers), Refused> {
+    pub fn read(path: &Path, limits: &WorkloadLimits) -> Result<(Workload, Fillers), Refused> {
         let named = |error: &dyn fmt::Display| Refused(format!("{}: {error}", path.display()));
-        let text = fs::read_to_string(path).map_err(|error| named(&error))?;
+        let text = Text::read(path).map_err(|error| named(&error))?;
+        let text = text.unless_it_affects(|text| Workload::parse(text).ok());
+        let text = text.map_err(|error| named(&error))?;
         let workload = Workload::parse(&text).map_err(|error| named(&error))?;
+        check::check_size(&workload, limits).map_err(|error| named(&error))?;
         let fillers = workload.fillers(path).map_err(|error| named(&error))?;
         Ok((workload, fillers))
     }
@@ -137,7 +142,6 @@ testDurationMinutes: 15
     fn what_cannot_be_done_is_refused() {
         assert!(refused("messageSize: 1024", "messageSize: 10").contains("stamp"));
         assert!(refused("topics: 1", "topics: 0").contains("topics"));
-        assert!(refused("topics: 1", "topics: 500").contains("at most 1024 producers"));
         assert!(refused("Minutes: 15", "Minutes: 0").contains("testDurationMinutes"));
         assert!(refused("producerRate: 50000", "producerRate: fast").contains("fast"));
         assert!(refused("randomBytesRatio: 0.5", "randomBytesRatio: 50").contains("from 0 to 1"));
@@ -161,12 +165,13 @@ testDurationMinutes: 15
             .replace("randomizedPayloadPoolSize: 100\n", "");
         let path = directory.path().join("w.yaml");
         fs::write(&path, text).unwrap();
-        let error = Workload::read(&path).unwrap_err().to_string();
+        let limits = WorkloadLimits::default();
+        let error = Workload::read(&path, &limits).unwrap_err().to_string();
         assert!(error.contains("payloadFile is at none of payload/p.data"), "{error}");
         fs::write(directory.path().join("payload/p.data"), [7; 1_000]).unwrap();
-        let error = Workload::read(&path).unwrap_err().to_string();
+        let error = Workload::read(&path, &limits).unwrap_err().to_string();
         assert!(error.contains("has 1000 bytes and messageSize is 1024"), "{error}");
         fs::write(directory.path().join("payload/p.data"), [7; 1_024]).unwrap();
-        assert!(Workload::read(&path).is_ok());
+        assert!(Workload::read(&path, &limits).is_ok());
     }
 }

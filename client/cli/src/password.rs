@@ -1,16 +1,16 @@
 //! Passwords: from files, from the environment, or typed at a terminal. Never from the command line,
 //! which other users of the host can read.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 
 use ringmq::access::AccessKey;
+use ringmq_text::secret::{self, PASSWORD_BYTES_MAX};
+use ringmq_text::{BOM, NotText, Text};
 
 use crate::args::Global;
 use crate::failure::Failure;
-
-/// Longest password.
-const BYTES_MAX: u64 = 4096;
 
 /// The file with the password of a command's user, if there is one that can be read again.
 pub fn file_of(global: &Global) -> Option<PathBuf> {
@@ -42,7 +42,7 @@ pub fn of_command(global: &Global) -> Result<Option<(String, String)>, Failure> 
 /// The password of a user that is created or changed.
 pub fn new(user: &str, file: Option<&Path>) -> Result<String, Failure> {
     let password = match file {
-        Some(file) => read(file)?,
+        Some(file) => read_new(file)?,
         None => {
             let password = typed(&format!("New password of {user}: "))?;
             if typed("Repeat the password: ")? != password {
@@ -59,14 +59,16 @@ pub fn new(user: &str, file: Option<&Path>) -> Result<String, Failure> {
 
 /// An access key and its secret: the first two lines of a file, or of stdin for `-`.
 pub fn access_key(file: &Path) -> Result<AccessKey, Failure> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = if file == Path::new("-") {
-        io::stdin().lock().take(BYTES_MAX).read_to_string(&mut text)
+        io::stdin().lock().take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes)
     } else {
-        std::fs::File::open(file).and_then(|file| file.take(BYTES_MAX).read_to_string(&mut text))
+        File::open(file).and_then(|file| file.take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes))
     };
     let advice = "the file has the access key in its first line, and the secret in its second";
-    read.map_err(|error| Failure::new(format!("cannot read {}: {error}", file.display()), advice))?;
+    let text = read.and_then(|_| Ok(Text::decode(&bytes)?.strict()?)).map_err(|error| {
+        Failure::new(format!("cannot read {}: {error}", file.display()), advice)
+    })?;
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     match (lines.next(), lines.next()) {
         (Some(name), Some(secret)) => Ok(AccessKey::new(name, secret)),
@@ -74,23 +76,37 @@ pub fn access_key(file: &Path) -> Result<AccessKey, Failure> {
     }
 }
 
+/// The first line of a file, without what its editor added: nobody could type that.
+fn read_new(file: &Path) -> Result<String, Failure> {
+    let password = read(file)?;
+    if password.contains('\0') {
+        return Err(unreadable(file, &NotText::Nul(1).into()));
+    }
+    let Some(unmarked) = password.strip_prefix(BOM) else { return Ok(password) };
+    eprintln!(
+        "warning: {} begins with a byte order mark, which is not a part of the password. Clients \
+         of 0.2.0 cannot log in with this file: save it as UTF-8 without the mark",
+        file.display()
+    );
+    Ok(unmarked.to_owned())
+}
+
 /// The first line of a file, or of stdin for `-`.
 fn read(file: &Path) -> Result<String, Failure> {
-    let mut line = String::new();
     let read = if file == Path::new("-") {
         if io::stdin().is_terminal() {
             return typed("Password: ");
         }
-        io::stdin().lock().take(BYTES_MAX).read_line(&mut line)
+        secret::password_from(io::stdin().lock())
     } else {
-        std::fs::File::open(file)
-            .and_then(|opened| io::BufReader::new(opened.take(BYTES_MAX)).read_line(&mut line))
+        secret::password_in(file)
     };
-    read.map_err(|error| {
-        let text = format!("cannot read the password from {}: {error}", file.display());
-        Failure::new(text, "the file has the password in its first line")
-    })?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    read.map_err(|error| unreadable(file, &error))
+}
+
+fn unreadable(file: &Path, error: &io::Error) -> Failure {
+    let text = format!("cannot read the password from {}: {error}", file.display());
+    Failure::new(text, "the file has the password in its first line")
 }
 
 /// Asks at the terminal, without showing what is typed.

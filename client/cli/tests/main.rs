@@ -12,6 +12,7 @@ mod exit_codes;
 #[cfg(target_os = "linux")]
 #[path = "../../tests/fake/mod.rs"]
 mod fake;
+mod files;
 mod habits;
 mod help;
 mod links;

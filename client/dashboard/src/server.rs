@@ -31,9 +31,8 @@ use futures_util::future::BoxFuture;
 use ringmq::Tls;
 use ringmq_service::Bounded;
 use ringmq_service::tls::{self, TlsFiles};
+use ringmq_text::secret::password_in;
 use std::fmt;
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -86,17 +85,12 @@ pub struct Login {
     pub file: Option<PathBuf>,
 }
 
-/// Longest password in a file.
-const PASSWORD_BYTES_MAX: u64 = 4096;
-
 impl Login {
     /// The same user with the password as it is now. A file that cannot be read changes nothing.
     pub(crate) fn renewed(&self) -> Login {
-        let read = |file: &PathBuf| {
-            let text = BufReader::new(File::open(file).ok()?.take(PASSWORD_BYTES_MAX));
-            text.lines().next()?.ok()
-        };
-        let password = self.file.as_ref().and_then(read);
+        let password = self.file.as_deref().and_then(|file| password_in(file).ok());
+        // An empty file is about to be written.
+        let password = password.filter(|password| !password.is_empty());
         let password = password.unwrap_or_else(|| self.password.clone());
         Login { password, ..self.clone() }
     }
@@ -189,7 +183,7 @@ pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> 
         let tls = match config.certificate.clone() {
             Some((cert, key)) => {
                 let files = TlsFiles { cert: Some(cert), key: Some(key), ..TlsFiles::default() };
-                tls::Tls::load(files).context("cannot serve HTTPS")?
+                tls::Tls::load_for_browsers(files).context("cannot serve HTTPS")?
             }
             None => None,
         };

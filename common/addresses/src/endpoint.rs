@@ -11,6 +11,7 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use ringmq_text::Text;
 use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -56,7 +57,9 @@ impl Endpoint {
         let answer = tokio::time::timeout(self.limit, self.get()).await;
         let answer =
             answer.map_err(|_| format!("no complete response within {:?}", self.limit))??;
-        read_answer(&String::from_utf8_lossy(&answer))
+        // The response is often a file that somebody edits.
+        let text = Text::decode(&answer).map_err(|error| format!("in the response, {error}"))?;
+        read_answer(&text.lossy())
     }
 
     async fn get(&self) -> Result<Vec<u8>, String> {

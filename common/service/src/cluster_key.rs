@@ -1,5 +1,9 @@
 //! The cluster key: a secret by which the servers of a cluster know each other.
+//!
+//! Invariant: a UTF-8 byte order mark is a part of the key, as in release 0.2.0. Without it, an
+//! upgraded server would have another key than its cluster, and could not decrypt access keys.
 
+use ringmq_text::{BOM, secret};
 use std::fs::OpenOptions;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
@@ -13,7 +17,7 @@ const BYTES_MAX: usize = 1024;
 pub fn read(path: &Path) -> Result<String, String> {
     let shown = path.display();
     let read = || {
-        let mut key = String::new();
+        let mut bytes = Vec::new();
         let file = std::fs::File::open(path)?;
         #[cfg(unix)]
         {
@@ -24,8 +28,9 @@ pub fn read(path: &Path) -> Result<String, String> {
                 return Err(io::Error::other(why));
             }
         }
-        file.take(BYTES_MAX as u64 + 2).read_to_string(&mut key)?;
-        Ok(key.trim().to_owned())
+        // With a line end, and in UTF-16 with a byte order mark.
+        file.take(2 * (BYTES_MAX as u64 + 3)).read_to_end(&mut bytes)?;
+        Ok(secret::exact(&bytes)?.trim().to_owned())
     };
     let key = read().map_err(|error: io::Error| format!("cannot use {shown}: {error}"))?;
     if !(BYTES_MIN..=BYTES_MAX).contains(&key.len()) {
@@ -34,6 +39,12 @@ pub fn read(path: &Path) -> Result<String, String> {
              cluster-key FILE` creates one",
             key.len()
         ));
+    }
+    if key.starts_with(BOM) {
+        tracing::warn!(
+            "{shown} begins with a byte order mark, which is a part of the cluster key: a server \
+             whose copy has none is refused. Give every server an exact copy of the same file"
+        );
     }
     Ok(key)
 }

@@ -10,6 +10,7 @@
 //!   warning;
 //! - each error names the place, the key and what is expected.
 
+use ringmq_text::Text;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -138,6 +139,11 @@ pub enum ConfigError {
     },
 }
 
+/// Reads a file of settings. Its comments may have any encoding.
+pub fn read(path: &Path) -> std::io::Result<String> {
+    Ok(Text::read(path)?.unless_it_affects(|text| text.parse::<toml::Table>().ok())?)
+}
+
 /// Names the value if the reason does not.
 fn unless_named(value: &str, reason: &str) -> String {
     let quoted = format!("{value:?}");
@@ -162,7 +168,7 @@ impl<C: Config> Default for Layers<C> {
 impl<C: Config> Layers<C> {
     /// Takes the settings of a file.
     pub fn file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let text = std::fs::read_to_string(path)
+        let text = read(path)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         self.text(path, &text)
     }

@@ -11,7 +11,7 @@ use ringmq_tls::files::{self, BadFile, Identity};
 use ringmq_tls::rustls::pki_types::CertificateDer;
 use ringmq_tls::rustls::server::WebPkiClientVerifier;
 use ringmq_tls::rustls::{self, ServerConfig};
-use ringmq_tls::{Connector, Stream, VERSIONS, provider};
+use ringmq_tls::{Connector, IS_A_CA, Stream, VERSIONS, provider};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -49,6 +49,8 @@ struct Paths {
     client_ca: Option<PathBuf>,
     client_optional: bool,
     ca: Option<PathBuf>,
+    /// Users of browsers can accept certificates that RingMQ's clients refuse.
+    is_for_browsers: bool,
 }
 
 /// See the module.
@@ -84,6 +86,15 @@ fn at(key: &'static str) -> impl Fn(BadFile) -> ConfigError {
 impl Tls {
     /// Reads the files. Returns `None` if the settings name no certificate.
     pub fn load(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
+        Tls::load_for(files, false)
+    }
+
+    /// The same for a web server, whose certificate may be that of a CA, or name no host.
+    pub fn load_for_browsers(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
+        Tls::load_for(files, true)
+    }
+
+    fn load_for(files: TlsFiles, is_for_browsers: bool) -> Result<Option<Arc<Tls>>, ConfigError> {
         let (cert, key) = match (files.cert, files.key) {
             (Some(cert), Some(key)) => (cert, key),
             (Some(_), None) => return Err(refused("tls_key", "it belongs to tls_cert: set both")),
@@ -100,7 +111,7 @@ impl Tls {
             (None, None) => return Ok(None),
         };
         let TlsFiles { client_ca, client_optional, ca, .. } = files;
-        let paths = Paths { cert, key, client_ca, client_optional, ca };
+        let paths = Paths { cert, key, client_ca, client_optional, ca, is_for_browsers };
         let loaded = RwLock::new(paths.read()?);
         Ok(Some(Arc::new(Tls { paths, loaded })))
     }
@@ -173,9 +184,16 @@ impl Paths {
     fn read(&self) -> Result<Loaded, ConfigError> {
         // Before the files are read: a change in between is then found later.
         let stamps = self.stamps();
-        let certificates = files::certificates(&self.cert).map_err(at("tls_cert"))?;
-        let expiry = check_times(&self.cert, &certificates[0])?;
-        let identity = Identity::read(&self.cert, &self.key).map_err(at("tls_key"))?;
+        let identity = Identity::read(&self.cert, &self.key).map_err(|bad| {
+            refused(if bad.path == self.cert { "tls_cert" } else { "tls_key" }, bad)
+        })?;
+        let (_, own) = X509Certificate::from_der(&identity.certificates[0]).map_err(|error| {
+            refused("tls_cert", format!("{}: no certificate: {error}", self.cert.display()))
+        })?;
+        let expiry = check_times(&self.cert, &own)?;
+        if !self.is_for_browsers {
+            check_purpose(&self.cert, &own)?;
+        }
         warn_of_readers(&self.key);
         let clients = match &self.client_ca {
             None => None,
@@ -192,7 +210,7 @@ impl Paths {
             Some(path) => files::authorities(path).map_err(at("tls_ca"))?,
             // The last certificate is that of the authority, or vouches for itself.
             None => {
-                let last = certificates.last().cloned();
+                let last = identity.certificates.last().cloned();
                 files::trust(&self.cert, last).map_err(at("tls_cert"))?
             }
         };
@@ -221,12 +239,22 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
+/// Refuses a certificate that no client would accept from a server.
+fn check_purpose(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), ConfigError> {
+    let fault = if certificate.is_ca() {
+        IS_A_CA
+    } else if matches!(certificate.subject_alternative_name(), Ok(None)) {
+        "has no subject alternative name, and clients ignore the common name: issue it again with \
+         the server's host names, as in `subjectAltName=DNS:HOST,IP:ADDRESS`"
+    } else {
+        return Ok(());
+    };
+    Err(refused("tls_cert", format!("{}: the certificate {fault}", path.display())))
+}
+
 /// Refuses an expired certificate, which every client would refuse. Returns when it expires.
-fn check_times(path: &Path, certificate: &CertificateDer<'_>) -> Result<i64, ConfigError> {
+fn check_times(path: &Path, parsed: &X509Certificate<'_>) -> Result<i64, ConfigError> {
     let shown = path.display();
-    let parsed = X509Certificate::from_der(certificate);
-    let (_, parsed) =
-        parsed.map_err(|error| refused("tls_cert", format!("{shown}: no certificate: {error}")))?;
     let (begins, expiry) =
         (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;

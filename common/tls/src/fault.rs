@@ -9,6 +9,11 @@ pub const TLS_ONLY: &str = "this port accepts only TLS connections: specify the 
                             that signed its certificate (RINGMQ_TLS_CA, --tls-ca, or tls_ca of a \
                             server)";
 
+/// Why a certificate with `CA:TRUE` cannot be that of a server. The certificate is its subject.
+pub const IS_A_CA: &str = "is a CA certificate (CA:TRUE), which `openssl req -x509` creates by \
+                           default: create it again with `-addext basicConstraints=CA:FALSE \
+                           -addext subjectAltName=DNS:HOST`, or use `ringmq generate certificates`";
+
 /// Says what a failure means if only people can end it: a certificate that one side does not accept, or
 /// a side that speaks no TLS. Returns `None` for all others, after which a new connection may work.
 pub fn explain(error: &io::Error) -> Option<String> {
@@ -34,7 +39,8 @@ pub fn explain(error: &io::Error) -> Option<String> {
             | Alert::AccessDenied),
         ) => format!(
             "the server does not accept this side's certificate ({alert:?}): it must be signed by \
-             a CA in tls_client_ca of the server, and be valid now"
+             a CA in tls_client_ca of the server, be valid now, allow clientAuth, and not be a \
+             CA certificate itself"
         ),
         Error::AlertReceived(alert @ (Alert::ProtocolVersion | Alert::HandshakeFailure)) => {
             format!("the server does not speak TLS 1.3 ({alert:?})")
@@ -74,6 +80,13 @@ fn of_certificate(bad: &Bad) -> String {
         }
         Bad::NotValidYet | Bad::NotValidYetContext { .. } => {
             "the server's certificate is not valid yet: is the clock of this host right?".to_owned()
+        }
+        Bad::InvalidPurpose | Bad::InvalidPurposeContext { .. } => {
+            "the server's certificate is not for servers: its extended key usage must have serverAuth"
+                .to_owned()
+        }
+        Bad::Other(other) if other.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) => {
+            format!("the server's certificate {IS_A_CA}")
         }
         other => format!("the server's certificate cannot be accepted: {other}"),
     }

@@ -1,11 +1,11 @@
-//! Files with certificates and private keys, in PEM.
+//! Files with certificates and private keys, in PEM or DER.
 
-use crate::provider;
-use rustls::pki_types::pem::{self, PemObject as _};
+use crate::chain::{self, NoChain};
+use crate::{pem, provider};
+use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
-use rustls::{Error, InconsistentKeys, RootCertStore};
 use std::path::{Path, PathBuf};
+use webpki::EndEntityCert;
 
 /// Instead of a file: the authorities that the system trusts.
 pub const SYSTEM: &str = "system";
@@ -42,40 +42,71 @@ impl Clone for Identity {
 }
 
 impl Identity {
-    /// Reads both files, which must fit together.
+    /// Reads both files, which must fit together. The certificates may be in any order.
     pub fn read(certificate: &Path, key: &Path) -> Result<Identity, BadFile> {
-        let certificates = certificates(certificate)?;
-        let private = PrivateKeyDer::from_pem_file(key).map_err(|error| match error {
-            pem::Error::NoItemsFound => {
-                BadFile::new(key, "it has no private key without a password")
+        let all = certificates(certificate)?;
+        let private = private_key(key)?;
+        let signer = provider().key_provider.load_private_key(private.clone_key());
+        let Some(public) = signer.as_ref().ok().and_then(|signer| signer.public_key()) else {
+            let text = "the private key is corrupt, or of an unsupported type: use RSA with 2048 \
+                        to 4096 bits, ECDSA with P-256 or P-384, or Ed25519";
+            return Err(BadFile::new(key, text));
+        };
+        let has_key = |one: &CertificateDer<'_>| {
+            EndEntityCert::try_from(one).is_ok_and(|one| one.subject_public_key_info() == public)
+        };
+        let shown = certificate.display();
+        let Some(own) = all.iter().position(has_key) else {
+            let other_key = format!("it is not the key of the certificate in {shown}");
+            return Err(match EndEntityCert::try_from(&all[0]) {
+                Ok(_) => BadFile::new(key, other_key),
+                Err(error) => BadFile::new(certificate, unparsable(&error)),
+            });
+        };
+        let number = own + 1;
+        let certificates = chain::ordered(all, own).map_err(|why| match why {
+            NoChain::IsIssuer => {
+                let text = format!(
+                    "it is the key of a CA, certificate {number} in {shown}: specify the key of \
+                     the certificate that this CA issued"
+                );
+                BadFile::new(key, text)
             }
-            error => unreadable(key, error),
+            NoChain::Unrelated => {
+                let text = format!(
+                    "the key belongs to certificate {number}, and the others are not its chain: \
+                     put it first, followed by its issuers"
+                );
+                BadFile::new(certificate, text)
+            }
         })?;
-        let identity = Identity { certificates, key: private };
-        let Identity { certificates, key: private } = identity.clone();
-        match CertifiedKey::from_der(certificates, private, &provider()) {
-            Ok(_) => Ok(identity),
-            Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
-                let text =
-                    format!("it is not the key of the certificate in {}", certificate.display());
-                Err(BadFile::new(key, text))
-            }
-            Err(error) => Err(BadFile::new(key, error.to_string())),
+        Ok(Identity { certificates, key: private })
+    }
+}
+
+fn unparsable(error: &webpki::Error) -> String {
+    match error {
+        webpki::Error::UnsupportedCertVersion => {
+            "the certificate is X.509 version 1, which has no subject alternative names: issue it \
+             again with extensions, as in `openssl x509 -req -extfile FILE`"
+                .to_owned()
         }
+        webpki::Error::UnsupportedCriticalExtension => {
+            "the certificate has an unsupported critical extension: issue it again without it"
+                .to_owned()
+        }
+        other => format!("the certificate is corrupt ({other}): copy the file again"),
     }
 }
 
 /// Reads all certificates of a file. There is at least one.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, BadFile> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let certificates = read.map_err(|error| unreadable(path, error))?;
-    if certificates.is_empty() {
-        return Err(BadFile::new(
-            path,
-            "it has no certificate (PEM, with -----BEGIN CERTIFICATE-----)",
-        ));
-    }
-    Ok(certificates)
+    pem::certificates(&bytes(path)?).map_err(|reason| BadFile::new(path, reason))
+}
+
+/// Reads the first private key of a file.
+pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, BadFile> {
+    pem::private_key(&bytes(path)?).map_err(|reason| BadFile::new(path, reason))
 }
 
 /// Reads the authorities of a file, or of the system ([`SYSTEM`]).
@@ -113,9 +144,6 @@ fn system_authorities() -> Result<RootCertStore, BadFile> {
     Ok(roots)
 }
 
-fn unreadable(path: &Path, error: pem::Error) -> BadFile {
-    match error {
-        pem::Error::Io(error) => BadFile::new(path, format!("cannot read it: {error}")),
-        error => BadFile::new(path, format!("it is not PEM: {error}")),
-    }
+fn bytes(path: &Path) -> Result<Vec<u8>, BadFile> {
+    std::fs::read(path).map_err(|error| BadFile::new(path, format!("cannot read it: {error}")))
 }

@@ -17,15 +17,17 @@
 #![forbid(unsafe_code)]
 
 mod blocking;
+mod chain;
 mod connector;
 mod fault;
 pub mod files;
+mod pem;
 mod session;
 mod stream;
 
 pub use blocking::BlockingStream;
 pub use connector::{Connector, host_of};
-pub use fault::{TLS_ONLY, explain};
+pub use fault::{IS_A_CA, TLS_ONLY, explain};
 pub use rustls;
 pub use session::Session;
 pub use stream::Stream;

@@ -3,9 +3,9 @@
 
 use crate::config::Config;
 use anyhow::{Context, ensure};
+use ringmq_tls::files::Identity;
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::PrivateKeyDer;
 use std::sync::Arc;
 use tokio_rustls::{TlsAcceptor, rustls};
 
@@ -14,14 +14,15 @@ pub(crate) const FIRST: u8 = 22;
 
 /// Accepts connections with TLS.
 pub(crate) fn acceptor(config: &Config) -> anyhow::Result<TlsAcceptor> {
-    let (certificates, key) = match (&*config.tls_certificate, &*config.tls_key) {
+    let Identity { certificates, key } = match (&*config.tls_certificate, &*config.tls_key) {
         ("", "") => own().context("making a certificate")?,
         (certificate, key) => {
             ensure!(
                 !certificate.is_empty() && !key.is_empty(),
                 "tls_certificate and tls_key belong together: set both, or none"
             );
-            read(certificate, key)?
+            let read = Identity::read(certificate.as_ref(), key.as_ref());
+            read.context("tls_certificate and tls_key cannot be used")?
         }
     };
     // The other provider has key exchange that withstands quantum computers, and needs cmake.
@@ -42,21 +43,9 @@ pub(crate) fn for_mqtt(acceptor: &TlsAcceptor) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(server))
 }
 
-type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
 fn own() -> anyhow::Result<Identity> {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der());
     let key = key.map_err(anyhow::Error::msg)?;
-    Ok((vec![made.cert.der().clone()], key))
-}
-
-fn read(certificate: &str, key: &str) -> anyhow::Result<Identity> {
-    let certificates = CertificateDer::pem_file_iter(certificate)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .with_context(|| format!("reading tls_certificate {certificate}"))?;
-    ensure!(!certificates.is_empty(), "tls_certificate {certificate} has no certificate");
-    let key =
-        PrivateKeyDer::from_pem_file(key).with_context(|| format!("reading tls_key {key}"))?;
-    Ok((certificates, key))
+    Ok(Identity { certificates: vec![made.cert.der().clone()], key })
 }

@@ -2,5 +2,6 @@
 
 mod certified;
 mod quotas;
+mod secret_files;
 mod tls;
 pub(crate) mod users;

@@ -4,16 +4,19 @@
 //! - no file is overwritten, and if one exists, none is written;
 //! - only the owner can read the private keys.
 
+use std::fmt::Display;
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::path::Path;
 
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
+use pem::{EncodeConfig, LineEnding, Pem, encode_config};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
+use ringmq_tls::files;
 
 use crate::args::Certificates;
 use crate::failure::Failure;
@@ -97,17 +100,21 @@ fn new_authority(days: u16) -> Result<Authority, rcgen::Error> {
 
 fn read_authority(folder: &Path) -> Result<Authority, Failure> {
     let advice = "name a directory with the ca.pem and ca.key of a CA";
-    let read = |name: &str| {
-        let path = folder.join(name);
-        fs::read_to_string(&path).map_err(|error| {
-            Failure::new(format!("cannot read {}: {error}", path.display()), advice)
-        })
+    let unusable = |why: &dyn Display| {
+        Failure::new(format!("{} has no usable CA: {why}", folder.display()), advice)
     };
-    let (pem, key) = (read("ca.pem")?, read("ca.key")?);
-    let issuer = KeyPair::from_pem(&key).and_then(|key| Issuer::from_ca_cert_pem(&pem, key));
-    let issuer = issuer.map_err(|error| {
-        Failure::new(format!("{} has no usable CA: {error}", folder.display()), advice)
+    let all = files::certificates(&folder.join("ca.pem")).map_err(|bad| unusable(&bad))?;
+    let key = files::private_key(&folder.join("ca.key")).map_err(|bad| unusable(&bad))?;
+    let key = KeyPair::try_from(&key).map_err(|_| {
+        unusable(&"ca.key is not a supported key in PKCS #8: convert it with `openssl pkey`")
     })?;
+    let public = key.public_key_raw();
+    let own = all.iter().find(|one| one.windows(public.len()).any(|part| part == public));
+    let own = own.ok_or_else(|| unusable(&"ca.key is not the key of a certificate in ca.pem"))?;
+    let issuer = Issuer::from_ca_cert_der(own, key).map_err(|error| unusable(&error))?;
+    let sections: Vec<Pem> = all.iter().map(|one| Pem::new("CERTIFICATE", one.to_vec())).collect();
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    let pem = sections.iter().map(|section| encode_config(section, config)).collect();
     Ok(Authority { issuer, pem, is_new: false })
 }
 

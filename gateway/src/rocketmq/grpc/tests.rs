@@ -261,5 +261,5 @@ fn a_gateway_has_the_certificate_that_is_set_or_makes_one() {
     assert!(with(&key, &key).unwrap_err().contains("no certificate"));
     let other = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
     let other = write("other.pem", pem("PRIVATE KEY", &other.signing_key.serialize_der()));
-    assert!(with(&certificate, &other).unwrap_err().contains("do not fit together"));
+    assert!(with(&certificate, &other).unwrap_err().contains("is not the key of"));
 }

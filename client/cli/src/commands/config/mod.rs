@@ -2,6 +2,8 @@
 
 #[cfg(target_os = "linux")]
 mod import;
+#[cfg(target_os = "linux")]
+mod properties;
 
 use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};

@@ -1,0 +1,81 @@
+//! Reads Java's properties format, by the rules of `java.util.Properties.load`.
+
+/// Java knows no other white space.
+const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
+
+/// A key with its value.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Property {
+    /// The line on which it begins, from 1.
+    pub(super) line: usize,
+    /// The line on which it ends.
+    pub(super) last_line: usize,
+    pub(super) key: String,
+    pub(super) value: String,
+}
+
+/// Returns the properties in the order of the text, whose lines end with `\n`. The error is the
+/// line of a `\u` without four hexadecimal digits.
+pub(super) fn parse(text: &str) -> Result<Vec<Property>, usize> {
+    let (mut all, mut joined, mut first) = (Vec::new(), String::new(), 0);
+    // The empty line ends a continuation at the end of the file.
+    for (number, line) in (1..).zip(text.lines().chain([""])) {
+        let line = line.trim_start_matches(BLANKS);
+        if joined.is_empty() {
+            // A comment ends with its line, even after a backslash.
+            if line.is_empty() || line.starts_with(['#', '!']) {
+                continue;
+            }
+            first = number;
+        }
+        joined.push_str(line);
+        let backslashes = line.len() - line.trim_end_matches('\\').len();
+        if backslashes % 2 == 1 {
+            joined.pop();
+            continue;
+        }
+        let (key, value) = split(&joined);
+        let (key, value) = unescape(key).zip(unescape(value)).ok_or(first)?;
+        let last_line = if line.is_empty() { number - 1 } else { number };
+        all.push(Property { line: first, last_line, key, value });
+        joined.clear();
+    }
+    Ok(all)
+}
+
+/// The key ends at the first blank, `=` or `:` that is not escaped.
+fn split(line: &str) -> (&str, &str) {
+    let mut is_escaped = false;
+    let end = line.find(|character: char| {
+        let ends = !is_escaped && (matches!(character, '=' | ':') || BLANKS.contains(&character));
+        is_escaped = !is_escaped && character == '\\';
+        ends
+    });
+    let (key, rest) = line.split_at(end.unwrap_or(line.len()));
+    let rest = rest.trim_start_matches(BLANKS);
+    (key, rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start_matches(BLANKS))
+}
+
+fn unescape(text: &str) -> Option<String> {
+    // Two escapes can be the halves of one character.
+    let mut units = Vec::with_capacity(text.len());
+    let mut characters = text.chars();
+    while let Some(mut character) = characters.next() {
+        if character == '\\' {
+            character = match characters.next()? {
+                'u' => {
+                    let mut digits = (0..4).map(|_| characters.next()?.to_digit(16));
+                    units.push(digits.try_fold(0, |unit, digit| Some(unit * 16 + digit? as u16))?);
+                    continue;
+                }
+                't' => '\t',
+                'n' => '\n',
+                'r' => '\r',
+                'f' => '\u{c}',
+                other => other,
+            };
+        }
+        units.extend_from_slice(character.encode_utf16(&mut [0; 2]));
+    }
+    Some(String::from_utf16_lossy(&units))
+}

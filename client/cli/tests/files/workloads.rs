@@ -1,0 +1,37 @@
+//! Workload files of the OpenMessaging benchmark.
+
+use ringmq_bench::args::WorkloadLimits;
+use ringmq_bench::workload::Workload;
+
+use super::{as_saved, run, says};
+use crate::dev::directory;
+
+/// The benchmark's `1k-topic-1kb-4p-4c-100k.yaml` has these numbers.
+const LARGE: &str = "name: large\ntopics: 1000\npartitionsPerTopic: 1\nmessageSize: 1024\n\
+    useRandomizedPayloads: true\nrandomBytesRatio: 0.5\nrandomizedPayloadPoolSize: 1\n\
+    subscriptionsPerTopic: 1\nconsumerPerSubscription: 4\nproducersPerTopic: 4\n\
+    producerRate: 100000\ntestDurationMinutes: 5\n";
+
+#[test]
+fn a_workload_is_read_in_every_encoding_up_to_the_limits() {
+    let folder = directory();
+    let path = folder.path().join("w.yaml");
+    let limits = WorkloadLimits { max_topics: 1000, max_producers: 4000, max_consumers: 4000 };
+    for saved in as_saved(LARGE) {
+        std::fs::write(&path, saved).unwrap();
+        assert_eq!(Workload::read(&path, &limits).unwrap().0, Workload::parse(LARGE).unwrap());
+    }
+}
+
+#[test]
+fn a_workload_above_the_limits_is_refused_with_the_flags_that_it_needs() {
+    let folder = directory();
+    std::fs::write(folder.path().join("w.yaml"), LARGE).unwrap();
+    let refused = |more: &[&str]| {
+        run(folder.path(), &[&["bench", "workload", "w.yaml"], more].concat()).unwrap_err()
+    };
+    let needed = "`--max-producers 4000 --max-consumers 4000`";
+    says(&refused(&[]), &["w.yaml", "4000 producers (at most 1024)", needed]);
+    let raised = ["--max-producers=4000", "--max-consumers=4000", "--max-topics=999"];
+    says(&refused(&raised), &["has 1000 topics (at most 999).", "`--max-topics 1000`"]);
+}

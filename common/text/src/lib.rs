@@ -1,0 +1,146 @@
+//! Reads text files as editors and shells save them.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
+//! A file is UTF-8, or UTF-16 with a byte order mark (BOM). [`Text`] has no BOM, and its lines end
+//! with `\n`. [`secret`] reads passwords and keys, in which every character counts.
+//!
+//! Invariants:
+//! - no encoding is guessed. Bytes of another one, such as GBK or Latin-1, are accepted only where
+//!   they cannot change a value, and are otherwise refused with their line;
+//! - no error shows a part of the file, which may be secret. Callers add the name of the file.
+
+#![forbid(unsafe_code)]
+
+mod decode;
+pub mod secret;
+
+use decode::{Decoded, decode};
+use std::path::Path;
+use std::{fmt, fs, io};
+
+/// The byte order mark.
+pub const BOM: char = '\u{feff}';
+
+/// Replaces undecodable bytes to find out whether they matter. Like U+FFFD, it has three bytes in
+/// UTF-8 and no meaning in any format.
+const PROBE: &str = "\u{fffc}";
+
+/// Why bytes are not accepted as text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NotText {
+    /// This line, counted from 1, has bytes of an unknown encoding.
+    Encoding(usize),
+    /// This line has a NUL character.
+    Nul(usize),
+    /// The file has the BOM of UTF-32.
+    Utf32,
+}
+
+impl fmt::Display for NotText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NotText::Encoding(line) => write!(
+                f,
+                "line {line} is not valid UTF-8 or UTF-16: save the file as UTF-8, or convert it, \
+                 as in `iconv -f GBK -t UTF-8`"
+            ),
+            NotText::Nul(line) => write!(
+                f,
+                "line {line} has a NUL byte, so the file is binary, or UTF-16 without a byte order \
+                 mark: save it as UTF-8"
+            ),
+            NotText::Utf32 => f.write_str("the file is UTF-32: save it as UTF-8"),
+        }
+    }
+}
+
+impl std::error::Error for NotText {}
+
+impl From<NotText> for io::Error {
+    fn from(error: NotText) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// The content of a text file.
+#[derive(Debug, Clone)]
+pub struct Text {
+    /// With U+FFFD for bytes that cannot be decoded.
+    text: String,
+    /// The positions of those in `text`, ascending.
+    undecodable: Vec<usize>,
+}
+
+impl Text {
+    /// Reads a file.
+    pub fn read(path: &Path) -> io::Result<Text> {
+        Ok(Text::decode(&fs::read(path)?)?)
+    }
+
+    /// Decodes the bytes of a file.
+    pub fn decode(bytes: &[u8]) -> Result<Text, NotText> {
+        let Decoded { characters, .. } = decode(bytes)?;
+        let mut read = Text { text: String::with_capacity(bytes.len()), undecodable: Vec::new() };
+        let mut previous = None;
+        for character in characters {
+            match character {
+                Some('\0') => return Err(NotText::Nul(read.line_at(read.text.len()))),
+                // Files that were concatenated each bring their own.
+                Some(BOM) if read.text.is_empty() || read.text.ends_with('\n') => {}
+                Some('\n') if previous == Some('\r') => {}
+                Some('\r') => read.text.push('\n'),
+                Some(other) => read.text.push(other),
+                None => {
+                    read.undecodable.push(read.text.len());
+                    read.text.push(char::REPLACEMENT_CHARACTER);
+                }
+            }
+            previous = character;
+        }
+        Ok(read)
+    }
+
+    /// Returns the text, if all of it could be decoded.
+    pub fn strict(self) -> Result<String, NotText> {
+        match self.undecodable.first() {
+            Some(at) => Err(NotText::Encoding(self.line_at(*at))),
+            None => Ok(self.text),
+        }
+    }
+
+    /// Returns the text, if what could not be decoded has no effect on `values`, which parses it.
+    /// So comments may have any encoding, whatever their syntax is.
+    pub fn unless_it_affects<T: PartialEq>(
+        self,
+        values: impl Fn(&str) -> T,
+    ) -> Result<String, NotText> {
+        if self.undecodable.is_empty() {
+            return Ok(self.text);
+        }
+        let parsed = values(&self.text);
+        // True up to the first position that matters, and false from there on.
+        let is_harmless_up_to = |last: &usize| {
+            let mut probed = self.text.clone();
+            for at in self.undecodable.iter().take_while(|at| *at <= last) {
+                probed.replace_range(*at..at + PROBE.len(), PROBE);
+            }
+            values(&probed) == parsed
+        };
+        match self.undecodable.get(self.undecodable.partition_point(is_harmless_up_to)) {
+            Some(at) => Err(NotText::Encoding(self.line_at(*at))),
+            None => Ok(self.text),
+        }
+    }
+
+    /// Returns the text with U+FFFD for what could not be decoded. For formats whose values are
+    /// ASCII, and whose parsers refuse anything else.
+    pub fn lossy(self) -> String {
+        self.text
+    }
+
+    fn line_at(&self, position: usize) -> usize {
+        1 + self.text[..position].matches('\n').count()
+    }
+}
