@@ -7,14 +7,16 @@
 //! - no executor waits for the file.
 
 use super::access::caller_of;
+use super::altered;
 use super::executor::Executor;
 use crate::net::connection::Connection;
 use crate::visitor::Begun;
 use anyhow::Context as _;
 use ringmq_access::gate::{Need, NoNames, touched};
 use ringmq_access::{Rule, User};
+use ringmq_core::Replica;
 use ringmq_schema::access::{self, ChangeAccess};
-use ringmq_schema::admin::{ChangeConfig, ChangeRole, DrainBroker};
+use ringmq_schema::admin::{AlterGroup, AlterTopic, ChangeConfig, ChangeRole, DrainBroker};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
@@ -174,7 +176,7 @@ fn details(
         }
         _ => return None,
     };
-    Some(text.chars().take(DETAILS_MAX).collect())
+    Some(text)
 }
 
 /// Compares a user with what it becomes.
@@ -194,8 +196,8 @@ fn changes_of_user(wire: &access::User<'_>, present: &User) -> Option<String> {
     };
     all.extend(beside(&next.rules, &present.rules, "new rule"));
     all.extend(beside(&present.rules, &next.rules, "rule deleted"));
-    if wire.quotas().is_some() && next.quotas != present.quotas {
-        all.push("other limits".to_owned());
+    if wire.quotas().is_some() {
+        all.extend(altered::of_quotas(present.quotas, next.quotas));
     }
     (!all.is_empty()).then(|| all.join("; "))
 }
@@ -209,10 +211,29 @@ impl Executor {
                 slot.user(name).ok().flatten().cloned()
             };
             let change = details(opcode, frame.table, &self.state.config.broker, find);
+            let change = change.or_else(|| self.altered_settings(opcode, frame.table));
+            let change = change.map(|text| text.chars().take(DETAILS_MAX).collect());
             let correlation = frame.header.correlation.get();
             let mut changes = connection.visitor.changes.borrow_mut();
             changes.push(Begun { correlation, action, resource, change });
             connection.visitor.is_audited.set(true);
+        }
+    }
+
+    /// Compares a topic or group with what a request makes of it. Every shard has all of them.
+    fn altered_settings(&self, opcode: Opcode, table: &[u8]) -> Option<String> {
+        let replica = self.slots.first()?.shard.borrow();
+        let Replica::Leads(shard) = &*replica else { return None };
+        match opcode {
+            Opcode::AlterTopic => {
+                let request = frame::read_table::<AlterTopic<'_>>(table).ok()?;
+                Some(altered::of_topic(&shard.altered_topic(&request)?))
+            }
+            Opcode::AlterGroup => {
+                let request = frame::read_table::<AlterGroup<'_>>(table).ok()?;
+                Some(altered::of_group(&shard.altered_group(&request)?))
+            }
+            _ => None,
         }
     }
 

@@ -12,6 +12,7 @@ pub(crate) mod accept;
 mod access;
 mod alarm;
 pub mod alone;
+mod altered;
 pub(crate) mod audit;
 pub(crate) mod deadline;
 pub(crate) mod device;

@@ -1,5 +1,6 @@
 //! Authentication, ACLs, quotas and TLS.
 
+mod audit;
 mod certified;
 mod quotas;
 mod secret_files;

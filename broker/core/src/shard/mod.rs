@@ -4,6 +4,7 @@
 //! depends on a record goes out when the log has written that record or made it durable, as the
 //! request demands.
 
+mod altered;
 mod answers;
 mod changes;
 mod client_list;

@@ -5,6 +5,7 @@
 //! acknowledged when all shards have it. A shard that missed one gets it again at the next start.
 
 pub(crate) mod admin;
+pub(crate) mod altered;
 pub(crate) mod changes;
 mod closing;
 pub(crate) mod definitions;

@@ -1,0 +1,23 @@
+//! The settings of a topic or group before and after a request, for the audit log.
+
+use super::Shard;
+use crate::peer::{GroupSettings, TopicSettings};
+use crate::seam::Memory;
+use crate::topics::altered::wanted;
+use ringmq_schema::admin::{AlterGroup, AlterTopic};
+
+impl<M: Memory> Shard<M> {
+    /// Returns the present settings of a topic and those that the request asks for. `None`: there
+    /// is no such topic, or the request is invalid.
+    pub fn altered_topic(&self, request: &AlterTopic<'_>) -> Option<[TopicSettings; 2]> {
+        let topic = request.topic();
+        let present = &self.cx.state.registry.topic_named(topic.name())?.settings;
+        Some([present.clone(), wanted(present, &topic)?])
+    }
+
+    /// The same for a group.
+    pub fn altered_group(&self, request: &AlterGroup<'_>) -> Option<[GroupSettings; 2]> {
+        let present = &self.cx.state.registry.group_named(request.name())?.settings;
+        Some([present.clone(), GroupSettings::read(request.settings(), u64::MAX).ok()?])
+    }
+}
