@@ -7,12 +7,16 @@ pub use crate::fence::Fence;
 pub use crate::request::slot::{ReplySlot, send_reply};
 
 use crate::boxed::BoxFuture;
+use crate::connection::{Request, Tables};
 use crate::{
     Admin, Client, Message, MessageId, Producer, ProducerBuilder, Queue, Received, Record, Result,
     SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
 };
+use ringmq_schema::connection::{Ping, PingArgs};
+use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
 pub fn lenient(message: Message) -> Message {
@@ -105,4 +109,13 @@ pub fn end_transaction<'a>(
 /// How far the clock of a broker is ahead of this host's, within 250 ms. 0 without a connection.
 pub fn clock_ahead_ms(client: &Client, broker: &str) -> i64 {
     client.inner.pool().any_ready(broker).map_or(0, |connection| connection.clock().ahead_ms())
+}
+
+/// Returns when a master has responded. Needs no name server if the client knows its address.
+pub fn ping<'a>(admin: &'a Admin, broker: &'a str, limit: Duration) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let connection = admin.asker().control(&broker.into()).await?;
+        let build = |fbb: &mut Tables| Ping::create(fbb, &PingArgs { sent_ms: 0 });
+        connection.call(Request::new(Opcode::Ping, "ping"), limit, build).await.map(drop)
+    })
 }

@@ -3,7 +3,7 @@
 //! Invariant: every task belongs to the running gateway, and ends with it.
 
 use crate::amqp::{self, Amqp};
-use crate::base::{Base, metrics, socket};
+use crate::base::{Base, metrics, readiness, socket};
 use crate::config::Config;
 use crate::mqtt::{self, Mqtt};
 use crate::rocketmq::{Listening, RocketMq, grpc, register, remoting};
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 /// How often expired clients and locks are looked for, and transactions without a gateway.
@@ -209,10 +209,13 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         }
         let http_address = http.as_ref().map(|(_, address)| *address);
         if let Some((listener, _)) = http {
+            let (checked, is_ready) = watch::channel(readiness::without_master());
+            tasks.spawn(readiness::keep(base.admin.clone(), checked));
             tasks.spawn(metrics::serve(
                 listener,
                 Arc::clone(&base.figures),
                 base.stopping.subscribe(),
+                is_ready,
             ));
         }
         Ok(Running {

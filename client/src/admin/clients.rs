@@ -30,7 +30,8 @@ const DASHBOARD_NAME: &str = "ringmq-dashboard/";
 pub struct ConnectedClient {
     /// The id that it chose; `None` for clients of 0.1.0.
     pub id: Option<String>,
-    /// Name of its application, see [`ClientBuilder::name`](crate::ClientBuilder::name).
+    /// Name of its application, see [`ClientBuilder::name`](crate::ClientBuilder::name). For a
+    /// client of a gateway, its id.
     pub name: String,
     /// Its programming language or protocol.
     pub language: Option<String>,
@@ -235,6 +236,10 @@ fn join(broker: &str, pages: &[Answer], clients: &mut Clients) -> Result<()> {
         let subscriptions = registration.subscriptions().into_iter().flatten();
         client.subscriptions.extend(subscriptions.map(|one| subscription(one.group(), &one)));
         if let Some(carrier) = connection.filter(|connection| connection.who != who) {
+            // It has no connection of its own, whose greeting would have a name.
+            if client.name.is_empty() {
+                registration.client().clone_into(&mut client.name);
+            }
             client.through = Some(match &carrier.who {
                 Who::Id(id) => id.clone(),
                 Who::Older(name, _) => name.clone(),

@@ -1,5 +1,6 @@
 //! Figures of a gateway, and the listener for metrics and health checks.
 
+use super::readiness::Readiness;
 use super::stalls::Stalls;
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
@@ -209,13 +210,14 @@ pub(crate) async fn serve(
     listener: TcpListener,
     figures: Arc<Figures>,
     stopping: watch::Receiver<bool>,
+    readiness: watch::Receiver<Readiness>,
 ) {
     let ready = async move || {
         let stops = *stopping.borrow();
-        if stops {
-            (StatusCode::SERVICE_UNAVAILABLE, "stopping\n")
-        } else {
-            (StatusCode::OK, "ready\n")
+        let readiness = if stops { Err("stopping".to_owned()) } else { readiness.borrow().clone() };
+        match readiness {
+            Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
+            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
         }
     };
     let metrics =

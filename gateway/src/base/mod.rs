@@ -11,7 +11,7 @@
 //! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
 //! | `expressions.rs` | names in the SQL expressions of other systems |
 //! | `time.rs` | times in milliseconds since 1970 |
-//! | `listing.rs`, `metrics.rs` | what operators see: clients, metrics and health |
+//! | `listing.rs`, `metrics.rs`, `readiness.rs` | what operators see: clients, metrics and health |
 
 mod cluster;
 pub mod compacted;
@@ -23,6 +23,7 @@ pub(crate) mod kv_config;
 pub(crate) mod listing;
 pub(crate) mod metrics;
 pub(crate) mod passwords;
+pub(crate) mod readiness;
 pub(crate) mod seek;
 pub(crate) mod socket;
 pub(crate) mod stalls;

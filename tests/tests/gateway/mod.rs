@@ -15,6 +15,7 @@ mod mqtt_order;
 mod mqtt_outages;
 mod mqtt_retained;
 mod mqtt_sessions;
+mod readiness;
 mod remoting;
 mod remoting_faults;
 mod reused_offsets;
