@@ -126,7 +126,7 @@ fn exported_json_is_sent_back_unchanged() {
     let mut next = numbers(3);
     let parts = ["a", "\"", "\\", "\n", "\r", "é", "😀", "=", BOM];
     let mut messages = vec![
-        Message::new("t", "").id("ID:mainframe:17").group("ada"),
+        Message::new("t", "").id("ID:mainframe:17").group("ada").flag(-7),
         ringmq::gateway::lenient(Message::new("t", "x").keys((0..40).map(|n| n.to_string()))),
     ];
     for n in 0..40 {
@@ -145,7 +145,7 @@ fn exported_json_is_sent_back_unchanged() {
         client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
     let exported = dev.ok(&words("topic consume t -o json"));
-    assert!(exported.contains("body_hex"));
+    assert!(exported.contains("body_hex") && exported.contains("\"flag\":-7"));
     told(&dev.pipe(&words("topic produce copy --input json"), exported.as_bytes()), 0);
     let original = content(dev.messages("t"));
     assert_eq!((original.len(), &content(dev.messages("copy"))), (42, &original));

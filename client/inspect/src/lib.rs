@@ -22,5 +22,6 @@ pub mod findings;
 mod late;
 pub mod lists;
 pub mod record_json;
+pub mod resend;
 pub mod text;
 pub mod thresholds;

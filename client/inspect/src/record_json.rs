@@ -31,6 +31,8 @@ pub struct JsonRecord<'a> {
     keys: Vec<&'a str>,
     properties: BTreeMap<&'a str, &'a str>,
     group: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flag: Option<i32>,
     born_ms: u64,
     stored_ms: u64,
     delivery_attempt: u32,
@@ -74,6 +76,7 @@ impl<'a> JsonRecord<'a> {
             keys: record.keys(),
             properties: record.properties().into_iter().collect(),
             group: record.group(),
+            flag: Some(record.flag()).filter(|flag| *flag != 0),
             born_ms: epoch_ms(record.born_at()),
             stored_ms: epoch_ms(record.stored_at()),
             delivery_attempt: attempts(record),

@@ -7,6 +7,7 @@ use crate::operate::dashboard::{dashboard, get, page, unescaped};
 use futures_util::{StreamExt as _, stream};
 use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
+use ringmq_tests::cli::ringmq;
 use ringmq_tests::server::Process;
 use ringmq_tests::site::{Site, send_all};
 use ringmq_tests::wait::eventually_ok;
@@ -16,6 +17,8 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 const PAGE_BYTES_MAX: usize = 500_000;
+/// Of the broker, not of the dashboard.
+const METRICS: &str = "/metrics";
 
 /// A name of the greatest length that a group may have.
 fn name(kind: &str, number: usize) -> String {
@@ -110,7 +113,12 @@ const PAGES: [&str; 35] = [
 ];
 
 /// The size of each page, and the shortest of three times.
-fn measure(dashboard: &Process, paths: &[String], count: usize) -> Vec<(usize, Duration)> {
+fn measure(
+    site: &Site,
+    dashboard: &Process,
+    paths: &[String],
+    count: usize,
+) -> Vec<(usize, Duration)> {
     eventually_ok("the dashboard knows all groups and topics", || {
         for (path, text) in [
             ("/topics/orders", format!(" of {count} ")),
@@ -127,7 +135,12 @@ fn measure(dashboard: &Process, paths: &[String], count: usize) -> Vec<(usize, D
     });
     let once = |path: &str| {
         let begun = Instant::now();
-        (page(dashboard, path).len(), begun.elapsed())
+        let text = match path.strip_prefix("ringmq ") {
+            Some(line) => ringmq(&site.namesrv(), line).out,
+            None if path == METRICS => site.broker().http(path).1,
+            None => page(dashboard, path),
+        };
+        (text.len(), begun.elapsed())
     };
     paths
         .iter()
@@ -169,14 +182,15 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         let failed = admin.message(None, receipt.message_id).await.unwrap();
         let mut paths = PAGES.map(str::to_owned).to_vec();
         paths.push(format!("/message?id={}", receipt.message_id));
+        paths.extend([METRICS, "ringmq group ls -o wide", "ringmq doctor"].map(str::to_owned));
         paths.extend(send_large(&client).await);
         grow(&client, &failed, 0..few).await;
-        let small = tokio::task::block_in_place(|| measure(&dashboard, &paths, few));
+        let small = tokio::task::block_in_place(|| measure(&site, &dashboard, &paths, few));
         // Paging leaves nothing out.
         assert_eq!(rows(&dashboard, "/topics/orders", "groups").len(), few);
         assert_eq!(rows(&dashboard, "/groups/wide", "queues").len(), few);
         grow(&client, &failed, few..many).await;
-        let large = tokio::task::block_in_place(|| measure(&dashboard, &paths, many));
+        let large = tokio::task::block_in_place(|| measure(&site, &dashboard, &paths, many));
         let mut report = format!("pages with {few} and with {many} topics and groups:\n");
         let measured = || paths.iter().zip(small.iter().zip(&large));
         for (path, ((small, short), (large, long))) in measured() {
@@ -184,6 +198,11 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         }
         say(report);
         for (path, ((small, _), (large, _))) in measured() {
+            if path.starts_with("ringmq ") {
+                // They list every group, with longer names and numbers.
+                assert!(*small > 0 && *large <= 12 * small, "{path}: {small} and {large} bytes");
+                continue;
+            }
             assert!(*small.max(large) <= PAGE_BYTES_MAX, "{path} has {small} and {large} bytes");
             assert!(*large <= 10 * small, "{path} grows from {small} to {large} bytes");
         }

@@ -5,11 +5,12 @@ mod handle;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringmq::{Admin, Client, DeadLetters, Filter, Message, MessageId, MessageType, Queue, Record};
+use ringmq::{Admin, Client, DeadLetters, Filter, MessageId, Queue, Record};
+use ringmq_inspect::resend::Resender;
 use serde::Serialize;
 
 use super::away::{self, Away};
@@ -243,24 +244,10 @@ pub(super) async fn send_again(
     records: &[Record],
     global: &Global,
 ) -> Result<u64, Failure> {
-    let producer = client.producer("ringmq-cli").timeout(global.timeout).build().await?;
+    let mut resender = Resender::new(client, "ringmq-cli", global.timeout).await?;
     let bar = bar(records.len() as u64, "sent", global.quiet);
-    let mut delays: HashMap<String, bool> = HashMap::new();
     for record in records {
-        let origin = record.origin();
-        let topic = origin.as_ref().map_or(record.topic(), |origin| &*origin.queue.topic);
-        let is_delay = match delays.get(topic) {
-            Some(is_delay) => *is_delay,
-            None => {
-                let of = client.admin().describe_topic(topic).await?;
-                let is_delay = of.iter().any(|on| on.message_type == MessageType::Delay);
-                *delays.entry(topic.to_owned()).or_insert(is_delay)
-            }
-        };
-        let message = Message::again(record);
-        // Topics of this type take only messages with a delivery time.
-        let message = if is_delay { message.deliver_at(SystemTime::now()) } else { message };
-        let sent = producer.send(message).await;
+        let sent = resender.send(record).await;
         let _receipt = sent.map_err(|error| {
             let mut failure = Failure::from(error);
             let (id, done) = (record.message_id(), bar.position());

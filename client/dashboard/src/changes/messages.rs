@@ -5,7 +5,7 @@ use crate::form::Form;
 use crate::pages::{Context, Result, Shown, records};
 use crate::text;
 use ringmq::{Client, Message, MessageRef, MessageType, Record, SendReceipt};
-use std::collections::HashMap;
+use ringmq_inspect::resend::Resender;
 use std::time::{Duration, SystemTime};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,24 +119,11 @@ pub(super) async fn again(
     client: &Client,
     records: &[Record],
 ) -> ringmq::Result<Vec<ringmq::Result<SendReceipt>>> {
-    let producer = client.producer("ringmq-dashboard").timeout(TIMEOUT).build().await?;
-    let mut types: HashMap<String, MessageType> = HashMap::new();
+    let mut resender = Resender::new(client, "ringmq-dashboard", TIMEOUT).await?;
     let mut sent = Vec::with_capacity(records.len());
     for record in records {
-        let message = Message::again(record);
-        let topic = message.topic().to_owned();
-        let kind = match types.get(&topic) {
-            Some(kind) => Ok(*kind),
-            None => type_of(client, &topic).await,
-        };
-        types.extend(kind.as_ref().ok().map(|kind| (topic, *kind)));
-        sent.push(match kind {
-            // Topics of this type take only messages with a delivery time.
-            Ok(MessageType::Delay) => producer.send(message.deliver_at(SystemTime::now())).await,
-            Ok(_) => producer.send(message).await,
-            Err(error) => Err(error),
-        });
+        sent.push(resender.send(record).await);
     }
-    producer.close(TIMEOUT).await?;
+    resender.close(TIMEOUT).await?;
     Ok(sent)
 }

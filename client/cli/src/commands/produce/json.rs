@@ -30,6 +30,7 @@ struct Line {
     group: Option<String>,
     message_id: Option<String>,
     born_ms: Option<u64>,
+    flag: Option<i32>,
     #[serde(flatten)]
     others: BTreeMap<String, IgnoredAny>,
 }
@@ -66,6 +67,7 @@ pub(super) fn message(
         let born = UNIX_EPOCH.checked_add(Duration::from_millis(ms));
         message = message.born(born.ok_or_else(|| wrong(format!("born_ms {ms} is too large")))?);
     }
+    message = message.flag(read.flag.unwrap_or(0));
     if let Some(group) = read.group {
         message = message.group(group);
     }
