@@ -12,31 +12,40 @@ use ringmq_text::{BOM, NotText, Text};
 use crate::args::Global;
 use crate::failure::Failure;
 
+/// Whether a path names stdin. Opening it again would read a redirected file from its beginning, so
+/// that a password in its first line would also be taken for input.
+pub fn is_stdin(file: &Path) -> bool {
+    ["-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"].iter().any(|name| file == Path::new(name))
+}
+
 /// The file with the password of a command's user, if there is one that can be read again.
 pub fn file_of(global: &Global) -> Option<PathBuf> {
     let from_environment = || std::env::var_os("RINGMQ_PASSWORD_FILE").map(PathBuf::from);
     let file = global.password_file.clone().or_else(from_environment);
     // Not what a pipe said.
-    file.filter(|file| file.is_file())
+    file.filter(|file| file.is_file() && !is_stdin(file))
 }
 
 /// Name and password with which a command connects. `None`: what the environment says, if anything.
 pub fn of_command(global: &Global) -> Result<Option<(String, String)>, Failure> {
-    let Some(user) = &global.user else {
+    let from_environment = || std::env::var_os("RINGMQ_PASSWORD_FILE").map(PathBuf::from);
+    let file = global.password_file.clone().or_else(from_environment);
+    // The client library reads the environment, but knows neither the flag nor stdin.
+    let is_ours = global.password_file.is_some() || file.as_deref().is_some_and(is_stdin);
+    let named = || std::env::var("RINGMQ_USER").ok().filter(|name| is_ours && !name.is_empty());
+    let Some(user) = global.user.clone().or_else(named) else {
         if global.password_file.is_some() {
             let text = "--password-file needs the name of a user";
             return Err(Failure::usage(text, "add --user NAME"));
         }
         return Ok(None);
     };
-    let from_environment = || std::env::var_os("RINGMQ_PASSWORD_FILE").map(Into::into);
-    let file = global.password_file.clone().or_else(from_environment);
     let password = match (&file, std::env::var("RINGMQ_PASSWORD")) {
         (Some(file), _) => read(file)?,
         (None, Ok(password)) => password,
         (None, Err(_)) => typed(&format!("Password of {user}: "))?,
     };
-    Ok(Some((user.clone(), password)))
+    Ok(Some((user, password)))
 }
 
 /// The password of a user that is created or changed.
@@ -60,7 +69,7 @@ pub fn new(user: &str, file: Option<&Path>) -> Result<String, Failure> {
 /// An access key and its secret: the first two lines of a file, or of stdin for `-`.
 pub fn access_key(file: &Path) -> Result<AccessKey, Failure> {
     let mut bytes = Vec::new();
-    let read = if file == Path::new("-") {
+    let read = if is_stdin(file) {
         io::stdin().lock().take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes)
     } else {
         File::open(file).and_then(|file| file.take(PASSWORD_BYTES_MAX).read_to_end(&mut bytes))
@@ -93,7 +102,7 @@ fn read_new(file: &Path) -> Result<String, Failure> {
 
 /// The first line of a file, or of stdin for `-`.
 fn read(file: &Path) -> Result<String, Failure> {
-    let read = if file == Path::new("-") {
+    let read = if is_stdin(file) {
         if io::stdin().is_terminal() {
             return typed("Password: ");
         }

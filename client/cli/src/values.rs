@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use ringmq::{MessageRef, RecallHandle, SeekTo, StoredMessageId};
+use ringmq_inspect::text::TIMES_MS_FROM;
 
 use crate::failure::note;
 use crate::output::utc;
@@ -48,9 +49,6 @@ impl Place {
     }
 }
 
-/// Numbers from here on are times in ms since 1970, as `topic consume -f %T` and JSON show them.
-/// The first one is in 2001, and no queue has this many messages.
-const TIMES_MS_FROM: u64 = 1_000_000_000_000;
 /// Numbers from here on may be meant as seconds since 1970.
 const TIMES_S_FROM: u64 = 1_000_000_000;
 
@@ -60,7 +58,7 @@ pub fn place(text: &str) -> Result<Place, String> {
         "expected first, last, -10m (this long ago), 2026-01-31T12:00:00Z or an offset";
     match text {
         "first" | "earliest" | "oldest" | "start" | "beginning" => return Ok(Place::First),
-        "last" | "latest" | "newest" | "end" => return Ok(Place::Last),
+        "last" | "latest" | "newest" | "end" | "now" => return Ok(Place::Last),
         _ => {}
     }
     if let Some(ago) = text.strip_prefix('-') {

@@ -172,7 +172,7 @@ async fn what_was_missed_is_a_line_for_each_range_and_damage_is_a_failure() {
     assert_eq!(output.status.code(), Some(0), "{said}");
     assert_eq!(
         said,
-        "t/a/0: offsets 5 to 19 expired before they were read\n\
+        "t/a/0: offsets 5 to 19 expired or were purged before they were read\n\
          missed 15 expired messages\n"
     );
     fake.with(0, |broker| broker.damaged.insert((1, 0), 40..100));

@@ -170,6 +170,26 @@ fn exported_dead_letters_are_sent_back() {
 }
 
 #[test]
+fn a_refused_line_and_all_after_it_are_kept_byte_for_byte() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create t --queues 1"));
+    let long = [&vec![b'x'; 5_000_000][..], b"\nc\n"].concat();
+    let cases: [(&[u8], &[u8], &str); 2] =
+        [(b"", b"\xff\xfea\0\n\0b\0\n\0", "iconv"), (b"a\n", &long, "split it")];
+    for (number, (sent, refused, advice)) in cases.into_iter().enumerate() {
+        let file = directory.path().join(format!("failed-{number}"));
+        let command = ["topic", "produce", "t", "--file", "-", "--failed", file.to_str().unwrap()];
+        let text = told(&dev.pipe(&command, &[sent, refused].concat()), 1);
+        assert!(text.contains(advice) && !text.contains("missing"), "{text}");
+        assert!(std::fs::read(file).unwrap() == refused, "case {number}");
+    }
+    assert_eq!(dev.ok(&words("topic consume t")), "a\n");
+    let text = told(&dev.pipe(&words("topic produce t"), b"a\0:\0\n\0"), 0);
+    assert!(text.contains("looks like UTF-16"), "{text}");
+}
+
+#[test]
 fn json_that_is_no_message_is_refused_with_its_line() {
     let directory = directory();
     let dev = Dev::small(directory.path());

@@ -99,6 +99,10 @@ pub fn encoded(text: &str) -> String {
     utf8_percent_encode(text, &KEPT).to_string()
 }
 
+/// Numbers from here on are times in ms since 1970, as `topic consume -f %T` and JSON show them.
+/// The first one is in 2001, and no queue has this many messages.
+pub const TIMES_MS_FROM: u64 = 1_000_000_000_000;
+
 /// Quotes text for a shell, if it needs that.
 pub fn quoted(text: &str) -> String {
     if text.starts_with('-') { in_quotes(text) } else { quoted_value(text) }

@@ -46,6 +46,15 @@ impl Found {
         committed.or(self.start).unwrap_or(0).clamp(min, max.max(min))
     }
 
+    /// Messages after [`Found::next_offset`] that were popped and are done.
+    pub(super) fn consumed_ahead(&self) -> u64 {
+        if self.told.popped() < 0 {
+            return 0;
+        }
+        let open = u64::from(self.told.in_flight()) + u64::from(self.told.back());
+        (self.delivered_offset() - self.next_offset()).saturating_sub(open)
+    }
+
     /// No message from this offset on was handed out.
     pub(super) fn delivered_offset(&self) -> u64 {
         let (popped, begin) = (self.told.popped(), self.next_offset());

@@ -27,6 +27,8 @@ pub struct QueuePosition {
     pub committed_at: Option<SystemTime>,
     /// Whether the group ever committed or popped here.
     pub has_consumed: bool,
+    /// Messages after `next_offset` that a group which pops has consumed already.
+    pub(super) consumed_ahead: u64,
 }
 
 impl Admin {
@@ -55,6 +57,7 @@ impl Admin {
             committed_at: (found.told.committed_ms() > 0)
                 .then(|| time_of(found.told.committed_ms())),
             has_consumed: found.told.committed() >= 0,
+            consumed_ahead: found.consumed_ahead(),
             queue: found.queue,
         };
         let mut all: Vec<QueuePosition> = all.into_iter().map(position).collect();

@@ -22,17 +22,25 @@ pub struct QueueReset {
     pub to_offset: u64,
     /// Offset of the next message.
     pub max_offset: u64,
+    /// A group that pops has consumed `consumed_ahead` of the messages from `from_offset` up to here.
+    delivered_offset: u64,
+    consumed_ahead: u64,
 }
 
 impl QueueReset {
-    /// Messages that the group gets although it has consumed them.
+    /// Messages that the group gets although it has consumed them. If it pops and the new offset is
+    /// among its messages in flight, this is an upper bound.
     pub fn again(&self) -> u64 {
-        self.from_offset.saturating_sub(self.to_offset)
+        let later = self.delivered_offset.saturating_sub(self.to_offset);
+        self.from_offset.saturating_sub(self.to_offset) + self.consumed_ahead.min(later)
     }
 
-    /// Messages that the group has not consumed, and will not get.
+    /// Messages that the group has not consumed, and will not get. It is an upper bound when
+    /// [`QueueReset::again`] is one.
     pub fn skipped(&self) -> u64 {
-        self.to_offset.saturating_sub(self.from_offset)
+        let later = self.delivered_offset.saturating_sub(self.to_offset);
+        let consumed = self.consumed_ahead.saturating_sub(later);
+        self.to_offset.saturating_sub(self.from_offset).saturating_sub(consumed)
     }
 }
 
@@ -59,7 +67,14 @@ impl Admin {
             };
             // Expired messages cannot be delivered again.
             let from_offset = position.next_offset.max(min);
-            Ok(QueueReset { queue: position.queue, from_offset, to_offset, max_offset: max })
+            Ok(QueueReset {
+                from_offset,
+                to_offset,
+                max_offset: max,
+                delivered_offset: position.delivered_offset,
+                consumed_ahead: position.consumed_ahead,
+                queue: position.queue,
+            })
         });
         let found: Vec<Result<QueueReset>> = stream::iter(resets).buffered(AT_ONCE).collect().await;
         found.into_iter().collect()

@@ -24,7 +24,7 @@ pub struct Missed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MissedCause {
-    /// They expired before this consumer read them.
+    /// They expired, or were purged, before this consumer read them.
     Expired,
     /// They are corrupt on the broker's disk.
     Damaged,
@@ -38,7 +38,7 @@ impl fmt::Display for Missed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Missed { queue, offsets: Range { start, end }, cause } = self;
         let why = match cause {
-            MissedCause::Expired => "expired before they were read",
+            MissedCause::Expired => "expired or were purged before they were read",
             MissedCause::Damaged => "are corrupt on the broker's disk",
             MissedCause::Lost => "are lost: the broker was started with older data",
         };

@@ -89,3 +89,29 @@ fn a_cluster_key_is_the_one_that_earlier_releases_read() {
         }
     }
 }
+
+#[test]
+fn a_password_on_stdin_is_never_sent_as_a_message() {
+    let cluster = Guarded::start();
+    let _broker = cluster.broker("a").start();
+    cluster.first_user();
+    let both = cluster.site.folder().join("both");
+    std::fs::write(&both, "the secret\nhello\n").unwrap();
+    let create = ["user", "create", "ann", "--administrator=yes", "--new-password-file"];
+    let create = [&create[..], &[both.to_str().unwrap()]].concat();
+    eventually("root is known", || cluster.run("root", &["user", "ls"]).0 == Some(0));
+    assert_eq!(cluster.run("root", &create).0, Some(0));
+    let as_ann = |line: &str| {
+        let mut command = Command::new(binary("ringmq"));
+        command.args(["--namesrv", &cluster.site.namesrv()]).args(line.split(' '));
+        let command = command.env("RINGMQ_USER", "ann").stdin(std::fs::File::open(&both).unwrap());
+        command.output().unwrap()
+    };
+    let create = "--password-file - topic create t --queues 1";
+    eventually("ann is known", || as_ann(create).status.success());
+    for line in ["/dev/stdin topic produce t", "- topic produce t --file /dev/stdin"] {
+        let output = as_ann(&format!("--password-file {line}"));
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_eq!(as_ann("--password-file - topic consume t").stdout, b"hello\nhello\n");
+}

@@ -286,3 +286,26 @@ fn queues_that_a_stopped_group_has_never_seen_count_on_other_shards_and_brokers(
     eventually("it has messages", || site.running(1).metric("rocketmq_messages_in_total") > 0.0);
     assert_eq!(lag(), 1999);
 }
+
+#[test]
+fn the_preview_of_a_reset_counts_what_a_group_has_acknowledged_out_of_order() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    let at = site.namesrv();
+    for line in [
+        "topic create t --queues 1",
+        "topic produce t --count 7",
+        "group pop g --topic t --invisible 10m",
+        "group pop g --topic t --count 4 --ack",
+    ] {
+        assert_eq!(ringmq(&at, line).code, Some(0), "{line}");
+    }
+    for (to, again, skipped) in [("first", 4, 0), ("5", 0, 1), ("now", 0, 3)] {
+        let row = &json(&at, &format!("group reset g --to {to} --dry-run"))["queues"][0];
+        assert!(
+            row["again_messages"] == again && row["skipped_messages"] == skipped,
+            "{to}: {row}"
+        );
+    }
+    assert!(ringmq(&at, "group reset g --to 20261229 --dry-run").err.contains("read as an offset"));
+}

@@ -105,6 +105,8 @@ fn letters_are_retried_once_for_their_group_alone_with_a_broker_offline() {
         listed["groups"][0]["messages"] == 10 && listed["groups"][0]["handled"] == 2,
         "{listed}"
     );
+    let shown = ringmq(&at, "dlq show shipping --include-handled --max 11");
+    assert!(shown.out.contains("\nyes ") && shown.err.contains("11 of 12"), "{shown:?}");
     assert_eq!(ringmq(&at, "dlq export shipping").out.lines().count(), 10);
     assert_eq!(ringmq(&at, "dlq export shipping --include-handled").out.lines().count(), 12);
 

@@ -3,8 +3,6 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use ringmq::MessageId;
-use std::convert::Infallible;
 
 /// `dlq`.
 #[derive(Debug, Subcommand)]
@@ -46,8 +44,8 @@ pub struct Chosen {
     /// The group
     pub group: String,
     /// Unique ids of the messages, if not --all
-    #[arg(value_name = "ID", conflicts_with = "all", value_parser = |id: &str| Ok::<_, Infallible>(MessageId::of(id)))]
-    pub ids: Vec<MessageId>,
+    #[arg(value_name = "ID", conflicts_with = "all")]
+    pub ids: Vec<String>,
     /// All unhandled dead letters of the group
     #[arg(long)]
     pub all: bool,

@@ -103,6 +103,7 @@ async fn ls(client: &Client, global: &Global) -> Result<(), Failure> {
 
 #[derive(Serialize)]
 struct LetterRow {
+    handled: bool,
     stored_ms: u64,
     message_id: String,
     origin: String,
@@ -111,7 +112,9 @@ struct LetterRow {
     body: String,
 }
 
+/// The first is only shown with `--include-handled`.
 const LETTER_COLUMNS: &[Column<LetterRow>] = &[
+    Column::text("HANDLED", |row: &LetterRow| if row.handled { "yes" } else { "no" }.to_owned()),
     Column::text("STORED AT", |row: &LetterRow| utc(row.stored_ms as i64)),
     Column::text("MESSAGE ID", |row: &LetterRow| row.message_id.clone()),
     Column::text("FROM", |row: &LetterRow| row.origin.clone()),
@@ -121,27 +124,43 @@ const LETTER_COLUMNS: &[Column<LetterRow>] = &[
 ];
 
 async fn show(args: &Show, client: &Client, global: &Global) -> Result<(), Failure> {
-    let (mut letters, losses) = (Vec::<Record>::new(), Losses::default());
+    let (mut letters, losses) = (Vec::<(Record, bool)>::new(), Losses::default());
     read(client, &args.group, global, &losses, |record, is_handled| {
-        letters.extend((args.include_handled || !is_handled).then_some(record));
+        letters.extend((args.include_handled || !is_handled).then_some((record, is_handled)));
         Ok(())
     })
     .await?;
-    letters.sort_by_key(|record| std::cmp::Reverse(record.stored_at()));
+    letters.sort_by_key(|(record, _)| std::cmp::Reverse(record.stored_at()));
+    let all = letters.len();
     letters.truncate(args.max);
     if global.output == Form::Json {
-        let rows: Vec<JsonRecord<'_>> = letters.iter().map(JsonRecord::new).collect();
-        output::json("messages", &rows)?;
+        let rows = letters.iter().map(|(record, handled)| JsonLetter {
+            record: JsonRecord::new(record),
+            handled: *handled,
+        });
+        output::json("messages", &rows.collect::<Vec<_>>())?;
     } else {
         let rows: Vec<LetterRow> = letters.iter().map(letter_row).collect();
-        output::list(global.output, "messages", &rows, LETTER_COLUMNS)?;
+        let columns = &LETTER_COLUMNS[usize::from(!args.include_handled)..];
+        output::list(global.output, "messages", &rows, columns)?;
+    }
+    if all > args.max && !global.quiet {
+        eprintln!("the newest {} of {all}; --max shows more", args.max);
     }
     losses.end()
 }
 
-fn letter_row(record: &Record) -> LetterRow {
+#[derive(Serialize)]
+struct JsonLetter<'a> {
+    #[serde(flatten)]
+    record: JsonRecord<'a>,
+    handled: bool,
+}
+
+fn letter_row((record, handled): &(Record, bool)) -> LetterRow {
     let origin = record.origin();
     LetterRow {
+        handled: *handled,
         stored_ms: epoch_ms(record.stored_at()),
         message_id: record.message_id().to_string(),
         origin: origin.map_or_else(
@@ -219,7 +238,7 @@ async fn chosen(
     global: &Global,
     losses: &Losses,
 ) -> Result<Vec<(Record, bool)>, Failure> {
-    let wanted: HashSet<MessageId> = args.ids.iter().copied().collect();
+    let wanted: HashSet<MessageId> = args.ids.iter().map(|id| MessageId::of(id)).collect();
     let (mut letters, group) = (Vec::new(), &args.group);
     let away = read(client, group, global, losses, |record, is_handled| {
         if args.all && !is_handled || wanted.contains(&record.message_id()) {
@@ -229,7 +248,7 @@ async fn chosen(
     })
     .await?;
     let found: HashSet<MessageId> = letters.iter().map(|(it, _)| it.message_id()).collect();
-    match args.ids.iter().find(|id| !found.contains(id)) {
+    match args.ids.iter().find(|id| !found.contains(&MessageId::of(id))) {
         Some(missing) => Err(away.doubt(Failure::not_found(
             format!("{group} has no dead letter {missing}; nothing was changed"),
             format!("`ringmq dlq show {group}` lists them"),

@@ -16,7 +16,7 @@ use super::clients::{TEXT_MAX, hosts, listed, or_dash};
 use super::{admin, fixed, left};
 use crate::args::{Change, Consumption, Global, GroupVerb, Reset};
 use crate::confirm;
-use crate::failure::Failure;
+use crate::failure::{Failure, note};
 use crate::output::{self, Column, Form, age, age_or_dash, epoch_ms, line, milliseconds, utc};
 use crate::values::Place;
 
@@ -628,6 +628,12 @@ async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failu
     // A reset also works where only this cannot be found out.
     let mut preview = if args.dry_run { preview? } else { preview.unwrap_or_default() };
     preview.retain(|reset| queues.as_ref().is_none_or(|queues| queues.contains(&reset.queue)));
+    if let Place::Offset(offset) = args.to
+        && let Some(end) =
+            preview.iter().map(|reset| reset.max_offset).max().filter(|end| offset > *end)
+    {
+        note(&format!("{offset} is read as an offset, and no queue goes beyond {end}"));
+    }
     if args.dry_run {
         let row = |reset: &QueueReset| reset_row(&reset.queue, reset.to_offset, Some(reset));
         let rows: Vec<ResetRow> = preview.iter().map(row).collect();
@@ -662,14 +668,18 @@ async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failu
 /// A queue that moves to this offset. `known` says where the group is before.
 fn reset_row(queue: &Queue, to: u64, known: Option<&QueueReset>) -> ResetRow {
     let before = known.map(|reset| reset.from_offset);
+    let done = known.cloned().map(|mut reset| {
+        reset.to_offset = to;
+        reset
+    });
     ResetRow {
         topic: queue.topic.to_string(),
         broker: queue.broker.to_string(),
         queue: queue.id,
         offset: to,
         from_offset: before,
-        again_messages: before.map_or(0, |before| before.saturating_sub(to)),
-        skipped_messages: before.map_or(0, |before| to.saturating_sub(before)),
+        again_messages: done.as_ref().map_or(0, QueueReset::again),
+        skipped_messages: done.as_ref().map_or(0, QueueReset::skipped),
     }
 }
 

@@ -55,6 +55,22 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         }
     }
 
+    /// Undoes the last [`Lines::next`], which returned this line.
+    pub(super) fn put_back(&mut self, line: Vec<u8>) {
+        self.begun = line;
+        self.begun.extend((!self.has_ended).then_some(b'\n'));
+    }
+
+    /// The next bytes that no line has had, whatever they are. Empty at the end.
+    pub(super) async fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
+        if !self.begun.is_empty() {
+            return Ok(std::mem::take(&mut self.begun));
+        }
+        let bytes = self.from.fill_buf().await?.to_vec();
+        self.from.consume(bytes.len());
+        Ok(bytes)
+    }
+
     /// Whether the end of the stream was read. A line that came with it has no newline.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended

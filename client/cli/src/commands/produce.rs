@@ -354,9 +354,14 @@ impl<'a> Sender<'a> {
                 Ok(lines) => {
                     notes.push(format!("{} not stored: see {path}", count(lines, "line")));
                     let topic = &self.args.topic;
-                    advice = Some(format!(
-                        "`ringmq topic produce {topic} --raw --file {path}` with the same options sends the rest"
-                    ));
+                    // Sending a refused line again would not help.
+                    let refused = first.as_ref().filter(|(number, _)| *number > self.taken);
+                    advice = Some(match refused {
+                        Some((_, failure)) => failure.advice.clone(),
+                        None => format!(
+                            "`ringmq topic produce {topic} --raw --file {path}` with the same options sends the rest"
+                        ),
+                    });
                 }
                 Err(failure) => {
                     notes.push(format!(

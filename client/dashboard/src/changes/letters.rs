@@ -14,6 +14,8 @@ use std::slice::from_ref;
 /// Most dead letters of one request; the command line takes all of them.
 const LETTERS_MAX: usize = 200;
 const AT_ONCE: usize = 16;
+/// The result for a letter that was retried or discarded earlier.
+const SKIPPED: &str = "had been handled";
 
 pub(super) async fn retry(context: &Context<'_>, form: Option<&Form>) -> Result<Shown> {
     let letters = chosen(context).await?;
@@ -48,7 +50,7 @@ pub(super) async fn discard(context: &Context<'_>, form: Option<&Form>) -> Resul
 }
 
 fn said(is_new: bool, done: &str) -> String {
-    if is_new { done } else { "had been handled" }.to_owned()
+    if is_new { done } else { SKIPPED }.to_owned()
 }
 
 fn crumb(context: &Context<'_>) -> String {
@@ -144,8 +146,9 @@ fn outcome(
     done: &str,
 ) -> Result<Shown> {
     let mut table = Table::new("sent", &[("Message", ""), ("Result", "")]);
-    let mut failed = 0;
+    let (mut failed, mut skipped) = (0, 0);
     for (letter, result) in letters.iter().zip(results) {
+        skipped += u64::from(result.as_ref().is_ok_and(|text| text == SKIPPED));
         let id = letter.stored_id().to_string();
         let result = result.map_or_else(
             |error| {
@@ -157,7 +160,7 @@ fn outcome(
         let name = Cell::link(records::name(letter), context.message(&id));
         table.push(id, vec![name, result]);
     }
-    let all = letters.len() as u64;
+    let all = letters.len() as u64 - skipped;
     let title = match failed {
         0 => format!("{} were {done}", text::counted(all, "message")),
         _ => format!("{failed} of {} were not {done}", text::counted(all, "message")),

@@ -231,6 +231,18 @@ fn command(search: &Search, plan: &Plan) -> String {
             let place = format!("--topic {topic} --broker {} --queue {id}", text::quoted(broker));
             format!("message print {place} --from {from} --count {count}")
         }
-        None => format!("topic consume {topic} --from {from} --count {ROWS}{filter}"),
+        None => {
+            let until = match plan.until {
+                Some(SeekTo::Offset(offset)) => Some(offset.to_string()),
+                until => time(until),
+            };
+            let until = until.map(|until| format!(" --until {until}")).unwrap_or_default();
+            match plan.from {
+                Some(_) => {
+                    format!("topic consume {topic} --from {from}{until} --count {ROWS}{filter}")
+                }
+                None => format!("topic consume {topic} --last {ROWS}{until}{filter}"),
+            }
+        }
     }
 }

@@ -89,7 +89,7 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let pager = Pager::cut_by(context, "page", SHOWN, &mut of_kind);
     let mut notes = Vec::new();
     if found.len() == MESSAGES {
-        notes.push(format!("These are the newest {MESSAGES}; the export has all."));
+        notes.push(format!("This page has the newest {MESSAGES}; the export has all."));
     }
     if !context.cluster.away().is_empty() {
         notes.push("Dead letters on offline brokers are not shown.".to_owned());

@@ -3,6 +3,7 @@
 use crate::ask::Ask;
 use jiff::Timestamp;
 use ringmq::{Queue, SeekTo};
+use ringmq_inspect::text::TIMES_MS_FROM;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The fields of the form. They are the parameters of the address, too.
@@ -112,6 +113,11 @@ pub(super) fn place(queue: &str) -> Option<(&str, u32)> {
 fn bound(field: &str, text: &str, now: Timestamp) -> Result<Option<SeekTo>, String> {
     if text.is_empty() {
         return Ok(None);
+    }
+    if let Ok(ms @ TIMES_MS_FROM..) = text.parse::<u64>()
+        && let Some(at) = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok())
+    {
+        return Ok(Some(SeekTo::Time(at.into())));
     }
     if let Ok(offset) = text.strip_prefix('@').unwrap_or(text).parse() {
         return Ok(Some(SeekTo::Offset(offset)));

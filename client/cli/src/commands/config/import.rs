@@ -201,10 +201,25 @@ fn convert(text: &str) -> Result<Import, usize> {
         _ => false,
     };
     import.notes.extend(import.left_out.iter().any(is_elected).then(|| ELECTED.to_owned()));
+    import.notes.extend(import.left_out.iter().filter_map(lost_restriction));
     let is_unset = |key: &str| import.settings.iter().all(|taken| taken.key != key);
     let defaults = DEFAULTS.iter().filter(|(key, _)| is_unset(key));
     import.notes.extend(defaults.map(|(_, note)| (*note).to_owned()));
     Ok(import)
+}
+
+/// Returns a note if a setting that was left out kept clients from doing something.
+fn lost_restriction(LeftOut { key, value, line, why }: &LeftOut) -> Option<String> {
+    let restricts = match &**key {
+        _ if *why == AGAIN => false,
+        "aclEnable" | "authenticationEnabled" | "authorizationEnabled" | "tlsEnable" => {
+            value.eq_ignore_ascii_case("true")
+        }
+        // 4 is the bit for reading, 2 that for writing.
+        "brokerPermission" => value.parse::<u8>().is_ok_and(|bits| bits & 6 != 6),
+        _ => false,
+    };
+    restricts.then(|| format!("line {line}: {key} restricted clients, and these settings do not"))
 }
 
 /// Returns a note if a backslash at the end of a line has made a setting a part of a value.
@@ -234,7 +249,8 @@ impl Import {
             Equal::Same(key) => (key, value.to_owned(), true),
             Equal::With(key, unit) => match value.parse::<i64>() {
                 Ok(number) => (key, format!("{number}{unit}"), raw == value),
-                Err(_) => (key, format!("{value}{unit}"), false),
+                Err(_) if value.parse::<f64>().is_ok() => (key, format!("{value}{unit}"), false),
+                Err(_) => (key, value.to_owned(), false),
             },
             Equal::Switch(key) => {
                 let is_false = value.eq_ignore_ascii_case("false");

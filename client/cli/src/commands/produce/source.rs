@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, stdin};
+use std::path::Path;
 
 use ringmq::Message;
 use ringmq_schema::limits::RECORD_BYTES_MAX;
@@ -14,6 +15,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader};
 use super::super::lines::{LineError, Lines};
 use crate::args::{Global, Input, Produce};
 use crate::failure::Failure;
+use crate::password::is_stdin;
 
 /// Default of `--size`.
 const SIZE_DEFAULT: u64 = 1024;
@@ -43,6 +45,8 @@ pub(super) struct Text {
     lines: Lines<Reader>,
     bytes_max: usize,
     is_first: bool,
+    /// The next line cannot be a message, and stays unread.
+    is_refused: bool,
     raw: bool,
     /// Whether each line ends with a carriage return. `None`: unknown, because the input is a pipe.
     ends_with_return: Option<bool>,
@@ -60,7 +64,7 @@ impl Source {
             }
             return Ok(Source::Generated { next: 0, count, bytes });
         }
-        let (file, from): (_, Reader) = match &args.file {
+        let (file, from): (_, Reader) = match args.file.as_ref().filter(|path| is_file_name(path)) {
             Some(path) => {
                 let opened = File::open(path).and_then(|file| Ok((file.try_clone()?, file)));
                 let (clone, file) = opened.map_err(|error| {
@@ -95,6 +99,7 @@ impl Source {
             lines: Lines::new(from, bytes_max),
             bytes_max,
             is_first: true,
+            is_refused: false,
             raw: args.raw && !is_json,
             ends_with_return,
             quiet: global.quiet || is_json,
@@ -104,7 +109,11 @@ impl Source {
     /// Returns the next body, or `None` at the end. Dropping the future loses nothing.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         match self {
-            Source::Lines(text) => text.next().await,
+            Source::Lines(text) => {
+                let line = text.next().await;
+                text.is_refused |= line.is_err();
+                line
+            }
             Source::Whole { from, read } => whole(from, read).await,
             Source::Generated { next, count, .. } if next == count => Ok(None),
             Source::Generated { next, bytes, .. } => {
@@ -112,6 +121,19 @@ impl Source {
                 *next += 1;
                 Ok(Some(body))
             }
+        }
+    }
+
+    /// Whether a line was refused. From that line on, the input is left for [`Source::next_bytes`].
+    pub(super) fn is_refused(&self) -> bool {
+        matches!(self, Source::Lines(text) if text.is_refused)
+    }
+
+    /// Returns the next part of the lines, unchanged. It is empty at the end.
+    pub(super) async fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
+        match self {
+            Source::Lines(text) => text.lines.next_bytes().await,
+            Source::Whole { .. } | Source::Generated { .. } => Ok(Vec::new()),
         }
     }
 
@@ -169,10 +191,17 @@ impl Text {
     /// Removes the byte-order mark, and says what is left out of the text.
     fn look_at_first(&mut self, line: &mut Vec<u8>) -> Result<(), Failure> {
         if is_utf_16(line) {
+            self.lines.put_back(std::mem::take(line));
             return Err(Failure::new(
                 "the text is UTF-16, which cannot be cut into lines",
                 "convert it with `iconv -f UTF-16 -t UTF-8 FILE`, or send it unchanged with --raw",
             ));
+        }
+        if !self.quiet && resembles_utf_16(line) {
+            eprintln!(
+                "note: the input is sent as it is, but looks like UTF-16; `iconv -f UTF-16LE -t \
+                 UTF-8` converts it (or UTF-16BE)"
+            );
         }
         let mut left_out = Vec::new();
         if line.starts_with(BYTE_ORDER_MARK) {
@@ -205,6 +234,11 @@ async fn whole(from: &mut Reader, read: &mut Option<Vec<u8>>) -> Result<Option<V
         from.consume(length);
     }
     Ok(read.take())
+}
+
+/// `-` means stdin, unless a file has that name.
+fn is_file_name(path: &Path) -> bool {
+    !is_stdin(path) || path == Path::new("-") && path.exists()
 }
 
 /// The file from which stdin is redirected.
@@ -252,6 +286,12 @@ fn looks_at_newlines(from: &mut impl io::BufRead) -> io::Result<bool> {
 /// Text that begins with the byte-order mark of UTF-16 and a character of ASCII.
 fn is_utf_16(text: &[u8]) -> bool {
     matches!(text, [0xff, 0xfe, 1..=255, 0, ..] | [0xfe, 0xff, 0, 1..=255, ..])
+}
+
+/// Every other byte is 0. Without a byte-order mark it may also be binary data.
+fn resembles_utf_16(line: &[u8]) -> bool {
+    let alternates = |pair: &[u8]| (pair[0] == 0) != (pair[1] == 0);
+    line.len() > 1 && line.windows(2).all(alternates)
 }
 
 /// Returns a body that begins with its number, for people to tell messages apart, and is filled

@@ -85,8 +85,16 @@ impl<'a> Unsent<'a> {
             put(body)?;
         }
         if let Some(source) = rest {
-            while let Some(body) = source.next().await? {
-                put(&body)?;
+            while !source.is_refused() {
+                match source.next().await {
+                    Ok(Some(body)) => put(&body)?,
+                    Ok(None) => break,
+                    Err(_) if source.is_refused() => {}
+                    Err(failure) => return Err(failure),
+                }
+            }
+            if source.is_refused() {
+                lines += copy(source, &mut to).await?;
             }
         }
         to.flush()?;
@@ -99,5 +107,17 @@ impl<'a> Unsent<'a> {
     /// The file's path, until the file is written.
     pub(super) fn path(&self) -> Option<&'a Path> {
         self.to.as_ref().map(|(path, _)| *path)
+    }
+}
+
+/// Copies the input from a refused line on, byte for byte. Returns the number of lines.
+async fn copy(source: &mut Source, to: &mut impl io::Write) -> io::Result<u64> {
+    let (mut lines, mut is_begun) = (0, false);
+    loop {
+        let bytes = source.next_bytes().await?;
+        let Some(last) = bytes.last() else { return Ok(lines + u64::from(is_begun)) };
+        is_begun = *last != b'\n';
+        lines += bytes.split(|byte| *byte == b'\n').count() as u64 - 1;
+        to.write_all(&bytes)?;
     }
 }
