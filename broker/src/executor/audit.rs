@@ -21,6 +21,7 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::retry::{DiscardLetters, PurgeQueue};
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::Path;
@@ -205,19 +206,45 @@ fn changes_of_user(wire: &access::User<'_>, present: &User) -> Option<String> {
 impl Executor {
     /// A request arrived that will be answered: notes what it changes.
     pub(super) fn audit_request(&self, connection: &Connection, opcode: Opcode, frame: &Frame<'_>) {
-        if let Some((action, resource)) = change_in(opcode, frame.table) {
+        let (found, removed) = match self.removal_in(opcode, frame.table) {
+            Some((action, resource, change)) => (Some((action, resource)), Some(change)),
+            None => (change_in(opcode, frame.table), None),
+        };
+        if let Some((action, resource)) = found {
             let find = |name: &str| {
                 let slot = self.slots.first()?.shard.borrow();
                 slot.user(name).ok().flatten().cloned()
             };
             let change = details(opcode, frame.table, &self.state.config.broker, find);
-            let change = change.or_else(|| self.altered_settings(opcode, frame.table));
+            let change = change.or(removed).or_else(|| self.altered_settings(opcode, frame.table));
             let change = change.map(|text| text.chars().take(DETAILS_MAX).collect());
             let correlation = frame.header.correlation.get();
             let mut changes = connection.visitor.changes.borrow_mut();
             changes.push(Begun { correlation, action, resource, change });
             connection.visitor.is_audited.set(true);
         }
+    }
+
+    /// Action, resource and details of a request that purges messages or discards dead letters.
+    fn removal_in(&self, opcode: Opcode, table: &[u8]) -> Option<(&'static str, String, String)> {
+        let (action, topic, change) = match opcode {
+            Opcode::PurgeQueue => {
+                let purge = frame::read_table::<PurgeQueue<'_>>(table).ok()?;
+                let (queue, before) = (purge.queue(), Some(purge.before()).filter(|it| *it > 0)?);
+                ("delete", purge.topic(), format!("purge queue {queue} before offset {before}"))
+            }
+            Opcode::DiscardLetters => {
+                let discard = frame::read_table::<DiscardLetters<'_>>(table).ok()?;
+                let all = discard.letters()?.iter().take(DETAILS_MAX);
+                let all: Vec<_> = all.map(|it| format!("{}..{}", it.from(), it.to())).collect();
+                let (queue, all) = (discard.queue(), all.join(", "));
+                ("alter", discard.topic(), format!("discard dead letters {all} of queue {queue}"))
+            }
+            _ => return None,
+        };
+        let replica = self.slots.first()?.shard.borrow();
+        let Replica::Leads(shard) = &*replica else { return None };
+        Some((action, format!("topic {}", shard.topic_name(topic)?), change))
     }
 
     /// Compares a topic or group with what a request makes of it. Every shard has all of them.

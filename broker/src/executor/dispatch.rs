@@ -240,7 +240,9 @@ impl Request<'_> {
         let Request { executor, connection, opcode, frame } = *self;
         if !frame.header.is_one_way() {
             connection.requested(opcode, frame.header.correlation.get(), bytes.len());
-            if matches!(opcode.place(), Place::Home | Place::Connection) {
+            if matches!(opcode.place(), Place::Home | Place::Connection)
+                || matches!(opcode, Opcode::PurgeQueue | Opcode::DiscardLetters)
+            {
                 executor.audit_request(connection, opcode, &frame);
             }
         }

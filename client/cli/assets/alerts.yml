@@ -89,8 +89,7 @@ groups:
           summary: The oldest message of group {{ $labels.consumer_group }} has waited for {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqgrouplate
       - alert: RingmqDeadLetters
-        expr: |-
-          sum(increase(ringmq_dead_letters_total[10m]) unless ringmq_dead_letters_unhandled == 0) > 0
+        expr: sum(increase(ringmq_dead_letters_total[10m]) unless ringmq_dead_letters_unhandled == 0) > 0
         labels: {severity: warning}
         annotations:
           summary: Messages exhausted their retries and moved to a dead-letter topic.

@@ -199,7 +199,9 @@ impl Admin {
         let fresh = self.count(&counting, behind..max, bounds).await;
         let mut lag = read_lag(found.queue.clone(), told);
         let given = if has_popped {
-            let messages = u64::from(told.in_flight()) + u64::from(told.back());
+            // Expired and purged messages stay in flight until the broker sweeps them.
+            let messages =
+                (u64::from(told.in_flight()) + u64::from(told.back())).min(behind - begin);
             let all = Filter::all();
             let first = Counting { by: By::Filter(&all), ..counting };
             // The first unconsumed message is in flight, or came back unacknowledged.
@@ -208,7 +210,8 @@ impl Admin {
         } else {
             self.count(&counting, begin..behind, bounds).await
         };
-        lag.in_flight = if has_popped { told.in_flight().into() } else { given.messages };
+        lag.in_flight =
+            if has_popped { given.messages.min(told.in_flight().into()) } else { given.messages };
         lag.messages = fresh.messages + given.messages;
         lag.ready = lag.messages - lag.in_flight;
         lag.unreadable = fresh.unreadable + given.unreadable;

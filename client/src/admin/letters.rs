@@ -109,7 +109,8 @@ impl Admin {
     }
 
     /// Removes the messages of a queue before an offset, for good. Returns their number. Offsets
-    /// continue, and consumers that are behind skip to the first message that is left.
+    /// continue, and consumers that are behind skip to the first message that is left. The offset
+    /// 0 changes nothing, and fails if another would.
     pub async fn purge(&self, queue: &Queue, before: u64) -> Result<u64> {
         let operation = "purge";
         let (place, topic) = self.asker().place_of(&self.routes(), queue).await?;

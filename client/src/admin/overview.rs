@@ -83,8 +83,8 @@ impl Admin {
     }
 
     /// Returns how a group stands in the queues of one topic on a broker. Unlike
-    /// [`Admin::progress`], it includes them if the group has read the topic only on other brokers,
-    /// unless this broker runs 0.2.0.
+    /// [`Admin::progress`], it includes them if the group has read the topic, or exists, only on other
+    /// brokers, unless this broker runs 0.2.0.
     pub async fn progress_in(
         &self,
         broker: &BrokerStatus,

@@ -131,6 +131,10 @@ fn letters_are_retried_once_for_their_group_alone_with_a_broker_offline() {
         assert_eq!(lag(&client, "billing").await, 0);
     });
 
+    assert_eq!(ringmq(&at, "cluster drain broker-b --yes").code, Some(0));
+    eventually("handled letters are not left to consume", || {
+        ringmq(&at, "cluster status").out.contains("drained, 0 messages left")
+    });
     let resent = ringmq(&at, &format!("dlq resend shipping {} -o json", ids[0]));
     assert!(resent.err.contains("also reach billing again"), "{resent:?}");
     assert!(resent.out.contains("other_groups") && resent.out.contains("billing"), "{resent:?}");

@@ -125,3 +125,32 @@ fn a_compacted_topic_and_offsets_beyond_the_end_are_refused() {
     let file = std::fs::read_to_string(folder.path().join("data/ringmq.toml")).unwrap();
     assert!(!file.contains("format = 3"), "nothing was stored: {file}");
 }
+
+#[test]
+fn no_broker_purges_if_one_would_refuse_and_a_purge_is_audited() {
+    let folder = tempfile::tempdir().unwrap();
+    let audit = folder.path().join("audit.jsonl");
+    let mut site =
+        Site::of(folder.path(), &["broker-a"], &[&format!("--audit-file={}", audit.display())])
+            .with_brokers(&["broker-b"], &[]);
+    site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        send(&client, "orders", 4, "x").await;
+    });
+    let (at, usual) = (site.namesrv(), site.options[1].more.clone());
+    let alone = ["--role=sync_master", "--min-in-sync=2", "--reject-under-replicated=true"];
+    site.stop(1);
+    site.options[1].more.extend(alone.map(str::to_owned));
+    site.start(1);
+    eventually("it refuses", || {
+        ringmq(&at, "topic purge orders --yes --timeout 1s").err.contains("min_in_sync")
+    });
+    site.stop(1);
+    site.options[1].more = usual;
+    site.start(1);
+    eventually("it is back", || ringmq(&at, "topic purge orders").code == Some(2));
+    assert_eq!(json(&at, "topic purge orders --yes")["purged"]["messages"], 4);
+    eventually("it is audited", || {
+        std::fs::read_to_string(&audit).unwrap().contains("purge queue 0 before")
+    });
+}

@@ -62,7 +62,7 @@ impl<M: Memory> Context<M> {
         let (broker, release) = (&self.config.broker, needed.oldest_release());
         let text = format!(
             "this needs RingMQ {release} on every replica of {broker}, and slave {replica} runs an \
-             older version: upgrade it first. Nothing was changed"
+             older version: upgrade it first. Nothing was changed there"
         );
         Err(refuse(Status::Unsupported, text))
     }

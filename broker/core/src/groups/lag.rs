@@ -323,13 +323,13 @@ fn lag_of<M: Memory>(
     )
 }
 
-/// Number of messages in all queues except these.
+/// Number of messages in all queues except these, without handled dead letters.
 fn messages_outside<M: Memory>(cx: &Context<M>, read: &BTreeSet<QueueId>) -> u64 {
     (0..cx.state.queues.slots())
         .filter(|slot| cx.state.queues.is_there(*slot))
         .map(|slot| cx.state.queues.at(slot))
         .filter(|queue| !read.contains(&queue.id))
-        .map(|queue| queue.visible.saturating_sub(queue.min))
+        .map(|queue| cx.state.removals.unhandled(queue, 0..u64::MAX))
         .sum()
 }
 

@@ -20,6 +20,9 @@ use ringmq_schema::error::Status;
 /// Most queues in an answer: about 300 µs.
 const QUEUES_MAX: usize = 2000;
 
+/// Stands for a group that only other brokers have. It has no records here.
+const UNKNOWN_GROUP: u32 = u32::MAX;
+
 /// The queues that a group reads of one topic.
 struct Part {
     group: u32,
@@ -36,7 +39,10 @@ pub(crate) fn list_progress<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) -> Handled {
     let request = read::<ListProgress<'_>>(table)?;
-    let only = request.group().map(|name| find_group(cx, name).map(|it| it.id)).transpose()?;
+    let only = match request.group().map(|name| find_group(cx, name)) {
+        Some(Err(_)) if request.topic().is_some() => Some(UNKNOWN_GROUP),
+        found => found.transpose()?.map(|group| group.id),
+    };
     // No topic has the id 0, so this comes before all queues of the group.
     let begin = (only.unwrap_or(0), QueueId { topic: 0, queue: 0 });
     let after = request.after().map_or(begin, |place| {
@@ -67,14 +73,14 @@ pub(crate) fn list_progress<M: Memory>(
             }
             _ => {
                 let registry = &cx.state.registry;
-                let (Some(of), Some(topic)) = (registry.group(group), registry.topic(queue.topic))
-                else {
+                let name = registry.group(group).map(|of| of.name.as_str()).or(request.group());
+                let (Some(name), Some(topic)) = (name, registry.topic(queue.topic)) else {
                     continue;
                 };
-                if !cx.shows(Resource::Group(&of.name)) {
+                if !cx.shows(Resource::Group(name)) {
                     continue;
                 }
-                let names = (of.name.clone(), topic.settings.name.clone());
+                let names = (name.to_owned(), topic.settings.name.clone());
                 parts.push(Part { group, topic: queue.topic, names, queues: vec![found] });
             }
         }

@@ -15,7 +15,12 @@ impl<M: Memory> Shard<M> {
         Some([present.clone(), wanted(present, &topic)?])
     }
 
-    /// The same for a group.
+    /// The name of the topic with this id.
+    pub fn topic_name(&self, id: u32) -> Option<&str> {
+        Some(&self.cx.state.registry.topic(id)?.settings.name)
+    }
+
+    /// Like [`Shard::altered_topic`], for a group.
     pub fn altered_group(&self, request: &AlterGroup<'_>) -> Option<[GroupSettings; 2]> {
         let present = &self.cx.state.registry.group_named(request.name())?.settings;
         Some([present.clone(), GroupSettings::read(request.settings(), u64::MAX).ok()?])

@@ -345,6 +345,9 @@ impl<M: Memory> Shard<M> {
             let text = format!("{} is not sent one-way", opcode.name());
             return Err(refuse(Status::BadRequest, text));
         }
+        if matches!(opcode, Opcode::RetryLetter | Opcode::DiscardLetters | Opcode::PurgeQueue) {
+            self.replicas.check_minimum(&self.cx.config)?;
+        }
         match opcode {
             Opcode::Produce => {
                 self.replicas.check_minimum(&self.cx.config)?;

@@ -34,12 +34,13 @@ pub(crate) fn purge_queue<M: Memory>(
         return Err(refuse(Status::OffsetOutOfRange, text));
     }
     let args = RemovedAnswerArgs { messages: before.saturating_sub(min) };
+    cx.check_relief()?;
+    cx.check_format(Format::REMOVALS)?;
     if before == 0 {
+        // The client only asks whether it could.
         cx.answer(asker, out, |fbb| RemovedAnswer::create(fbb, &args));
         return Ok(());
     }
-    cx.check_relief()?;
-    cx.check_format(Format::REMOVALS)?;
     // Also if nothing is left to purge: an earlier request may not be durable yet.
     let end = cx.append_removals(&[Removal::Purged { queue: id, before }], out);
     cx.answer_at(end, true, asker, |fbb| RemovedAnswer::create(fbb, &args));

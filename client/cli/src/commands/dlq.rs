@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringmq::{Admin, Client, DeadLetters, Filter, MessageId, Queue, Record};
+use ringmq::{Admin, Client, DeadLetters, ErrorKind, Filter, MessageId, Queue, Record};
 use ringmq_inspect::resend::Resender;
+use ringmq_inspect::text::quoted;
 use serde::Serialize;
 
 use super::away::{self, Away};
@@ -337,6 +338,15 @@ async fn read(
 ) -> Result<Away, Failure> {
     let (queues, away) = find(&client.admin(), group, global).await?;
     away.warn("dead letters there are not read");
+    // A consumer that is denied keeps trying.
+    if let Some(DeadLetters { stats, .. }) = queues.first()
+        && let Err(error) = client.admin().pull(&stats.queue, stats.max_offset, 1).await
+        && error.kind() == ErrorKind::Denied
+    {
+        let advice =
+            format!("reading dead letters needs `--allow subscribe --group {}`", quoted(group));
+        return Err(Failure { advice, ..error.into() });
+    }
     let queues: HashMap<&Queue, &DeadLetters> =
         queues.iter().map(|letters| (&letters.stats.queue, letters)).collect();
     let stats = || queues.values().map(|letters| &letters.stats);

@@ -340,6 +340,7 @@ async fn describe(
     let lag = asked.map_err(|failure| away.doubt(failure))?;
     let mut rows: Vec<LagRow> = lag.iter().map(lag_row).collect();
     let mut total = total_row(&GroupLag::of(group, &lag));
+    total.lag_is_at_least |= !away.names().is_empty();
     // Brokers that do not answer are named below.
     for stats in left::unread(admin, &lag).await.unwrap_or_default() {
         let row = unread_row(stats);

@@ -33,6 +33,9 @@ pub(super) async fn run(topic: &str, admin: &Admin, global: &Global) -> Result<(
             advice: "repeat the command when all brokers are back".to_owned(),
         });
     }
+    // A broker that would refuse, such as one of 0.2.0, says so before others have purged.
+    let asking = queues.iter().map(|queue| admin.purge(&queue.queue, 0));
+    stream::iter(asking).buffered(AT_ONCE).try_collect::<Vec<u64>>().await?;
     queues.retain(|queue| queue.max_offset > queue.min_offset);
     let stored: u64 = queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum();
     let effect = format!(
@@ -41,8 +44,13 @@ pub(super) async fn run(topic: &str, admin: &Admin, global: &Global) -> Result<(
     );
     confirm::destructive(&effect, global.yes)?;
     let purging = queues.iter().map(|queue| admin.purge(&queue.queue, queue.max_offset));
-    let purged: Vec<u64> = stream::iter(purging).buffered(AT_ONCE).try_collect().await?;
-    let messages = purged.into_iter().sum();
+    let results: Vec<_> = stream::iter(purging).buffered(AT_ONCE).collect().await;
+    let messages = results.iter().flatten().sum();
+    if let Some(error) = results.into_iter().find_map(Result::err) {
+        let failure = Failure::from(error);
+        let message = format!("{}; {messages} of {stored} messages were purged", failure.message);
+        return Err(Failure { message, ..failure });
+    }
     if global.output == Form::Json {
         return output::json("purged", &Purged { topic, messages });
     }

@@ -116,8 +116,9 @@ fn bound(field: &str, text: &str, now: Timestamp) -> Result<Option<SeekTo>, Stri
     }
     if let Ok(ms @ TIMES_MS_FROM..) = text.parse::<u64>()
         && let Some(at) = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok())
+        && let Ok(at) = SystemTime::try_from(at)
     {
-        return Ok(Some(SeekTo::Time(at.into())));
+        return Ok(Some(SeekTo::Time(at)));
     }
     if let Ok(offset) = text.strip_prefix('@').unwrap_or(text).parse() {
         return Ok(Some(SeekTo::Offset(offset)));

@@ -76,10 +76,14 @@ pub(super) async fn rm(args: &Chosen, client: &Client, global: &Global) -> Resul
         let effect = format!("discards {} of {}", count(letters, "dead letter"), args.group);
         confirm::destructive(&effect, global.yes)?;
     }
-    for (queue, offsets) in &queues {
-        outcome.messages += admin.discard_dead_letters(queue, offsets).await?;
-    }
-    outcome.show("discarded", global).and(outcome.end(away.as_ref()))
+    let discarding = async {
+        for (queue, offsets) in &queues {
+            outcome.messages += admin.discard_dead_letters(queue, offsets).await?;
+        }
+        Ok(())
+    };
+    let done = discarding.await;
+    outcome.show("discarded", global).and(done).and(outcome.end(away.as_ref()))
 }
 
 impl Outcome<'_> {
