@@ -1,6 +1,6 @@
 //! Why a group is late, in one sentence. Dashboard and `ringmq group describe` say the same.
 //!
-//! The causes are checked in the order of [`find`], and the first that fits is the answer.
+//! The causes are checked in the order of `find`, and the first that fits is the answer.
 
 use crate::cluster::unread;
 use crate::cluster::{GroupRow, GroupRows, QueueRow, add_clients};

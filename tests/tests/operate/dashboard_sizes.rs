@@ -198,8 +198,8 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         }
         say(report);
         for (path, ((small, _), (large, _))) in measured() {
-            if path.starts_with("ringmq ") {
-                // They list every group, with longer names and numbers.
+            if path.starts_with("ringmq ") || path == METRICS {
+                // These are not paged, and names and numbers get longer.
                 assert!(*small > 0 && *large <= 12 * small, "{path}: {small} and {large} bytes");
                 continue;
             }

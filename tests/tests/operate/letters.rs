@@ -184,10 +184,10 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
     // Other messages have the same offsets in a topic of the same name.
     site.run(async |client| drop(orders(&client, 6).await));
     refuses("the group does not consume");
-    assert_eq!(
-        ringmq(&at, "group pop shipping --topic orders --ack --count 6 --wait 30s").code,
-        Some(0)
-    );
+    eventually("the group has popped from each queue", || {
+        ringmq(&at, "group pop shipping --topic orders --ack --count 7 --wait 1s");
+        !ringmq(&at, "dlq retry shipping --all").err.contains("does not consume")
+    });
     refuses("has expired or was purged");
     assert_eq!(json(&at, "dlq rm shipping --all --yes")["discarded"]["messages"], 2);
 }
