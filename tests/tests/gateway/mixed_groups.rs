@@ -59,7 +59,13 @@ fn consume(gateway: SocketAddr, id: &str, acknowledged: &Acknowledged, stop: &At
     assert_eq!(broker.call(BEAT, &[], beat.as_bytes()).code, 0);
     let mut positions: BTreeMap<u32, u64> = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
-        let list = broker.call(CONSUMERS, &[("consumerGroup", "g")], b"").json();
+        let list = broker.call(CONSUMERS, &[("consumerGroup", "g")], b"");
+        if list.code != 0 {
+            // A real client's next heartbeat would register it again.
+            assert_eq!(broker.call(BEAT, &[], beat.as_bytes()).code, 0);
+            continue;
+        }
+        let list = list.json();
         let mut ids: Vec<String> = serde_json::from_value(list["consumerIdList"].clone()).unwrap();
         ids.sort();
         let own = own_queues(&ids, id);

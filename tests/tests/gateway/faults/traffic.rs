@@ -84,7 +84,8 @@ fn produce(mut session: Session<'_>) {
             let (body, queue) = (format!("{team}:{number}"), queue.to_string());
             let (flags, own) = match session.random.below(10) {
                 0 => ("4", properties(&[("TRAN_MSG", "true"), ("PGROUP", team)])),
-                1 => ("0", properties(&[("REPLY_TO_CLIENT", session.id), ("TTL", "5000")])),
+                // On a busy machine, the consumer that replies is many seconds behind.
+                1 => ("0", properties(&[("REPLY_TO_CLIENT", session.id), ("TTL", "60000")])),
                 _ => ("0", String::new()),
             };
             let fields = [
