@@ -171,3 +171,17 @@ tests:
               summary: "Consumers of a waited although there were messages. Please report it."
               manual: docs/runbook.md#ringmqfault
       - {eval_time: 20m, alertname: RingmqFault}
+  # The letter is handled after two minutes.
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_dead_letters_total{instance="a",shard="0"}', values: '5x10 6x40'}
+      - {series: 'ringmq_dead_letters_unhandled{instance="a",shard="0"}', values: '0x10 1x3 0x36'}
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: RingmqDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "Messages exhausted their retries and moved to a dead-letter topic."
+              manual: docs/runbook.md#ringmqdeadletters
+      - {eval_time: 9m, alertname: RingmqDeadLetters}
