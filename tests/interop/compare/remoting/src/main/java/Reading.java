@@ -70,8 +70,11 @@ final class Reading {
         for (String tags : List.of("odd", "odd || other", "none")) {
             scene.tried("tags " + tags, () -> shown(reader.pull(scene.queue(0), tags, 0, 32)));
         }
-        // A client sends SQL only to a broker whose version it knows from a heartbeat.
-        reader.getDefaultMQPullConsumerImpl().getRebalanceImpl().getmQClientFactory().sendHeartbeatToAllBrokerWithLock();
+        // A client sends SQL only to a broker whose version it knows from a heartbeat, which it skips during another.
+        Scene.until(() -> {
+            reader.getDefaultMQPullConsumerImpl().getRebalanceImpl().getmQClientFactory().sendHeartbeatToAllBrokerWithLock();
+            return reader.pull(scene.queue(0), MessageSelector.bySql("number > 2"), 0, 32) != null;
+        });
         for (String sql : List.of("number > 2", "TAGS = 'even' AND absent IS NULL", "absent = 'x'", "number >")) {
             scene.tried("SQL " + sql, () -> shown(reader.pull(scene.queue(0), MessageSelector.bySql(sql), 0, 32)));
         }

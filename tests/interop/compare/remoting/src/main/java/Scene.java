@@ -36,6 +36,11 @@ final class Scene {
         name = args[0] + "-" + scenario;
     }
 
+    /** RingMQ runs with two gateways. */
+    boolean isReference() {
+        return args[FIRST].equals(args[SECOND]);
+    }
+
     void saw(String what, Object value) {
         System.out.println("= " + scenario + ": " + what + ": " + String.valueOf(value).replace(args[0] + "-", ""));
     }

@@ -207,10 +207,13 @@ final class Sending {
         scene.tried("reply", () -> {
             while (true) {
                 isForgotten.set(false);
+                long begun = System.nanoTime();
                 try {
                     return Scene.body(producers.get(0).request(scene.message("echo"), 30_000));
                 } catch (Exception error) {
-                    if (!isForgotten.get() || producers.size() > 5) {
+                    // RocketMQ also loses a reply without saying so. RingMQ gets no second try.
+                    boolean isLost = scene.isReference() && System.nanoTime() - begun > 20_000_000_000L;
+                    if (!(isForgotten.get() || isLost) || producers.size() > 5) {
                         throw error;
                     }
                     producers.add(0, scene.producer());
