@@ -2,6 +2,7 @@
 //! sees who is away.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_tests::elections::free_address;
 use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv, namesrv_at};
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok};
@@ -128,14 +129,13 @@ fn changes_reach_brokers_that_were_away_frozen_or_are_new() {
 #[test]
 fn brokers_that_wait_for_their_name_servers_are_all_found() {
     let folder = tempfile::tempdir().unwrap();
-    let names = ["first", "second"].map(namesrv);
-    let addresses = names.each_ref().map(Process::address);
+    // On 127.0.0.1, a broker that starts meanwhile could get one of these ports.
+    let addresses = [7, 8].map(free_address);
     let options = ["a", "b", "c"].map(|name| {
         let mut options = BrokerOptions::new(name, &folder.path().join(name));
         options.namesrv = addresses.to_vec();
         options
     });
-    names.into_iter().for_each(Process::kill);
     // They ask each other what changed while the second name server tells them who is there.
     for _ in 0..3 {
         let brokers = options.each_ref().map(BrokerOptions::start);
