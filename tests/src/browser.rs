@@ -16,22 +16,34 @@ pub struct Browser {
     session: String,
 }
 
+/// Returns the driver and its port, or `None` if it has exited.
+fn start_driver(folder: &Path) -> Option<(Child, u16)> {
+    let mut driver = Command::new("chromedriver")
+        .arg("--port=0")
+        // The browser leaves files there.
+        .env("HOME", folder)
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("apt-get install chromium-driver");
+    let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
+    let port = lines.map_while(Result::ok).find_map(|line| {
+        line.strip_suffix('.')?.rsplit_once("started successfully on port ")?.1.parse().ok()
+    });
+    match port {
+        Some(port) => Some((driver, port)),
+        None => {
+            driver.wait().unwrap();
+            None
+        }
+    }
+}
+
 impl Browser {
     /// Starts it with its files in this folder. It accepts any certificate.
     pub fn start(folder: &Path) -> Browser {
-        let mut driver = Command::new("chromedriver")
-            .arg("--port=0")
-            // The browser leaves files there.
-            .env("HOME", folder)
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("apt-get install chromium-driver");
-        let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
-        let port = lines.map_while(Result::ok).find_map(|line| {
-            line.strip_suffix('.')?.rsplit_once("started successfully on port ")?.1.parse().ok()
-        });
-        let mut browser =
-            Browser { driver, port: port.expect("it says its port"), session: String::new() };
+        // With port 0 it takes a free port of IPv6, and exits if that of IPv4 is in use.
+        let (driver, port) = (0..5).find_map(|_| start_driver(folder)).expect("it says its port");
+        let mut browser = Browser { driver, port, session: String::new() };
         let mut args = vec![
             "--headless".to_owned(),
             "--disable-gpu".to_owned(),
