@@ -33,6 +33,21 @@ pub fn queue_on_shard(topic: u32, shard: u16, shards: u16) -> u32 {
     (u32::from(shard) + u32::from(shards) - u32::from(start)) % u32::from(shards)
 }
 
+/// Lists the queues of brokers that have these numbers of them: the first one of every broker, the
+/// second one of every broker, and so on. Each is the index of its broker and its id there.
+pub fn interleaved<N>(brokers: &[(N, u32)]) -> impl Iterator<Item = (usize, u32)> {
+    let most = brokers.iter().map(|(_, queues)| *queues).max().unwrap_or(0);
+    (0..most).flat_map(move |id| {
+        (0..brokers.len()).filter(move |at| id < brokers[*at].1).map(move |at| (at, id))
+    })
+}
+
+/// Returns which of `count` [`interleaved`] queues a message group belongs to.
+#[inline]
+pub fn of_message_group(group: &str, count: usize) -> usize {
+    (mix(fnv1a(group.as_bytes())) % count as u64) as usize
+}
+
 /// The bits that tell the holder of a lock from a member: "LOCK", and the version and variant of a
 /// UUID of version 8.
 const HOLDER: u128 = 0x4c4f_434b_0000_8000_8000_0000_0000_0000;

@@ -1,4 +1,4 @@
-//! `cargo xtask prove`: fresh seeds of both simulations and of real processes, for as long as asked.
+//! `cargo xtask prove`: fresh seeds of the simulations and of real processes, for as long as asked.
 //!
 //! The suites are ordinary tests. They run in interleaved batches, and their output is read for
 //! counts and failing seeds. A batch that fails, or that prints no counts, is never taken as clean.
@@ -25,7 +25,7 @@ struct Suite {
     is_simulated: bool,
 }
 
-const SUITES: [Suite; 3] = [
+const SUITES: [Suite; 4] = [
     Suite {
         title: "simulated brokers",
         program: "sim",
@@ -49,6 +49,14 @@ const SUITES: [Suite; 3] = [
         prefix: "chaos: ",
         batch: 1,
         is_simulated: false,
+    },
+    Suite {
+        title: "simulated clusters",
+        program: "sim",
+        test: "drains_and_new_brokers_reorder_no_message_group",
+        prefix: "cluster: ",
+        batch: 200,
+        is_simulated: true,
     },
 ];
 
@@ -82,7 +90,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).context("reading the clock")?;
     let first = options.seed.unwrap_or(now.as_micros() as u64);
     println!("seeds from {first} on, for {} min", options.minutes);
-    let (mut tallies, begun) = (<[Tally; 3]>::default(), Instant::now());
+    let (mut tallies, begun) = (<[Tally; SUITES.len()]>::default(), Instant::now());
     let limit = Duration::from_secs(options.minutes * 60);
     while begun.elapsed() < limit || tallies.iter().any(|tally| tally.seeds == 0) {
         let next = SUITES.iter().zip(&mut tallies).min_by_key(|(_, tally)| tally.spent);
@@ -200,7 +208,7 @@ impl Tally {
     }
 }
 
-fn report(tallies: &[Tally; 3]) -> String {
+fn report(tallies: &[Tally; SUITES.len()]) -> String {
     let mut text = String::new();
     for (suite, tally) in SUITES.iter().zip(tallies) {
         let counts: String = tally.counts.iter().map(|(name, n)| format!(", {n} {name}")).collect();
@@ -247,7 +255,7 @@ mod tests {
 
     #[test]
     fn prove_reports_counts_and_a_replay_for_each_failure() {
-        let mut tallies = <[Tally; 3]>::default();
+        let mut tallies = <[Tally; SUITES.len()]>::default();
         let mut add = |at: usize, first, has_passed, output| {
             tallies[at].add(&SUITES[at], first, has_passed, output);
         };
@@ -266,6 +274,7 @@ simulated replica sets: 100 seeds; failures: 1
 real processes: 2 seeds, 4 rounds, 590 acknowledged, 4 lost; failures: 1
   seed 2: round 1
     replay: RINGMQ_CHAOS_SEED=2 RINGMQ_CHAOS_ROUNDS=3 cargo test --workspace --test live pairs_of_faults_lose_nothing -- --nocapture
+simulated clusters: 0 seeds; failures: 0
 ";
         assert_eq!(report(&tallies), expected);
     }

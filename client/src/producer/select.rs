@@ -1,7 +1,7 @@
 //! Choosing the queue of a message, and avoiding brokers that fail.
 
 use crate::route::{Queue, TopicRoute};
-use ringmq_schema::placement::{fnv1a, mix};
+use ringmq_schema::placement::interleaved;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +23,7 @@ pub(super) struct Target {
     pub(super) is_here: bool,
 }
 
-/// Returns the queues of a topic that take messages: the first one of every broker, the second one
-/// of every broker, ...
+/// Returns the queues of a topic that take messages, [`interleaved`].
 ///
 /// This includes brokers that are away, so that a message group keeps its queue while a broker
 /// restarts. A fixed topic has the queues of its layout, whatever is known of their brokers.
@@ -35,31 +34,23 @@ pub(super) fn targets(route: &TopicRoute) -> Vec<Target> {
         _ => &writable,
     };
     let mut brokers = Vec::with_capacity(counts.len());
-    for (name, queues) in counts {
+    for (name, _) in counts {
         let here = route.master(name);
         let away = || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *name);
         let open = here.filter(|on| on.is_writable()).map_or(0, |on| on.write_queues);
-        brokers.push((name, *queues, open, here.or_else(away)));
+        brokers.push((name, open, here.or_else(away)));
     }
-    let most = counts.iter().map(|(_, queues)| *queues).max().unwrap_or(0);
-    let mut targets = Vec::new();
-    for id in 0..most {
-        for (name, _, open, known) in brokers.iter().filter(|(_, queues, ..)| id < *queues) {
-            targets.push(Target {
-                queue: Arc::new(Queue::new(Arc::clone(&route.topic), Arc::clone(name), id)),
-                shard: known.map_or(0, |on| on.shard_of(id)),
-                // No topic has the id 0: a broker that returns before its route refuses the batch.
-                topic_id: known.map_or(0, |on| on.topic_id),
-                is_here: id < *open,
-            });
+    let target = |(at, id): (usize, u32)| {
+        let (name, open, known) = brokers[at];
+        Target {
+            queue: Arc::new(Queue::new(Arc::clone(&route.topic), Arc::clone(name), id)),
+            shard: known.map_or(0, |on| on.shard_of(id)),
+            // No topic has the id 0: a broker that returns before its route refuses the batch.
+            topic_id: known.map_or(0, |on| on.topic_id),
+            is_here: id < open,
         }
-    }
-    targets
-}
-
-/// Returns which of `count` queues a message group belongs to.
-pub(super) fn of_group(group: &str, count: usize) -> usize {
-    (mix(fnv1a(group.as_bytes())) % count as u64) as usize
+    };
+    interleaved(counts).map(target).collect()
 }
 
 /// What is wrong with a broker, in ascending order.
@@ -191,6 +182,7 @@ mod tests {
     use super::*;
     use crate::route::BrokerRoute;
     use ringmq_schema::layout::Layout;
+    use ringmq_schema::placement::{mix, of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
         BrokerRoute {
@@ -239,7 +231,7 @@ mod tests {
         let on = |at: usize| BrokerRoute { write_queues: counts[at], ..broker(names[at]) };
         let placement = |route: &TopicRoute| -> Vec<Arc<Queue>> {
             let targets = targets(route);
-            let of = |group: u32| of_group(&format!("group-{group}"), targets.len());
+            let of = |group: u32| of_message_group(&format!("group-{group}"), targets.len());
             (0..24).map(|group| Arc::clone(&targets[of(group)].queue)).collect()
         };
         let mut route = TopicRoute::unknown("t".into());

@@ -11,6 +11,7 @@ use crate::pool::Key;
 use crate::route::{Queue, TopicRoute};
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::build::RecordBuilder;
+use ringmq_schema::placement::of_message_group;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
@@ -118,7 +119,7 @@ impl State {
             goes_by_key: false,
             is_fifo: false,
             // Producers that start together should not all begin with the same queue.
-            cursor: select::of_group(topic, usize::MAX) ^ std::process::id() as usize,
+            cursor: of_message_group(topic, usize::MAX) ^ std::process::id() as usize,
             current: [None; CLASSES],
         });
         known.targets = select::targets(&route);
@@ -166,7 +167,7 @@ impl State {
         let placed_by =
             message.placed_by.as_deref().filter(|_| !topic.is_fifo && !topic.goes_by_key);
         if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
-            let at = select::of_group(group, topic.targets.len());
+            let at = of_message_group(group, topic.targets.len());
             return Ok(Some(topic.lane(lanes, at, Class::Ordered)));
         }
         let class = if one_way { Class::OneWay } else { Class::Plain };

@@ -6,7 +6,8 @@
 //! - [`client`]: producers, consumers, admins, vandals and the auditor, and what they say ([`talk`]);
 //! - [`oracle`]: the journal of everything sent, acknowledged and seen, and the judge;
 //! - [`planted`]: faults of the seam, planted to see the judge at work;
-//! - [`replicas`]: another world, of a master and its slaves, with a judge of its own.
+//! - [`replicas`]: another world, of a master and its slaves, with a judge of its own;
+//! - [`cluster`]: a third, of brokers that are drained, added and killed under ordered traffic.
 //!
 //! What a run is about follows from the last digit of its seed: see [`plan::Scene`].
 //!
@@ -16,6 +17,7 @@
 
 pub mod client;
 pub mod clock;
+pub mod cluster;
 pub mod disk;
 pub mod memory;
 pub mod oracle;

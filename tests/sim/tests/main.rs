@@ -1,4 +1,5 @@
-//! Seeds of single brokers and of replica sets, and the planted bugs.
+//! Seeds of single brokers, of replica sets and of clusters, and the planted bugs.
 
+mod cluster;
 mod replicas;
 mod simulation;

@@ -44,7 +44,7 @@ const FAULTS: &[(u64, &str)] = &[
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;
 
-fn number(variable: &str) -> Option<u64> {
+pub(crate) fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")))
 }

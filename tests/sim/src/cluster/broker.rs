@@ -1,0 +1,161 @@
+//! A broker of one shard whose disk finishes each operation at once, so a request is a call.
+
+use crate::clock::Clock;
+use crate::disk::{CrashKind, Device, Disk, Fill, Op};
+use crate::memory::{SimBlock, SimMemory};
+use crate::random::Random;
+use crate::world::recovery::Files;
+use crate::{Verdict, Violation, violation};
+use ringmq_core::route::TopicChange;
+use ringmq_core::seam::{Action, Input, Outbox};
+use ringmq_core::{Shard, ShardConfig};
+use ringmq_schema::frame::{self, Frame};
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+/// A broker that has not done what is awaited after this many ticks never will.
+const TICKS_MAX: u32 = 1000;
+const TICK_US: u64 = 1000;
+
+/// A shard with its disk and clock.
+pub(super) struct Broker {
+    config: ShardConfig,
+    /// `None` while it is offline.
+    shard: Option<Shard<SimMemory>>,
+    disk: Disk,
+    clock: Clock,
+    out: Outbox<SimBlock>,
+    response: Vec<u8>,
+    /// What it tells the name server of the topic.
+    pub(super) announced: Option<TopicChange>,
+}
+
+impl Broker {
+    /// One that is offline, with an empty disk.
+    pub(super) fn new(name: &str, random: &mut Random) -> Broker {
+        let config = ShardConfig {
+            broker: name.to_owned(),
+            log_id: random.number() | 1,
+            transfer_bytes_min: 0,
+            ..crate::plan::config(1, random)
+        };
+        let fua = random.percent(50);
+        let device = Device { fua, sector: 4096, fill: Fill::Zeros, capacity: None, watermark: 0 };
+        let (disk, clock) = (Disk::new(device, random.fork()), Clock::new());
+        Broker {
+            config,
+            shard: None,
+            disk,
+            clock,
+            out: Outbox::default(),
+            response: Vec::new(),
+            announced: None,
+        }
+    }
+
+    pub(super) fn is_online(&self) -> bool {
+        self.shard.is_some()
+    }
+
+    pub(super) fn start(&mut self) -> Verdict {
+        let (config, now) = (self.config.clone(), self.clock.now());
+        let mut files = Files::new(&mut self.disk, None);
+        let opened = Shard::open(config, SimMemory, &mut files, now, &mut self.out);
+        self.shard = Some(opened.map_err(|error| Violation(format!("no start: {error}")))?);
+        self.tick_until("is not ready", |it| it.shard.as_ref().is_some_and(Shard::is_ready))
+    }
+
+    pub(super) fn crash(&mut self, kind: CrashKind) {
+        (self.shard, self.announced) = (None, None);
+        self.disk.crash(kind);
+    }
+
+    /// Returns the response to a request.
+    pub(super) fn call(&mut self, request: &[u8]) -> Verdict<Frame<'_>> {
+        self.response.clear();
+        self.feed(Input::Request { connection: 1, frame: whole(request)? })?;
+        self.feed(Input::TurnEnd)?;
+        self.tick_until("does not respond", |it| !it.response.is_empty())?;
+        whole(&self.response)
+    }
+
+    fn tick_until(&mut self, failure: &str, is_done: fn(&Broker) -> bool) -> Verdict {
+        for _ in 0..TICKS_MAX {
+            self.clock.advance(self.clock.mono_us() + TICK_US);
+            self.feed(Input::Tick)?;
+            if is_done(self) {
+                return Ok(());
+            }
+        }
+        violation(format!("broker {} {failure}", self.config.broker))
+    }
+
+    fn feed(&mut self, input: Input<'_, SimBlock>) -> Verdict {
+        let mut inputs = VecDeque::from([input]);
+        while let (Some(input), Some(shard)) = (inputs.pop_front(), &mut self.shard) {
+            shard.handle(self.clock.now(), input, &mut self.out);
+            for action in self.out.actions.drain(..) {
+                match action {
+                    Action::Answer { head, slices, .. } => {
+                        self.response.extend_from_slice(&self.out.heads[head]);
+                        for slice in &self.out.slices[slices] {
+                            self.response.extend_from_slice(slice.bytes());
+                        }
+                    }
+                    Action::Topic(change) => self.announced = Some(change),
+                    action => inputs.extend(carry_out(&mut self.disk, action)?),
+                }
+            }
+            self.out.clear();
+        }
+        Ok(())
+    }
+}
+
+fn whole(bytes: &[u8]) -> Verdict<Frame<'_>> {
+    let frame = frame::parse(bytes, u32::MAX).ok().flatten();
+    frame.ok_or_else(|| Violation(format!("{} bytes are no frame", bytes.len())))
+}
+
+/// Returns what the shard is told of the action's end.
+fn carry_out<'a>(
+    disk: &mut Disk,
+    action: Action<SimBlock>,
+) -> Verdict<Option<Input<'a, SimBlock>>> {
+    let mut run = |op: Op| -> Verdict<Rc<SimBlock>> {
+        let number = disk.start(op)?;
+        Ok(Rc::new(SimBlock::holding(disk.finish(number).1.unwrap_or_default())))
+    };
+    Ok(Some(match action {
+        Action::Write { write, position, block, durable } => {
+            run(Op::Write { write, position, block, durable, covers: 0 })?;
+            Input::Written { write, result: Ok(()) }
+        }
+        Action::Sync { sync, from, to } => {
+            run(Op::Sync { sync, from, to, covers: 0 })?;
+            Input::Synced { sync, result: Ok(()) }
+        }
+        Action::MakeSegment { base, bytes } => {
+            run(Op::Make { base, bytes })?;
+            Input::SegmentReady { base, result: Ok(()) }
+        }
+        Action::Read { read, position, bytes } => {
+            Input::Read { read, result: Ok(run(Op::Read { read, position, bytes, early: None })?) }
+        }
+        Action::WriteIndex { rows } => {
+            let written = Input::IndexWritten { base: rows.base, result: Ok(rows.indexed()) };
+            run(Op::WriteIndex { rows })?;
+            written
+        }
+        Action::ReadIndex { read, base, at, bytes } => {
+            Input::IndexRead { read, result: Ok(run(Op::ReadIndex { read, base, at, bytes })?) }
+        }
+        Action::Punch { position, bytes } => {
+            run(Op::Punch { position, bytes })?;
+            Input::Punched { position, result: Ok(()) }
+        }
+        Action::Retire { base } => return run(Op::Retire { base }).map(|_| None),
+        Action::RaiseFormat(_) | Action::Settings(_) => return Ok(None),
+        _ => return violation("an action that no single broker with a healthy disk needs"),
+    }))
+}

@@ -1,0 +1,26 @@
+//! Several brokers that change under ordered traffic. `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set
+//! which seeds are run, and `RINGMQ_SIM_SEED` replays one.
+
+use crate::replicas::number;
+use ringmq_sim::cluster::{Bug, run};
+
+/// promise: fifo
+#[test]
+fn drains_and_new_brokers_reorder_no_message_group() {
+    let only = number("RINGMQ_SIM_SEED");
+    let first = only.or(number("RINGMQ_SIM_FIRST")).unwrap_or(1);
+    let count = only.map_or(number("RINGMQ_SIM_SEEDS").unwrap_or(100), |_| 1);
+    let clean = |seed| run(seed, None).unwrap_or_else(|it| panic!("cluster: seed {seed}: {it}"));
+    let acknowledged: u64 = (first..first + count).map(clean).sum();
+    ringmq_sim::say(format_args!("cluster: {count} seeds, {acknowledged} acknowledged, in order"));
+    assert!(only.is_some() || acknowledged >= 10 * count, "there was hardly any traffic");
+}
+
+#[test]
+fn planted_bugs_of_placement_are_caught() {
+    for bug in Bug::ALL {
+        let found = (1..=10).find_map(|seed| run(seed, Some(bug)).err());
+        let is_caught = found.as_ref().is_some_and(|it| it.0.starts_with("out of order"));
+        assert!(is_caught, "{bug:?}: {found:?}");
+    }
+}
