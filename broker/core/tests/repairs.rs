@@ -80,6 +80,8 @@ fn corrupt(files: &Files, kind: Kind, number: usize) {
 pub(crate) struct Others {
     pub(crate) files: Vec<Files>,
     pub(crate) offline_rounds: u32,
+    /// They refuse a range that goes beyond it.
+    pub(crate) end: Option<u64>,
     pub(crate) findings: Vec<Finding>,
 }
 
@@ -90,6 +92,9 @@ impl OtherReplicas for Others {
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {
         if self.offline_rounds > 0 {
             return Err("it is offline".to_owned());
+        }
+        if self.end.is_some_and(|end| position + u64::from(bytes) > end) {
+            return Err("its log ends".to_owned());
         }
         let mut range = vec![0; bytes as usize];
         let files = &self.files[address.parse::<usize>().unwrap()];
@@ -161,6 +166,35 @@ fn a_master_takes_its_corrupt_last_unit_back_after_a_crash() {
         assert!(matches!(others.findings[..], [Finding::Repaired { .. }]), "{:?}", others.findings);
         master.advance(3_000);
         assert_eq!(fetch(&mut master, topic, 20).2, [30]);
+    }
+}
+
+#[test]
+fn a_slave_whose_log_ends_within_a_corrupt_range_repairs_what_it_has() {
+    for restarts in [true, false] {
+        let mut pair = pair();
+        let (topic, end) = (pair.topic, Some(pair.slave.follower.view().end));
+        pair.master.handle(Input::ConnectionClosed { connection: LINK });
+        for number in 30..40 {
+            pair.master.produce(topic, 0, &run(topic, 0, number, 1, 200), 1, Flush::Sync);
+            pair.master.handle(Input::TurnEnd);
+            pair.master.advance(500);
+        }
+        pair.master.answers.clear();
+        // The slave has the offsets below 20.
+        let at = positions(&pair.master.files, Kind::Message);
+        pair.master.files.write(at[9], &vec![0; (at[23] - at[9]) as usize]);
+        let mut master = if restarts {
+            let mut others = Others { files: vec![pair.slave.files], end, ..Others::default() };
+            Desk::in_set(master_config(5002), (pair.master.files, &mut others), pair.master.now)
+        } else {
+            assert_eq!(fetch(&mut pair.master, topic, 9).0, Status::ReadFailed);
+            pair.slave.link(&mut pair.master);
+            pair.pass(3_000);
+            pair.master
+        };
+        master.advance(3_000);
+        assert_eq!(fetch(&mut master, topic, 9).2, Vec::from_iter(19..30), "restarts: {restarts}");
     }
 }
 

@@ -55,6 +55,11 @@ impl Pair {
             slave.pass(master, 50);
             while let Some((address, position, bytes)) = master.asks.pop() {
                 assert_eq!(address, "slave:1");
+                if position + u64::from(bytes) > slave.follower.view().end {
+                    master
+                        .handle(Input::ReplicaAnswered { result: Err("its log ends".to_owned()) });
+                    continue;
+                }
                 let mut range = vec![0; bytes as usize];
                 slave.files.read_at(position, &mut range);
                 master.handle(Input::ReplicaAnswered { result: Ok(&range) });

@@ -130,6 +130,11 @@ impl Replicas {
         }
     }
 
+    /// The epochs of its log.
+    pub(crate) fn epochs(&self) -> &Epochs {
+        &self.epochs
+    }
+
     /// If the shard was elected, its members are known.
     pub(crate) fn open(&mut self, settings: &Replication, now: Now) {
         self.members = settings.elected.as_ref().map(|e| Members::at_start(&e.in_sync, now));
@@ -365,7 +370,8 @@ impl Replicas {
             let text = format!(
                 "shard {} of broker {} has the log {log_id:016x}, not {:016x}. The slave's data \
                  directory may be the last copy of its messages: keep it. If the master lost its \
-                 disk, promote the slave; otherwise give the slave another, empty directory",
+                 disk, promote the slave (with the controller: `ringmq cluster failover --to`); \
+                 otherwise give the slave another, empty directory",
                 cx.config.shard,
                 cx.config.broker,
                 request.log_id()

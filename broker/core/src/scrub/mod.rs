@@ -189,6 +189,7 @@ impl Scrubber {
             } else {
                 let mut repair = Repair::new(log_of(cx), damage, others);
                 repair.may_have_holes = cx.role.is_slave();
+                repair.epochs = (!cx.role.is_slave()).then(|| replicas.epochs().clone());
                 let next = repair.begin();
                 self.step = Step::Repair(Box::new(repair));
                 return self.repair_on(next, cx, out);

@@ -4,9 +4,11 @@
 //! - a unit is taken only if it is whole with its payloads, adjoins the one before it, ends where the
 //!   next whole one begins or earlier, and is of an epoch between theirs;
 //! - a replica is asked only if it has the same unit after the range, or a hole there: then both logs are
-//!   the same;
+//!   the same. One whose log ends within the range gives what it has, if the master's epochs confirm it;
 //! - of a unit that the replica has corrupt too, the intact records are taken (`merge`).
 
+use crate::log::epochs::Epochs;
+use crate::position::LogPosition;
 use crate::scrub::damage::Damage;
 use crate::scrub::merge::merge;
 use crate::scrub::scan::{Log, Look, look};
@@ -66,6 +68,12 @@ pub(super) struct Repair {
     pub(super) may_have_holes: bool,
     /// Anything was written.
     pub(super) has_written: bool,
+    /// Those of a master that serves.
+    pub(super) epochs: Option<Epochs>,
+    /// The replica has not sent the unit after the range, so only `epochs` tell which units belong here.
+    is_unconfirmed: bool,
+    /// Most bytes of the next request. A replica refuses a range that goes beyond its log.
+    part_bytes: u64,
 }
 
 impl Repair {
@@ -82,6 +90,9 @@ impl Repair {
             held,
             may_have_holes: false,
             has_written: false,
+            epochs: None,
+            is_unconfirmed: false,
+            part_bytes: PART_BYTES,
         }
     }
 
@@ -93,6 +104,7 @@ impl Repair {
     /// The first request to a replica.
     pub(super) fn begin(&mut self) -> Next {
         self.held.clear();
+        (self.is_unconfirmed, self.part_bytes) = (false, PART_BYTES);
         if self.damage.after.is_some() {
             self.step = Step::After;
             return Next::Ask { position: self.damage.range.to, bytes: BLOCK_BYTES as u32 };
@@ -103,7 +115,7 @@ impl Repair {
 
     fn ask(&self) -> Next {
         let position = self.damage.range.from + self.held.len() as u64;
-        let bytes = PART_BYTES.min(self.damage.range.to - position) as u32;
+        let bytes = self.part_bytes.min(self.damage.range.to - position) as u32;
         Next::Ask { position, bytes }
     }
 
@@ -121,7 +133,7 @@ impl Repair {
     pub(super) fn answered(&mut self, result: Result<&[u8], String>) -> Next {
         let bytes = match result {
             Ok(bytes) => bytes,
-            Err(why) => return self.give_up(&format!("does not send it: {why}")),
+            Err(why) => return self.unanswered(&why),
         };
         if self.step == Step::After {
             let is_same =
@@ -132,8 +144,27 @@ impl Repair {
             self.step = Step::Units;
             return self.ask();
         }
+        self.part_bytes = PART_BYTES.min(2 * self.part_bytes);
         self.held.extend_from_slice(bytes);
         self.take_units()
+    }
+
+    /// A slave that is behind may have the beginning of the range, so it is asked for a single block, and
+    /// then for more. An offline one costs one more request.
+    fn unanswered(&mut self, why: &str) -> Next {
+        let may_have_less = match self.step {
+            Step::After => self.epochs.is_some(),
+            _ => {
+                !self.may_have_holes
+                    && matches!(self.ask(), Next::Ask { bytes, .. } if u64::from(bytes) > BLOCK)
+            }
+        };
+        if !may_have_less {
+            return self.give_up(&format!("does not send it: {why}"));
+        }
+        self.is_unconfirmed |= self.step == Step::After;
+        (self.step, self.part_bytes) = (Step::Units, BLOCK);
+        self.ask()
     }
 
     fn take_units(&mut self) -> Next {
@@ -162,6 +193,7 @@ impl Repair {
         }
         match is_short {
             true => self.ask(),
+            false if self.is_unconfirmed => self.give_up(NOT_INTACT),
             false if self.may_merge() => {
                 Next::ReadOwn { position: from, bytes: self.held.len() as u32 }
             }
@@ -229,7 +261,10 @@ impl Repair {
         let (own, after) = (of(header), self.damage.after.as_ref().map(of));
         let is_behind = own.0 > epoch.0 || own == epoch;
         let is_before = after.is_none_or(|after| own.0 < after.0 || own == after);
-        is_behind && is_before && !(is_last && after.is_some())
+        let written_by = || self.epochs.as_ref()?.at(LogPosition(header.position.get()));
+        let is_ours =
+            !self.is_unconfirmed || written_by().is_some_and(|it| (it.number, it.id) == own);
+        is_ours && is_behind && is_before && !(is_last && after.is_some())
     }
 
     /// Looks for the next unit that the master has.

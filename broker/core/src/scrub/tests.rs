@@ -3,6 +3,8 @@
 use super::damage::Damage;
 use super::repair::{Next, Repair};
 use super::scan::Log;
+use crate::log::epochs::{self, Epochs};
+use crate::position::LogPosition;
 use crate::seam::{BLOCK_BYTES, DamagedRange};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader, write_padding};
 use ringmq_schema::zerocopy::IntoBytes as _;
@@ -101,6 +103,24 @@ fn a_replica_with_another_log_after_the_range_is_not_asked_for_it() {
     assert_eq!(repair.replica(), "second");
     let next = repair.answered(Err("it is away".to_owned()));
     assert_eq!(next, Next::End(Err("second does not send it: it is away".to_owned())));
+}
+
+#[test]
+fn a_replica_that_ends_within_the_range_gives_only_units_of_the_masters_epochs() {
+    let mut known = Epochs::default();
+    for (number, id, block) in [(3, 30, 0), (5, 50, 3)] {
+        known.begin(epochs::Epoch { number, id, start: LogPosition(block * BLOCK) });
+    }
+    let mut repair = Repair::new(LOG, damage(true), vec!["behind".to_owned()]);
+    repair.epochs = Some(known);
+    repair.begin();
+    let ask = |block, blocks| Next::Ask { position: block * BLOCK, bytes: blocks * BLOCK as u32 };
+    assert_eq!(repair.answered(Err(String::new())), ask(2, 1));
+    assert_eq!(repair.answered(Ok(&unit(2, 1, (3, 30), false))), Next::Mend { bytes: BLOCK_BYTES });
+    assert_eq!(repair.pass(3 * BLOCK, (3, 30)), ask(3, 2));
+    assert_eq!(repair.answered(Err(String::new())), ask(3, 1));
+    // The old epoch went on there, and not in this log.
+    assert!(matches!(repair.answered(Ok(&unit(3, 1, (3, 30), false))), Next::End(Err(_))));
 }
 
 #[test]
