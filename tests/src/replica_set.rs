@@ -12,6 +12,7 @@ use crate::runtime::Runtime;
 use crate::server::{BrokerOptions, Process, binary};
 use crate::wait::{eventually, eventually_ok};
 use ringmq::{BrokerSetStatus, Client, Record};
+use std::ffi::OsString;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -77,7 +78,7 @@ impl fmt::Display for Server {
 struct Slot {
     address: SocketAddr,
     flags: Vec<String>,
-    preload: Option<PathBuf>,
+    variables: Vec<(&'static str, OsString)>,
     process: Option<Process>,
     exits: u32,
     is_replaceable: bool,
@@ -128,7 +129,7 @@ impl ReplicaSet {
         let slots = servers.iter().map(|_| Slot {
             address: free_address(10 + HOSTS.fetch_add(1, Ordering::Relaxed) % 240),
             flags: Vec::new(),
-            preload: None,
+            variables: Vec::new(),
             process: None,
             exits: 0,
             is_replaceable: false,
@@ -158,7 +159,12 @@ impl ReplicaSet {
 
     /// Loads a shared library into a server from its next start on.
     pub fn preload(&mut self, server: Server, library: &Path) {
-        self.slots[server.index()].preload = Some(library.to_owned());
+        self.slots[server.index()].variables.push(("LD_PRELOAD", library.into()));
+    }
+
+    /// Makes a server log at the level `info` from its next start on.
+    pub fn log_more(&mut self, server: Server) {
+        self.slots[server.index()].variables.push(("RINGMQ_LOG", "info".into()));
     }
 
     /// If this server refuses to start before the set has healed, it gets an empty directory, as
@@ -260,7 +266,7 @@ impl ReplicaSet {
             }
         };
         let mut command = Command::new(binary(program));
-        command.args(args).envs(slot.preload.iter().map(|library| ("LD_PRELOAD", library)));
+        command.args(args).envs(slot.variables.clone());
         command
     }
 

@@ -96,6 +96,9 @@ impl Process {
     /// Starts a server, and does not wait for its ready line: a slave with an empty directory
     /// prints it only once there is a master.
     pub fn spawn(name: &str, mut command: Command) -> Result<Process, String> {
+        let own = command.get_envs().find(|(key, _)| *key == "RINGMQ_LOG");
+        let own = own.and_then(|(_, level)| Some(level?.to_owned()));
+        let level = own.or_else(|| std::env::var_os("TEST_LOG")).unwrap_or_else(|| "warn".into());
         // RINGMQ_* are a server's settings, and our own switches are none of them. All tests can
         // run on either runtime.
         let ours = |key: &str| key.starts_with("RINGMQ_") && key != "RINGMQ_RUNTIME";
@@ -103,7 +106,7 @@ impl Process {
             command.env_remove(key);
         }
         let mut child = command
-            .env("RINGMQ_LOG", std::env::var("TEST_LOG").unwrap_or_else(|_| "warn".to_owned()))
+            .env("RINGMQ_LOG", level)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -1,6 +1,7 @@
 //! Before a broker starts: who leads its set, and which log a new slave is to copy.
 
 use super::dial::connect;
+use super::link::PAUSE_MAX;
 use super::peer::Peer;
 use crate::advertise::advertised;
 use crate::config::{BrokerConfig, Role};
@@ -23,6 +24,8 @@ use std::time::{Duration, Instant};
 /// A new slave waits for its master for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
+/// Within this time, a running broker has registered at a name server that has just started.
+const REGISTERED: Duration = PAUSE_MAX.saturating_add(Duration::from_secs(1));
 /// A master that a name server has not heard for longer is not there.
 const SILENT_MS: u64 = 3_000;
 
@@ -108,21 +111,25 @@ async fn role_of_new(config: &BrokerConfig, dial: &Dial, advertised: &str) -> an
 }
 
 /// Asks the name servers, for a `sync_master` until one of them knows. With a replaced disk it must not
-/// begin a second log only because it started first.
+/// begin a second log only because it started first, or because restarted name servers have not heard of
+/// its slaves yet.
 async fn find_surely(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Set> {
     let begun = Instant::now();
     let has_servers = !config.name_servers().is_empty() || config.endpoint()?.is_some();
-    let mut reported = false;
+    let (mut reported, mut sure_since) = (false, None);
     loop {
         let set = find(config, dial).await;
-        if set.is_sure || set.is_governed || config.role != Role::SyncMaster || !has_servers {
+        sure_since = set.is_sure.then(|| sure_since.unwrap_or_else(Instant::now));
+        let exists = set.is_governed || set.is_sure && (set.master.is_some() || set.has_slaves);
+        let is_new = sure_since.is_some_and(|since| since.elapsed() >= REGISTERED);
+        if exists || is_new || config.role != Role::SyncMaster || !has_servers {
             return Ok(set);
         }
         let why = format!(
             "the data directory is empty, and no name server can tell whether replica set {} exists",
             config.broker
         );
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > PATIENCE && !set.is_sure {
             bail!("{why}: start the name servers, or correct `namesrv`");
         }
         if !std::mem::replace(&mut reported, true) {

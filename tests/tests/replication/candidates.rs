@@ -235,6 +235,35 @@ fn a_former_master_is_not_elected_after_all_name_servers_lost_their_disks() {
     assert_stale_replica_waits(&mut set, 0, assert_unavailable);
 }
 
+/// promise: ack-is-durable
+#[test]
+fn an_empty_master_waits_for_slaves_that_new_name_servers_have_not_heard_yet() {
+    let folder = folder();
+    let mut set = patient_set(folder.path());
+    start(&mut set);
+    // As if they paused between two attempts to connect.
+    let slaves = [Replica(1), Replica(2)];
+    slaves.iter().for_each(|slave| set.process(*slave).freeze());
+    let wiped = &Server::ALL[..4];
+    set.kill(wiped);
+    wiped.iter().for_each(|server| damage::wipe(&set.directory(*server)));
+    Server::NAMES.into_iter().for_each(|server| set.start(server));
+    set.wait("the controller has a leader", |set| {
+        let status = set.runtime.block_on(set.client().admin().controller());
+        status.map_err(|error| error.to_string())?.leader.ok_or_else(String::new)
+    });
+    set.log_more(Replica(0));
+    set.start(Replica(0));
+    set.wait("it has asked the name servers", |set| {
+        let log = set.process(Replica(0)).log();
+        let has_asked = log.contains("the data directory is empty") || set.status().is_ok();
+        has_asked.then_some(()).ok_or(log)
+    });
+    slaves.into_iter().for_each(|slave| set.start(slave));
+    set.wait_until_healed();
+    assert_stored(&mut set, 200);
+}
+
 #[test]
 fn name_servers_that_lose_their_disks_during_an_election_elect_a_master() {
     let folder = folder();
