@@ -176,7 +176,8 @@ pub(crate) async fn will(
     let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
     count.fetch_add(1, Relaxed);
     if let Err(refusal) = published {
-        tracing::warn!(client, %refusal, "the will of an MQTT client is lost");
+        let fate = if mqtt.is_stopping() { "is left to the next gateway" } else { "is lost" };
+        tracing::warn!(client, %refusal, "the will of an MQTT client {fate}");
     }
 }
 

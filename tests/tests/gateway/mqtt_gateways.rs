@@ -105,6 +105,52 @@ fn a_client_id_has_one_connection_among_all_gateways() {
 }
 
 #[test]
+fn no_will_follows_the_messages_of_a_client_that_returned_during_an_outage() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = site(&folder).keeping_ports();
+    let all: [_; 2] = gateways(&site, &["--mqtt-checkpoint-interval=2s"]);
+    let mut watcher = watcher(&all[0]);
+    for one in &all {
+        Mqtt::connect(address(one), Version::V5_0, "warm").retain("warm", b"x");
+    }
+    let [same, other, _half_open, lost] =
+        ["same", "other", "half-open", "lost"].map(|client| device(&all[0], client, 0));
+    site.kill(0);
+    drop((same, other, lost));
+    let returning = [("same", 0), ("other", 1), ("half-open", 1)];
+    let mut returned = returning.map(|(client, at)| {
+        let mut device = device(&all[at], client, 0);
+        device.begin_retained(&format!("state/{client}"), b"here", Vec::new());
+        device
+    });
+    site.restart(0);
+    returned.iter_mut().for_each(|device| assert_eq!(device.acknowledged(), Some(0)));
+    // The will of the client that stays offline waits as long as any.
+    while next(&mut watcher) != "lost gone" {}
+    for (client, _) in returning {
+        let mut reader = Mqtt::connect(address(&all[1]), Version::V5_0, &format!("of-{client}"));
+        assert_eq!(reader.subscribe(&format!("state/{client}"), 1), 1);
+        assert_eq!(next(&mut reader), format!("{client} here"));
+        expect_no_will(&mut reader, client);
+    }
+    end(all, site);
+}
+
+#[test]
+fn a_connect_does_not_wait_for_the_offline_broker_of_the_previous_will() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = two_brokers(&folder);
+    let spec = TopicSpec::new("mqtt").queues(1).on_broker("b");
+    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    // Longer than a test waits for a CONNACK.
+    let all: [_; 2] = gateways(&site, &["--mqtt-topics=#=mqtt", "--mqtt-send-timeout=2m"]);
+    let older = device(&all[0], "a", 0);
+    site.kill(1);
+    let _newer = device(&all[1], "a", 0);
+    assert_eq!(reason(older), 0x8e);
+}
+
+#[test]
 fn a_gateway_that_lags_does_not_close_the_newer_connection() {
     let folder = tempfile::tempdir().unwrap();
     let site = site(&folder);

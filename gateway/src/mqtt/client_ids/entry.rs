@@ -103,7 +103,7 @@ pub(super) enum Fate {
     Held,
     /// A newer connection has the id, and waits until this one has dealt with its will.
     Replaced,
-    /// Another gateway has dealt with the will.
+    /// Another gateway has dealt with the will, or a newer connection was let in without it.
     Settled,
 }
 
@@ -122,6 +122,10 @@ pub(super) struct Knowledge {
     pub(super) earlier: Option<Entry>,
     /// A late record of an earlier connection hides its own.
     pub(super) is_hidden: bool,
+    /// A newer connection at this gateway has the id, so the table has nothing more to tell.
+    pub(super) is_replaced_here: bool,
+    /// Its will is published, or not needed.
+    pub(super) is_over: bool,
 }
 
 impl Knowledge {

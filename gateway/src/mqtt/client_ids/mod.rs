@@ -6,6 +6,8 @@
 //!   reads that record. Only a record that is written late goes by the time of its connection;
 //! - the will of the older connection is published before the newer one is let in. Its own gateway
 //!   does that, or the newer connection if that gateway does not answer;
+//! - a will that the newer connection cannot wait for is dropped: it would contradict what that one
+//!   publishes. So while the table cannot tell whether the client is back, its will waits;
 //! - other gateways publish the wills of a gateway that died (`watch.rs`);
 //! - clients are let in without the table, too. Their records are written when it is back.
 
@@ -27,7 +29,7 @@ use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::sync::watch::Sender;
 use tokio::time::timeout;
@@ -69,6 +71,8 @@ struct State {
     record: Option<Entry>,
     /// The table does not say so.
     is_dirty: bool,
+    /// The connection at this gateway that it has replaced.
+    replaced: Weak<Presence>,
 }
 
 impl State {
@@ -77,6 +81,13 @@ impl State {
         self.known.is_late = true;
         self.record.iter_mut().for_each(|record| record.is_late = true);
     }
+}
+
+/// Whether the client of a record may be publishing already. If it waits after all, it publishes the
+/// earlier will itself.
+fn may_be_let_in(record: &Entry) -> bool {
+    let age_ms = record.since_ms.map_or(0, |since_ms| now_ms().saturating_sub(since_ms));
+    record.is_late || Duration::from_millis(age_ms) >= PATIENCE
 }
 
 impl Presences {
@@ -111,7 +122,10 @@ impl Presences {
         let presence = self.presence(key, Arc::downgrade(mailbox), record);
         if let Some(earlier) = self.held().insert(Arc::clone(&presence.key), Arc::clone(&presence))
         {
-            earlier.update(|known| known.fate = known.fate.max(Fate::Replaced));
+            earlier.update(|known| {
+                (known.fate, known.is_replaced_here) = (known.fate.max(Fate::Replaced), true);
+            });
+            presence.state().replaced = Arc::downgrade(&earlier);
         }
         presence
     }
@@ -120,7 +134,7 @@ impl Presences {
         let holder = format!("{}/{}", self.gateway, self.next.fetch_add(1, Relaxed));
         let known = Knowledge { since_ms: record.since_ms, ..Knowledge::default() };
         let record = Some(Entry { holder: holder.clone(), ..record });
-        let state = Mutex::new(State { known, record, is_dirty: true });
+        let state = Mutex::new(State { known, record, is_dirty: true, replaced: Weak::new() });
         Arc::new(Presence { key, holder, mailbox, state, changed: Notify::new() })
     }
 
@@ -137,7 +151,12 @@ impl Presences {
             if known.claimed.is_none() {
                 known.earlier = before.and_then(Entry::read);
             }
-            known.read(&presence.holder, offset, value.and_then(Entry::read));
+            let (was_held, record) = (known.fate == Fate::Held, value.and_then(Entry::read));
+            let is_let_in = record.as_ref().is_some_and(may_be_let_in);
+            known.read(&presence.holder, offset, record);
+            if was_held && known.fate == Fate::Replaced && is_let_in {
+                known.fate = Fate::Settled;
+            }
             known.is_hidden && known.fate == Fate::Held
         });
         if is_hidden {
@@ -182,12 +201,27 @@ impl Presences {
 
     /// Reads what other gateways have written, unless the client has a newer connection here. A
     /// gateway that was frozen learns that others have published the will.
-    async fn catch_up(&self, presence: &Arc<Presence>) {
+    async fn catch_up(&self, presence: &Presence, beat: Duration) {
         let Some(table) = self.table.get() else { return };
-        let is_newest =
-            || self.held().get(&presence.key).is_some_and(|it| Arc::ptr_eq(it, presence));
-        while is_newest() && table.refresh().await.is_err() {
-            tokio::time::sleep(PAUSE).await;
+        let refresh = || async {
+            while table.refresh().await.is_err() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        let reading = async {
+            let (begun, has_failed) = (Instant::now(), *self.works.borrow() == Some(false));
+            refresh().await;
+            if has_failed || begun.elapsed() >= PATIENCE {
+                // Clients that were let in during the outage are recorded at their gateway's next beat.
+                tokio::time::sleep(beat + 2 * PATIENCE).await;
+                refresh().await;
+            }
+        };
+        let is_decided = |known: &Knowledge| known.is_replaced_here || known.fate == Fate::Settled;
+        tokio::select! {
+            biased;
+            _ = presence.until(Duration::MAX, is_decided) => {}
+            () = reading => {}
         }
     }
 
@@ -203,6 +237,7 @@ impl Presences {
     }
 
     fn forget(&self, presence: &Arc<Presence>) {
+        presence.update(|known| known.is_over = true);
         let mut held = self.held();
         if held.get(&presence.key).is_some_and(|current| Arc::ptr_eq(current, presence)) {
             held.remove(&presence.key);
@@ -255,6 +290,20 @@ impl Presence {
     /// Tells all gateways of the connection, and deals with the will of an earlier one.
     /// `is_clean`: the session of that one ends, so its will waits no longer.
     pub(crate) async fn claim(self: &Arc<Self>, mqtt: &Arc<Mqtt>, is_clean: bool) {
+        self.announce(mqtt, is_clean).await;
+        let replaced = std::mem::take(&mut self.state().replaced).upgrade();
+        if let Some(replaced) = replaced.filter(|replaced| replaced.has_will()) {
+            replaced.until(PATIENCE, |known| known.is_over).await;
+            replaced.update(|known| known.fate = Fate::Settled);
+        }
+    }
+
+    fn has_will(&self) -> bool {
+        self.state().record.as_ref().is_some_and(|record| record.will.is_some())
+    }
+
+    /// The part of a claim that goes through the table.
+    async fn announce(self: &Arc<Self>, mqtt: &Arc<Mqtt>, is_clean: bool) {
         let all = &mqtt.presences;
         all.wanted.notify_one();
         let mut works = all.works.subscribe();
@@ -262,8 +311,7 @@ impl Presence {
         if !all.works() {
             return self.state().mark_late();
         }
-        let has_will = self.state().record.as_ref().is_some_and(|record| record.will.is_some());
-        if !has_will && all.has_no_record(&self.key).await {
+        if !self.has_will() && all.has_no_record(&self.key).await {
             return self.defer(mqtt);
         }
         self.write_soon(mqtt);
@@ -285,7 +333,8 @@ impl Presence {
             self.write_soon(mqtt);
         }
         if is_clean || due_ms.map_or(will.delay == 0, |due_ms| due_ms <= now_ms()) {
-            self.publish(mqtt, *will, false).await;
+            // Its broker may be offline. What the producer has by then stays ahead of the client's messages.
+            let _ = timeout(2 * PATIENCE, self.publish(mqtt, *will, false)).await;
         }
     }
 
@@ -317,7 +366,7 @@ impl Presence {
         }
         let will = self.state().record.as_ref().and_then(|record| record.will.clone());
         if delay.is_some() {
-            let _ = timeout(mqtt.config.mqtt_send_timeout, all.catch_up(&self)).await;
+            all.catch_up(&self, mqtt.config.mqtt_checkpoint_interval).await;
         }
         match (self.fate(), will, delay) {
             (Fate::Settled, ..) | (Fate::Replaced, None, _) => return all.forget(&self),
@@ -339,7 +388,10 @@ impl Presence {
     async fn wait(self: &Arc<Self>, mqtt: &Mqtt) {
         let Some(Entry { will, due_ms, .. }) = self.state().record.clone() else { return };
         let left = Duration::from_millis(due_ms.unwrap_or(0).saturating_sub(now_ms()));
-        if self.until(left, |known| known.fate != Fate::Held).await {
+        if !self.until(left, |known| known.fate != Fate::Held).await {
+            mqtt.presences.catch_up(self, mqtt.config.mqtt_checkpoint_interval).await;
+        }
+        if self.fate() != Fate::Held {
             return mqtt.presences.forget(self);
         }
         if let Some(will) = will {
@@ -350,6 +402,7 @@ impl Presence {
 
     async fn end(self: &Arc<Self>, mqtt: &Mqtt) {
         self.state().record = None;
+        self.update(|known| known.is_over = true);
         mqtt.presences.write(self).await;
     }
 
@@ -361,9 +414,11 @@ impl Presence {
         // Once its client is back, the will would contradict what that has published.
         let is_due = || is_gone && self.fate() == Fate::Held;
         match Identity::of(mqtt, user, address).await {
-            Ok(identity) => {
-                publishing::will(mqtt, &identity, client, will.into_publish(), &is_due).await
-            }
+            Ok(identity) => tokio::select! {
+                biased;
+                _ = self.until(Duration::MAX, |known| known.fate == Fate::Settled) => {}
+                () = publishing::will(mqtt, &identity, client, will.into_publish(), &is_due) => {}
+            },
             Err(refusal) => tracing::warn!(client, %refusal, "the will of an MQTT client is lost"),
         }
     }
