@@ -4,6 +4,7 @@
 //! - a client that is slow to settle does not take a queue from the others: it gets a few messages at a time;
 //! - a lost connection counts against all messages that it had, so those with many attempts are sent one
 //!   at a time: one that kills its consumer before the next is sent becomes the only dead letter;
+//! - a released message comes before those that the client asks for afterwards;
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
 use super::link::LinkId;
@@ -30,6 +31,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// With [`BATCH`] messages that it has not settled, a client gets further ones only after this time: others
 /// may be quicker.
 const HESITATION: Duration = Duration::from_millis(20);
+/// Longest wait for released messages. Their broker may be offline, while others have messages.
+const RETURNING: Duration = Duration::from_secs(5);
 /// Longest time for which a message with many attempts is the last that was sent.
 const ALONE: Duration = Duration::from_secs(1);
 
@@ -88,6 +91,10 @@ impl Feeder {
         }
         let room = resting(&self.tap, self.held.room());
         let Some(room) = until_changed(&mut self.demand, room).await? else { return Ok(()) };
+        let released = tokio::time::timeout(RETURNING, self.held.released());
+        if until_changed(&mut self.demand, released).await?.is_none() {
+            return Ok(());
+        }
         let wanted = usize::try_from(limit - *given).unwrap_or(BATCH).min(BATCH).min(room);
         // An earlier poll may have got a message that is not here yet.
         let wait = match (drain, std::mem::replace(&mut self.has_polled, !drain)) {

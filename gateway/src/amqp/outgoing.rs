@@ -4,7 +4,7 @@ use super::outcome::State;
 use bytes::Bytes;
 use ringmq::ReceiptHandle;
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// What a client says about a message that it got.
 #[derive(Debug)]
@@ -47,7 +47,24 @@ impl Ending {
 }
 
 /// Tells the group what became of a message. If it is dropped, the message is released.
-pub(crate) type Done = oneshot::Sender<Ending>;
+#[derive(Debug)]
+pub(crate) struct Done {
+    pub(super) ending: oneshot::Sender<Settled>,
+    /// Has a receiver for each message of the link that is on its way back.
+    pub(super) returns: watch::Sender<()>,
+}
+
+/// An ending, and for a message that goes back, what holds up the link's later ones until it is dropped.
+pub(super) type Settled = (Ending, Option<watch::Receiver<()>>);
+
+impl Done {
+    /// Fails if nobody waits any more. A return is noted here, not in the task of its message: the
+    /// client's next frame may ask for more before that task runs.
+    pub(super) fn send(self, ending: Ending) -> Result<(), ()> {
+        let goes_back = matches!(ending, Ending::Released | Ending::Failed | Ending::Undone(_));
+        self.ending.send((ending, goes_back.then(|| self.returns.subscribe()))).map_err(drop)
+    }
+}
 
 /// A message for a client.
 #[derive(Debug)]

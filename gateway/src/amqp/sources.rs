@@ -190,7 +190,9 @@ impl Reading {
     }
 
     async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<Taken>> {
-        while let Ok((record, attempts)) = self.returned.try_recv() {
+        let mut returned = Vec::from_iter(std::iter::from_fn(|| self.returned.try_recv().ok()));
+        returned.sort_by_key(|(record, _)| record.offset());
+        for (record, attempts) in returned.into_iter().rev() {
             self.ready.push_front(Taken::Read(record, attempts));
         }
         while self.ready.is_empty() {

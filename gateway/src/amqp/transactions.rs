@@ -188,10 +188,10 @@ async fn promised(ending: Ending, done: Option<Done>) -> Result<Option<Receipt>,
     let Some(done) = done else { return Ok(None) };
     if !matches!(ending, Ending::Accepted) {
         // The client gives it up, or back: with or without the rest.
-        return done.send(ending).map(|()| None).map_err(drop);
+        return done.send(ending).map(|()| None);
     }
     let (promise, kept) = oneshot::channel();
-    done.send(Ending::Promised(promise)).map_err(drop)?;
+    done.send(Ending::Promised(promise))?;
     kept.await.map_err(drop)
 }
 

@@ -5,14 +5,14 @@
 
 use super::Amqp;
 use super::messages::expires_ms;
-use super::outgoing::{Done, Ending, Receipt};
+use super::outgoing::{Done, Ending, Receipt, Settled};
 use crate::base::invisible::until_settled;
 use crate::base::time::now_ms;
 use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 /// A message that belongs to a transaction stays hidden for this long while that is committed. If the gateway
@@ -79,6 +79,8 @@ pub(super) struct Held {
     unwanted: Mutex<Unwanted>,
     /// Locked while one is given back.
     returning: tokio::sync::Mutex<()>,
+    /// As in [`Done`].
+    returns: watch::Sender<()>,
     /// Those that the client does not want again.
     declined: Mutex<BTreeSet<Place>>,
 }
@@ -87,8 +89,17 @@ impl Held {
     pub(super) fn new(owner: Owner, most: usize) -> Arc<Held> {
         let most = most.clamp(1, u32::MAX as usize / 8);
         let places = Arc::new(Semaphore::new(most));
-        let (settled, unwanted, returning, declined) = Default::default();
-        Arc::new(Held { owner, most: most as u32, places, settled, unwanted, returning, declined })
+        let (settled, unwanted, returning, returns, declined) = Default::default();
+        Arc::new(Held {
+            owner,
+            most: most as u32,
+            places,
+            settled,
+            unwanted,
+            returning,
+            returns,
+            declined,
+        })
     }
 
     /// From how many earlier attempts on a message is near to becoming a dead letter.
@@ -156,6 +167,11 @@ impl Held {
         self.settled.notified().await;
     }
 
+    /// Waits until the messages that the client has released can be received again.
+    pub(super) async fn released(&self) {
+        self.returns.closed().await;
+    }
+
     /// Waits until others can have every message that the client has not settled.
     pub(super) async fn returned(&self) {
         drop(self.places.acquire_many(self.most).await);
@@ -180,13 +196,13 @@ impl Held {
                 })
             }
             Taken::Read(record, attempts) => tokio::spawn(async move {
-                let ending = ended.await.unwrap_or(Ending::Released);
+                let (ending, _returning) = ended.await.unwrap_or((Ending::Released, None));
                 held.settled.notify_one();
                 held.give_back(record, attempts, ending);
                 drop(place);
             }),
         };
-        (done, keeping)
+        (Done { ending: done, returns: self.returns.clone() }, keeping)
     }
 
     /// Gives a message that belongs to nobody back to the client, if it wants that.
@@ -234,11 +250,11 @@ impl Held {
     async fn wait(
         &self,
         mut handle: ReceiptHandle,
-        ended: oneshot::Receiver<Ending>,
+        ended: oneshot::Receiver<Settled>,
     ) -> Result<()> {
         let Owner::Group { amqp, group, name, topic } = &self.owner else { return Ok(()) };
         let ending = until_settled(&mut (group, &mut handle), ended).await;
-        let ending = ending.unwrap_or(Ending::Released);
+        let (ending, _returning) = ending.unwrap_or((Ending::Released, None));
         self.settled.notify_one();
         match ending {
             Ending::Accepted => group.ack(&handle).await,

@@ -587,3 +587,28 @@ fn transactions_use_the_keys_of_their_decisions_again() {
     assert_eq!(keys.len(), 1, "brokers remember each key for a day");
     site.end();
 }
+
+#[test]
+fn released_messages_come_before_those_that_are_asked_for_afterwards() {
+    let site = gateway_site(&[]);
+    for is_temporary in [false, true] {
+        let mut client = connect(&site, &format!("client-{is_temporary}"));
+        let queue = if is_temporary { client.dynamic(0) } else { "orders".to_owned() };
+        let producer = client.producer(&queue);
+        let consumer = if is_temporary { 0 } else { client.consumer(&queue, 0) };
+        for number in 0..12 {
+            client.send_in_group(producer, &number.to_string(), "g").unwrap();
+        }
+        let mut count = 0;
+        for credit in [1, 3, 6, 12] {
+            client.flow(consumer, count, credit, false);
+            count += credit;
+            let received: Vec<_> = (0..credit).map(|_| client.receive().unwrap()).collect();
+            for (number, message) in received.iter().enumerate() {
+                assert_eq!(message.body, text(&number.to_string()), "{queue}, credit {credit}");
+                client.settle(message.delivery, RELEASED, None);
+            }
+        }
+    }
+    site.end();
+}
