@@ -8,7 +8,7 @@
 //! | in `src/` | |
 //! |---|---|
 //! | `cluster/` | what the dashboard knows of the cluster: one task for each user asks, all pages read |
-//! | `pages/` | one module for each page |
+//! | `pages/`, `limits.rs` | one module for each page; what a search for messages may cost |
 //! | `changes/` | one module for each kind of change, with its page |
 //! | `table.rs`, `chart.rs`, `strip.rs` | what pages are made of |
 //! | `access.rs`, `sessions.rs`, `sign_in.rs` | who visitors are, and what they may do |
@@ -21,6 +21,7 @@ mod changes;
 mod chart;
 mod cluster;
 mod form;
+mod limits;
 mod pages;
 mod refusal;
 mod server;
@@ -29,6 +30,7 @@ mod sign_in;
 mod strip;
 mod table;
 
+pub use limits::SearchLimits;
 use ringmq_inspect::cause;
 pub use ringmq_inspect::cause::{Cause, explain};
 pub use ringmq_inspect::lists::{GroupFigures, TopicFigures, list};

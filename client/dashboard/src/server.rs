@@ -12,6 +12,7 @@ use crate::assets;
 use crate::changes::{self, Undos};
 use crate::cluster::Watch;
 use crate::form::Form;
+use crate::limits::SearchLimits;
 use crate::pages::{self, Shown, Trouble};
 use crate::refusal;
 use crate::sessions::{Sessions, secret};
@@ -69,6 +70,8 @@ pub struct Config {
     /// Most visitors who are signed in. For one more, the one is signed out who opened no page for
     /// longest.
     pub sessions_max: usize,
+    /// What a search for messages may cost.
+    pub limits: SearchLimits,
     /// How the commands begin that pages show, as in `ringmq --namesrv 10.0.0.1:9876`.
     pub command: String,
 }
@@ -117,6 +120,7 @@ impl Default for Config {
             writable: false,
             idle: Duration::from_secs(30 * 60),
             sessions_max: 100,
+            limits: SearchLimits::default(),
             command: "ringmq".to_owned(),
         }
     }
@@ -176,6 +180,7 @@ pub fn start(mut config: Config) -> BoxFuture<'static, anyhow::Result<Running>> 
         ensure!(!config.late_after.is_zero(), "--late-after must be greater than 0");
         ensure!(!config.idle.is_zero(), "--idle must be greater than 0");
         ensure!(config.sessions_max > 0, "--sessions must be at least 1");
+        config.limits.check()?;
         config.base_path = match config.base_path.trim_matches('/') {
             "" => String::new(),
             path => format!("/{path}"),

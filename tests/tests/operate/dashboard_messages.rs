@@ -4,6 +4,7 @@
 
 use crate::operate::dashboard::{dashboard, get, page, run_footer, unescaped, wait_for};
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
+use ringmq_tests::cli::ringmq;
 use ringmq_tests::damage::{files, flip};
 use ringmq_tests::random::Random;
 use ringmq_tests::server::Process;
@@ -297,6 +298,43 @@ fn a_page_reads_a_limited_amount_and_the_next_one_goes_on() {
     assert!(last.contains("Only queues 1–512 of 600 are shown"), "{last}");
     pages.extend(walk(&dashboard, &link(&last, "Next").unwrap(), "Older").0);
     assert_eq!(sorted(&pages), (0..600).step_by(5).collect::<Vec<_>>());
+    site.end();
+}
+
+#[test]
+fn each_limit_of_a_search_has_a_flag() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    site.run(async |client| {
+        for topic in ["orders", "other"] {
+            client.admin().create_topic(TopicSpec::new(topic).queues(3)).await.unwrap();
+        }
+        send(&client, &mut Random::new(5), &["broker-a"], 0..40).await;
+        send_all(&client.producer("p").build().await.unwrap(), [Message::new("other", "0")]).await;
+    });
+    // Whether a page takes longer than a millisecond depends on the machine.
+    for (flag, least) in
+        [("--browse-messages=1", 2), ("--browse-bytes=1", 2), ("--browse-time=1ms", 1)]
+    {
+        let (pages, _) = walk(&dashboard(&site, &[flag]), "/messages?q=orders", "Older");
+        assert!(pages.len() >= least, "{flag}");
+        assert_eq!(sorted(&pages), (0..40).collect::<Vec<_>>(), "{flag}");
+    }
+    let narrow = dashboard(&site, &["--browse-queues=2", "--search-topics=1", "--search-time=1m"]);
+    wait_for(&narrow, "/messages?q=orders", "Only queues 1–2 of 3 are shown");
+    wait_for(&narrow, "/messages?q=k1", "Only 1 of 2 topics were searched");
+    for wrong in [
+        "browse-messages=0",
+        "browse-bytes=0",
+        "browse-queues=0",
+        "search-topics=0",
+        "browse-time=0s",
+        "search-time=2h",
+    ] {
+        let ran = ringmq(&site.namesrv(), &format!("dashboard --port=0 --{wrong}"));
+        let flag = wrong.split('=').next().unwrap();
+        assert!(ran.code != Some(0) && ran.err.contains(flag), "{ran:?}");
+    }
     site.end();
 }
 

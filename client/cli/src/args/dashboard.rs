@@ -44,4 +44,22 @@ pub struct Dashboard {
     /// A group is lagging when its oldest unconsumed message is older than this
     #[arg(long, default_value = "1m", value_parser = values::duration, value_name = "TIME")]
     pub late_after: Duration,
+    /// Maximum number of messages that the message browser reads for one page
+    #[arg(long, default_value_t = 20_000, value_name = "N")]
+    pub browse_messages: usize,
+    /// Maximum size of the messages that it reads for one page
+    #[arg(long, default_value = "64MiB", value_parser = values::byte_count, value_name = "SIZE")]
+    pub browse_bytes: u64,
+    /// Maximum time for which it reads for one page
+    #[arg(long, default_value = "3s", value_parser = values::duration, value_name = "TIME")]
+    pub browse_time: Duration,
+    /// Maximum number of queues that it merges into one list
+    #[arg(long, default_value_t = 512, value_name = "N")]
+    pub browse_queues: usize,
+    /// Maximum number of topics in which a key is looked up if the search names no topic
+    #[arg(long, default_value_t = 100, value_name = "N")]
+    pub search_topics: usize,
+    /// Maximum time for such a search
+    #[arg(long, default_value = "5s", value_parser = values::duration, value_name = "TIME")]
+    pub search_time: Duration,
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use ringmq_dashboard::text::quoted;
-use ringmq_dashboard::{Config, Login};
+use ringmq_dashboard::{Config, Login, SearchLimits};
 
 use super::interrupt::Interrupt;
 use super::{servers_of, tls_of, with_client};
@@ -33,6 +33,14 @@ pub(super) fn run(args: &Dashboard, global: &Global) -> Result<(), Failure> {
         writable: args.writable,
         idle: args.idle,
         sessions_max: args.sessions,
+        limits: SearchLimits {
+            browse_messages: args.browse_messages,
+            browse_bytes: args.browse_bytes,
+            browse_time: args.browse_time,
+            browse_queues: args.browse_queues,
+            search_topics: args.search_topics,
+            search_time: args.search_time,
+        },
         base_path: args.base_path.clone(),
         hosts: args.hosts.clone(),
         late_after: args.late_after,

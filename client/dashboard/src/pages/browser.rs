@@ -1,6 +1,6 @@
 //! The message browser: pages of a topic's messages, and its live tail.
 
-use super::browse::{Batch, Cursor, Direction, QUEUES_MAX, Queues, Scan, Selection};
+use super::browse::{Batch, Cursor, Direction, Queues, Scan, Selection};
 use super::messages::Page;
 use super::records::{self, Summary};
 use super::search::{Search, place};
@@ -98,6 +98,7 @@ pub(super) async fn show(context: &Context<'_>, search: Search) -> Result<Shown>
         direction: plan.direction,
         selection: &plan.selection,
         most: if plan.is_tail && !plan.cursor.is_new() { TAIL_ROWS } else { ROWS },
+        limits: context.app.config.limits,
         keep: Summary::of,
     };
     let mut batch = scan.read().await?;
@@ -124,9 +125,10 @@ pub(super) async fn show(context: &Context<'_>, search: Search) -> Result<Shown>
 
 /// Cuts the queues to those that one page can merge. Returns the number of that part as a parameter.
 fn part(context: &Context<'_>, search: &Search, queues: &mut Vec<Queue>) -> (Pager, String) {
-    let parts = queues.len().div_ceil(QUEUES_MAX);
+    let most = context.app.config.limits.browse_queues;
+    let parts = queues.len().div_ceil(most);
     let number = context.ask.page("queues").min(parts);
-    let mut pager = Pager::cut_by(context, "queues", QUEUES_MAX, queues);
+    let mut pager = Pager::cut_by(context, "queues", most, queues);
     if parts <= 1 {
         return (pager, String::new());
     }

@@ -8,6 +8,7 @@ use crate::table::{Cell, Head, Table};
 use crate::text;
 use askama::Template;
 use axum::body::Body;
+use axum::http::StatusCode;
 use futures_util::stream;
 use ringmq::{Admin, Queue, Record};
 use std::collections::BTreeMap;
@@ -78,8 +79,16 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         Some(group) => format!("dlq show {}", group.name),
         None => "dlq ls".to_owned(),
     };
+    let mut notes = Vec::new();
     let found = match chosen {
-        Some(group) => newest(&context.admin()?, &group.name).await?,
+        Some(group) => match newest(&context.admin()?, &group.name).await {
+            // The tabs still lead to the other groups.
+            Err(trouble) if trouble.status == StatusCode::SERVICE_UNAVAILABLE => {
+                notes.push(format!("{}.", trouble.title));
+                Vec::new()
+            }
+            found => found?,
+        },
         None => Vec::new(),
     };
     let wanted = context.ask.get("error");
@@ -87,7 +96,6 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         found.iter().filter(|record| wanted.is_empty() || kind_of(error_of(record)) == *wanted);
     let mut of_kind: Vec<&Record> = of_kind.collect();
     let pager = Pager::cut_by(context, "page", SHOWN, &mut of_kind);
-    let mut notes = Vec::new();
     if found.len() == MESSAGES {
         notes.push(format!("This page has the newest {MESSAGES}; the export has all."));
     }

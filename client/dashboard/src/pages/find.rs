@@ -45,10 +45,10 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     let (records, gaps) = match all().next() {
         Some(_) => (Vec::new(), Vec::new()),
         None => {
-            if let Some(id) = id_of(&admin, q).await {
+            if let Some(id) = id_of(&admin, q, context.app.config.limits).await {
                 return Ok(Shown::Redirect(context.message(&id)));
             }
-            by_key(&admin, &cluster.topics, q).await
+            by_key(&admin, &cluster.topics, q, context.app.config.limits).await
         }
     };
     let only = match (all().count(), records.as_slice()) {

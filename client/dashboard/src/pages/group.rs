@@ -58,6 +58,10 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         // It was created a moment ago.
         (Ok(_), None) => GroupRow { name: name.into(), ..GroupRow::default() },
         (Err(error), None) if error.kind() == ringmq::ErrorKind::NotFound => {
+            if !context.cluster.away().is_empty() {
+                let title = format!("No broker that is online has the group {name}");
+                return Err(Trouble::away(title, "An offline one may have it."));
+            }
             return Err(Trouble::missing(
                 format!("There is no group {name}"),
                 "It may have been deleted. A consumer creates its group when it connects.",

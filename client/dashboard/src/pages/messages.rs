@@ -5,6 +5,7 @@ use super::records::{self, Summary};
 use super::search::Search;
 use super::{Context, Frame, Result, Shown, render, shown};
 use crate::cluster::TopicRow;
+use crate::limits::SearchLimits;
 use crate::table::{ROWS, Table};
 use crate::text;
 use askama::Template;
@@ -12,15 +13,10 @@ use axum::http::StatusCode;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Admin, ErrorKind, KeyQuery, MessageRef};
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 pub(crate) use super::search::time;
 
-/// A key without a topic is looked for in this many topics, those that got messages last.
-const TOPICS: usize = 100;
 const AT_ONCE: usize = 16;
-/// This search ends after this time with what it has.
-const SEARCH_LIMIT: Duration = Duration::from_secs(5);
 /// The command of a page without a search.
 const HELP: &str = "message find --help";
 
@@ -54,11 +50,11 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
     if search.q.is_empty() && !search.has_filters() {
         return shown(&Page::new(context.frame("Messages", HELP), search));
     }
-    let (admin, q) = (context.admin()?, context.ask.get("q"));
+    let (admin, q, limits) = (context.admin()?, context.ask.get("q"), context.app.config.limits);
     let first = q.split_whitespace().next().unwrap_or_default();
     let mut is_topic = context.cluster.topic(first).is_some();
     if !is_topic {
-        if let Some(id) = id_of(&admin, q).await {
+        if let Some(id) = id_of(&admin, q, limits).await {
             return Ok(Shown::Redirect(context.message(&id)));
         }
         // The topic may be new, or only on brokers that are offline.
@@ -75,7 +71,7 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         let why = format!("There is no topic “{first}”. A range or a filter needs a topic");
         return Page::refused(context, search, why);
     }
-    let (messages, gaps) = by_key(&admin, &context.cluster.topics, q).await;
+    let (messages, gaps) = by_key(&admin, &context.cluster.topics, q, limits).await;
     if let Some(message) = messages.first().filter(|_| !context.ask.get("open").is_empty()) {
         return Ok(Shown::Redirect(context.message(&message.id)));
     }
@@ -91,9 +87,10 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
 }
 
 /// Whether this is the id of a message: returns its stored id.
-pub(crate) async fn id_of(admin: &Admin, text: &str) -> Option<String> {
+pub(crate) async fn id_of(admin: &Admin, text: &str, limits: SearchLimits) -> Option<String> {
     let id: MessageRef = text.parse().ok()?;
-    let record = tokio::time::timeout(SEARCH_LIMIT, admin.message(None, id)).await.ok()?.ok()?;
+    let record =
+        tokio::time::timeout(limits.search_time, admin.message(None, id)).await.ok()?.ok()?;
     Some(record.stored_id().to_string())
 }
 
@@ -102,6 +99,7 @@ pub(super) async fn by_key(
     admin: &Admin,
     topics: &[TopicRow],
     key: &str,
+    limits: SearchLimits,
 ) -> (Vec<Summary>, Vec<String>) {
     let mut topics: Vec<&TopicRow> =
         topics.iter().filter(|topic| topic.messages > 0 && !topic.is_of_system()).collect();
@@ -109,7 +107,7 @@ pub(super) async fn by_key(
     let all = topics.len();
     let ask = async |name: String| admin.find_messages(&name, KeyQuery::new(key).most(ROWS)).await;
     let names: Vec<String> =
-        topics.into_iter().take(TOPICS).map(|topic| topic.name.clone()).collect();
+        topics.into_iter().take(limits.search_topics).map(|topic| topic.name.clone()).collect();
     let mut asked = stream::iter(names.into_iter().map(ask)).buffer_unordered(AT_ONCE);
     let (mut messages, mut searched) = (Vec::new(), 0);
     let searching = async {
@@ -120,7 +118,7 @@ pub(super) async fn by_key(
         }
     };
     // What was found in time is shown.
-    let _ = tokio::time::timeout(SEARCH_LIMIT, searching).await;
+    let _ = tokio::time::timeout(limits.search_time, searching).await;
     let mut gaps = offline(admin).await;
     let advice = "Put the topic before the key to search all of its messages.";
     if searched < all {

@@ -99,6 +99,8 @@ pub(crate) struct Frame {
     pub(crate) at: String,
     /// Since when it has not answered.
     pub(crate) lost: String,
+    /// Says which brokers the page knows nothing current of. Empty: none.
+    pub(crate) missing: String,
     /// The command that prints the same.
     pub(crate) command: String,
     /// Each theme, and whether it is chosen.
@@ -248,6 +250,7 @@ fn frame(
         places: places.map(place).collect(),
         at: cluster.at.map(text::time).unwrap_or_default(),
         lost: seen.lost.as_ref().map(|(since, _)| text::time(*since)).unwrap_or_default(),
+        missing: missing(cluster),
         command: format!("{}{named} {command}", app.config.command),
         themes: [Theme::System, Theme::Light, Theme::Dark]
             .map(|theme| (theme.name(), theme == ask.theme))
@@ -260,6 +263,18 @@ fn frame(
         has_charts: false,
         is_live: true,
     }
+}
+
+fn missing(cluster: &Snapshot) -> String {
+    let names: Vec<String> = cluster.away().into_iter().map(|(name, _)| name).collect();
+    if names.is_empty() {
+        return String::new();
+    }
+    format!(
+        "Offline or not responding: {}. Groups, topics, lag and messages there are missing from this \
+         page, or out of date.",
+        names.join(", ")
+    )
 }
 
 impl Frame {

@@ -1,7 +1,8 @@
 //! Messages of a topic: finds the last ones, and shows them as rows.
 
-use super::browse::{Cursor, Direction, QUEUES_MAX, Queues, Scan, Selection};
+use super::browse::{Cursor, Direction, Queues, Scan, Selection};
 use super::{Context, Result};
+use crate::limits::SearchLimits;
 use crate::table::{Cell, Table, clipped};
 use ringmq::{Admin, Record};
 use std::time::SystemTime;
@@ -38,6 +39,7 @@ pub(super) async fn last(
     admin: &Admin,
     topic: &str,
     most: usize,
+    limits: SearchLimits,
 ) -> Result<(Vec<Summary>, Vec<String>)> {
     let known = Queues::of(admin, topic).await?;
     let (mut queues, mut gaps) = known.online(&known.all);
@@ -51,9 +53,10 @@ pub(super) async fn last(
         queues = stats.into_iter().take(most).map(|stats| stats.queue).collect();
         queues.sort();
     }
-    if queues.len() > QUEUES_MAX {
-        gaps.push(format!("Only {QUEUES_MAX} of {} queues were read.", queues.len()));
-        queues.truncate(QUEUES_MAX);
+    let queues_max = limits.browse_queues;
+    if queues.len() > queues_max {
+        gaps.push(format!("Only {queues_max} of {} queues were read.", queues.len()));
+        queues.truncate(queues_max);
     }
     let scan = Scan {
         admin,
@@ -64,6 +67,7 @@ pub(super) async fn last(
         direction: Direction::Older,
         selection: &Selection::default(),
         most,
+        limits,
         keep: Summary::of,
     };
     let mut batch = scan.read().await?;

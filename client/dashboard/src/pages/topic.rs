@@ -42,7 +42,8 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
     }
     let (described, known) = (described.unwrap_or_default(), known.unwrap_or_default());
     // The page works without messages, if their brokers are away.
-    let (found, gaps) = match records::last(&admin, name, MESSAGES).await {
+    let (found, gaps) = match records::last(&admin, name, MESSAGES, context.app.config.limits).await
+    {
         Ok(last) => last,
         Err(trouble) => (Vec::new(), vec![trouble.title]),
     };

@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// See the module.
+/// An offset for each queue that has been read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cursor {
     /// When the first page was shown. Times such as `-10m` count from then on all pages.

@@ -38,7 +38,7 @@ pub(super) async fn window<T>(scan: &Scan<'_, T>) -> Option<Window> {
 
 /// Halves the period from this time on until it has about a page of messages.
 async fn after<T>(scan: &Scan<'_, T>, from_ms: Option<u64>) -> Option<Window> {
-    let mut budget = Budget::new();
+    let mut budget = Budget::new(scan.limits);
     let (mut best, mut until_ms) = (None, None);
     // The period is complete up to the one, and has too many messages up to the other.
     let (mut complete_ms, mut full_ms) = (from_ms.unwrap_or(0), None);

@@ -4,7 +4,7 @@
 //! - a page lies between two [`Cursor`]s, which have an offset for each queue. So pages neither
 //!   overlap nor leave gaps, whatever the clocks of the brokers say;
 //! - a queue that cannot be read keeps its offset, and is named in [`Batch::gaps`];
-//! - a page reads the next message of at most [`QUEUES_MAX`] queues, and beyond that at most a
+//! - a page reads the next message of each of its queues, and beyond that at most a
 //!   [`Budget`]. Every page moves its cursor, unless nothing is left.
 
 mod cursor;
@@ -14,9 +14,10 @@ mod reader;
 mod selection;
 
 pub(super) use cursor::Cursor;
-pub(super) use queues::{QUEUES_MAX, Queues};
+pub(super) use queues::Queues;
 pub(super) use selection::Selection;
 
+use crate::limits::SearchLimits;
 use futures_util::future::join_all;
 use reader::{Reader, Step};
 use ringmq::{Admin, ErrorKind, Queue, Record, SeekTo};
@@ -47,6 +48,7 @@ pub(super) struct Scan<'a, T> {
     pub(super) direction: Direction,
     pub(super) selection: &'a Selection,
     pub(super) most: usize,
+    pub(super) limits: SearchLimits,
     /// What is kept of a message. A record holds its whole fetch in memory.
     pub(super) keep: fn(&Record) -> T,
 }
@@ -75,23 +77,19 @@ pub(super) struct Batch<T> {
 /// The work that one request may cause.
 struct Budget {
     messages: usize,
-    bytes: usize,
+    bytes: u64,
     ends: Instant,
 }
 
 impl Budget {
-    const MESSAGES: usize = 20_000;
-    const BYTES: usize = 64 << 20;
-    const TIME: Duration = Duration::from_secs(3);
-
-    fn new() -> Budget {
-        let ends = Instant::now() + Budget::TIME;
-        Budget { messages: Budget::MESSAGES, bytes: Budget::BYTES, ends }
+    fn new(limits: SearchLimits) -> Budget {
+        let ends = Instant::now() + limits.browse_time;
+        Budget { messages: limits.browse_messages, bytes: limits.browse_bytes, ends }
     }
 
     fn spend(&mut self, messages: usize, bytes: usize) {
         self.messages = self.messages.saturating_sub(messages.max(1));
-        self.bytes = self.bytes.saturating_sub(bytes);
+        self.bytes = self.bytes.saturating_sub(bytes as u64);
     }
 
     fn is_spent(&self) -> bool {
@@ -186,7 +184,7 @@ impl<T> Scan<'_, T> {
     async fn merge(&self, readers: &mut [Reader<T>]) -> Merged<T> {
         let mut merged =
             Merged { messages: Vec::new(), first_ms: None, last_ms: None, is_cut_short: false };
-        let mut budget = Budget::new();
+        let mut budget = Budget::new(self.limits);
         let mut heads = BinaryHeap::new();
         let mut headless: Vec<usize> = (0..readers.len()).collect();
         let sign = if self.direction == Direction::Older { 1 } else { -1 };

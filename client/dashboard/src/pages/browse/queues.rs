@@ -4,11 +4,7 @@ use ringmq::{Admin, BrokerRoute, Queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Most queues that one page merges. Its links have an offset for each, and proxies commonly refuse
-/// addresses of more than 8 KiB.
-pub(crate) const QUEUES_MAX: usize = 512;
-
-/// See the module.
+/// What the route of a topic says about its queues.
 pub(crate) struct Queues {
     /// Sorted, also those of offline brokers.
     pub(crate) all: Vec<Queue>,

@@ -40,7 +40,7 @@ pub(super) struct Entry<T> {
 /// Messages and bytes that were read.
 type Work = (usize, usize);
 
-/// See the module.
+/// How far a page has read one queue, and the messages that it has read ahead.
 pub(super) struct Reader<T> {
     pub(super) queue: Queue,
     /// Offsets of the search; `None` until they are located.

@@ -3,7 +3,7 @@
 use ringmq::{Filter, Record};
 use ringmq_filter::{Expression, KEYS, TAGS, evaluate};
 
-/// See the module. The default selects every message.
+/// The filters of a search. The default selects every message.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     /// One of these; none: any.
