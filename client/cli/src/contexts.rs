@@ -59,7 +59,7 @@ impl Contexts {
                           which password_file names";
             Failure::new(format!("cannot read {}: {why}", path.display()), advice)
         };
-        let text = match fs::read_to_string(&path) {
+        let text = match ringmq_service::settings::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             read => read.map_err(|error| fault(error.to_string()))?,
         };
@@ -69,6 +69,14 @@ impl Contexts {
             let line = before.filter(|byte| *byte == b'\n').count() + 1;
             fault(format!("line {line}: {}", error.message()))
         })
+    }
+
+    /// Keeps other commands from changing the file until the result is dropped. The lock is on its
+    /// directory, because the file is replaced. Where that is not possible, the last change wins.
+    pub fn lock() -> Option<fs::File> {
+        let path = path()?;
+        fs::create_dir_all(path.parent()?).ok()?;
+        fs::File::open(path.parent()?).ok().filter(|folder| folder.lock().is_ok())
     }
 
     /// Replaces the file in one step. Only its owner can read it.

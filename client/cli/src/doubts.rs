@@ -3,6 +3,8 @@
 //! A note never changes the meaning. Those about filters are printed with `--quiet` too, because a
 //! group skips every message that its filter does not select.
 
+use std::collections::HashSet;
+
 use ringmq::Filter;
 
 use crate::args::{Arguments, GroupVerb, MessageVerb, Noun, TopicVerb};
@@ -29,6 +31,7 @@ pub fn show(arguments: &Arguments) {
     if let Some((expression, query)) = filter {
         notes.extend(tags(expression).or_else(|| sql(query.as_ref()?)));
     }
+    notes.extend(properties.and_then(|all| repeated(all)));
     if !arguments.global.quiet {
         notes.extend(format.and_then(RecordFormat::doubt).map(str::to_owned));
         notes.extend(properties.into_iter().flatten().find_map(property));
@@ -37,6 +40,13 @@ pub fn show(arguments: &Arguments) {
         notes.push("--count 0 prints no message; without it, there is no limit".to_owned());
     }
     notes.iter().for_each(|text| note(text));
+}
+
+/// A note about a property that is given twice.
+fn repeated(properties: &[(String, String)]) -> Option<String> {
+    let mut seen = HashSet::new();
+    let (name, _) = properties.iter().find(|(name, _)| !seen.insert(name))?;
+    Some(format!("the property {name} is stored twice: filters see its first value, JSON its last"))
 }
 
 /// A note about a tag that looks like a list or a pattern.

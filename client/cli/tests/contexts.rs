@@ -147,3 +147,18 @@ fn a_context_has_the_user_and_the_ca_but_no_password() {
     allow(0o604);
     assert!(told(&home.run("user ls"), 1).contains("chmod 600"));
 }
+
+#[test]
+fn contexts_survive_editors_and_concurrent_changes() {
+    let folder = directory();
+    let home = Home::new(folder.path(), "127.0.0.1:1");
+    let save = |number| home.ok(&format!("context save c{number} --namesrv 127.0.0.1:1"));
+    std::thread::scope(|scope| (0..8).for_each(|number| drop(scope.spawn(move || save(number)))));
+    let (listed, text) = (home.ok("context ls"), fs::read_to_string(home.file()).unwrap());
+    assert_eq!(listed.lines().count(), 1 + 8, "{listed}");
+    let utf_16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [utf_16, [b"# caf\xe9\r\n", text.as_bytes()].concat()] {
+        fs::write(home.file(), bytes).unwrap();
+        assert_eq!(home.ok("context ls"), listed);
+    }
+}

@@ -37,6 +37,20 @@ fn an_ambiguous_start_or_filter_keeps_its_meaning_and_warns() {
     assert!(text.contains("--tags \"a || b\""), "{text}");
     let text = told(&dev.run(&words("topic produce t --count 1 -p a=1,b=2")), 0);
     assert!(text.contains("repeat -p"), "{text}");
+    let text = told(&dev.run(&words("topic produce t -q --count 1 -p a=1 -p a=2")), 0);
+    assert!(text.contains("stored twice"), "{text}");
+    let file = directory.path().join("input");
+    for (input, note) in [
+        ("a:1\na:\r\n", "carriage return"),
+        ("a:1\rb:2", "is one line"),
+        ("a\0:\0b\0", "UTF-16"),
+        ("\u{feff}a:1\n\u{feff}b:2\n", "a later line begins with a byte-order mark"),
+    ] {
+        std::fs::write(&file, input).expect("the directory is there");
+        let line = format!("topic produce t -q --file {}", file.display());
+        let text = told(&dev.run(&words(&line)), 0);
+        assert!(text.contains(note), "{input:?}: {text}");
+    }
 }
 
 #[test]

@@ -61,7 +61,8 @@ fn an_empty_line_that_deletes_a_key_is_reported_or_skipped() {
     };
     let text = send("--key a", "1\n\n");
     assert!(text.contains("line 2") && text.contains("tombstone"), "{text}");
-    assert_eq!(send("--key b --skip-empty", "2\n\n\r\n"), "");
+    let text = send("--key b --skip-empty", "2\n\n\r\n");
+    assert!(text.contains("carriage return") && text.lines().count() == 1, "{text}");
     assert_eq!(send("--key c --tombstone", "\n"), "");
     assert_eq!(send("-K :", "d:4\n\n"), "");
     assert!(send("-K :", "e:\n").contains("tombstone"));

@@ -34,6 +34,7 @@ fn shown(path: Option<&Path>) -> String {
 }
 
 pub(super) fn run(verb: &ContextVerb, global: &Global) -> Result<(), Failure> {
+    let _lock = (!matches!(verb, ContextVerb::Ls)).then(Contexts::lock);
     let mut all = Contexts::read()?;
     let done = match verb {
         ContextVerb::Ls => return ls(all, global),

@@ -50,8 +50,11 @@ pub(super) struct Text {
     raw: bool,
     /// Whether each line ends with a carriage return. `None`: unknown, because the input is a pipe.
     ends_with_return: Option<bool>,
-    /// Whether there is nothing more to say about the marks.
+    /// Whether marks are left out without a note.
     quiet: bool,
+    /// Whether there is nothing more to say about marks that stay in the messages. `--quiet` does
+    /// not hide that: a carriage return turns a tombstone into a value.
+    has_warned: bool,
 }
 
 impl Source {
@@ -103,6 +106,7 @@ impl Source {
             raw: args.raw && !is_json,
             ends_with_return,
             quiet: global.quiet || is_json,
+            has_warned: is_json,
         }))
     }
 
@@ -165,18 +169,25 @@ impl Text {
             if line.is_empty() && self.lines.has_ended() {
                 return Ok(None);
             }
-            if self.lines.has_ended() && !self.quiet && line.trim_ascii_end().contains(&b'\r') {
-                self.quiet = true;
+            if self.lines.has_ended() && !self.has_warned && line.trim_ascii_end().contains(&b'\r')
+            {
+                self.has_warned = true;
                 eprintln!(
                     "note: the input is one line, because a carriage return does not end a line; \
                      `tr '\\r' '\\n'` converts it"
                 );
             }
         }
+        if line.starts_with(BYTE_ORDER_MARK) && !std::mem::replace(&mut self.has_warned, true) {
+            eprintln!(
+                "note: a later line begins with a byte-order mark, which stays in its key or body; \
+                 send concatenated files one by one"
+            );
+        }
         if line.last() == Some(&b'\r') {
             match self.ends_with_return {
                 Some(true) => drop(line.pop()),
-                _ if std::mem::replace(&mut self.quiet, true) => {}
+                _ if std::mem::replace(&mut self.has_warned, true) => {}
                 Some(false) => eprintln!(
                     "note: only some lines end with a carriage return, so their messages keep it"
                 ),
@@ -194,10 +205,10 @@ impl Text {
             self.lines.put_back(std::mem::take(line));
             return Err(Failure::new(
                 "the text is UTF-16, which cannot be cut into lines",
-                "convert it with `iconv -f UTF-16 -t UTF-8 FILE`, or send it unchanged with --raw",
+                "convert it with `iconv -f UTF-16 -t UTF-8 FILE`, or send it whole with `--input whole`",
             ));
         }
-        if !self.quiet && resembles_utf_16(line) {
+        if !self.has_warned && resembles_utf_16(line) {
             eprintln!(
                 "note: the input is sent as it is, but looks like UTF-16; `iconv -f UTF-16LE -t \
                  UTF-8` converts it (or UTF-16BE)"
