@@ -14,3 +14,4 @@ mod letters;
 mod mixed_versions;
 mod operator;
 mod purge;
+mod unknown;

@@ -281,6 +281,11 @@ fn displayed(state: &str) -> String {
         .unwrap_or_else(|| state.to_owned())
 }
 
+/// A broker that has not responded has no uptime, and its counters are unknown.
+fn counter(row: &StatusRow, messages: u64) -> String {
+    if row.uptime_ms == 0 { "-".to_owned() } else { messages.to_string() }
+}
+
 const STATUS_COLUMNS: &[Column<StatusRow>] = &[
     Column::text("BROKER", |row: &StatusRow| row.broker.broker.clone()),
     Column::text("ROLE", |row: &StatusRow| match row.broker.number {
@@ -291,8 +296,8 @@ const STATUS_COLUMNS: &[Column<StatusRow>] = &[
     Column::text("STATE", |row: &StatusRow| displayed(&row.state)),
     Column::number("SHARDS", |row: &StatusRow| row.broker.shards.to_string()),
     Column::number("TOPICS", |row: &StatusRow| row.broker.topics.to_string()),
-    Column::number("IN", |row: &StatusRow| row.messages_in.to_string()),
-    Column::number("OUT", |row: &StatusRow| row.messages_out.to_string()),
+    Column::number("IN", |row: &StatusRow| counter(row, row.messages_in)),
+    Column::number("OUT", |row: &StatusRow| counter(row, row.messages_out)),
     Column::number("UPTIME", |row: &StatusRow| {
         let uptime = std::time::Duration::from_millis(row.uptime_ms);
         age_or_dash(Some(uptime).filter(|uptime| !uptime.is_zero()))

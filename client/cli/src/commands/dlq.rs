@@ -82,8 +82,14 @@ async fn ls(client: &Client, global: &Global) -> Result<(), Failure> {
     let asked: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
     for (queues, group) in asked {
         let queues = match queues {
-            // Only brokers that are away have some, which is reported below.
-            Err(failure) if failure.exit == Exit::Unreachable => continue,
+            Err(failure) if failure.exit == Exit::Unreachable => {
+                let route = admin.route(&format!("{PREFIX}{group}")).await;
+                if route.is_ok_and(|route| route.brokers.iter().any(|on| on.broker_id == 0)) {
+                    return Err(failure);
+                }
+                // Only offline brokers have some, which is reported below.
+                continue;
+            }
             queues => queues?,
         };
         let stats = || queues.iter().map(|queue| &queue.stats);

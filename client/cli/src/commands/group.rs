@@ -561,6 +561,19 @@ async fn members(group: &str, admin: &Admin, global: &Global) -> Result<(), Fail
         }
     };
     let rows: Vec<MemberRow> = description.members.into_iter().map(row).collect();
+    let is_unlisted = |client: &&ConnectedClient| {
+        client.subscriptions.iter().any(|it| it.group.as_deref() == Some(group))
+            && client.memberships.iter().all(|it| it.group != group)
+    };
+    let unlisted = clients.iter().filter(is_unlisted).count();
+    if unlisted > 0 && !global.quiet {
+        note(&format!(
+            "the group also has {} whose queues no broker assigns, as with pop or RocketMQ's \
+             clients: see `ringmq cluster clients --group {}`",
+            output::count(unlisted as u64, "consumer"),
+            quoted(group)
+        ));
+    }
     let last_left = description.last_left;
     if global.output == Form::Json {
         let left = last_left.map(|left| {
@@ -635,10 +648,12 @@ async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failu
     {
         note(&format!("{offset} is read as an offset, and no queue goes beyond {end}"));
     }
+    let away = offline_for(args, admin).await?;
+    away.warn("the group's offsets there are unchanged by this reset");
     if args.dry_run {
         let row = |reset: &QueueReset| reset_row(&reset.queue, reset.to_offset, Some(reset));
         let rows: Vec<ResetRow> = preview.iter().map(row).collect();
-        return output::list(global.output, "queues", &rows, RESET_COLUMNS);
+        return show_reset(&rows, &away, global);
     }
     let sum = |of: fn(&QueueReset) -> u64| preview.iter().map(of).sum::<u64>();
     let effect = format!(
@@ -657,13 +672,30 @@ async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failu
         preview.iter().map(|reset| (&reset.queue, reset)).collect();
     let row = |(queue, to): &(Queue, u64)| reset_row(queue, *to, before.get(queue).copied());
     let rows: Vec<ResetRow> = moved.iter().map(row).collect();
-    output::list(global.output, "queues", &rows, RESET_COLUMNS)?;
-    let away = match &args.topic {
+    let afterwards = offline_for(args, admin).await?;
+    if afterwards.names() != away.names() {
+        afterwards.warn("the group's offsets there are unchanged");
+    }
+    show_reset(&rows, &afterwards, global)
+}
+
+fn show_reset(rows: &[ResetRow], away: &Away, global: &Global) -> Result<(), Failure> {
+    match global.output {
+        Form::Json => output::json_beside("queues", &rows, away.names(), None),
+        form => output::list(form, "queues", rows, RESET_COLUMNS),
+    }
+}
+
+/// The offline brokers that a reset concerns.
+async fn offline_for(args: &Reset, admin: &Admin) -> Result<Away, Failure> {
+    let mut away = match &args.topic {
         Some(topic) => Away::with(topic, admin).await?,
         None => Away::anywhere(admin).await?,
     };
-    away.warn("the group's offsets there are unchanged");
-    Ok(())
+    if let Some(broker) = &args.broker {
+        away.only(broker);
+    }
+    Ok(away)
 }
 
 /// A queue that moves to this offset. `known` says where the group is before.

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use ringmq::{Client, ConsumeFrom, Filter, Received, SeekTo, SimpleConsumer};
 
+use super::away::Away;
 use super::consume::{Losses, note_ignored_start};
 use super::interrupt::Interrupt;
 use super::{CLOSE_LIMIT, connect, stdout};
@@ -54,6 +55,9 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
         .on_missed(move |missed| noted.add(missed))
         .build()
         .await?;
+    if let Ok(away) = Away::with(&args.topic, &client.admin()).await {
+        away.warn("messages there are not received");
+    }
     let mut interrupt = Interrupt::listen()?;
     let popped = pop(&consumer, args, global, &mut interrupt).await;
     if let Ok(unacknowledged) = &popped

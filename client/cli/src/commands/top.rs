@@ -15,6 +15,7 @@ use screen::{Event, Screen};
 use serde::Serialize;
 
 use super::admin;
+use super::away::Away;
 use super::doctor::{Known, reports};
 use super::interrupt::Interrupt;
 use crate::args::{Global, Top};
@@ -56,7 +57,7 @@ struct GroupRow {
     in_flight: u64,
     oldest_ms: Option<u64>,
     #[serde(skip)]
-    committed: u64,
+    committed: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -78,6 +79,9 @@ struct Look {
     topics: Vec<TopicRow>,
     groups: Vec<GroupRow>,
     shards: Vec<ShardRow>,
+    /// Masters that are offline or gave no report.
+    #[serde(skip)]
+    missing: Vec<String>,
     #[serde(skip)]
     at: Instant,
 }
@@ -151,8 +155,11 @@ pub(super) async fn run(args: &Top, global: &Global) -> Result<(), Failure> {
 }
 
 fn print(look: &Look, once: bool, form: Form) -> Result<(), Failure> {
+    if !look.missing.is_empty() {
+        eprintln!("{}: load and lag there are not counted", look.missing_text());
+    }
     if form == Form::Json {
-        return output::json("top", look);
+        return output::json_beside("top", look, &look.missing, None);
     }
     let parts = [
         output::table(form, &look.topics, TOPICS),
@@ -163,6 +170,10 @@ fn print(look: &Look, once: bool, form: Form) -> Result<(), Failure> {
 }
 
 impl Look {
+    fn missing_text(&self) -> String {
+        format!("no data from {}", self.missing.join(", "))
+    }
+
     /// Sets the rates.
     fn compare(&mut self, before: &Look) {
         self.seconds = self.at.duration_since(before.at).as_secs_f64().max(1e-3);
@@ -179,8 +190,10 @@ impl Look {
             }
         }
         for row in &mut self.groups {
-            if let Some(then) = before.groups.iter().find(|then| then.group == row.group) {
-                row.consumed_per_s = per_s(row.committed, then.committed);
+            if let Some(then) = before.groups.iter().find(|then| then.group == row.group)
+                && let (Some(now), Some(then)) = (row.committed, then.committed)
+            {
+                row.consumed_per_s = per_s(now, then);
             }
         }
         for row in &mut self.shards {
@@ -217,7 +230,12 @@ async fn look(admin: &Admin) -> Result<Look, Failure> {
     let at = Instant::now();
     let shards = known.iter().flat_map(shards).collect();
     let (topics, groups) = tokio::join!(topics(admin, &known), groups(admin, &known));
-    Ok(Look { seconds: 0.0, topics: topics?, groups, shards, at })
+    let mut missing = Away::anywhere(admin).await?.names().to_vec();
+    let silent = known.iter().filter(|it| it.status.broker_id == 0 && it.report.is_err());
+    missing.extend(silent.map(|it| it.status.broker.clone()));
+    missing.sort();
+    missing.dedup();
+    Ok(Look { seconds: 0.0, topics: topics?, groups, shards, missing, at })
 }
 
 fn shards(broker: &Known) -> Vec<ShardRow> {
@@ -309,16 +327,23 @@ async fn groups(admin: &Admin, known: &[Known]) -> Vec<GroupRow> {
     lags.truncate(GROUPS_MAX);
     // A filter is not worth reading messages for.
     let bounds = LagBounds::default().time(Duration::from_millis(200)).messages(1_000);
-    let asking = lags.into_iter().map(async |(group, _)| {
-        let queues = admin.lag_within(group, bounds).await.ok()?;
+    let asking = lags.into_iter().map(async |(group, reported)| {
+        let queues = match admin.lag_within(group, bounds).await {
+            Err(error) if [ErrorKind::NotFound, ErrorKind::Denied].contains(&error.kind()) => {
+                return None;
+            }
+            // One silent broker fails the request. Then the metrics of the others stand in.
+            queues => queues.unwrap_or_default(),
+        };
         let lag = GroupLag::of(group, &queues);
         Some(GroupRow {
             group: group.to_owned(),
             consumed_per_s: 0.0,
-            lag_messages: lag.messages,
+            lag_messages: if queues.is_empty() { reported } else { lag.messages },
             in_flight: lag.in_flight,
             oldest_ms: lag.age.map(milliseconds),
-            committed: queues.iter().filter_map(|queue| queue.committed).sum(),
+            committed: (!queues.is_empty())
+                .then(|| queues.iter().filter_map(|queue| queue.committed).sum()),
         })
     });
     let rows: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
@@ -338,7 +363,14 @@ mod tests {
             bytes: 0,
             ends: [("broker".to_owned(), end)].into(),
         };
-        let look = |at, topics| Look { seconds: 0.0, topics, groups: vec![], shards: vec![], at };
+        let look = |at, topics| Look {
+            seconds: 0.0,
+            topics,
+            groups: vec![],
+            shards: vec![],
+            missing: vec![],
+            at,
+        };
         let now = Instant::now();
         let before = look(now, vec![topic("a", 10), topic("b", 10), topic("c", 50)]);
         let later = now + Duration::from_secs(2);

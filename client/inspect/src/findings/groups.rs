@@ -5,6 +5,7 @@ use super::{Finding, Kind, age, count};
 use crate::cluster::{Snapshot, State};
 use crate::text::{about, quoted, span};
 use crate::thresholds::{DEAD_LETTERS_NEW, GROUP_LAG};
+use std::collections::HashSet;
 
 pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
     let at_least = if cluster.away().is_empty() { "" } else { "at least " };
@@ -31,14 +32,17 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
             found.push(Finding::new(Kind::GroupLag, Warning, &group.name, text, advice()));
         }
     }
+    let existing: HashSet<&str> = cluster.groups.iter().map(|group| &*group.name).collect();
     for (group, letters) in cluster.letters.iter().filter(|(_, letters)| letters.count > 0) {
         let ago = letters.last_at.map(|at| at.elapsed().unwrap_or_default());
         let last = ago.map_or_else(String::new, |ago| format!(", the last {} ago", age(ago)));
         let text = format!("{at_least}{}{last}", count(letters.count, "dead letter"));
-        let advice = format!(
-            "`ringmq dlq show {0}` says why, and `ringmq dlq retry {0} --all` redelivers them",
-            quoted(group)
-        );
+        let name = quoted(group);
+        let remedy = match existing.contains(group.as_str()) || !at_least.is_empty() {
+            true => format!("`ringmq dlq retry {name} --all` redelivers them"),
+            false => format!("if the group is deleted, `ringmq dlq rm {name} --all` discards them"),
+        };
+        let advice = format!("`ringmq dlq show {name}` says why, and {remedy}");
         let urgency = if ago.is_none_or(|ago| ago < DEAD_LETTERS_NEW) { Warning } else { Note };
         found.push(Finding::new(Kind::DeadLetters, urgency, group, text, advice));
     }

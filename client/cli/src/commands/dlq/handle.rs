@@ -9,6 +9,7 @@ use std::ops::Range;
 use futures_util::stream::{self, StreamExt as _};
 use indicatif::ProgressBar;
 use ringmq::{Admin, Client, DeadLetters, ErrorKind, Queue, Record};
+use ringmq_inspect::text::quoted;
 use serde::Serialize;
 
 use super::super::away::Away;
@@ -160,14 +161,15 @@ impl Outcome<'_> {
     }
 
     fn end(self, away: Option<&Away>) -> Result<(), Failure> {
-        let group = self.group;
+        let group = quoted(self.group);
         if let Some(error) = self.first_failure {
             let (failed, cause) = (count(self.failed, "dead letter"), Failure::from(error).message);
             return Err(Failure::new(
                 format!("{failed} could not be retried; the first: {cause}"),
                 format!(
-                    "`ringmq dlq resend {group} --all` sends them to their topic, `ringmq dlq \
-                     export {group}` saves them, and `ringmq dlq rm {group} --all` discards them"
+                    "`ringmq dlq export {group}` saves them, `ringmq dlq rm {group} --all` discards \
+                     them, and `ringmq dlq resend {group} --all` sends them to their topic, where \
+                     every other group gets them again too"
                 ),
             ));
         }

@@ -28,8 +28,12 @@ pub(super) fn lines(
             let all = [look.topics.len(), look.groups.len(), look.shards.len()];
             let space = height.saturating_sub(4 + 3 * gap);
             let [topics, groups, shards] = share(space, all.map(|rows| rows.min(args.rows)));
-            let title =
-                format!("{title}: {topics} of {} topics, {shards} of {} shards", all[0], all[2]);
+            let title = match look.missing.is_empty() {
+                true => {
+                    format!("{title}: {topics} of {} topics, {shards} of {} shards", all[0], all[2])
+                }
+                false => format!("{title}: {}", look.missing_text()),
+            };
             let tables = [
                 table(form, &look.topics[..topics], TOPICS, width, |row| &mut row.topic),
                 table(form, &look.groups[..groups], GROUPS, width, |row| &mut row.group),
