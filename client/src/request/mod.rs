@@ -67,11 +67,17 @@ impl Inboxes {
     }
 
     /// An address for one reply, on a broker that has the topic: its consumers know where that is.
-    async fn open(&self, topic: &str, deadline: Instant) -> Result<Awaited> {
+    /// With the broker of the request as `preferred`, the reply depends on no other.
+    async fn open(
+        &self,
+        topic: &str,
+        preferred: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Awaited> {
         loop {
             let is_there = |route: &crate::route::TopicRoute| route.masters().next().is_some();
             let route = self.routes.get_until(topic, deadline, is_there).await?;
-            let Some(awaited) = self.choose(route.masters()) else { continue };
+            let Some(awaited) = self.choose(route.masters(), preferred) else { continue };
             match awaited.opened().await {
                 Ok(()) => return Ok(awaited),
                 Err(error) if error.is_retryable() => tokio::time::sleep(PAUSE).await,
@@ -80,19 +86,28 @@ impl Inboxes {
         }
     }
 
-    /// Prefers an inbox that is open, then a broker that was not tried, and one that failed last.
-    fn choose<'a>(&self, masters: impl Iterator<Item = &'a BrokerRoute>) -> Option<Awaited> {
+    /// Prefers that broker, then an inbox that is open, then a broker that was not tried. One that
+    /// failed comes last.
+    fn choose<'a>(
+        &self,
+        masters: impl Iterator<Item = &'a BrokerRoute>,
+        preferred: Option<&str>,
+    ) -> Option<Awaited> {
+        const FAILED: u8 = 3;
         let mut by_broker = self.by_broker.lock().expect("nothing panics with it locked");
         let rank = |master: &&BrokerRoute| match by_broker.get(&master.broker) {
             Some(inbox) => match &*inbox.phase.borrow() {
                 Phase::Open => 0,
                 Phase::Ended => 1,
                 Phase::Opening => 2,
-                Phase::Failed(_) => 3,
+                Phase::Failed(_) => FAILED,
             },
             None => 1,
         };
-        let master = masters.min_by_key(rank)?;
+        let master = masters.min_by_key(|master| {
+            let rank = rank(master);
+            (rank == FAILED, preferred != Some(&*master.broker), rank)
+        })?;
         let known = by_broker.get(&master.broker).and_then(Inbox::expect_reply);
         if known.is_some() {
             return known;
@@ -180,7 +195,8 @@ impl Producer {
         stage: &mut Stage,
     ) -> Result<Reply> {
         self.find_topic(&message.topic, deadline).await?;
-        let mut awaited = self.client().inner.inboxes().open(&message.topic, deadline).await?;
+        let mut awaited =
+            self.client().inner.inboxes().open(&message.topic, None, deadline).await?;
         message.reply = Some(Arc::new(awaited.address()));
         *stage = Stage::Sending;
         tokio::select! {

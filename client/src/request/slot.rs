@@ -7,6 +7,7 @@ use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::route::Queue;
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -20,15 +21,15 @@ impl fmt::Debug for ReplySlot {
 }
 
 impl ReplySlot {
-    /// Opens it at a broker that has the topic of the request, within `limit`.
+    /// Opens it within `limit`, at the broker of the request's queue or else at another with its topic.
     pub fn open<'a>(
         client: &'a Client,
-        topic: &'a str,
+        queue: &'a Queue,
         limit: Duration,
     ) -> BoxFuture<'a, Result<ReplySlot>> {
         Box::pin(async move {
-            let deadline = Instant::now() + limit;
-            let opening = client.inner.inboxes().open(topic, deadline);
+            let (topic, deadline) = (&*queue.topic, Instant::now() + limit);
+            let opening = client.inner.inboxes().open(topic, Some(&queue.broker), deadline);
             let opened = tokio::time::timeout_at(deadline.into(), opening).await;
             let text = "no broker of the topic took an inbox for the reply in time";
             let late = |_| Err(Error::new(ErrorKind::Timeout, REQUEST, text).on(topic));

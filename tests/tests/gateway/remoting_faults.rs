@@ -404,3 +404,28 @@ fn the_start_of_a_pop_and_the_boundary_of_a_time_are_honoured() {
     }
     site.end();
 }
+
+#[test]
+fn a_reply_needs_only_the_broker_of_its_request() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = Site::of(folder.path(), &["a", "b"], &[]).with_gateway(&[]);
+    let spec = TopicSpec::new("t").queues(1);
+    site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+    let route = connect(&site).call(ROUTE, &[("topic", "t")], b"").json();
+    let b = route["brokerDatas"].as_array().unwrap().iter().find(|it| it["brokerName"] == "b");
+    let b = b.unwrap()["brokerAddrs"]["0"].as_str().unwrap().parse().unwrap();
+    let [mut requester, mut replier] = [b; 2].map(Remoting::connect);
+    let own = properties(&[("REPLY_TO_CLIENT", "host@1"), ("TTL", "600000")]);
+    assert_eq!(send(&mut requester, "t", &[("i", &own)], b"question").code, 0);
+    replier.call(BEAT, &[], &beat("c", "g", "t"));
+    let question = stored(&pull(&mut replier, "t", 0, 0, 0).body).remove(0);
+    eventually("`group members` points to the replier", || {
+        ringmq_tests::cli::ringmq(&site.namesrv(), "group members g").err.contains("1 consumer")
+    });
+    site.kill(0);
+    let own = properties(&[("REPLY_TO_CLIENT", &question.properties["REPLY_TO_CLIENT"])]);
+    let replied =
+        replier.call(REPLY, &[("b", "default_REPLY_TOPIC"), ("f", "0"), ("i", &own)], b"x");
+    assert_eq!(replied.code, 0, "{replied:?}");
+    assert_eq!(requester.read().unwrap().1.code, PUSH_REPLY);
+}

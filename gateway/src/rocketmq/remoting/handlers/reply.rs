@@ -13,7 +13,7 @@ use crate::rocketmq::codec::fields::{Fields, Text};
 use crate::rocketmq::codec::properties as names;
 use crate::rocketmq::remoting::connection::Running;
 use ringmq::gateway::{ReplySlot, send_reply};
-use ringmq::{ErrorKind, Message};
+use ringmq::{ErrorKind, Message, Queue};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
@@ -59,12 +59,12 @@ impl Expected {
     pub(super) async fn open(
         call: &Call,
         header: &Header<'_>,
+        queue: &Queue,
         (id, limit): (&str, Duration),
     ) -> Result<Expected, Refusal> {
         let config = &call.rocketmq.config;
         let running = call.link.admit(config.requests_max)?;
-        let slot =
-            ReplySlot::open(&call.agent().client, header.topic()?, config.send_timeout).await?;
+        let slot = ReplySlot::open(&call.agent().client, queue, config.send_timeout).await?;
         let reply_to = format!("{id}{VIA}{}", slot.address());
         let properties = names::replaced(header.properties(), names::REPLY_TO, &reply_to);
         Ok(Expected { properties, slot, client: id.to_owned(), limit, running })

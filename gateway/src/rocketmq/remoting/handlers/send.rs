@@ -179,7 +179,7 @@ pub(super) async fn message(call: &Call) -> Answered {
     let message = header.single(call, &queue)?;
     let message = match reply::request_of(header.properties(), &call.header.language) {
         Some(request) => {
-            let expected = Box::pin(Expected::open(call, &header, request)).await?;
+            let expected = Box::pin(Expected::open(call, &header, &queue, request)).await?;
             let message = with_properties(message, &expected.properties)?;
             // Also if the send fails: the request may be stored.
             expected.wait(call);
