@@ -50,11 +50,25 @@ pub struct Outcome {
     pub failure: Option<String>,
 }
 
+/// Where a round is when a witness looks at the set.
+#[derive(Debug, Clone, Copy)]
+pub enum Stage<'a> {
+    /// The set is healthy, and the faults come next.
+    Before,
+    /// The servers of this round are killed or paused.
+    Struck(&'a Round),
+    /// All are back, and the judge has found nothing.
+    Healed,
+}
+
+/// Makes checks of its own during a run, and panics if one fails.
+pub type Witness<'a> = &'a mut dyn FnMut(&mut ReplicaSet, Stage<'_>);
+
 /// Runs the first `rounds` rounds of a seed, with the servers' data in `folder`.
-pub fn run(folder: &Path, mix: Mix, seed: u64, rounds: u64) -> Outcome {
+pub fn run(folder: &Path, mix: Mix, seed: u64, rounds: u64, witness: Witness<'_>) -> Outcome {
     let plan = plan::rounds(mix, seed, rounds);
     let mut outcome = Outcome::default();
-    let played = catch_unwind(AssertUnwindSafe(|| play(folder, &plan, &mut outcome)));
+    let played = catch_unwind(AssertUnwindSafe(|| play(folder, &plan, &mut outcome, witness)));
     if let Err(panic) = played {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
@@ -67,7 +81,7 @@ pub fn run(folder: &Path, mix: Mix, seed: u64, rounds: u64) -> Outcome {
     outcome
 }
 
-fn play(folder: &Path, plan: &[Round], outcome: &mut Outcome) {
+fn play(folder: &Path, plan: &[Round], outcome: &mut Outcome, witness: Witness<'_>) {
     let mut set = ReplicaSet::new(folder);
     (0..3).for_each(|number| set.add_flags(Server::Replica(number), BROKER_FLAGS));
     set.start_all();
@@ -92,8 +106,9 @@ fn play(folder: &Path, plan: &[Round], outcome: &mut Outcome) {
         }
         let master = set.wait_until_healed();
         eprintln!("[test] replica-{master} is the master");
+        witness(&mut set, Stage::Before);
         let healed = catch_unwind(AssertUnwindSafe(|| {
-            apply(&mut set, round, backup(number));
+            apply(&mut set, round, backup(number), witness);
             let master = set.wait_until_healed();
             eprintln!("[test] healed: replica-{master} is the master");
             traffic.wait_for_more(&mut set);
@@ -107,6 +122,7 @@ fn play(folder: &Path, plan: &[Round], outcome: &mut Outcome) {
         }
         outcome.verdict = verdict(&mut set, &traffic, number + 1 == plan.len(), PATIENCE);
         assert!(outcome.verdict.is_clean(), "the set has healed");
+        witness(&mut set, Stage::Healed);
         let log = set.log();
         assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "a server panicked");
     }
@@ -116,7 +132,7 @@ fn first_copy(set: &ReplicaSet, name_server: Server) -> PathBuf {
     set.directory(name_server).with_extension("first")
 }
 
-fn apply(set: &mut ReplicaSet, round: &Round, backup: PathBuf) {
+fn apply(set: &mut ReplicaSet, round: &Round, backup: PathBuf, witness: Witness<'_>) {
     let fail_over = |set: &mut ReplicaSet, to: usize| {
         let to = if set.master() == Ok(to) { (to + 1) % 3 } else { to };
         let asked =
@@ -135,6 +151,7 @@ fn apply(set: &mut ReplicaSet, round: &Round, backup: PathBuf) {
         }
     }
     set.kill(&round.killed());
+    witness(set, Stage::Struck(round));
     for fault in &round.faults {
         if let Fault::RollBackNameServer(server) = *fault {
             damage::copy(&first_copy(set, server), &set.directory(server));

@@ -1,5 +1,5 @@
-//! What the tools report, compared with a journal of what random groups did, while segments roll and
-//! masters are killed.
+//! What the tools report, compared with a journal of what random groups did, while segments roll,
+//! masters are killed, and the seeded faults of `ringmq_tests::chaos` strike.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::dashboard::page;
@@ -8,6 +8,8 @@ use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, Producer, RecallHandle, TopicSpec,
 };
 use ringmq_schema::placement::mix;
+use ringmq_tests::chaos::plan::{Fault, Mix, Round};
+use ringmq_tests::chaos::{self, ROUNDS_PER_SEED, Stage};
 use ringmq_tests::cli::{json, ringmq};
 use ringmq_tests::replica_set::{ReplicaSet, Server};
 use ringmq_tests::server::{PATIENCE, Process, binary};
@@ -16,6 +18,7 @@ use ringmq_tests::wait::{eventually, eventually_ok, until, until_ok};
 use ringmq_tests::{rounds, say};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
@@ -137,11 +140,44 @@ fn row_of<'a>(listed: &'a Value, name: &str) -> &'a Value {
 struct Journal {
     histories: Vec<History>,
     timers: Vec<RecallHandle>,
+    /// Other traffic has timers too, so only those of the topic `filler` are known exactly.
+    has_other_timers: bool,
     running: usize,
+    producer: Producer,
+    dashboard: Process,
 }
 
 impl Journal {
-    fn check(&self, set: &ReplicaSet, master: usize, dashboard: &Process) {
+    fn begin(set: &ReplicaSet, numbers: Range<u64>) -> Journal {
+        let mut command = Command::new(binary("ringmq"));
+        command.args(["--namesrv", &set.namesrv(), "dashboard", "--port=0"]);
+        let dashboard = Process::try_run("dashboard", command).unwrap();
+        let (client, mut histories) = (set.client(), Vec::from_iter(numbers.map(History::new)));
+        let producer = set.runtime.block_on(async {
+            let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
+            let filler = TopicSpec::new("filler").queues(2).message_type(MessageType::Unspecified);
+            client.admin().create_topic(filler).await.unwrap();
+            for some in histories.chunks_mut(10) {
+                join_all(some.iter_mut().map(|it| it.begin(client, &producer))).await;
+            }
+            producer
+        });
+        let timers = Vec::new();
+        Journal { histories, timers, has_other_timers: false, running: 3, producer, dashboard }
+    }
+
+    fn step(&mut self, set: &ReplicaSet) {
+        let (client, producer) = (set.client(), self.producer.clone());
+        set.runtime.block_on(async {
+            for some in self.histories.chunks_mut(10) {
+                join_all(some.iter_mut().map(|it| it.step(client, &producer))).await;
+            }
+            self.set_timers(&producer).await;
+            roll(&producer).await;
+        });
+    }
+
+    fn check(&self, set: &ReplicaSet, master: usize) {
         let (at, master) = (set.namesrv(), set.process(Server::Replica(master)));
         // These are sampled: they must become right, and nothing moves meanwhile.
         eventually_ok("the metrics agree", || {
@@ -156,16 +192,18 @@ impl Journal {
             );
             let counts = ["ringmq_timers_pending", "ringmq_in_sync_replicas"];
             let counts = counts.map(|name| master.metric(name) as usize);
-            let expected = [self.timers.len(), self.running * shards];
+            let timers = self.timers.len().max(if self.has_other_timers { counts[0] } else { 0 });
+            let expected = [timers, self.running * shards];
             (counts == expected).then_some(()).ok_or(format!("{counts:?} is not {expected:?}"))
         });
-        eventually_ok("the dashboard agrees", || {
-            self.histories.iter().try_for_each(|history| {
-                let html = page(dashboard, &format!("/groups/{}", history.name));
-                let shown = lag_on(&html).ok_or_else(|| html.clone())?;
-                history.compare("the dashboard", SystemTime::UNIX_EPOCH, shown, 0.0)
-            })
-        });
+        for history in &self.histories {
+            eventually_ok("the dashboard agrees", || {
+                let asked = SystemTime::now() - Duration::from_secs(2);
+                let html = page(&self.dashboard, &format!("/groups/{}", history.name));
+                let (lag, age_s) = lag_on(&html).ok_or_else(|| html.clone())?;
+                history.compare("the dashboard", asked, lag, age_s)
+            });
+        }
         let (asked, listed) = (SystemTime::now(), json(&at, "group ls"));
         let admin = set.client().admin();
         for history in &self.histories {
@@ -179,8 +217,12 @@ impl Journal {
             let age = queues.iter().filter_map(|queue| queue.age).max().unwrap_or_default();
             history.compare("group describe", asked, lag as f64, age.as_secs_f64()).unwrap();
         }
-        let pending = set.runtime.block_on(admin.pending_messages(None, 1000)).unwrap();
-        assert_eq!([pending.messages.len(), pending.total as usize], [self.timers.len(); 2]);
+        let pending = set.runtime.block_on(admin.pending_messages(Some("filler"), 1000)).unwrap();
+        assert_eq!(pending.messages.len(), self.timers.len());
+        assert!(
+            self.has_other_timers || pending.total as usize == self.timers.len(),
+            "{pending:?}"
+        );
         eventually_ok("doctor says whether a replica is offline", || {
             let ran = ringmq(&at, "doctor");
             let is_right = ran.out.contains("offline") == (self.running < 3);
@@ -201,14 +243,21 @@ impl Journal {
     }
 }
 
-/// The lag on a group's page.
-fn lag_on(html: &str) -> Option<f64> {
+/// The lag on a group's page, and its age in seconds.
+fn lag_on(html: &str) -> Option<(f64, f64)> {
     if html.contains("No message waits") {
-        return Some(0.0);
+        return Some((0.0, 0.0));
     }
     let after =
-        ["<dt>Waiting</dt><dd>", "Keeping up. "].iter().find_map(|it| html.split(it).nth(1))?;
-    after.split([' ', '<']).next()?.parse().ok()
+        |marks: [&str; 2]| marks.iter().find_map(|it| html.split(it).nth(1))?.split('<').next();
+    let lag = after(["<dt>Waiting</dt><dd>", "Keeping up. "])?.split(' ').next()?.parse().ok()?;
+    let seconds = |part: &str| {
+        let units = [("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
+        units.iter().find_map(|(unit, s)| Some(part.strip_suffix(unit)?.parse::<f64>().ok()? * s))
+    };
+    let age =
+        after(["Oldest waiting</dt><dd class=\"late\">", "the oldest for "])?.trim_end_matches('.');
+    Some((lag, age.split(' ').map(seconds).sum::<Option<f64>>()?))
 }
 
 /// Begins a new segment on each shard.
@@ -223,30 +272,11 @@ fn every_tool_reports_what_random_groups_did() {
     let folder = tempfile::tempdir().unwrap();
     let mut set = ReplicaSet::new(folder.path());
     set.start_all();
-    let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &set.namesrv(), "dashboard", "--port=0"]);
-    let dashboard = Process::try_run("dashboard", command).unwrap();
-    let client = set.client().clone();
-    let producer = set.runtime.block_on(client.producer("p").timeout(PATIENCE).build()).unwrap();
-    let histories = (0..count).map(History::new).collect();
-    let mut journal = Journal { histories, timers: Vec::new(), running: 3 };
-    set.runtime.block_on(async {
-        let filler = TopicSpec::new("filler").queues(2).message_type(MessageType::Unspecified);
-        client.admin().create_topic(filler).await.unwrap();
-        for some in journal.histories.chunks_mut(10) {
-            join_all(some.iter_mut().map(|it| it.begin(&client, &producer))).await;
-        }
-    });
+    let (client, mut journal) = (set.client().clone(), Journal::begin(&set, 0..count));
     for step in 0..steps {
         let master = set.wait_until_healed();
-        set.runtime.block_on(async {
-            for some in journal.histories.chunks_mut(10) {
-                join_all(some.iter_mut().map(|it| it.step(&client, &producer))).await;
-            }
-            journal.set_timers(&producer).await;
-            roll(&producer).await;
-        });
-        journal.check(&set, master, &dashboard);
+        journal.step(&set);
+        journal.check(&set, master);
         if step % 3 == 1 {
             set.kill(&[Server::Replica(master)]);
             let next = set.wait("another replica is the master", |set| {
@@ -255,12 +285,61 @@ fn every_tool_reports_what_random_groups_did() {
             let admin = client.admin();
             set.runtime.block_on(until_ok("it serves", async || admin.topic_stats("filler").await));
             journal.running = 2;
-            journal.check(&set, next, &dashboard);
+            journal.check(&set, next);
             set.start(Server::Replica(master));
             journal.running = 3;
         }
     }
     say(format_args!("lag: {count} histories of {steps} steps agree with every tool"));
+}
+
+/// `doctor` must warn of each kind of server that a round has killed or paused.
+fn check_outage(set: &ReplicaSet, round: &Round) {
+    let is_down = |server: &Server| {
+        round.killed().contains(server) || round.faults.contains(&Fault::Pause(*server))
+    };
+    eventually_ok("doctor reports the outage", || {
+        let ran = ringmq(&set.namesrv(), "doctor -o json");
+        let document: Value = serde_json::from_str(&ran.out).unwrap_or_default();
+        let findings = document["doctor"]["findings"].as_array().into_iter().flatten();
+        let urgent = findings.filter(|it| it["urgency"] != "note");
+        let found: Vec<&str> = urgent.filter_map(|it| it["kind"].as_str()).collect();
+        let is_reported = |server: Server| {
+            let kinds: &[&str] = match server {
+                Server::Names(_) => &["name_server"],
+                _ => &["broker_offline", "broker_unresponsive", "no_master", "under_replicated"],
+            };
+            kinds.iter().any(|kind| found.contains(kind))
+        };
+        let is_blind = Server::NAMES.iter().all(is_down);
+        let is_told = is_blind || Server::ALL.into_iter().filter(is_down).all(is_reported);
+        (ran.code != Some(0) && is_told).then_some(()).ok_or(format!("{ran:?}"))
+    });
+}
+
+#[test]
+fn every_tool_reports_what_pairs_of_faults_did() {
+    let (first, count) = (rounds("LAG_SEED", 1, 1), rounds("LAG_ROUNDS", 1, 18));
+    for (seed, before) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
+        let (folder, mut journal) = (tempfile::tempdir().unwrap(), None);
+        let mut witness = |set: &mut ReplicaSet, stage: Stage<'_>| {
+            let journal =
+                journal.get_or_insert_with(|| Journal::begin(set, 3 * seed..3 * seed + 3));
+            journal.has_other_timers = true;
+            match stage {
+                Stage::Before => journal.step(set),
+                Stage::Struck(round) => check_outage(set, round),
+                Stage::Healed => {
+                    let master = set.wait_until_healed();
+                    journal.check(set, master);
+                }
+            }
+        };
+        let count = ROUNDS_PER_SEED.min(count - before);
+        let outcome = chaos::run(folder.path(), Mix::Pairs, seed, count, &mut witness);
+        assert_eq!(outcome.failure, None, "replay with LAG_SEED={seed} LAG_ROUNDS={count}");
+    }
+    say(format_args!("lag: every tool agrees with the journal in {count} rounds of faults"));
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn run_seeds(test: &str, mix: Mix, count: u64) {
         let count = ROUNDS_PER_SEED.min(count - before);
         eprintln!("[test] seed {seed}");
         let folder = tempfile::tempdir().unwrap();
-        let outcome = run(folder.path(), mix, seed, count);
+        let outcome = run(folder.path(), mix, seed, count, &mut |_, _| {});
         played += outcome.rounds;
         acknowledged += outcome.verdict.acknowledged;
         for (sum, (_, messages)) in found.iter_mut().zip(outcome.verdict.findings()) {
