@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, ConsumeFrom, DeadLetters, Filter, GroupSpec, Message, Record, TopicSpec};
+use ringmq_schema::placement::shard_of_queue;
 use ringmq_tests::cli::{json, ringmq};
 use ringmq_tests::remoting::{Remoting, stored};
 use ringmq_tests::replica_set::{ReplicaSet, Server};
@@ -179,11 +180,25 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
     };
     assert_eq!(ringmq(&at, "topic purge orders --yes").code, Some(0));
     refuses("has expired or was purged");
-    assert_eq!(ringmq(&at, "topic rm orders --yes").code, Some(0));
-    refuses("does not exist any more");
-    // Other messages have the same offsets in a topic of the same name.
-    site.run(async |client| drop(orders(&client, 6).await));
-    refuses("the group does not consume");
+    let shard = || {
+        let route = site.run(async |client| client.admin().route("orders").await.unwrap());
+        shard_of_queue(route.brokers[0].topic_id, 0, route.brokers[0].shards)
+    };
+    let of_letters = shard();
+    // Other messages have the same offsets in a topic of the same name. Its id decides whether its
+    // queues are on the same shards; if not, the letters' shard knows of no consumer.
+    loop {
+        assert_eq!(ringmq(&at, "topic rm orders --yes").code, Some(0));
+        refuses("does not exist any more");
+        site.run(async |client| drop(orders(&client, 6).await));
+        refuses("the group does not consume");
+        let popped = ringmq(&at, "group pop shipping --topic orders --ack --count 7 --wait 30s");
+        assert_eq!(popped.code, Some(0), "{popped:?}");
+        if shard() == of_letters {
+            break;
+        }
+        refuses("the group does not consume");
+    }
     eventually("the group has popped from each queue", || {
         ringmq(&at, "group pop shipping --topic orders --ack --count 7 --wait 1s");
         !ringmq(&at, "dlq retry shipping --all").err.contains("does not consume")
