@@ -161,6 +161,11 @@ impl DataDir {
         self.path.join(format!("shard-{shard:04}"))
     }
 
+    /// Returns the folder for the messages that shards truncate.
+    pub(crate) fn truncated_path(&self) -> PathBuf {
+        self.path.join("truncated")
+    }
+
     /// Returns a file that is never empty.
     pub(crate) fn probe_path(&self) -> PathBuf {
         self.path.join("probe")

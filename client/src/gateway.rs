@@ -50,6 +50,11 @@ pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received
     consumer.drain(max).await
 }
 
+/// Verifies a record that was read from a broker's file.
+pub fn stored_record(queue: Queue, shard: u16, bytes: Vec<u8>) -> Result<Record, String> {
+    Record::verify(&Arc::new(queue), shard, bytes.into())
+}
+
 /// How often the broker has asked for the transaction of this half message, up to 255.
 pub fn checks(half: &Record) -> u8 {
     half.checks

@@ -20,6 +20,7 @@ pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod room;
 pub(crate) mod segment;
+pub(crate) mod truncated;
 
 use ahead::Ahead;
 use beside::Job;

@@ -34,8 +34,8 @@ pub(crate) mod tick;
 
 use crate::data_dir::random_id;
 use crate::disk::memory::BlockMemory;
-use crate::disk::recovery::RecoveryFiles;
-use crate::disk::{Disk, Limits};
+use crate::disk::recovery::{RecoveryFiles, last_page};
+use crate::disk::{Disk, Limits, truncated};
 use crate::sys::runtime::{EndsProcessOnPanic, Kind, Runtime};
 use anyhow::{Context, anyhow};
 use ringmq_core::{DamagedRange, Outbox, Replica};
@@ -154,6 +154,10 @@ fn open_shards(
             segment_bytes: state.config.segment_bytes.0,
         };
         files.restore_lengths(&config)?;
+        if let Some(page) = last_page(&folder) {
+            let (to, bytes_max) = (state.data.truncated_path(), state.config.save_truncated_bytes);
+            truncated::save(&mut files, &page, number, &to, bytes_max.0)?;
+        }
         let spares = files.take_spares(limits.segment_bytes);
         state.threads.removals.remove(files.take_leaving());
         let (mut out, now) = (Outbox::default(), state.now());

@@ -14,7 +14,7 @@ use std::{env, fs};
 use serde::{Deserialize, Serialize};
 
 #[cfg(target_os = "linux")]
-use crate::args::ConfigVerb;
+use crate::args::{ConfigVerb, LogVerb};
 use crate::args::{Global, Noun};
 use crate::failure::{Failure, note};
 
@@ -209,12 +209,13 @@ fn connects(noun: &Noun) -> bool {
     match noun {
         Noun::Context(_) | Noun::Generate(_) => false,
         #[cfg(target_os = "linux")]
+        Noun::Log(verb) => matches!(verb, LogVerb::Repair { .. } | LogVerb::Truncated(_)),
+        #[cfg(target_os = "linux")]
         Noun::Dev(_)
         | Noun::Quickstart(_)
         | Noun::Namesrv(_)
         | Noun::Broker(_)
         | Noun::Gateway(_)
-        | Noun::Log(_)
         | Noun::Tune(_)
         | Noun::Config(ConfigVerb::Import { .. }) => false,
         _ => true,

@@ -76,6 +76,10 @@ fn flags_and_the_environment_override_a_context() {
     for command in ["--context c topic ls", "context use c", "context rm c"] {
         assert!(told(&home.run(command), 3).contains("no context c"), "{command}");
     }
+    for verb in ["truncated data", "repair data --from 127.0.0.1:1"] {
+        let text = told(&home.run(&format!("--context c log {verb}")), 3);
+        assert!(text.contains("no context c"), "{text}");
+    }
     told(&home.run("context save c"), 2);
     told(&home.run("context save c --namesrv no-port"), 2);
     home.ok("context use --none");

@@ -17,19 +17,19 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const TOPIC: &str = "orders";
+pub(super) const TOPIC: &str = "orders";
 
 /// Beside `return_wait`, a controller that has just started waits 2.5 s for brokers to return, and
 /// 3 s for a rival of a master that it adopts. These waits overlap.
 const CONTROLLER_WAITS: Duration = Duration::from_millis(4500);
 
 /// On the disk of the build, of which more than 1 % is used.
-fn folder() -> TempDir {
+pub(super) fn folder() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
 /// Starts the servers with replica 0 as the master, and sends the numbers below 200.
-fn start(set: &mut ReplicaSet) {
+pub(super) fn start(set: &mut ReplicaSet) {
     set.start_all();
     set.wait("the topic is created", |set| {
         let topic = TopicSpec::new(TOPIC).queues(4).message_type(MessageType::Unspecified);
@@ -49,12 +49,12 @@ fn start(set: &mut ReplicaSet) {
     });
 }
 
-fn numbers(range: Range<u64>) -> Vec<Message> {
+pub(super) fn numbers(range: Range<u64>) -> Vec<Message> {
     range.map(|number| Message::new(TOPIC, format!("{number:300}"))).collect()
 }
 
 /// Sends messages until each is acknowledged with `SendOk`.
-fn send(set: &ReplicaSet, messages: Vec<Message>) {
+pub(super) fn send(set: &ReplicaSet, messages: Vec<Message>) {
     set.runtime.block_on(async {
         let producer = set.client().producer("p").build().await.unwrap();
         until_ok("the messages are acknowledged", async || {
@@ -73,7 +73,7 @@ fn send(set: &ReplicaSet, messages: Vec<Message>) {
 }
 
 /// The topic has the numbers below `end`, and no others.
-fn assert_stored(set: &mut ReplicaSet, end: u64) {
+pub(super) fn assert_stored(set: &mut ReplicaSet, end: u64) {
     let all: BTreeSet<u64> = (0..end).collect();
     set.wait("every acknowledged message is there", |set| {
         let number = |body: &[u8]| String::from_utf8_lossy(body).trim().parse::<u64>().unwrap();
@@ -105,7 +105,7 @@ fn kill_master(set: &mut ReplicaSet) -> usize {
 }
 
 /// A set whose in-sync replicas and master stay the same on a busy machine.
-fn patient_set(folder: &Path) -> ReplicaSet {
+pub(super) fn patient_set(folder: &Path) -> ReplicaSet {
     let mut set = ReplicaSet::new(folder);
     for number in 0..3 {
         set.add_flags(Server::Names(number), &["--replica-silence=2s"]);

@@ -7,4 +7,5 @@ mod promoted;
 pub(crate) mod replicas;
 mod settings;
 mod slave_readers;
+mod truncated;
 mod waiting_pops;

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+
+use crate::values::{self, Place};
 
 /// `log`.
 #[derive(Debug, Subcommand)]
@@ -36,6 +38,36 @@ pub enum LogVerb {
     },
     /// List the records of a segment; `-o wide` also lists padding and unit headers
     Dump(Dump),
+    /// List or export the messages that a replica saved before it truncated its log
+    Truncated(Truncated),
+}
+
+/// `log truncated`.
+#[derive(Debug, Args)]
+pub struct Truncated {
+    /// The replica's data directory
+    pub dir: PathBuf,
+    /// Only messages stored at or after this time
+    #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]
+    pub from: Option<Place>,
+    /// Write the messages of this topic as JSON lines, for `topic produce --input json`
+    #[arg(long, value_name = "TOPIC")]
+    pub export: Option<String>,
+    /// Kind of messages to export
+    #[arg(long, value_enum, default_value_t, requires = "export")]
+    pub kind: TruncatedKind,
+}
+
+/// The state of a message when it was truncated.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum TruncatedKind {
+    /// Messages of a queue, including those of committed transactions
+    #[default]
+    Normal,
+    /// Delayed messages, with their delivery time as `deliver_ms`
+    Delayed,
+    /// Half messages, whose transactions may have been rolled back
+    Half,
 }
 
 /// `log copy`.

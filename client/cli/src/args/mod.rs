@@ -30,7 +30,7 @@ pub use dashboard::Dashboard;
 pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
 #[cfg(target_os = "linux")]
-pub use log::{Copy, Dump, LogVerb};
+pub use log::{Copy, Dump, LogVerb, Truncated, TruncatedKind};
 pub use message::{Find, Get, MessageVerb, Print};
 #[cfg(target_os = "linux")]
 pub use mirror::Mirror;

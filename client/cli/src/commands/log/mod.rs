@@ -10,6 +10,7 @@ mod inspect;
 mod repair;
 mod scan;
 mod shard_copy;
+mod truncated;
 mod verify;
 
 use super::with_client;
@@ -24,5 +25,6 @@ pub(super) fn run(verb: &LogVerb, global: &Global) -> Result<(), Failure> {
         LogVerb::Diff { first, second } => diff::run(first, second, global),
         LogVerb::Repair { dir, from } => with_client(repair::run(dir, from, global)),
         LogVerb::Dump(args) => dump::run(args, global),
+        LogVerb::Truncated(args) => with_client(truncated::run(args, global)),
     }
 }
