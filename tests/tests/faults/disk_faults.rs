@@ -6,7 +6,7 @@
 
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::produce::Flush;
-use ringmq_tests::consume::{Delivered, consume};
+use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{End, Load, restart};
 use ringmq_tests::faulty::{FaultyDisk, Operation, Trouble, Which};
 use ringmq_tests::server::{BrokerOptions, Process, namesrv};
@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The shard whose disk fails.
@@ -441,12 +442,15 @@ fn a_broker_that_is_paused_during_a_write_keeps_its_disk() {
 const THROUGH_THE_CORE: (&str, &str) = ("--transfer-bytes-min", "0");
 const FROM_THE_FILE: (&str, &str) = ("--transfer-bytes-min", "4 KiB");
 
+/// What [`fill_densely`] sends to each queue.
+const DENSE_MESSAGES: u64 = 2000;
+
 /// Segments in which records lie close enough together to be sent from the file.
 fn fill_densely(broker: &Process, load: &Load) {
     for queue in 0..QUEUES {
         let target = load.target(queue);
         let mut wire = Wire::connect(broker.address(), target.2).unwrap();
-        for _ in 0..40 {
+        for _ in 0..DENSE_MESSAGES / 50 {
             let bodies: Vec<_> = (0..50).map(|_| load.next_body()).collect();
             wire.produce(target, &run(target.0, queue, &bodies), 50, Flush::Sync).unwrap();
             assert_eq!(wire.receive().unwrap().status, Status::Ok);
@@ -561,33 +565,26 @@ fn consumers_get_past_an_unreadable_range_of_a_run_sent_from_the_file() {
     let namesrv = namesrv("names");
     let mut host = Host::of_small_segments();
     host.options.namesrv = vec![namesrv.address()];
-    let (broker, load) = with_a_past(&host);
-    let ends = load.snapshot();
+    let broker = host.options.start();
+    let load = Load::new(&broker, QUEUES, false);
+    fill_densely(&broker, &load);
+    assert_eq!(broker.terminate(), Some(0));
+    let broker = restart(&host.options);
     let in_file = 300 << 10..400 << 10;
     let which = Which::new(Operation::Read, "shard-0001/00000000000001048576.log").within(in_file);
-    let trouble = host.disk.fail(which, Errno::IO);
-    let good = load.queues_on(0);
-    let wanted: u64 = good.iter().map(|queue| ends[*queue as usize]).sum();
-    let others = move |got: &Delivered| {
-        got.keys().filter(|place| good.contains(&place.0)).count() as u64 >= wanted
-    };
-    let first = consume(namesrv.address(), "readers", "orders", others);
+    let trouble = Arc::new(host.disk.fail(which, Errno::IO));
+    let places = |queue| (0..DENSE_MESSAGES).map(move |offset| (queue, offset));
+    let good: Vec<_> = load.queues_on(0).into_iter().flat_map(places).collect();
+    let met = Arc::clone(&trouble);
+    let first = consume(namesrv.address(), "readers", "orders", move |got| {
+        met.hits() > 0 && good.iter().all(|place| got.contains_key(place))
+    });
     eventually("transfers were made", || broker.metric("ringmq_transfers_total") > 0.0);
-    trouble.lift();
+    drop(trouble);
     // The group goes on where it stood: nothing was left out.
-    let all: u64 = ends.iter().sum();
-    let before = first.len() as u64;
-    let rest = move |got: &Delivered| before + got.len() as u64 >= all;
-    let second = if before < all {
-        consume(namesrv.address(), "readers", "orders", rest)
-    } else {
-        Delivered::new()
-    };
-    for (queue, end) in ends.iter().enumerate() {
-        for offset in 0..*end {
-            let place = (queue as u32, offset);
-            assert!(first.contains_key(&place) || second.contains_key(&place), "{place:?} is lost");
-        }
-    }
+    let rest: Vec<_> = (0..QUEUES).flat_map(places).filter(|it| !first.contains_key(it)).collect();
+    consume(namesrv.address(), "readers", "orders", move |got| {
+        rest.iter().all(|place| got.contains_key(place))
+    });
     assert_eq!(broker.terminate(), Some(0));
 }
