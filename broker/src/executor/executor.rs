@@ -323,10 +323,7 @@ impl Executor {
                 }
                 Action::WritePage { block, bytes } => self.write_page(at, block, bytes),
                 Action::ToMaster { head } => slot.link.send(&heads[head]),
-                Action::Unlink { why } => {
-                    slot.link.report(slot.number, why);
-                    slot.link.close();
-                }
+                Action::Unlink { why } => slot.link.give_up(slot.number, why),
                 Action::AskReplica { address, position, bytes } => {
                     self.ask_replica(at, address, position, bytes);
                 }

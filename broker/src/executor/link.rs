@@ -20,7 +20,7 @@ use ringmq_tls::Session;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::SendFlags;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
@@ -43,6 +43,8 @@ pub(crate) struct Link {
     tls: RefCell<Option<Session>>,
     /// The last failure that was reported. The same one is reported once.
     reported: RefCell<String>,
+    /// The shard has ended the connection, and has said why.
+    is_given_up: Cell<bool>,
 }
 
 impl Link {
@@ -92,8 +94,15 @@ impl Link {
         }
     }
 
+    /// Ends the connection for a reason of the shard.
+    pub(super) fn give_up(&self, shard: u16, why: String) {
+        self.report(shard, why);
+        self.is_given_up.set(true);
+        self.close();
+    }
+
     /// Reports why nothing is copied, once for each reason.
-    pub(super) fn report(&self, shard: u16, why: String) {
+    fn report(&self, shard: u16, why: String) {
         if *self.reported.borrow() != why {
             tracing::warn!(shard, "not replicating from the master: {why}");
             self.reported.replace(why);
@@ -113,7 +122,8 @@ impl Executor {
             slot.link.socket.replace(None);
             slot.link.tls.replace(None);
             self.drive(at, self.state.now(), Input::Unlinked);
-            if let Err(why) = ended
+            if !slot.link.is_given_up.take()
+                && let Err(why) = ended
                 && !self.state.is_stopping()
             {
                 slot.link.report(slot.number, why);
@@ -141,7 +151,7 @@ impl Executor {
         }
         slot.link.send(&greeting(slot.number, &self.state.config.broker));
         let (mut buffer, mut filled, mut greeted) = (vec![0; RECEIVE_BYTES], 0, false);
-        let mut is_read = true;
+        let (mut is_read, mut is_accepted) = (true, false);
         let mut handshake: Option<Handshake> = None;
         loop {
             if is_read {
@@ -172,6 +182,11 @@ impl Executor {
                 let Ok(Some(frame)) = frame else { break };
                 if greeted {
                     self.drive(at, self.state.now(), Input::FromMaster { frame });
+                    // The first response compares the logs, and the shard may refuse it.
+                    if !slot.link.is_given_up.get() && !std::mem::replace(&mut is_accepted, true) {
+                        slot.link.reported.take();
+                        tracing::info!(shard = slot.number, "replicating from {address}");
+                    }
                 } else if !self
                     .meet_master(&mut handshake, &frame, &slot.link)
                     .map_err(|why| format!("{address} {why}"))?
@@ -179,8 +194,6 @@ impl Executor {
                     // It checks who this is.
                 } else {
                     greeted = true;
-                    slot.link.reported.take();
-                    tracing::info!(shard = slot.number, "replicating from {address}");
                     self.drive(at, self.state.now(), Input::Linked);
                 }
                 done += wanted;

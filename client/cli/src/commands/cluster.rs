@@ -419,7 +419,9 @@ fn slave_state(slave: &Probe, replication: Replication) -> String {
     let state = match replication {
         Replication::InSync => "in sync".to_owned(),
         Replication::Behind(lacks) => format!("behind by {}", bytes(lacks)),
-        Replication::Detached => "copies nothing: it is not connected to its master".to_owned(),
+        Replication::Detached => {
+            "copies nothing: it is not connected to its master, or their logs conflict".to_owned()
+        }
         Replication::NoMaster => "copies nothing: it has no master".to_owned(),
         Replication::Unknown(why) => format!("unknown: {why}"),
     };
