@@ -37,6 +37,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -559,7 +560,7 @@ fn instance_now() -> u64 {
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
 
 /// Checks regularly whether the data directory is in its place, and whether the free space is above
-/// the watermark.
+/// the watermark. Counts the files of truncated messages too, because operators delete them.
 fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle<()>)> {
     let (stop, stopped) = mpsc::channel();
     let look = move || {
@@ -569,6 +570,8 @@ fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle
         if let Err(error) = state.data.look() {
             return state.lose(error);
         }
+        let truncated = disk::truncated::count(&state.data.truncated_path());
+        state.control.truncated_files.store(truncated as i64, Ordering::Relaxed);
         match state.room.look() {
             Ok(Found { total, free, wanted }) => {
                 state.control.disk_has(total, free, wanted);

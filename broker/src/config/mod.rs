@@ -93,7 +93,7 @@ settings! {
     /// master that starts. Messages that only that replica has intact are then lost.
     skip_unrepaired: bool = false;
     /// Maximum size of the messages that a shard saves each time it truncates its log to follow a
-    /// master. With 0, it saves none.
+    /// master. If there are more, the broker exits and keeps them in the log.
     save_truncated_bytes: Bytes = Bytes::mib(4096);
     /// Whether a master redirects consumers of old messages to a slave, to keep its own disk free
     /// for producers. While the master is unreachable, consumers read from slaves regardless of

@@ -454,6 +454,11 @@ pub const METRICS: &[Metric] = &[
         "Minimum free disk space, in bytes. Below it, messages are rejected.",
         |s| s.disk.1.load(Ordering::Relaxed),
     ),
+    broker(
+        "ringmq_truncated_files",
+        "Files in which this replica saved messages before it truncated its log.",
+        |s| s.truncated_files.load(Ordering::Relaxed),
+    ),
     total("ringmq_transfer_bytes_total", "Bytes sent from file to socket.", |s| &s.transferred),
     total(
         "ringmq_segments_recycled_total",

@@ -76,6 +76,8 @@ pub struct Shared {
     /// Free bytes on the data directory's disk, and its watermark.
     pub(crate) disk: (AtomicI64, AtomicI64),
     disk_bytes: AtomicU64,
+    /// Files with messages that shards have truncated.
+    pub(crate) truncated_files: AtomicI64,
     /// Bytes sent from file to socket.
     pub(crate) transferred: AtomicU64,
     /// Retired segments that became new ones.
@@ -102,6 +104,7 @@ impl Shared {
             links: AtomicI64::new(0),
             disk: Default::default(),
             disk_bytes: AtomicU64::new(0),
+            truncated_files: AtomicI64::new(0),
             transferred: AtomicU64::new(0),
             recycled: AtomicU64::new(0),
             over_quota: AtomicU64::new(0),

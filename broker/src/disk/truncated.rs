@@ -4,8 +4,9 @@
 //! old after a crash, so the replica cannot tell whether the messages above it were acknowledged.
 //!
 //! Invariants:
-//! - the file is durable, under its name, before the truncation begins;
-//! - it is a run of records, as the log had them. Its name follows from its first and last record, so
+//! - the file is durable, under its name, before the truncation begins. If not all messages can be
+//!   saved, nothing is truncated;
+//! - it is a run of records, as the log had them. Its name follows from its first and last message, so
 //!   a truncation that is repeated after a crash never replaces a file with less;
 //! - no server reads or deletes such a file.
 
@@ -16,7 +17,7 @@ use ringmq_core::replicate::page::{Page, Task};
 use ringmq_core::{LogFiles, SegmentFile};
 use ringmq_schema::record::{FLAG_KEPT, Kind, RecordHeader, RecordRef};
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{BufWriter, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
@@ -28,14 +29,14 @@ pub(crate) fn save(
     folder: &Path,
     bytes_max: u64,
 ) -> anyhow::Result<()> {
-    // What lies below the watermark has expired, is replicated again, or was given up by an operator.
+    let watermark = page.watermark.0;
     let from = match page.task {
-        Task::Cut(from) if bytes_max > 0 => from.max(page.watermark.0),
-        Task::Anew(_) if bytes_max > 0 => page.watermark.0,
-        _ => return Ok(()),
+        Task::None => return Ok(()),
+        Task::Cut(from) => from,
+        Task::Anew(_) => watermark,
     };
     let new = folder.join(format!("shard-{shard:04}.new"));
-    let mut tail = Tail { folder, new, bytes_left: bytes_max, saved: None, left_out: 0 };
+    let mut tail = Tail { folder, new, watermark, bytes_max, topics: Vec::new(), saved: None };
     let log = Log { id: page.log_id, shard: shard.into() };
     let saved = tail.read(files, log, from).and_then(|()| tail.finish(shard));
     if saved.is_err() {
@@ -44,26 +45,34 @@ pub(crate) fn save(
     }
     saved.with_context(|| {
         format!(
-            "shard {shard}: cannot save the messages that it must truncate in {}. Nothing was \
-             truncated. To discard them, start the broker with --save-truncated-bytes=0",
+            "shard {shard} does not truncate its log, because it cannot save the messages in {}",
             folder.display()
         )
     })
+}
+
+/// Counts the files that were saved in a folder.
+pub(crate) fn count(folder: &Path) -> usize {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.path().extension().is_some_and(|it| it == "records")).count()
 }
 
 /// The end of a log on its way into a file, which is made for the first message.
 struct Tail<'a> {
     folder: &'a Path,
     new: PathBuf,
-    bytes_left: u64,
+    /// Messages below it have expired, are replicated again, or were given up by an operator.
+    watermark: u64,
+    bytes_max: u64,
+    /// Records of topics since the last message. The master may give their ids to other topics.
+    topics: Vec<u8>,
     saved: Option<Saved>,
-    /// Messages beyond the limit. They are the newest, and so the least likely to be acknowledged.
-    left_out: u64,
 }
 
 struct Saved {
     file: BufWriter<File>,
     messages: u64,
+    bytes: u64,
     first_position: u64,
     last_checksum: u32,
 }
@@ -71,15 +80,20 @@ struct Saved {
 impl Tail<'_> {
     fn read(&mut self, files: &mut dyn LogFiles, log: Log, from: u64) -> anyhow::Result<()> {
         let (mut walk, mut written) = (Walk::new(Some(log), Check::Everything), Ok(()));
+        let mut corrupt = None;
         for segment in files.segments()? {
             let base = segment.base.max(from);
             let bytes = (segment.base + segment.bytes).saturating_sub(base);
             let read = &mut |position, out: &mut [u8]| files.read(position, out).is_ok();
             let walked = walk.segment(SegmentFile { base, bytes }, read, &mut |event| {
-                if let Event::Record { position, record, .. } = event
-                    && is_original(record.header)
-                {
-                    written = self.take(position, &record);
+                match event {
+                    Event::Record { position, record, .. } => {
+                        written = self.take(position, &record)
+                    }
+                    Event::Damage(range) if range.to > self.watermark => {
+                        corrupt.get_or_insert(range.from);
+                    }
+                    _ => {}
                 }
                 if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
@@ -87,58 +101,65 @@ impl Tail<'_> {
                 break;
             }
         }
-        Ok(written?)
+        // Beyond the durable end it is a torn write, or what a recycled file had before.
+        if let Some(position) = corrupt.filter(|position| *position < walk.flushed()) {
+            let shard = log.shard;
+            tracing::warn!(shard, position, "a corrupt range is truncated, and cannot be saved");
+        }
+        written
     }
 
-    fn take(&mut self, position: u64, record: &RecordRef<'_>) -> io::Result<()> {
-        let bytes = record.bytes.len() as u64;
-        if self.left_out > 0 || bytes > self.bytes_left {
-            self.left_out += 1;
+    fn take(&mut self, position: u64, record: &RecordRef<'_>) -> anyhow::Result<()> {
+        if record.header.prefix.kind == Kind::Topic as u8 {
+            self.topics.extend_from_slice(record.bytes);
+        }
+        if position < self.watermark || !is_original(record.header) {
             return Ok(());
         }
-        self.bytes_left -= bytes;
         let saved = match &mut self.saved {
             Some(saved) => saved,
             none => {
                 fs::create_dir_all(self.folder)?;
                 let file = BufWriter::with_capacity(1 << 20, File::create(&self.new)?);
-                none.insert(Saved { file, messages: 0, first_position: position, last_checksum: 0 })
+                let first_position = position;
+                none.insert(Saved { file, messages: 0, bytes: 0, first_position, last_checksum: 0 })
             }
         };
         saved.messages += 1;
+        saved.bytes += record.bytes.len() as u64;
         saved.last_checksum = record.header.header_checksum.get();
-        saved.file.write_all(record.bytes)
+        anyhow::ensure!(
+            saved.bytes <= self.bytes_max,
+            "they exceed save_truncated_bytes, which is {}: raise it, or keep this data directory \
+             and start the broker with a new, empty one",
+            self.bytes_max
+        );
+        saved.file.write_all(&std::mem::take(&mut self.topics))?;
+        Ok(saved.file.write_all(record.bytes)?)
     }
 
     fn finish(&mut self, shard: u16) -> anyhow::Result<()> {
-        if let Some(Saved { file, messages, first_position, last_checksum }) = self.saved.take() {
-            file.into_inner()?.sync_all()?;
-            let name = format!("shard-{shard:04}-{first_position:020}-{last_checksum:08x}.records");
-            let path = self.folder.join(name);
-            // A truncation that was interrupted may have left gaps between the same two records.
-            if fs::exists(&path)? && fs::metadata(&path)?.len() > fs::metadata(&self.new)?.len() {
-                fs::remove_file(&self.new)?;
-            } else {
-                fs::rename(&self.new, &path)?;
-            }
-            sync_directory(self.folder)?;
-            sync_directory(&self.folder.join(".."))?;
-            tracing::warn!(
-                shard,
-                messages,
-                file = %path.display(),
-                "saved messages that are truncated from the log. They can include acknowledged \
-                 ones if the master's disk was restored or lost writes: `ringmq log truncated` \
-                 lists and exports them"
-            );
+        let Some(saved) = self.saved.take() else { return Ok(()) };
+        let Saved { file, messages, first_position, last_checksum, .. } = saved;
+        file.into_inner()?.sync_all()?;
+        let name = format!("shard-{shard:04}-{first_position:020}-{last_checksum:08x}.records");
+        let path = self.folder.join(name);
+        // A truncation that was interrupted may have left gaps between the same two records.
+        if fs::exists(&path)? && fs::metadata(&path)?.len() > fs::metadata(&self.new)?.len() {
+            fs::remove_file(&self.new)?;
+        } else {
+            fs::rename(&self.new, &path)?;
         }
-        if self.left_out > 0 {
-            tracing::warn!(
-                shard,
-                messages = self.left_out,
-                "truncated messages exceed save_truncated_bytes, and the newest are not saved"
-            );
-        }
+        sync_directory(self.folder)?;
+        sync_directory(&self.folder.join(".."))?;
+        tracing::warn!(
+            shard,
+            messages,
+            file = %path.display(),
+            "saved messages that are truncated from the log. They can include acknowledged ones \
+             if the master's disk was restored or lost writes: `ringmq log truncated` lists and \
+             exports them"
+        );
         Ok(())
     }
 }
@@ -211,7 +232,7 @@ mod tests {
             let page = Page { log_id: LOG_ID, task, watermark, ..Page::default() };
             let folder = self.folder();
             save(&mut self.files, &page, 0, &folder, max)?;
-            let units = |entry: io::Result<fs::DirEntry>| {
+            let units = |entry: std::io::Result<fs::DirEntry>| {
                 let bytes = fs::read(entry.unwrap().path()).unwrap();
                 record::records(&bytes).map(|found| found.unwrap().header.queue.get()).collect()
             };
@@ -232,11 +253,15 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_keeps_the_oldest_messages() {
-        let saved = |max: usize| Replica::new().save(Task::Cut(0), 0, max as u64).unwrap();
-        assert_eq!(saved(3 * HEADER_BYTES), [[0, 1, 2]]);
-        assert_eq!(saved(3 * HEADER_BYTES - 1), [[0, 1]]);
-        assert!(saved(0).is_empty());
+    fn more_than_the_limit_is_an_error_and_leaves_no_file() {
+        let (mut replica, all) = (Replica::new(), 6 * HEADER_BYTES as u64);
+        for max in [0, all - 1] {
+            let error = format!("{:#}", replica.save(Task::Cut(0), 0, max).unwrap_err());
+            assert!(error.contains(&format!("save_truncated_bytes, which is {max}")), "{error}");
+            assert_eq!(fs::read_dir(replica.folder()).unwrap().count(), 0);
+        }
+        assert_eq!(replica.save(Task::Cut(0), 0, all).unwrap(), [[0, 1, 2, 3, 4, 7]]);
+        assert_eq!(count(&replica.folder()), 1);
     }
 
     #[test]
@@ -252,11 +277,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_to_save_is_an_error_that_names_the_way_out() {
+    fn a_failure_to_save_is_an_error_that_names_the_folder() {
         let mut replica = Replica::new();
         fs::write(replica.folder(), "not a folder").unwrap();
         let error = replica.save(Task::Cut(0), 0, u64::MAX).unwrap_err().to_string();
-        assert!(error.contains("--save-truncated-bytes=0"), "{error}");
-        assert!(replica.save(Task::Cut(0), 0, 0).unwrap().is_empty());
+        assert!(error.contains(replica.folder().to_str().unwrap()), "{error}");
     }
 }

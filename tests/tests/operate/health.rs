@@ -262,6 +262,9 @@ fn a_master_that_is_restored_from_an_old_copy_needs_attention() {
             eventually("it refuses", || site.running(1).log().contains("their last copy"));
             operator.finding("not_replicating", &format!("{SET} (slave 1)"));
             operator.until("cluster status", 1, "it does not replicate");
+            operator.until("doctor", 1, "may have the last copy");
+            let log = site.running(1).log();
+            assert!(log.matches("their last copy").count() <= 2, "each shard warns once: {log}");
         }
     }
 }

@@ -28,16 +28,20 @@ pub(super) fn folder() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// Starts the servers with replica 0 as the master, and sends the numbers below 200.
-pub(super) fn start(set: &mut ReplicaSet) {
-    set.start_all();
+pub(super) fn create(set: &mut ReplicaSet, topic: &str) {
     set.wait("the topic is created", |set| {
-        let topic = TopicSpec::new(TOPIC).queues(4).message_type(MessageType::Unspecified);
+        let topic = TopicSpec::new(topic).queues(4).message_type(MessageType::Unspecified);
         match set.runtime.block_on(set.client().admin().create_topic(topic)) {
             Err(error) if error.kind() != ErrorKind::Exists => Err(error.to_string()),
             _ => Ok(()),
         }
     });
+}
+
+/// Starts the servers with replica 0 as the master, and sends the numbers below 200.
+pub(super) fn start(set: &mut ReplicaSet) {
+    set.start_all();
+    create(set, TOPIC);
     send(set, numbers(0..200));
     // On a busy machine there may have been an election.
     set.wait("replica 0 is the master", |set| match set.wait_until_healed() {

@@ -3,7 +3,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::candidates::{TOPIC, assert_stored, folder, numbers, patient_set, send, start};
+use super::candidates::{TOPIC, assert_stored, create, folder, numbers, patient_set, send, start};
 use ringmq::Message;
 use ringmq_tests::damage;
 use ringmq_tests::replica_set::ReplicaSet;
@@ -15,8 +15,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Returns a healed set whose log lacks the numbers 200 to 400 and one delayed message. Only the replica
-/// `holder` had them, and the other two elected a master without it.
+/// Returns a healed set whose log lacks the numbers 200 to 400, one delayed message, and the topic
+/// `recent` with its message. Only the replica `holder` had them, and the other two elected a master
+/// without it.
 fn outvote(folder: &Path, holder: usize) -> ReplicaSet {
     let mut set = patient_set(folder);
     Server::NAMES.into_iter().for_each(|names| set.add_flags(names, &["--elect-by-majority=on"]));
@@ -28,6 +29,8 @@ fn outvote(folder: &Path, holder: usize) -> ReplicaSet {
     // The producer compresses a body of this size.
     send(&set, vec![Message::new(TOPIC, format!("{:60000}", 399)).tag("large")]);
     send(&set, vec![Message::new(TOPIC, "1000").deliver_after(Duration::from_secs(86_400))]);
+    create(&mut set, "recent");
+    send(&set, vec![Message::new("recent", "first")]);
     set.kill(&Server::ALL);
     others.into_iter().for_each(|it| damage::copy(&backup(it), &set.directory(Replica(it))));
     // As if the crash had come before the next write of the pages.
@@ -81,7 +84,8 @@ fn a_former_master_saves_what_a_restored_majority_lacks() {
     send_again(&mut set, 0, folder.path());
     assert!(set.log().contains("`ringmq log truncated`"), "the replica warns");
     let listed = rows(&set, 0, &[]);
-    assert_eq!(listed.iter().map(|row| &row["kind"]).collect::<Vec<_>>(), ["normal", "delayed"]);
+    let listed: Vec<_> = listed.iter().map(|row| [&row["topic"], &row["kind"]]).collect();
+    assert_eq!(listed, [[TOPIC, "normal"], [TOPIC, "delayed"], ["recent", "normal"]]);
     assert!(rows(&set, 1, &[]).is_empty());
     assert!(rows(&set, 0, &["--from=2200-01-01T00:00:00Z"]).is_empty());
     let (_, lines, _) = truncated(&set, 0, &["--export", TOPIC, "--kind=delayed"]);
@@ -90,6 +94,19 @@ fn a_former_master_saves_what_a_restored_majority_lacks() {
     assert!(delayed["deliver_ms"].as_u64() > delayed["stored_ms"].as_u64(), "{delayed}");
     let (code, _, errors) = truncated(&set, 0, &["--export", "other"]);
     assert!(code != 0 && errors.contains("without --export"), "{errors}");
+    let doctor_notes = |set: &mut ReplicaSet, is_noted: bool| {
+        set.wait("doctor knows whether there are files", |set| {
+            let ran = ringmq(set).args(["doctor", "-o", "json"]).output().unwrap();
+            let text = String::from_utf8(ran.stdout).unwrap();
+            if text.contains("messages_truncated") == is_noted { Ok(()) } else { Err(text) }
+        });
+    };
+    doctor_notes(&mut set, true);
+    let moved = folder.path().join("moved");
+    fs::rename(set.directory(Replica(0)).join("truncated"), &moved).unwrap();
+    doctor_notes(&mut set, false);
+    let ran = ringmq(&set).args(["log", "truncated", "--export=recent"]).arg(moved).output();
+    assert!(String::from_utf8(ran.unwrap().stdout).unwrap().contains(r#""body":"first""#));
 }
 
 /// promise: ack-is-durable
@@ -102,6 +119,11 @@ fn a_slave_saves_them_too_and_its_files_are_read_without_a_cluster() {
     let row = rows(&set, 2, &["--timeout=200ms"]).remove(0);
     let (topic, all) = (row["topic"].as_str().unwrap(), row["messages"].as_u64().unwrap());
     assert_eq!(topic, format!("id:{}", row["topic_id"]));
+    assert_eq!(
+        truncated(&set, 2, &["--export", TOPIC, "--timeout=200ms"]).0,
+        5,
+        "not \"not found\""
+    );
     let export = || {
         let (code, lines, _) = truncated(&set, 2, &["--export", topic, "--timeout=200ms"]);
         (code, lines.lines().count() as u64)

@@ -17,3 +17,16 @@ mod walk;
 
 pub use survey::{Loss, Report, SegmentCount, Survey, Verdict};
 pub use walk::{Check, Damage, Event, Log, Read, Walk};
+
+use crate::peer::Change;
+use crate::state::records::read_change;
+use ringmq_schema::record::{Kind, RecordRef};
+
+/// The id and the name of the topic that a record creates or changes.
+pub fn topic_in(record: &RecordRef<'_>) -> Option<(u32, String)> {
+    let payload = (record.header.prefix.kind == Kind::Topic as u8).then_some(record.payload)?;
+    match read_change(payload)?.change {
+        Change::Topic { id, settings } => Some((id, settings.name)),
+        _ => None,
+    }
+}

@@ -45,7 +45,7 @@ pub enum LogVerb {
 /// `log truncated`.
 #[derive(Debug, Args)]
 pub struct Truncated {
-    /// The replica's data directory
+    /// The replica's data directory, or a copy of the folder `truncated` in it
     pub dir: PathBuf,
     /// Only messages stored at or after this time
     #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]

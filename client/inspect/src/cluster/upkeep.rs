@@ -27,6 +27,7 @@ pub struct Upkeep {
     pub(crate) has_failed: bool,
     pub(crate) unrepaired_bytes: u64,
     pub(crate) queues_set_back: u64,
+    pub(crate) truncated_files: u64,
 }
 
 /// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
@@ -60,6 +61,7 @@ impl Upkeep {
             has_failed: sum("ringmq_shard_failed") > 0,
             unrepaired_bytes: sum("ringmq_unrepaired_bytes"),
             queues_set_back: sum("ringmq_queues_set_back_total"),
+            truncated_files: sum("ringmq_truncated_files"),
         }
     }
 

@@ -29,6 +29,7 @@ pub(super) fn check(health: &Health, found: &mut Vec<Finding>) {
         check.responses();
         check.writes();
         check.losses();
+        check.truncated();
         check.disk();
         match probe.status.broker_id.checked_sub(1) {
             Some(number) => check.slave(number),
@@ -146,6 +147,24 @@ impl Check<'_> {
         }
     }
 
+    /// Only a note, because every failover under load truncates messages that were not acknowledged.
+    fn truncated(&mut self) {
+        let Ok(Upkeep { truncated_files: files @ 1.., data_dir, .. }) = &self.probe.report else {
+            return;
+        };
+        let text = format!(
+            "it saved messages in {} before it truncated its log; after a restore, or with an \
+             async_master, they can include acknowledged ones",
+            count(*files, "file")
+        );
+        let advice = format!(
+            "`ringmq log truncated {}` on its host lists them; see \"Recover truncated messages\" in \
+             docs/operating/replication.md",
+            quoted(data_dir)
+        );
+        self.add(Kind::MessagesTruncated, Note, &text, &advice);
+    }
+
     fn disk(&mut self) {
         if let Some(text) = full_slave(self.probe) {
             let advice = "free disk space there: it resumes automatically. Until then it cannot \
@@ -213,7 +232,9 @@ impl Check<'_> {
             Replication::Detached => {
                 let text = "it does not replicate: it cannot reach its master, or their logs conflict, or the \
                      master rejects it";
-                self.add(Kind::NotReplicating, Warning, text, "its log says why");
+                let advice = "its log says why. Keep its data directory: if the logs conflict, it \
+                              may have the last copy of acknowledged messages";
+                self.add(Kind::NotReplicating, Warning, text, advice);
             }
             _ if behind > SLAVE_LAG => {
                 let lacks = bytes(master.slave(number).map(|part| part.lacks).sum());

@@ -55,6 +55,8 @@ pub enum Kind {
     Corruption,
     /// A broker has fewer messages than it had.
     MessagesLost,
+    /// A replica has saved messages that it truncated.
+    MessagesTruncated,
     /// An operator accepted a loss at the last election.
     LossAccepted,
     /// A broker is drained.

@@ -175,7 +175,8 @@ pub(super) fn failure(path: &Path, error: &io::Error) -> Failure {
     }
 }
 
-fn identity(path: &Path) -> Result<Option<Identity>, Failure> {
+/// Reads `ringmq.toml`; `None`: the folder has none.
+pub(super) fn identity(path: &Path) -> Result<Option<Identity>, Failure> {
     let file = path.join(IDENTITY);
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,

@@ -1,6 +1,7 @@
 //! `log truncated`: lists and exports the messages that a replica saved before it truncated its log.
 //!
-//! The files have topic ids only. Names come from the master of the replica set, if it can be reached.
+//! A file names the topics that were created in the truncated part. The master of the replica set names
+//! the others, if it can be reached.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -8,10 +9,11 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use ringmq::Queue;
+use ringmq_core::offline::topic_in;
 use ringmq_schema::record::{self, Kind, RecordRef};
 use serde::Serialize;
 
-use super::directory::{Directory, IDENTITY, failure, shard_number};
+use super::directory::{IDENTITY, failure, identity, shard_number};
 use crate::args::{Global, Truncated, TruncatedKind};
 use crate::commands::admin;
 use crate::failure::{Failure, note};
@@ -49,20 +51,29 @@ struct Line<'a> {
 }
 
 pub(super) async fn run(args: &Truncated, global: &Global) -> Result<(), Failure> {
-    let identity = Directory::find(&args.dir)?.identity;
-    let Some(identity) = identity.filter(|_| args.dir.join(IDENTITY).exists()) else {
-        let message = format!("{} has no {IDENTITY}", args.dir.display());
-        return Err(Failure::usage(message, "name the data directory, not the folder of a shard"));
-    };
-    let (broker, files) = (identity.broker.as_str(), files(&args.dir.join("truncated"))?);
-    let names = if files.is_empty() { BTreeMap::new() } else { topic_names(broker, global).await };
+    let (broker, files) = find(&args.dir)?;
+    let (mut names, mut unreachable) = (BTreeMap::new(), None);
+    if let Some(broker) = broker.as_ref().filter(|_| !files.is_empty()) {
+        match topic_names(broker, global).await {
+            Ok(known) => names = known,
+            Err(failure) => {
+                note(&format!(
+                    "topics whose names are unknown go by their ids: {}",
+                    failure.message
+                ));
+                unreachable = Some(failure);
+            }
+        }
+    }
+    let broker = broker.as_deref().unwrap_or("unknown");
     let from_ms = args.from.and_then(|from| from.time()).map_or(i64::MIN, |at| epoch_ms(at) as i64);
     let (mut rows, mut out) = (BTreeMap::new(), BufWriter::new(io::stdout()));
-    let corrupt = read(&files, &mut |shard, record| {
+    let corrupt = read(&files, &mut |shard, record, name| {
         let (topic_id, store_ms) = (record.header.topic.get(), record.header.store_ms.get());
         let Some(kind) = kind_of(record).filter(|_| store_ms >= from_ms) else { return Ok(()) };
-        let row = rows.entry((topic_id, kind)).or_insert_with(|| Row {
-            topic: names.get(&topic_id).cloned().unwrap_or_else(|| unnamed(topic_id)),
+        let topic = name.or(names.get(&topic_id)).cloned().unwrap_or_else(|| unnamed(topic_id));
+        let row = rows.entry((topic.clone(), topic_id, kind)).or_insert_with(|| Row {
+            topic,
             topic_id,
             kind: name_of(kind),
             messages: 0,
@@ -81,7 +92,8 @@ pub(super) async fn run(args: &Truncated, global: &Global) -> Result<(), Failure
     out.flush()?;
     let rows: Vec<Row> = rows.into_values().collect();
     let shown = match &args.export {
-        Some(topic) => summarize(&rows, topic, name_of(args.kind)),
+        // Without the names, a topic that is not found may have messages all the same.
+        Some(topic) => summarize(&rows, topic, args.kind).map_err(|it| unreachable.unwrap_or(it)),
         None => output::list(global.output, "truncated", &rows, COLUMNS),
     };
     if corrupt.is_empty() {
@@ -119,8 +131,10 @@ fn name_of(kind: TruncatedKind) -> &'static str {
     }
 }
 
-/// The complete files with their shards, in the order of each log.
-fn files(folder: &Path) -> Result<Vec<(u16, PathBuf)>, Failure> {
+/// Complete files with their shards, in the order of each log.
+type Files = Vec<(u16, PathBuf)>;
+
+fn files(folder: &Path) -> Result<Files, Failure> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(|error| failure(folder, &error))?,
@@ -138,42 +152,69 @@ fn files(folder: &Path) -> Result<Vec<(u16, PathBuf)>, Failure> {
     Ok(files)
 }
 
-async fn topic_names(broker: &str, global: &Global) -> BTreeMap<u32, String> {
-    let topics = async { Ok::<_, Failure>(admin(global).await?.topics_of(broker).await?) };
-    let topics = topics.await.unwrap_or_else(|failure| {
-        note(&format!("topics go by their ids, because names are unknown: {}", failure.message));
-        Vec::new()
-    });
-    topics.into_iter().map(|topic| (topic.id, topic.name)).collect()
+/// The name of the broker, if this is its data directory, and the files.
+fn find(path: &Path) -> Result<(Option<String>, Files), Failure> {
+    if path.is_dir()
+        && let Some(identity) = identity(path)?
+    {
+        return Ok((Some(identity.broker), files(&path.join("truncated"))?));
+    }
+    let files = if path.is_dir() { files(path)? } else { Vec::new() };
+    if files.is_empty() {
+        let message = format!("{} is no folder with {IDENTITY} or saved messages", path.display());
+        let advice = "name the data directory of a replica, or a copy of its folder `truncated`";
+        return Err(Failure::not_found(message, advice));
+    }
+    Ok((None, files))
 }
 
-type Visit<'a> = dyn FnMut(u16, &RecordRef<'_>) -> Result<(), Failure> + 'a;
+async fn topic_names(broker: &str, global: &Global) -> Result<BTreeMap<u32, String>, Failure> {
+    let topics = admin(global).await?.topics_of(broker).await?;
+    Ok(topics.into_iter().map(|topic| (topic.id, topic.name)).collect())
+}
 
-/// Visits each intact record once. Returns what is corrupt.
-fn read(files: &[(u16, PathBuf)], visit: &mut Visit<'_>) -> Result<Vec<String>, Failure> {
+/// Takes a shard, a record of it, and the name of its topic if the file has that.
+type Visit<'a> = dyn FnMut(u16, &RecordRef<'_>, Option<&String>) -> Result<(), Failure> + 'a;
+
+/// Visits each intact message once. Returns what is corrupt.
+fn read(files: &Files, visit: &mut Visit<'_>) -> Result<Vec<String>, Failure> {
     // A truncation that is repeated after a crash saves some messages again.
     let (mut seen, mut corrupt) = (HashSet::new(), Vec::new());
     for (shard, path) in files {
         let bytes = fs::read(path).map_err(|error| failure(path, &error))?;
-        let (mut at, mut skipped) = (0, 0);
-        while at < bytes.len() {
-            let found = record::read_one(&bytes, at).ok().and_then(|(_, found)| found);
-            // Without a valid header, a body that looks like a record could be taken for the next one.
-            let Some(found) = found.filter(|found| found.check_header().is_ok()) else { break };
-            at += found.bytes.len();
+        let (mut names, mut skipped) = (BTreeMap::new(), bytes.len());
+        for found in intact(&bytes) {
             let header = found.header;
-            if found.check_payload().is_err() {
-                skipped += found.bytes.len();
-            } else if seen.insert((*shard, header.position.get(), header.header_checksum.get())) {
-                visit(*shard, &found)?;
+            skipped -= found.bytes.len();
+            names.extend(topic_in(&found));
+            if seen.insert((*shard, header.position.get(), header.header_checksum.get())) {
+                visit(*shard, &found, names.get(&header.topic.get()))?;
             }
         }
-        skipped += bytes.len() - at;
-        if skipped > 0 {
+        if bytes.is_empty() {
+            corrupt.push(format!("{} is empty", path.display()));
+        } else if skipped > 0 {
             corrupt.push(format!("{} is corrupt: {skipped} bytes were skipped", path.display()));
         }
     }
     Ok(corrupt)
+}
+
+/// The records with valid checksums, also those after corrupt bytes.
+fn intact(bytes: &[u8]) -> Vec<RecordRef<'_>> {
+    let (mut all, mut at) = (Vec::new(), 0);
+    while at < bytes.len() {
+        // A header has its length twice. Where both agree, no record is looked for in the body.
+        let Ok((next, Some(found))) = record::read_one(bytes, at) else {
+            at += record::ALIGNMENT;
+            continue;
+        };
+        if found.check_header().is_ok() && found.check_payload().is_ok() {
+            all.push(found);
+        }
+        at = next;
+    }
+    all
 }
 
 fn export(
@@ -199,7 +240,13 @@ fn export(
 }
 
 /// Says what an export has left out of its topic, and fails if that is everything.
-fn summarize(rows: &[Row], topic: &str, exported: &str) -> Result<(), Failure> {
+fn summarize(rows: &[Row], topic: &str, kind: TruncatedKind) -> Result<(), Failure> {
+    let exported = name_of(kind);
+    if kind != TruncatedKind::Normal {
+        note(&format!(
+            "`ringmq topic produce` delivers {exported} messages at once, as normal ones"
+        ));
+    }
     let of_topic = || rows.iter().filter(|row| row.is_of(topic));
     for Row { kind, messages, .. } in of_topic().filter(|row| row.kind != exported) {
         let messages = output::count(*messages, &format!("{kind} message"));
@@ -210,4 +257,33 @@ fn summarize(rows: &[Row], topic: &str, exported: &str) -> Result<(), Failure> {
     }
     let message = format!("found no truncated {exported} message of {}", output::line(topic, 140));
     Err(Failure::not_found(message, "the same command without --export lists topics and kinds"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmq_schema::record::RecordHeader;
+    use ringmq_schema::zerocopy::IntoBytes;
+
+    #[test]
+    fn any_flipped_bit_or_cut_costs_only_the_records_that_it_touches() {
+        let stored = |queue: u8| {
+            let payload = [queue; 40];
+            let mut header = RecordHeader::new(Kind::Message, payload.len());
+            header.payload_checksum = ringmq_schema::checksum::crc32(&payload).into();
+            header.seal();
+            [header.as_bytes(), &payload].concat()
+        };
+        let (file, length) = ([0, 1, 2].map(stored).concat(), stored(0).len());
+        let found = |bytes: &[u8]| -> Vec<usize> {
+            intact(bytes).iter().map(|record| record.payload[0].into()).collect()
+        };
+        for bit in 0..file.len() * 8 {
+            let (mut flipped, hit) = (file.clone(), bit / 8 / length);
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            let others: Vec<_> = (0..3).filter(|number| *number != hit).collect();
+            assert_eq!(found(&flipped), others, "bit {bit}");
+            assert_eq!(found(&file[..bit / 8]), others[..hit], "bit {bit}");
+        }
+    }
 }
