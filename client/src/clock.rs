@@ -3,7 +3,7 @@
 //! A moment is kept in monotonic time, and converted to a server's wall clock. Servers send their
 //! time in the greeting and in answers to pings.
 
-use crate::message::unix_ms;
+use crate::types::unix_ms;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

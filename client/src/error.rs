@@ -3,7 +3,7 @@
 //! An error names the operation and its target, knows whether a retry can help, and keeps its cause
 //! for [`std::error::Error::source`]. `Display` does not repeat the cause.
 
-use crate::producer::SendReceipt;
+use crate::types::SendReceipt;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;

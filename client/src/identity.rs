@@ -1,67 +1,12 @@
-//! Ids of messages: the unique id from the producer, and the stored id, which says where it is
-//! stored.
+//! Parses the texts that identify a message: its ids and its recall handle.
 
 use crate::error::{Error, Result};
-use crate::message::MessageId;
+pub(crate) use crate::types::{ID_PROPERTY, StoredMessageId};
+use crate::types::{MessageId, Queue, RecallHandle};
 use ringmq_schema::stored_id::StoredId;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 use uuid::Uuid;
-
-/// The property that keeps the id of a message as its sender wrote it.
-pub(crate) const ID_PROPERTY: &str = "RMQ_SYS_ID";
-/// Namespace of the ids that are made from text.
-const ID_NAMESPACE: Uuid = uuid::uuid!("b09c76d7-982c-4f09-8a90-e20146bc7679");
-
-impl MessageId {
-    /// The id of a message that was sent with [`Message::id`](crate::Message::id): a UUID is the id
-    /// itself, any other text has a UUID v5 made from it.
-    pub fn of(id: &str) -> MessageId {
-        let read = Uuid::try_parse(id);
-        let id = read.unwrap_or_else(|_| Uuid::new_v5(&ID_NAMESPACE, id.as_bytes()));
-        MessageId(id.into_bytes())
-    }
-}
-
-/// Stored id of a message: broker, shard and position in the shard's log, as in
-/// `broker-a/0003-00000000000a1b2c`. RocketMQ calls it `offsetMsgId`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub struct StoredMessageId {
-    /// Name of the broker.
-    pub broker: Arc<str>,
-    /// Shard of the broker.
-    pub shard: u16,
-    /// Position in the shard's log.
-    pub position: u64,
-}
-
-impl StoredMessageId {
-    /// Creates an id from its parts.
-    pub fn new(broker: impl Into<Arc<str>>, shard: u16, position: u64) -> StoredMessageId {
-        StoredMessageId { broker: broker.into(), shard, position }
-    }
-
-    /// Shard and position as one number of at most 63 bits, on a broker with this many shards.
-    /// RocketMQ's clients know messages by such numbers.
-    pub fn number(&self, shards: u16) -> u64 {
-        StoredId { shard: self.shard, position: self.position }.number(shards)
-    }
-
-    /// The id for which [`StoredMessageId::number`] stands.
-    pub fn from_number(broker: impl Into<Arc<str>>, number: u64, shards: u16) -> StoredMessageId {
-        let StoredId { shard, position } = StoredId::from_number(number, shards);
-        StoredMessageId::new(broker, shard, position)
-    }
-}
-
-impl fmt::Display for StoredMessageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let StoredMessageId { broker, shard, position } = self;
-        write!(f, "{broker}/{}", StoredId { shard: *shard, position: *position })
-    }
-}
 
 impl FromStr for StoredMessageId {
     type Err = Error;
@@ -86,6 +31,28 @@ impl FromStr for MessageId {
         let read = Uuid::try_parse(text);
         let id = read.map_err(|error| Error::invalid("read a message id", error).on(text))?;
         Ok(MessageId(id.into_bytes()))
+    }
+}
+
+impl FromStr for RecallHandle {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<RecallHandle> {
+        let parts = || {
+            // Only the broker's name may contain a slash.
+            let mut parts = text.rsplitn(6, '/');
+            let message_id = parts.next()?.parse().ok()?;
+            let due_ms = parts.next()?.parse().ok()?;
+            let position = u64::from_str_radix(parts.next()?, 16).ok()?;
+            let queue = parts.next()?.parse().ok()?;
+            let (topic, broker) = (parts.next()?, parts.next()?);
+            let queue = Queue::new(topic, broker, queue);
+            Some(RecallHandle { queue, position, due_ms, message_id })
+        };
+        parts().ok_or_else(|| {
+            let text = "a handle has the form broker/topic/queue/position/time/id";
+            Error::invalid("read a recall handle", text)
+        })
     }
 }
 
@@ -159,6 +126,20 @@ mod tests {
         assert!("".parse::<MessageRef>().is_err());
         for text in ["/", "broker-a/", "broker-a/3-5", "hello"] {
             assert_eq!(text.parse::<MessageRef>().unwrap(), MessageId::of(text).into());
+        }
+    }
+
+    #[test]
+    fn handles_are_read_as_they_are_written() {
+        let handle = RecallHandle {
+            queue: Queue::new("%RETRY%g", "broker/a", 3),
+            position: 0xa1b2c,
+            due_ms: 1_700_000_000_000,
+            message_id: MessageId([7; 16]),
+        };
+        assert_eq!(handle.to_string().parse::<RecallHandle>().unwrap(), handle);
+        for text in ["", "/////", "a/b/c/d/e/f", "a/b/1/2/3"] {
+            assert!(text.parse::<RecallHandle>().is_err(), "{text}");
         }
     }
 }

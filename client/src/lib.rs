@@ -137,6 +137,7 @@ mod race;
 mod record;
 mod registration;
 mod request;
+mod resend;
 mod retry;
 mod route;
 #[cfg(feature = "opentelemetry")]
@@ -144,11 +145,11 @@ mod telemetry;
 #[cfg(not(feature = "opentelemetry"))]
 #[path = "without_telemetry.rs"]
 mod telemetry;
-mod timer;
 #[cfg(feature = "tls")]
 mod tls;
 mod trace;
 mod transaction;
+mod types;
 
 pub use admin::{
     Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,
@@ -168,17 +169,17 @@ pub use consumer::{
 };
 pub use error::{Error, ErrorKind, Result};
 pub use filter::Filter;
-pub use identity::{MessageRef, StoredMessageId};
-pub use message::{Flush, Message, MessageId};
+pub use identity::MessageRef;
+pub use message::{Flush, Message};
 pub use name_servers::NameServers;
-pub use producer::{Delivery, Producer, ProducerBuilder, SendReceipt, SendStatus};
+pub use producer::{Delivery, Producer, ProducerBuilder};
 pub use record::{Origin, Record};
 pub use registration::{ClientInfo, RegisteredClient};
 pub use request::Reply;
 pub use ringmq_schema::error::Status;
-pub use route::{BrokerRoute, Queue, TopicRoute};
-pub use timer::RecallHandle;
+pub use route::{BrokerRoute, TopicRoute};
 #[cfg(feature = "tls")]
 pub use tls::Tls;
 pub use trace::{MessageTrace, TraceReport, TraceResult};
 pub use transaction::{Resolution, Transaction};
+pub use types::{MessageId, Queue, RecallHandle, SendReceipt, SendStatus, StoredMessageId};

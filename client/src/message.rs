@@ -3,33 +3,14 @@
 //! A [`Message`] is checked against the protocol's limits when it is sent. The record builder of
 //! the schema does that.
 
-use crate::identity::ID_PROPERTY;
-use crate::record::Record;
-use crate::request::ReplyAddress;
-use crate::route::Queue;
+use crate::types::{ID_PROPERTY, Queue, ReplyAddress, unix_ms};
+pub(crate) use crate::types::{MessageId, time_of};
 use bytes::Bytes;
 use ringmq_schema::build::MessageSpec;
 use ringmq_schema::limits::{self, DELAY_LEVELS_MS};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// Unique id of a message, chosen by its producer. It is a UUID v7, so ids sort by time, unless the
-/// sender chose another with [`Message::id`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MessageId(pub [u8; 16]);
-
-impl fmt::Display for MessageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        uuid::Uuid::from_bytes(self.0).hyphenated().fmt(f)
-    }
-}
-
-impl fmt::Debug for MessageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
 
 /// When a broker acknowledges a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -136,30 +117,11 @@ impl Message {
         }
     }
 
-    /// The message of a record, to send it again to its original topic. It keeps its message id,
-    /// and has no delay.
-    pub fn again(record: &Record) -> Message {
-        let origin = record.origin();
-        let topic = origin.as_ref().map_or(record.topic(), |origin| &*origin.queue.topic);
-        let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
-        Message {
-            tag: record.tag().map(str::to_owned),
-            keys: record.keys().into_iter().map(str::to_owned).collect(),
-            properties: record.properties().into_iter().map(owned).collect(),
-            group: record.group().map(str::to_owned),
-            flag: record.flag(),
-            id: Some(record.message_id()),
-            born_ms: Some(unix_ms(record.born_at())),
-            lenient: record.keys().len() > limits::KEYS_MAX
-                || record.properties().len() > limits::PROPERTIES_MAX,
-            ..Message::new(topic, record.body_bytes())
-        }
-    }
-
     /// Sets the id; by default the producer makes one. Gateways and mirrors keep the ids of other
     /// systems with it. The id can be any text, and nothing checks that it is unique.
-    /// [`Record::id`] returns it, and [`Admin::message`](crate::Admin::message) finds the message
-    /// by it. Unless the text is a UUID in its usual form, it counts as a property.
+    /// [`Record::id`](crate::Record::id) returns it, and [`Admin::message`](crate::Admin::message)
+    /// finds the message by it. Unless the text is a UUID in its usual form, it counts as a
+    /// property.
     ///
     /// ```
     /// # use ringmq::{Message, MessageRef};
@@ -185,7 +147,7 @@ impl Message {
     }
 
     /// Names the host that produced the message. Gateways say with it from whom they have the
-    /// message; see [`Record::born_host`].
+    /// message; see [`Record::born_host`](crate::Record::born_host).
     pub fn born_host(mut self, host: impl Into<String>) -> Message {
         self.born_host = Some(host.into());
         self
@@ -330,15 +292,4 @@ impl fmt::Debug for Message {
             .field("group", &self.group)
             .finish_non_exhaustive()
     }
-}
-
-pub(crate) fn unix_ms(at: SystemTime) -> i64 {
-    match at.duration_since(UNIX_EPOCH) {
-        Ok(since) => i64::try_from(since.as_millis()).unwrap_or(i64::MAX),
-        Err(_) => 0,
-    }
-}
-
-pub(crate) fn time_of(ms: i64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0))
 }

@@ -9,7 +9,7 @@ use super::groups::{filter_text, member_name};
 use super::types::BrokerStatus;
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::client as wire;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;

@@ -3,7 +3,7 @@
 use super::Admin;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 

@@ -10,7 +10,7 @@ use crate::boxed::BoxFuture;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;
 use ringmq_schema::consume::FilterKind;

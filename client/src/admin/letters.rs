@@ -7,7 +7,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::retry::Patience;
-use crate::route::Queue;
+use crate::types::Queue;
 use bytes::Bytes;
 use ringmq_schema::build::{MessageSpec, Origin, RecordBuilder};
 use ringmq_schema::error::Status;

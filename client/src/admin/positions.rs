@@ -2,8 +2,7 @@
 
 use super::Admin;
 use crate::error::Result;
-use crate::message::time_of;
-use crate::route::Queue;
+use crate::types::{Queue, time_of};
 use ringmq_schema::names;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::Admin;
 use super::types::ResetTo;
 use crate::error::Result;
-use crate::route::Queue;
+use crate::types::Queue;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq_schema::names;
 

@@ -3,9 +3,7 @@
 use super::Admin;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{MessageId, time_of};
-use crate::route::Queue;
-use crate::timer::RecallHandle;
+use crate::types::{MessageId, Queue, RecallHandle, time_of};
 use ringmq_schema::admin::{ListTopics, ListTopicsAnswer, ListTopicsArgs};
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::opcode::Opcode;

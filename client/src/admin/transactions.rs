@@ -3,11 +3,9 @@
 use super::Admin;
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::identity::StoredMessageId;
-use crate::message::{MessageId, time_of};
 use crate::record::Record;
-use crate::route::Queue;
 use crate::transaction::{Ended, Place};
+use crate::types::{MessageId, Queue, StoredMessageId, time_of};
 use bytes::Bytes;
 use ringmq_schema::limits::LIST_TRANSACTIONS_MAX;
 use ringmq_schema::opcode::Opcode;

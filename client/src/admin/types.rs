@@ -3,7 +3,7 @@
 use super::GroupSettings;
 use crate::consumer::SeekTo;
 use crate::message::Flush;
-use crate::route::Queue;
+use crate::types::Queue;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 

@@ -15,7 +15,7 @@ use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::record::Record;
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;

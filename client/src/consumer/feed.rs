@@ -24,7 +24,7 @@ use super::runs::ReadTo;
 use crate::connection::Answer;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::record as wire;
 use std::cmp::Reverse;

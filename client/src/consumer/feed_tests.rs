@@ -6,7 +6,7 @@ use super::missed::OnMissed;
 use crate::connection::Answer;
 use crate::filter::Filter;
 use crate::record::Record;
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue};
 use ringmq_schema::error::Status;

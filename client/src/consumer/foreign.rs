@@ -13,7 +13,7 @@ use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
 use crate::message::Message;
 use crate::record::Record;
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;

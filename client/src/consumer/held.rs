@@ -7,7 +7,7 @@ use super::lanes::{Lane, Lanes};
 use super::missed::{Missed, MissedCause};
 use crate::filter::Filter;
 use crate::record::Record;
-use crate::route::Queue;
+use crate::types::Queue;
 use bytes::Bytes;
 use ringmq_schema::consume::FetchedQueue;
 use ringmq_schema::error::Status;

@@ -23,8 +23,7 @@
 use super::feed::Commit;
 use super::offsets::{AT_FIRST, AT_LAST};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::unix_ms;
-use crate::route::Queue;
+use crate::types::{Queue, unix_ms};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};

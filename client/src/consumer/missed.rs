@@ -1,6 +1,6 @@
 //! Stored messages that a consumer does not get.
 
-use crate::route::Queue;
+use crate::types::Queue;
 use std::fmt;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};

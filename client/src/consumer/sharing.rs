@@ -5,7 +5,7 @@ use super::access::GroupAccess;
 use crate::admin::BrokerStatus;
 use crate::connection::Request;
 use crate::error::Result;
-use crate::route::Queue;
+use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;

@@ -15,11 +15,12 @@ use super::state::{InFlight, State};
 use super::window::{Taken, Window};
 use crate::connection::{Connection, Done, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Flush, Message, MessageId, unix_ms};
+use crate::message::{Flush, Message};
 use crate::pool::{Key, Pool, Purpose};
 use crate::route::Routes;
 use crate::telemetry::Sending;
 use crate::trace::Trace;
+use crate::types::{MessageId, SendStatus, unix_ms};
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{self, Produce, ProduceArgs};
@@ -385,7 +386,7 @@ impl Engine {
             }
             if one_way {
                 let queue = Arc::clone(&target.queue);
-                let status = super::SendStatus::SendOk;
+                let status = SendStatus::SendOk;
                 let stored =
                     Stored { queue, base_offset: 0, position: 0, shard: None, ahead_ms: 0, status };
                 state.ended.push((batch, Ok(stored)));

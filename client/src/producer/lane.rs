@@ -17,7 +17,7 @@ use crate::connection::Connection;
 use crate::error::Error;
 use crate::fence::Fence;
 use crate::message::Flush;
-use crate::route::Queue;
+use crate::types::Queue;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;

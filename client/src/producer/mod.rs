@@ -15,16 +15,15 @@ mod transactions;
 mod window;
 
 pub use builder::ProducerBuilder;
-pub use receipt::{Delivery, SendReceipt, SendStatus};
+pub use receipt::Delivery;
 
 use crate::client::{Client, Closing};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::registration::Role;
-use crate::route::Queue;
 use crate::telemetry::Sending;
-use crate::timer::RecallHandle;
 use crate::transaction::checks::{Check, Checking};
+use crate::types::{Queue, RecallHandle, SendReceipt};
 use engine::{Engine, estimate};
 use ringmq_schema::limits;
 use std::future::Future;

@@ -4,80 +4,13 @@
 //! channel for each message.
 
 use crate::error::{Error, Result};
-use crate::identity::StoredMessageId;
-use crate::message::MessageId;
-use crate::route::Queue;
 use crate::telemetry::Sending;
-use crate::timer::RecallHandle;
+use crate::types::{MessageId, Queue, SendReceipt, SendStatus};
 use ringmq_schema::record::NO_OFFSET;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-
-/// How safely a message is stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum SendStatus {
-    /// As safely as asked for.
-    SendOk,
-    /// Stored, but the broker could not confirm in time that the message is durable.
-    FlushDiskTimeout,
-    /// Stored, but no slave confirmed the message in time.
-    FlushSlaveTimeout,
-    /// Stored, but no slave is available to replicate the message.
-    SlaveNotAvailable,
-}
-
-/// Where a message is stored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[must_use = "the receipt says where and how safely the message is stored"]
-#[non_exhaustive]
-pub struct SendReceipt {
-    /// Unique id of the message.
-    pub message_id: MessageId,
-    /// The queue that has the message.
-    pub queue: Arc<Queue>,
-    /// Offset of the message in the queue. A delayed message gets its offset when it is delivered,
-    /// so this is `u64::MAX`; see [`SendReceipt::offset`].
-    pub offset: u64,
-    /// How safely the message is stored.
-    pub status: SendStatus,
-    /// Due time in ms and log position of a message that waits for its time.
-    pub(crate) waits: Option<(i64, u64)>,
-    /// Shard and position of the message, if they are known.
-    pub(crate) place: Option<(u16, u64)>,
-}
-
-impl SendReceipt {
-    /// Name of the broker that stores it.
-    pub fn broker(&self) -> &str {
-        &self.queue.broker
-    }
-
-    /// Offset of the message in the queue; `None` for a delayed message.
-    pub fn offset(&self) -> Option<u64> {
-        (self.offset != NO_OFFSET).then_some(self.offset)
-    }
-
-    /// Stored id of the message; `None` if the broker did not say where the message is.
-    pub fn stored_id(&self) -> Option<StoredMessageId> {
-        let (shard, position) = self.place?;
-        Some(StoredMessageId::new(Arc::clone(&self.queue.broker), shard, position))
-    }
-
-    /// Handle that takes a delayed message back with [`Producer::recall`](crate::Producer::recall).
-    /// `None` if the message had no delay, or was already due.
-    pub fn recall_handle(&self) -> Option<RecallHandle> {
-        let (due_ms, position) = self.waits?;
-        Some(RecallHandle {
-            queue: (*self.queue).clone(),
-            position,
-            due_ms,
-            message_id: self.message_id,
-        })
-    }
-}
 
 /// Where a batch is stored.
 #[derive(Debug, Clone)]

@@ -1,6 +1,7 @@
 //! Choosing the queue of a message, and avoiding brokers that fail.
 
-use crate::route::{Queue, TopicRoute};
+use crate::route::TopicRoute;
+use crate::types::Queue;
 use ringmq_schema::placement::interleaved;
 use std::collections::HashMap;
 use std::sync::Arc;

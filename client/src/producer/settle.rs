@@ -10,12 +10,12 @@
 
 use super::engine::Engine;
 use super::lane::{Batch, Class, Lane};
-use super::receipt::{SendStatus, Stored};
+use super::receipt::Stored;
 use super::state::{InFlight, State};
 use crate::connection::Answer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::pause_after;
-use crate::route::Queue;
+use crate::types::{Queue, SendStatus};
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::produce::ProduceAnswer;
 use std::sync::Arc;

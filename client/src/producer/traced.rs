@@ -4,8 +4,8 @@ use super::engine::Engine;
 use super::lane::Batch;
 use super::receipt::Stored;
 use crate::error::Result;
-use crate::message::MessageId;
 use crate::trace::{Trace, TraceReport, TraceResult};
+use crate::types::MessageId;
 use ringmq_schema::record::{self, NO_OFFSET};
 use std::time::SystemTime;
 

@@ -2,9 +2,10 @@
 
 use super::Producer;
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{Message, unix_ms};
+use crate::message::Message;
 use crate::telemetry::Sending;
 use crate::transaction::{Place, Transaction};
+use crate::types::unix_ms;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::stored_id::StoredId;
 use std::sync::Arc;

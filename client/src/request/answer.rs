@@ -1,16 +1,16 @@
 //! Replies, and how a consumer sends one.
 
-use super::ReplyAddress;
 use crate::compression::Compression;
 use crate::connection::Request;
 use crate::consumer::Asker;
 use crate::error::{Error, Result};
-use crate::message::{Flush, Message, MessageId, unix_ms};
+use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::retry::Patience;
+use crate::types::{MessageId, ReplyAddress, unix_ms};
 use bytes::Bytes;
-use ringmq_schema::build::{RecordBuilder, ReplyTo};
+use ringmq_schema::build::RecordBuilder;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::reply as wire;
 use std::sync::Arc;
@@ -154,14 +154,4 @@ pub(super) fn parse(inbox: &str) -> Option<(&str, u16, &str)> {
     let (place, name) = inbox.rsplit_once('/')?;
     let (broker, shard) = place.rsplit_once('/')?;
     Some((broker, shard.parse().ok()?, name))
-}
-
-impl ReplyAddress {
-    pub(crate) fn of(inbox: &str, correlation: &str) -> ReplyAddress {
-        ReplyAddress { inbox: inbox.into(), correlation: correlation.to_owned() }
-    }
-
-    pub(crate) fn spec(&self) -> ReplyTo<'_> {
-        ReplyTo { inbox: &self.inbox, correlation: &self.correlation }
-    }
 }

@@ -1,12 +1,13 @@
 //! One inbox: the requests that wait for its replies, and the task that takes them.
 
-use super::{REQUEST, Reply, ReplyAddress};
+use super::{REQUEST, Reply};
 use crate::connection::{Answer, Request};
 use crate::error::{Error, Result};
 use crate::pool::{Key, Pool, Purpose};
 use crate::record::Record;
 use crate::retry::pause_after;
-use crate::route::{BrokerRoute, Queue};
+use crate::route::BrokerRoute;
+use crate::types::{Queue, ReplyAddress};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;
 use ringmq_schema::record;

@@ -17,8 +17,10 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::pool::Pool;
-use crate::producer::{Producer, SendReceipt};
+use crate::producer::Producer;
 use crate::route::{BrokerRoute, Routes};
+pub(crate) use crate::types::ReplyAddress;
+use crate::types::SendReceipt;
 use inbox::{Awaited, Inbox, Phase};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,14 +31,6 @@ use tokio::task::JoinSet;
 const REQUEST: &str = "request";
 /// Pause before a broker is chosen again, after one did not answer for the inbox.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// Where a reply goes: it is part of the request and of its reply.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ReplyAddress {
-    /// `broker/shard/name`.
-    pub(crate) inbox: Arc<str>,
-    pub(crate) correlation: String,
-}
 
 /// The inboxes of a client.
 pub(crate) struct Inboxes {

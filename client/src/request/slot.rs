@@ -2,12 +2,12 @@
 
 use super::answer::{parse, reply_to};
 use super::inbox::Awaited;
-use super::{REQUEST, Reply, ReplyAddress};
+use super::{REQUEST, Reply};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::route::Queue;
+use crate::types::{Queue, ReplyAddress};
 use std::fmt;
 use std::time::{Duration, Instant};
 

@@ -2,8 +2,8 @@
 
 use super::{Trace, TraceReport, TraceResult};
 use crate::error::{ErrorKind, Result};
-use crate::message::MessageId;
 use crate::record::Record;
+use crate::types::MessageId;
 use ringmq_schema::names::TRACE_TOPIC;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

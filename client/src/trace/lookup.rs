@@ -4,8 +4,8 @@ use super::TraceReport;
 use crate::admin::{Admin, KeyQuery};
 use crate::error::{Error, ErrorKind, Result};
 use crate::identity::MessageRef;
-use crate::message::MessageId;
 use crate::record::Record;
+use crate::types::MessageId;
 use ringmq_schema::names::{RETRY_PREFIX, TRACE_TOPIC};
 use std::collections::HashSet;
 

@@ -17,7 +17,7 @@ pub use report::{TraceReport, TraceResult};
 
 use crate::client::{Client, ClientBuilder, name_in_lists};
 use crate::error::{Error, Result};
-use crate::message::MessageId;
+use crate::types::MessageId;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::limits::LAST_ERROR_BYTES_MAX;
 use std::sync::atomic::{AtomicU64, Ordering};

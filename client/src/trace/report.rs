@@ -1,8 +1,8 @@
 //! Reports, and the messages that carry them (`schema/PROTOCOL.md`, "Message trace").
 
-use crate::message::{Message, MessageId};
+use crate::message::Message;
 use crate::record::Record;
-use crate::route::Queue;
+use crate::types::{MessageId, Queue};
 use ringmq_schema::names::TRACE_TOPIC;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

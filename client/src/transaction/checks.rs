@@ -11,7 +11,7 @@ use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
-use crate::route::Queue;
+use crate::types::Queue;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ringmq_schema::opcode::Opcode;

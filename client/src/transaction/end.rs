@@ -4,8 +4,7 @@ use super::decided_otherwise;
 use crate::connection::Request;
 use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
-use crate::identity::StoredMessageId;
-use crate::message::MessageId;
+use crate::types::{MessageId, StoredMessageId};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::transaction::{

@@ -7,10 +7,7 @@ pub(crate) use end::{Ended, Place};
 
 use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
-use crate::identity::StoredMessageId;
-use crate::message::MessageId;
-use crate::producer::{SendReceipt, SendStatus};
-use crate::route::Queue;
+use crate::types::{MessageId, Queue, SendReceipt, SendStatus, StoredMessageId};
 use ringmq_schema::transaction::Outcome;
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! The top-level modules of a server import each other in one direction, as ARCHITECTURE.md says. A
 //! folder counts as one module with all its files, so a circle inside it is a matter of that folder.
+//! In the client, this holds for the lower layers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -109,5 +110,18 @@ fn the_protocols_of_the_gateway_know_only_their_base() {
         let is_other = |(other, _): &(&String, &String)| !["base", "config"].contains(&&other[..]);
         let others: Vec<_> = imports[module].iter().filter(is_other).collect();
         assert!(others.is_empty(), "{module} imports {others:?}");
+    }
+}
+
+#[test]
+fn the_lower_layers_of_the_client_import_nothing_above_them() {
+    // From the bottom up.
+    let layers = ["types", "boxed", "clock", "error", "fence", "race", "message", "connection"];
+    let imports = imports("client/src");
+    assert!(imports["connection"].contains_key("error"), "{imports:?}");
+    for (index, module) in layers.into_iter().enumerate() {
+        let is_above = |(other, _): &(&String, &String)| !layers[..index].contains(&&other[..]);
+        let above: Vec<_> = imports[module].iter().filter(is_above).collect();
+        assert!(above.is_empty(), "{module} imports {above:?}");
     }
 }

@@ -4,7 +4,8 @@
 use super::Settings;
 use super::receipts::Line;
 use crate::filter::Filter;
-use crate::route::{Queue, Routes, TopicRoute};
+use crate::route::{Routes, TopicRoute};
+use crate::types::Queue;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 

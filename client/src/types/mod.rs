@@ -1,0 +1,19 @@
+//! Plain values that all layers of the client share.
+//!
+//! Invariant: this folder imports nothing else of the crate, not even the error type, which contains
+//! a [`SendReceipt`]. Parsing can fail, so it is in `identity`.
+
+mod ids;
+mod queue;
+mod recall_handle;
+mod receipt;
+mod reply_address;
+mod time;
+
+pub(crate) use ids::ID_PROPERTY;
+pub use ids::{MessageId, StoredMessageId};
+pub use queue::Queue;
+pub use recall_handle::RecallHandle;
+pub use receipt::{SendReceipt, SendStatus};
+pub(crate) use reply_address::ReplyAddress;
+pub(crate) use time::{time_of, unix_ms};
