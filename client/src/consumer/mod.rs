@@ -10,8 +10,6 @@ mod assignment;
 mod begin;
 mod explicit;
 mod feed;
-#[cfg(test)]
-mod feed_tests;
 mod fetch;
 pub(crate) mod foreign;
 mod held;

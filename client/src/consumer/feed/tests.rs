@@ -1,9 +1,9 @@
 //! Tests of the feed with answers and calls that come late.
 
-use super::feed::{Feed, Holding, Place, Room};
-use super::held::{Position, Taken, Waiting};
-use super::missed::OnMissed;
+use super::{Feed, Holding, Place, Room};
 use crate::connection::Answer;
+use crate::consumer::held::{Position, Taken, Waiting};
+use crate::consumer::missed::OnMissed;
 use crate::filter::Filter;
 use crate::record::Record;
 use crate::types::Queue;
