@@ -165,8 +165,8 @@ pub(crate) struct Opening {
     pub(crate) acts_for: Option<Arc<Actor>>,
 }
 
-/// See the module.
-pub(crate) struct Line {
+/// A TCP connection with its requests in flight. Each [`Connection`] uses one, for one user.
+pub(crate) struct Socket {
     stream: OwnedWriteHalf,
     /// If the connection is encrypted.
     secured: Option<Secured>,
@@ -175,7 +175,7 @@ pub(crate) struct Line {
     peer: SocketAddr,
     /// The server's clock, as the server last told it.
     clock: Mutex<ServerClock>,
-    /// See [`Line::instance`].
+    /// See [`Socket::instance`].
     instance: AtomicU64,
     /// What the server said of itself in `HelloAnswer`, a bit each.
     features: AtomicU64,
@@ -215,7 +215,7 @@ struct Waiter {
     done: Done,
 }
 
-impl Line {
+impl Socket {
     /// The server's wall clock.
     pub(crate) fn clock(&self) -> ServerClock {
         *self.clock.lock().expect("nothing panics with it locked")
@@ -239,7 +239,7 @@ impl Line {
         self.call_with_run((request, None), limit, &Bytes::new(), build).await
     }
 
-    /// Like [`Line::call`], with records after the table, and for a user.
+    /// Like [`Socket::call`], with records after the table, and for a user.
     async fn call_with_run<T>(
         &self,
         (request, acts_for): (Request, Option<&Arc<Actor>>),
@@ -263,7 +263,7 @@ impl Line {
     }
 
     /// Sends a request. `done` is called with its answer, unless this function fails. With
-    /// `corked`, the bytes wait for [`Line::uncork`].
+    /// `corked`, the bytes wait for [`Socket::uncork`].
     pub(crate) fn start<T>(
         &self,
         request: Request,
@@ -460,7 +460,7 @@ fn answer_channel() -> (Done, oneshot::Receiver<Result<Answer>>) {
 
 /// A request in flight. Its waiter is removed when this is dropped.
 struct Call<'a> {
-    connection: &'a Line,
+    connection: &'a Socket,
     correlation: u64,
     operation: &'static str,
     answer: oneshot::Receiver<Result<Answer>>,

@@ -16,7 +16,7 @@ pub(crate) fn pause_after(tries: u32) -> Duration {
 /// Repeats a request until a deadline, while the server cannot be reached or refuses it for a
 /// temporary reason. Neither attempt had an effect, so a retry is always safe.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct RetryDeadline {
     limit: Duration,
     deadline: Instant,
     tries: u32,
@@ -24,15 +24,15 @@ pub(crate) struct Patience {
     earlier: Option<Error>,
 }
 
-impl Patience {
-    pub(crate) fn new(limit: Duration) -> Patience {
-        Patience { limit, deadline: Instant::now() + limit, tries: 0, earlier: None }
+impl RetryDeadline {
+    pub(crate) fn new(limit: Duration) -> RetryDeadline {
+        RetryDeadline { limit, deadline: Instant::now() + limit, tries: 0, earlier: None }
     }
 
     /// For attempts that end at this deadline by themselves.
-    pub(crate) fn until(deadline: Instant) -> Patience {
+    pub(crate) fn until(deadline: Instant) -> RetryDeadline {
         let limit = deadline.saturating_duration_since(Instant::now());
-        Patience { limit, deadline, tries: 0, earlier: None }
+        RetryDeadline { limit, deadline, tries: 0, earlier: None }
     }
 
     /// Time that is left of the limit.
@@ -81,16 +81,16 @@ mod tests {
 
     #[tokio::test]
     async fn only_temporary_refusals_are_repeated_and_only_within_the_limit() {
-        let mut patience = Patience::new(Duration::from_secs(60));
+        let mut retry = RetryDeadline::new(Duration::from_secs(60));
         let refused = |status| Error::of_status("ask", status);
-        assert!(patience.after(refused(Status::NotReady)).await.is_ok());
-        assert!(patience.after(refused(Status::DiskFull)).await.is_ok());
+        assert!(retry.after(refused(Status::NotReady)).await.is_ok());
+        assert!(retry.after(refused(Status::DiskFull)).await.is_ok());
         let unreachable = Error::new(ErrorKind::Unreachable, "ask", "it restarts");
-        assert!(patience.after(unreachable).await.is_ok());
-        assert!(patience.after(refused(Status::BadName)).await.is_err());
-        assert!(patience.after(Error::new(ErrorKind::Unknown, "ask", "broke")).await.is_err());
-        let mut patience = Patience::new(Duration::from_millis(1));
-        assert!(patience.after(refused(Status::NotReady)).await.is_err(), "no time is left");
+        assert!(retry.after(unreachable).await.is_ok());
+        assert!(retry.after(refused(Status::BadName)).await.is_err());
+        assert!(retry.after(Error::new(ErrorKind::Unknown, "ask", "broke")).await.is_err());
+        let mut retry = RetryDeadline::new(Duration::from_millis(1));
+        assert!(retry.after(refused(Status::NotReady)).await.is_err(), "no time is left");
     }
 
     fn offline() -> Error {
@@ -99,10 +99,10 @@ mod tests {
 
     /// A first attempt, and a second one that lasts until the deadline.
     async fn cut_short(limit: Duration) -> Result<()> {
-        let mut patience = Patience::new(limit);
-        patience.after(offline()).await?;
-        patience.deadline = Instant::now();
-        patience.after(patience.over("send", "name server")).await
+        let mut retry = RetryDeadline::new(limit);
+        retry.after(offline()).await?;
+        retry.deadline = Instant::now();
+        retry.after(retry.over("send", "name server")).await
     }
 
     #[tokio::test]
@@ -112,17 +112,18 @@ mod tests {
         let error = cut_short(Duration::from_secs(600)).await.unwrap_err();
         assert!(error.to_string().contains("no response"), "the attempt had enough time: {error}");
 
-        let mut patience = Patience { earlier: Some(offline()), ..Patience::until(Instant::now()) };
-        let error = patience.after(Error::new(ErrorKind::Unknown, "send", "broke")).await;
+        let mut retry =
+            RetryDeadline { earlier: Some(offline()), ..RetryDeadline::until(Instant::now()) };
+        let error = retry.after(Error::new(ErrorKind::Unknown, "send", "broke")).await;
         assert_eq!(error.unwrap_err().kind(), ErrorKind::Unknown, "it may have had an effect");
     }
 
     #[tokio::test]
     async fn no_attempt_begins_after_a_pause_that_outlasts_the_deadline() {
         let limit = PAUSE.0 * 5;
-        let mut patience = Patience::new(limit);
+        let mut retry = RetryDeadline::new(limit);
         let busy_thread = async { std::thread::sleep(limit) };
-        let (ended, ()) = tokio::join!(biased; patience.after(offline()), busy_thread);
+        let (ended, ()) = tokio::join!(biased; retry.after(offline()), busy_thread);
         assert!(ended.is_err_and(|error| error.to_string().contains("broker-b")));
     }
 }

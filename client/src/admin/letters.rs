@@ -6,7 +6,7 @@ use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use crate::types::Queue;
 use bytes::Bytes;
 use ringmq_schema::build::{MessageSpec, Origin, RecordBuilder};
@@ -171,19 +171,19 @@ impl Admin {
             let (run, offset) = (Bytes::from(run), letter.offset());
             let args = wire::RetryLetterArgs { topic, queue: queue.id, offset, original };
             let key = Key::broker(&place.broker, place.shard, Purpose::Produce);
-            let mut patience = Patience::new(asker.limit);
+            let mut retry = RetryDeadline::new(asker.limit);
             loop {
                 let sent = async {
                     let connection = asker.pool.get(&key).await?;
                     let request = Request::new(Opcode::RetryLetter, RETRY).shard(place.shard);
                     let build = |fbb: &mut Tables| wire::RetryLetter::create(fbb, &args);
-                    connection.call_with_run(request, patience.left(), &run, build).await
+                    connection.call_with_run(request, retry.left(), &run, build).await
                 };
                 match sent.await {
                     Ok(answer) => {
                         return Ok(answer.read::<wire::RetryLetterAnswer<'_>>(RETRY)?.outcome());
                     }
-                    Err(error) => patience.after(error).await?,
+                    Err(error) => retry.after(error).await?,
                 }
             }
         })

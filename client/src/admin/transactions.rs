@@ -4,7 +4,7 @@ use super::Admin;
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::Record;
-use crate::transaction::{Ended, Place};
+use crate::transaction::{Ended, TransactionLocation};
 use crate::types::{MessageId, Queue, StoredMessageId, time_of};
 use bytes::Bytes;
 use ringmq_schema::limits::LIST_TRANSACTIONS_MAX;
@@ -117,12 +117,12 @@ impl Admin {
         message_id: Option<MessageId>,
         commits: bool,
     ) -> Result<()> {
-        let place = Place { message_id, ..self.place_of(id).await? };
+        let place = TransactionLocation { message_id, ..self.place_of(id).await? };
         let outcome = if commits { wire::Outcome::Committed } else { wire::Outcome::RolledBack };
         place.end(&self.asker(), outcome).await.map(drop)
     }
 
-    async fn place_of(&self, id: &StoredMessageId) -> Result<Place> {
+    async fn place_of(&self, id: &StoredMessageId) -> Result<TransactionLocation> {
         let brokers = self.masters("find a transaction").await?;
         let Some(broker) = brokers.iter().find(|broker| *broker.broker == *id.broker) else {
             let text = format!("the name servers know no broker {}", id.broker);
@@ -137,7 +137,12 @@ impl Admin {
                 Error::new(ErrorKind::NotFound, "find a transaction", text).on(id.to_string())
             );
         }
-        Ok(Place { broker: Arc::clone(&id.broker), shards: broker.shards, at, message_id: None })
+        Ok(TransactionLocation {
+            broker: Arc::clone(&id.broker),
+            shards: broker.shards,
+            at,
+            message_id: None,
+        })
     }
 
     async fn list_transactions(
@@ -155,7 +160,7 @@ impl Admin {
 fn read(broker: &Arc<str>, shards: u16, one: &wire::OpenTransaction<'_>) -> OpenTransaction {
     let id = u128::from(one.id_high()) << 64 | u128::from(one.id_low());
     OpenTransaction {
-        id: Place::numbered(broker, shards, one.transaction()).id(),
+        id: TransactionLocation::numbered(broker, shards, one.transaction()).id(),
         queue: Queue::new(one.topic().unwrap_or_default(), Arc::clone(broker), one.queue()),
         message_id: MessageId(id.to_be_bytes()),
         producer_group: one.group().unwrap_or_default().to_owned(),

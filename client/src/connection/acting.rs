@@ -2,11 +2,11 @@
 //! whom this program acts. Gateways do so, which are servers of the cluster.
 //!
 //! Invariants:
-//! - nobody gets the line without the user for whom it is used, so no request is sent by mistake with
+//! - nobody gets the socket without the user for whom it is used, so no request is sent by mistake with
 //!   the rights of a server;
-//! - the server hears of a user before the first request with its number, on the same line.
+//! - the server hears of a user before the first request with its number, on the same socket.
 
-use super::{Answer, Done, Line, Opening, Request, State, Tables};
+use super::{Answer, Done, Opening, Request, Socket, State, Tables};
 use crate::clock::ServerClock;
 use crate::error::{Error, ErrorKind, Result};
 use bytes::Bytes;
@@ -32,7 +32,7 @@ pub(crate) struct Actor {
 /// See the module.
 #[derive(Clone)]
 pub(crate) struct Connection {
-    line: Arc<Line>,
+    socket: Arc<Socket>,
     acts_for: Option<Arc<Actor>>,
 }
 
@@ -40,17 +40,18 @@ impl Connection {
     /// Connects, and exchanges greetings.
     pub(crate) async fn open(address: Arc<str>, opening: Opening) -> Result<Arc<Connection>> {
         let acts_for = opening.acts_for.clone();
-        let line = Line::open(address, opening).await?;
-        Ok(Arc::new(Connection { line, acts_for }))
+        let socket = Socket::open(address, opening).await?;
+        Ok(Arc::new(Connection { socket, acts_for }))
     }
 
     /// The same connection, for requests of this user.
     pub(crate) fn acting(self: &Arc<Connection>, acts_for: Option<&Arc<Actor>>) -> Arc<Connection> {
         match acts_for {
             None => Arc::clone(self),
-            Some(_) => {
-                Arc::new(Connection { line: Arc::clone(&self.line), acts_for: acts_for.cloned() })
-            }
+            Some(_) => Arc::new(Connection {
+                socket: Arc::clone(&self.socket),
+                acts_for: acts_for.cloned(),
+            }),
         }
     }
 
@@ -72,7 +73,7 @@ impl Connection {
         run: &Bytes,
         build: impl FnOnce(&mut Tables) -> WIPOffset<T>,
     ) -> Result<Answer> {
-        self.line.call_with_run((request, self.acts_for.as_ref()), limit, run, build).await
+        self.socket.call_with_run((request, self.acts_for.as_ref()), limit, run, build).await
     }
 
     /// Sends a request. `done` is called with its answer, unless this function fails. With
@@ -85,100 +86,100 @@ impl Connection {
         done: Option<Done>,
         corked: bool,
     ) -> Result<u64> {
-        self.line.start(request, self.acts_for.as_ref(), build, run, done, corked)
+        self.socket.start(request, self.acts_for.as_ref(), build, run, done, corked)
     }
 
     /// Writes the bytes of corked requests.
     pub(crate) fn uncork(&self) {
-        self.line.uncork();
+        self.socket.uncork();
     }
 
     /// Number of bytes that wait to be written.
     pub(crate) fn unwritten_bytes(&self) -> usize {
-        self.line.unwritten_bytes()
+        self.socket.unwritten_bytes()
     }
 
     /// Stops waiting for an answer.
     pub(crate) fn forget(&self, correlation: u64) {
-        self.line.forget(correlation);
+        self.socket.forget(correlation);
     }
 
     /// The address that it was opened with.
     pub(crate) fn address(&self) -> Arc<str> {
-        self.line.address()
+        self.socket.address()
     }
 
     /// The resolved address.
     pub(crate) fn peer(&self) -> SocketAddr {
-        self.line.peer()
+        self.socket.peer()
     }
 
     /// The server's wall clock.
     pub(crate) fn clock(&self) -> ServerClock {
-        self.line.clock()
+        self.socket.clock()
     }
 
     /// Identifies the start of the server: it is different after a restart.
     pub(crate) fn instance(&self) -> u64 {
-        self.line.instance()
+        self.socket.instance()
     }
 
     /// Whether the broker wants producers to create topics that no broker has.
     pub(crate) fn wants_topics(&self) -> bool {
-        self.line.wants_topics()
+        self.socket.wants_topics()
     }
 
     /// Whether the broker ends long polls for single messages when it is asked to.
     pub(crate) fn ends_pops(&self) -> bool {
-        self.line.ends_pops()
+        self.socket.ends_pops()
     }
 
     /// Whether the broker holds the locks and resets of gateways' consumers.
     pub(crate) fn has_gateway_state(&self) -> bool {
-        self.line.has_gateway_state()
+        self.socket.has_gateway_state()
     }
 
     /// Whether the broker can leave messages to other filters of a group.
     pub(crate) fn keeps_unwanted(&self) -> bool {
-        self.line.keeps_unwanted()
+        self.socket.keeps_unwanted()
     }
 
     pub(crate) fn has_compacted_topics(&self) -> bool {
-        self.line.has_compacted_topics()
+        self.socket.has_compacted_topics()
     }
 
     /// Whether the server serves only users that it knows.
     pub(crate) fn asks_for_users(&self) -> bool {
-        self.line.asks_for_users()
+        self.socket.asks_for_users()
     }
 
     /// Whether requests can no longer be sent.
     pub(crate) fn is_closed(&self) -> bool {
-        self.line.is_closed()
+        self.socket.is_closed()
     }
 
     /// Waits until either side has closed the connection.
     pub(crate) async fn wait_closed(&self) {
-        self.line.wait_closed().await;
+        self.socket.wait_closed().await;
     }
 
     /// Closes the connection for everybody. All waiting requests fail with this error.
     pub(crate) fn close(&self, error: Error) {
-        self.line.close(error);
+        self.socket.close(error);
     }
 
     /// Whether the server knows a user with this password. For a connection that has no user yet.
     pub(crate) async fn knows(&self, credentials: &Credentials, limit: Duration) -> Result<bool> {
-        self.line.knows(credentials, limit).await
+        self.socket.knows(credentials, limit).await
     }
 
     /// Whether the server answers a ping on a new connection to the same shard.
     pub(crate) async fn try_anew(&self, opening: &Opening) -> Result<()> {
-        self.line.try_anew(opening).await
+        self.socket.try_anew(opening).await
     }
 }
 
-/// The numbers that users have on a line.
+/// The numbers that users have on a socket.
 #[derive(Default)]
 pub(super) struct Numbers {
     /// With the turn of each user's last request.
@@ -208,7 +209,7 @@ impl Numbers {
     }
 }
 
-impl Line {
+impl Socket {
     /// Returns the number for requests of this user. If the server does not know it, the request that
     /// says so is put first. Returns 0 where everybody is served.
     pub(super) fn introduce(

@@ -1,7 +1,7 @@
 //! Opening a connection: TCP, TLS, `Hello` and authentication.
 
 use super::secured::{Secured, explained};
-use super::{Identity, Line, Opening, Request, Tables, broken};
+use super::{Identity, Opening, Request, Socket, Tables, broken};
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
 use crate::error::{Error, ErrorKind, Result};
@@ -22,15 +22,15 @@ use std::time::{Duration, SystemTime};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 
-impl Line {
+impl Socket {
     /// Connects, and exchanges greetings.
     pub(crate) fn open(
         address: Arc<str>,
         opening: Opening,
-    ) -> BoxFuture<'static, Result<Arc<Line>>> {
+    ) -> BoxFuture<'static, Result<Arc<Socket>>> {
         Box::pin(async move {
             let limit = opening.limit;
-            let opened = Line::open_any(&address, &opening);
+            let opened = Socket::open_any(&address, &opening);
             match tokio::time::timeout(limit, opened).await {
                 Ok(Ok(connection)) => {
                     tokio::spawn(Arc::clone(&connection).watch(opening));
@@ -48,7 +48,7 @@ impl Line {
     }
 
     /// Tries every address that the name resolves to.
-    pub(super) async fn open_any(address: &Arc<str>, opening: &Opening) -> Result<Arc<Line>> {
+    pub(super) async fn open_any(address: &Arc<str>, opening: &Opening) -> Result<Arc<Socket>> {
         let unreachable = |cause: io::Error| {
             Error::new(ErrorKind::Unreachable, "connect", format!("{cause}"))
                 .on(&**address)
@@ -57,7 +57,7 @@ impl Line {
         let found = tokio::net::lookup_host(&**address).await.map_err(unreachable)?;
         let open_one = |at: SocketAddr| async move {
             let stream = TcpStream::connect(at).await.map_err(unreachable)?;
-            Line::greet(stream, Arc::clone(address), opening).await.map_err(explained)
+            Socket::greet(stream, Arc::clone(address), opening).await.map_err(explained)
         };
         let opened = first_of(found.map(open_one).collect()).await;
         opened.map_err(|failures| {
@@ -68,7 +68,7 @@ impl Line {
         })
     }
 
-    async fn greet(stream: TcpStream, address: Arc<str>, opening: &Opening) -> Result<Arc<Line>> {
+    async fn greet(stream: TcpStream, address: Arc<str>, opening: &Opening) -> Result<Arc<Socket>> {
         stream.set_nodelay(true).map_err(|cause| broken("connect", &address, cause))?;
         let peer = stream.peer_addr().map_err(|cause| broken("connect", &address, cause))?;
         let (stream, secured) = match &opening.tls {
@@ -80,7 +80,7 @@ impl Line {
             None => (stream, None),
         };
         let (incoming, stream) = stream.into_split();
-        let connection = Arc::new(Line {
+        let connection = Arc::new(Socket {
             stream,
             secured,
             address,
@@ -210,7 +210,7 @@ impl Line {
 }
 
 /// Closes a connection if opening it is cancelled or fails.
-struct CloseUnlessKept<'a>(Option<&'a Line>);
+struct CloseUnlessKept<'a>(Option<&'a Socket>);
 
 impl CloseUnlessKept<'_> {
     fn keep(mut self) {

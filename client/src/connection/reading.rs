@@ -1,7 +1,7 @@
 //! The connection's reader task: it hands each frame to the request that waits for it.
 
 use super::buffers::Buffers;
-use super::{Answer, Line, Waiter, broken_by};
+use super::{Answer, Socket, Waiter, broken_by};
 use crate::error::{Error, ErrorKind, Result};
 use bytes::BytesMut;
 use bytes::buf::Limit;
@@ -26,7 +26,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(80);
 /// Longest frame that a server may send: a full fetch, or the routes of many topics.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 
-impl Line {
+impl Socket {
     pub(super) async fn read_frames(
         self: Arc<Self>,
         mut incoming: OwnedReadHalf,

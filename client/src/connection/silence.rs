@@ -8,7 +8,7 @@
 //! closed only if the server answers on the new one while the old one stays silent. So a frozen
 //! server gets at most one more connection for each that it has, and no request twice.
 
-use super::{Line, Opening};
+use super::{Opening, Socket};
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::opcode::Opcode;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ pub(super) fn is_due(opcode: Opcode) -> bool {
     !waits && opcode != O::Ping
 }
 
-impl Line {
+impl Socket {
     /// Closes the connection if it is found to be dead.
     pub(super) async fn watch(self: Arc<Self>, opening: Opening) {
         let opening = Opening { pushes: None, limit: TRY, ..opening };
@@ -145,7 +145,7 @@ impl Line {
     /// Whether the server answers a ping on a new connection to the same shard. Its greeting is not
     /// enough: it greets even when it reads no more requests.
     pub(crate) async fn try_anew(&self, opening: &Opening) -> Result<()> {
-        let other = Line::open_any(&self.address, opening).await?;
+        let other = Socket::open_any(&self.address, opening).await?;
         let answered = other.ping(TRY).await;
         other.close(Error::closed("ping"));
         answered

@@ -1,12 +1,12 @@
 //! Writing frames: at once if the socket takes them, otherwise by the connection's writer task.
 
 use super::secured::Secured;
-use super::{Line, State, broken, broken_by};
+use super::{Socket, State, broken, broken_by};
 use bytes::{Buf, Bytes};
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-impl Line {
+impl Socket {
     /// Writes head and run until the socket takes no more. Returns how many bytes it took.
     pub(super) fn write_now(&self, state: &mut State, run: &Bytes) -> usize {
         if let Some(secured) = &self.secured {

@@ -6,7 +6,7 @@
 //! - a group's number on a broker is asked for again when the broker does not know it any more.
 
 use super::explicit::{Pull, Pulled};
-use super::feed::Place;
+use super::feed::BrokerShard;
 use super::offsets::Asker;
 use super::retry::{Content, Returning, return_record};
 use super::simple::{ReceiptHandle, Receipts, check_time};
@@ -171,8 +171,9 @@ impl GroupAccess {
         let asker = self.client.admin().asker();
         let mut known = self.number(&asker, &handle.broker).await?;
         loop {
-            let line = (Arc::clone(&handle.broker), handle.shard, known.id);
-            let acked = self.receipts.ack(line, vec![handle.receipt]).await.pop().unwrap_or(Ok(()));
+            let target = (Arc::clone(&handle.broker), handle.shard, known.id);
+            let acked =
+                self.receipts.ack(target, vec![handle.receipt]).await.pop().unwrap_or(Ok(()));
             if !self.is_outdated(&acked, &known) {
                 return acked.map_err(|error| error.on(handle.to_string()));
             }
@@ -196,10 +197,12 @@ impl GroupAccess {
         let invisible_ms = check_time(operation, time, 0)?;
         let mut known = self.number(&asker, &handle.broker).await?;
         loop {
-            let line = (Arc::clone(&handle.broker), handle.shard, known.id);
+            let target = (Arc::clone(&handle.broker), handle.shard, known.id);
             let changed = match keeps_receipt {
-                true => self.receipts.renew(&line, handle.receipt, invisible_ms).await,
-                false => self.receipts.change(operation, &line, handle.receipt, invisible_ms).await,
+                true => self.receipts.renew(&target, handle.receipt, invisible_ms).await,
+                false => {
+                    self.receipts.change(operation, &target, handle.receipt, invisible_ms).await
+                }
             };
             if !self.is_outdated(&changed, &known) {
                 let receipt = changed.map_err(|error| error.on(handle.to_string()))?;
@@ -216,8 +219,8 @@ impl GroupAccess {
         let asker = self.client.admin().asker();
         let mut known = self.number(&asker, &handle.broker).await?;
         loop {
-            let line = (Arc::clone(&handle.broker), handle.shard, known.id);
-            let given = self.receipts.give_back(&line, &[handle.receipt]).await;
+            let target = (Arc::clone(&handle.broker), handle.shard, known.id);
+            let given = self.receipts.give_back(&target, &[handle.receipt]).await;
             let given = given.into_iter().next().unwrap_or(Ok(()));
             if !self.is_outdated(&given, &known) {
                 return given.map_err(|error| error.on(handle.to_string()));
@@ -265,7 +268,7 @@ pub(super) struct Known {
 
 async fn commit(
     asker: &Asker,
-    at: &Place,
+    at: &BrokerShard,
     group: u32,
     entry: wire::CommitEntry,
     by: Option<(wire::MemberId, bool)>,

@@ -5,7 +5,7 @@
 //! - `held` of a heartbeat names every queue of this broker that was not given back yet;
 //! - one task for each session takes over queues and gives them back, so the two never overlap.
 
-use super::feed::{HeldId, Holding, Place};
+use super::feed::{BrokerShard, HeldId, Holding};
 use super::reader::{Reader, Session};
 use crate::boxed::BoxFuture;
 use crate::connection::{Answer, Request};
@@ -269,7 +269,10 @@ impl Reader {
                     Arc::clone(&broker.broker),
                     queue,
                 )),
-                place: Place { broker: Arc::clone(&broker.broker), shard: master.shard_of(queue) },
+                place: BrokerShard {
+                    broker: Arc::clone(&broker.broker),
+                    shard: master.shard_of(queue),
+                },
                 topic_id,
                 group_id,
                 generation,

@@ -1,6 +1,6 @@
 //! Single fetches from a queue, at an offset that the user chooses.
 
-use super::feed::Place;
+use super::feed::BrokerShard;
 use super::offsets::Asker;
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
@@ -69,7 +69,11 @@ impl<'a> Pull<'a> {
 
 impl Asker {
     /// Where a queue is, with the id of its topic there.
-    pub(crate) async fn place_of(&self, routes: &Routes, queue: &Queue) -> Result<(Place, u32)> {
+    pub(crate) async fn place_of(
+        &self,
+        routes: &Routes,
+        queue: &Queue,
+    ) -> Result<(BrokerShard, u32)> {
         let route = routes.get(&queue.topic).await?;
         let broker = route.master(&queue.broker).filter(|b| queue.id < b.read_queues);
         let Some(broker) = broker else {
@@ -95,7 +99,8 @@ impl Asker {
             let text = "the topic's route has no such queue";
             return Err(Error::new(ErrorKind::NotFound, "find queue", text).on(queue.to_string()));
         };
-        let place = Place { broker: Arc::clone(&broker.broker), shard: broker.shard_of(queue.id) };
+        let place =
+            BrokerShard { broker: Arc::clone(&broker.broker), shard: broker.shard_of(queue.id) };
         Ok((place, broker.topic_id))
     }
 

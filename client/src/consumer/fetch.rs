@@ -4,7 +4,7 @@
 //! records while a poll waits at the broker get a poll of their own. When that returns, they join
 //! the others.
 
-use super::feed::{HeldId, Place, Plan};
+use super::feed::{BrokerShard, HeldId, Plan};
 use super::reader::Reader;
 use super::slaves::Found;
 use crate::connection::{Answer, Connection, Request};
@@ -75,7 +75,7 @@ fn take(reader: &Reader, broker: &Arc<str>, shard: u16, plan: &Plan, answer: Res
     let taken = answer.and_then(|answer| reader.feed.answered(plan, &answer));
     match taken {
         Ok(fenced) => {
-            let place = Place { broker: Arc::clone(broker), shard };
+            let place = BrokerShard { broker: Arc::clone(broker), shard };
             fenced.into_iter().for_each(|id: HeldId| reader.fenced(id, &place));
         }
         Err(error) => {

@@ -1,14 +1,14 @@
 //! Requests about offsets. They go to the shards of the queues.
 
 use super::ConsumeFrom;
-use super::feed::{Commit, Place};
+use super::feed::{BrokerShard, Commit};
 use super::held::Position;
 use crate::boxed::BoxFuture;
 use crate::clock::{ServerClock, ms_or_moment};
 use crate::connection::{Answer, Build, Connection, Request, untyped};
 use crate::error::{Error, Result};
 use crate::pool::{Key, Pool, Purpose};
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -66,11 +66,11 @@ impl Asker {
 
     /// Returns a broker's clock.
     pub(crate) async fn clock(&self, broker: &Arc<str>) -> Result<ServerClock> {
-        let mut patience = Patience::new(self.limit);
+        let mut retry = RetryDeadline::new(self.limit);
         loop {
             match self.control(broker).await {
                 Ok(connection) => return Ok(connection.clock()),
-                Err(error) => patience.after(error).await?,
+                Err(error) => retry.after(error).await?,
             }
         }
     }
@@ -93,17 +93,17 @@ impl Asker {
         build: Build<'a>,
     ) -> BoxFuture<'a, Result<Answer>> {
         Box::pin(async move {
-            let mut patience = Patience::new(self.limit);
+            let mut retry = RetryDeadline::new(self.limit);
             loop {
-                let connecting = tokio::time::timeout(patience.left(), self.control(broker));
+                let connecting = tokio::time::timeout(retry.left(), self.control(broker));
                 let asked = match connecting.await {
-                    Ok(Ok(connection)) => connection.call(request, patience.left(), build).await,
+                    Ok(Ok(connection)) => connection.call(request, retry.left(), build).await,
                     Ok(Err(error)) => Err(error),
-                    Err(_) => Err(patience.over(request.operation, broker)),
+                    Err(_) => Err(retry.over(request.operation, broker)),
                 };
                 match asked {
                     Ok(answer) => return Ok(answer),
-                    Err(error) => patience.after(error).await?,
+                    Err(error) => retry.after(error).await?,
                 }
             }
         })
@@ -178,7 +178,7 @@ impl Asker {
     /// Returns the position of a group in a queue, given by topic id and number.
     pub(super) fn standing<'a>(
         &'a self,
-        place: &'a Place,
+        place: &'a BrokerShard,
         group: u32,
         queue: (u32, u32),
     ) -> BoxFuture<'a, Result<Standing>> {
@@ -234,7 +234,7 @@ impl Asker {
     /// Searches for an offset of one queue by time.
     pub(crate) async fn search_one(
         &self,
-        place: &Place,
+        place: &BrokerShard,
         topic: u32,
         queue: u32,
         at_ms: i64,
@@ -311,11 +311,11 @@ impl Asker {
 
     /// The same, but waits while another request creates the group, or the broker takes it over from another.
     pub(crate) async fn group_id_patiently(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
-        let mut patience = Patience::new(self.limit);
+        let mut retry = RetryDeadline::new(self.limit);
         loop {
             match self.group_id(broker, group).await {
                 Ok(id) => return Ok(id),
-                Err(error) => patience.after(error).await?,
+                Err(error) => retry.after(error).await?,
             }
         }
     }

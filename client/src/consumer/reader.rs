@@ -7,7 +7,7 @@
 
 use super::ConsumeFrom;
 use super::begin::Beginnings;
-use super::feed::{Commit, Feed, HeldId, Holding, Place, ShardKey};
+use super::feed::{BrokerShard, Commit, Feed, HeldId, Holding, ShardKey};
 use super::fetch;
 use super::held::Position;
 use super::local::LocalOffsets;
@@ -20,7 +20,7 @@ use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::registration::Role;
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use crate::route::Routes;
 use crate::trace::Trace;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
@@ -258,7 +258,7 @@ impl Reader {
     }
 
     /// Returns what wakes the fetch loop of a shard. Starts the loop if necessary.
-    fn fetcher(self: &Arc<Self>, place: &Place) -> Arc<Notify> {
+    fn fetcher(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
         let mut fetchers = self.fetchers.lock().expect("nothing panics with it locked");
         let key = (Arc::clone(&place.broker), place.shard);
         let begin = || {
@@ -307,9 +307,9 @@ impl Reader {
     /// Like `commit` for all queues, and repeats the commit within the limit of a request while a
     /// broker cannot take it.
     pub(super) async fn commit_patiently(&self) -> Result<()> {
-        let mut patience = Patience::new(self.asker.limit);
+        let mut retry = RetryDeadline::new(self.asker.limit);
         while let Err(error) = self.commit(None).await {
-            patience.after(error).await?;
+            retry.after(error).await?;
         }
         Ok(())
     }
@@ -326,7 +326,7 @@ impl Reader {
             }
             let mut by_shard: HashMap<ShardKey, Vec<Commit>> = HashMap::new();
             for commit in commits {
-                let Place { broker, shard, .. } = &commit.holding.place;
+                let BrokerShard { broker, shard, .. } = &commit.holding.place;
                 by_shard.entry((Arc::clone(broker), *shard)).or_default().push(commit);
             }
             let mut shards: Vec<Vec<Commit>> = by_shard.into_values().collect();
@@ -381,7 +381,7 @@ impl Reader {
     }
 
     /// Drops a queue that belongs to another member now.
-    pub(super) fn fenced(&self, id: HeldId, place: &Place) {
+    pub(super) fn fenced(&self, id: HeldId, place: &BrokerShard) {
         tracing::info!(broker = %place.broker, "a queue belongs to another member now");
         self.feed.drop_held(id);
         self.beat(&place.broker);

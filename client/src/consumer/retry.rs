@@ -6,7 +6,7 @@
 //!   here again (promise: at-least-once);
 //! - a message keeps its original queue and offset from the first time on.
 
-use super::feed::{Holding, Place};
+use super::feed::{BrokerShard, Holding};
 use super::held::{Ticket, Waiting};
 use super::offsets::Asker;
 use super::reader::Reader;
@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use crate::route::Routes;
 use crate::types::{MessageId, Queue, unix_ms};
 use bytes::Bytes;
@@ -122,7 +122,7 @@ impl Reader {
         returned: &Returned,
         run: &Bytes,
     ) -> Result<bool> {
-        let Place { broker, shard, .. } = &holding.place;
+        let BrokerShard { broker, shard, .. } = &holding.place;
         let key = Key::broker(broker, *shard, Purpose::Produce);
         let connection = self.asker.pool.get(&key).await?;
         self.meet(broker, &connection).await?;
@@ -247,18 +247,18 @@ pub(super) async fn return_record(
         ..*args
     };
     let key = Key::broker(&place.broker, place.shard, Purpose::Produce);
-    let mut patience = Patience::new(asker.limit);
+    let mut retry = RetryDeadline::new(asker.limit);
     loop {
         let sent = async {
             let connection = asker.pool.get(&key).await?;
             let request = Request::new(Opcode::RetryLater, SEND_BACK).shard(place.shard);
             let build = |fbb: &mut Tables| RetryLater::create(fbb, &args);
-            let answer = connection.call_with_run(request, patience.left(), &run, build).await?;
+            let answer = connection.call_with_run(request, retry.left(), &run, build).await?;
             Ok(answer.read::<RetryLaterAnswer<'_>>(SEND_BACK)?.dead_lettered())
         };
         match sent.await {
             Ok(dead_lettered) => return Ok(dead_lettered),
-            Err(error) => patience.after(error).await?,
+            Err(error) => retry.after(error).await?,
         }
     }
 }

@@ -5,7 +5,7 @@
 //! Messages that were read beyond this end are lost. New messages get their offsets, so reading
 //! continues at the end.
 
-use super::feed::{HeldId, Place};
+use super::feed::{BrokerShard, HeldId};
 use super::offsets::Asker;
 use super::reader::Reader;
 use crate::connection::{Connection, Request};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub(super) struct ReadTo {
     pub(super) id: HeldId,
-    pub(super) place: Place,
+    pub(super) place: BrokerShard,
     pub(super) topic_id: u32,
     pub(super) queue: u32,
     pub(super) offset: u64,

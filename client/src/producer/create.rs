@@ -9,7 +9,7 @@ use crate::admin::NewQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use ringmq_schema::names;
 use std::time::Instant;
 
@@ -34,7 +34,7 @@ pub(super) fn find<'a>(
         if names::check_own_topic(topic).is_err() {
             return Err(unknown);
         }
-        let mut patience = Patience::until(deadline);
+        let mut retry = RetryDeadline::until(deadline);
         let mut last = None;
         loop {
             let creating = create(client, topic, queues, deadline, &unknown);
@@ -48,7 +48,7 @@ pub(super) fn find<'a>(
                 }
             };
             last = Some(error.clone());
-            patience.after(error).await?;
+            retry.after(error).await?;
         }
     })
 }

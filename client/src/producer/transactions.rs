@@ -4,7 +4,7 @@ use super::Producer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::telemetry::Sending;
-use crate::transaction::{Place, Transaction};
+use crate::transaction::{Transaction, TransactionLocation};
 use crate::types::unix_ms;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::stored_id::StoredId;
@@ -82,7 +82,7 @@ impl Producer {
         let shard = shard_of_queue(master.topic_id, queue.id, master.shards);
         Ok(Transaction {
             asker: self.inner.client.admin().asker(),
-            place: Place {
+            place: TransactionLocation {
                 broker: Arc::clone(broker),
                 shards: master.shards,
                 at: StoredId { shard, position },

@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use crate::types::{MessageId, ReplyAddress, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::RecordBuilder;
@@ -128,9 +128,9 @@ pub(super) async fn reply_to(
 
 /// Sends a reply until the broker has it, within the limit of a request. A requester drops what comes twice.
 async fn send(asker: &Asker, key: &Key, inbox: &str, run: &Bytes) -> Result<()> {
-    let mut patience = Patience::new(asker.limit);
+    let mut retry = RetryDeadline::new(asker.limit);
     loop {
-        let limit = patience.left();
+        let limit = retry.left();
         let sent = async {
             let connection = asker.pool.get(key).await?;
             let request = Request::new(Opcode::Reply, REPLY).shard(key.shard);
@@ -143,9 +143,9 @@ async fn send(asker: &Asker, key: &Key, inbox: &str, run: &Bytes) -> Result<()> 
         let error = match tokio::time::timeout(limit, sent).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => error,
-            Err(_) => patience.over(REPLY, &key.broker),
+            Err(_) => retry.over(REPLY, &key.broker),
         };
-        patience.after(error.during(REPLY)).await?;
+        retry.after(error.during(REPLY)).await?;
     }
 }
 

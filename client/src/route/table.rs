@@ -29,7 +29,7 @@ pub(super) struct Table {
 
 #[derive(Debug)]
 struct Topic {
-    places: Vec<Place>,
+    hosts: Vec<TopicHost>,
     route: Arc<TopicRoute>,
     /// Its key in `Table::changed`.
     change: u64,
@@ -37,7 +37,7 @@ struct Topic {
 
 /// A broker that has the topic.
 #[derive(Debug)]
-struct Place {
+struct TopicHost {
     broker: BrokerRoute,
     /// Name servers that are connected to it, one bit each.
     known_by: u64,
@@ -81,7 +81,7 @@ impl Table {
         let name = &said.route.topic;
         let (is_new, change) = (!self.topics.contains_key(name), self.last_change() + 1);
         let topic = self.topics.entry(Arc::clone(name)).or_insert_with(|| Topic {
-            places: Vec::new(),
+            hosts: Vec::new(),
             route: Arc::new(TopicRoute::unknown(Arc::clone(name))),
             change,
         });
@@ -108,8 +108,8 @@ impl Table {
     /// Forgets what a name server said. It has left, or its connection ended long ago and others are
     /// connected.
     pub(super) fn forget(&mut self, server: usize, now: Instant) {
-        for place in self.topics.values_mut().flat_map(|topic| &mut topic.places) {
-            place.leave(server, now);
+        for host in self.topics.values_mut().flat_map(|topic| &mut topic.hosts) {
+            host.leave(server, now);
         }
     }
 }
@@ -118,67 +118,67 @@ impl Topic {
     fn hear(&mut self, said: Said<'_>, now: Instant) {
         let bit = bit_of(said.by);
         for broker in &said.route.brokers {
-            match self.places.iter_mut().find(|place| place.is_of(broker)) {
-                Some(place) => {
-                    let is_contradicted = place.known_by & !bit != 0;
-                    if !is_contradicted || broker.instance >= place.broker.instance {
-                        if place.broker.topic_id != broker.topic_id {
-                            place.layout = None;
+            match self.hosts.iter_mut().find(|host| host.is_of(broker)) {
+                Some(host) => {
+                    let is_contradicted = host.known_by & !bit != 0;
+                    if !is_contradicted || broker.instance >= host.broker.instance {
+                        if host.broker.topic_id != broker.topic_id {
+                            host.layout = None;
                         }
-                        place.broker = broker.clone();
+                        host.broker = broker.clone();
                     }
-                    place.known_by |= bit;
-                    place.state = State::Connected;
+                    host.known_by |= bit;
+                    host.state = State::Connected;
                 }
                 None => {
                     let (broker, state) = (broker.clone(), State::Connected);
-                    self.places.push(Place { broker, known_by: bit, state, layout: None });
+                    self.hosts.push(TopicHost { broker, known_by: bit, state, layout: None });
                 }
             }
         }
         for broker in &said.route.away {
-            match self.places.iter_mut().find(|place| place.is_of(broker)) {
-                Some(place) => {
-                    place.known_by &= !bit;
-                    if place.known_by == 0 {
-                        place.state = State::Away;
+            match self.hosts.iter_mut().find(|host| host.is_of(broker)) {
+                Some(host) => {
+                    host.known_by &= !bit;
+                    if host.known_by == 0 {
+                        host.state = State::Away;
                     }
                 }
                 None => {
                     let (broker, state) = (broker.clone(), State::Away);
-                    self.places.push(Place { broker, known_by: 0, state, layout: None });
+                    self.hosts.push(TopicHost { broker, known_by: 0, state, layout: None });
                 }
             }
         }
-        let said_of = |place: &Place| {
+        let said_of = |host: &TopicHost| {
             let mut all = said.route.brokers.iter().chain(&said.route.away);
-            all.any(|broker| place.is_of(broker))
+            all.any(|broker| host.is_of(broker))
         };
-        for place in &mut self.places {
-            if !said_of(place) {
-                place.leave(said.by, now);
+        for host in &mut self.hosts {
+            if !said_of(host) {
+                host.leave(said.by, now);
             } else if said.route.layout.is_some() {
-                place.layout.clone_from(&said.route.layout);
+                host.layout.clone_from(&said.route.layout);
             }
         }
-        self.places.retain(|place| match place.state {
+        self.hosts.retain(|host| match host.state {
             State::Lost(since) => !said.is_news && now.duration_since(since) < KEPT,
             _ => true,
         });
     }
 
-    /// Builds the route from the places. Returns whether it changed.
+    /// Builds the route from the hosts. Returns whether it changed.
     fn remake(&mut self, version: u64) -> bool {
-        let key = |place: &Place| (Arc::clone(&place.broker.broker), place.broker.broker_id);
-        self.places.sort_by_key(key);
+        let key = |host: &TopicHost| (Arc::clone(&host.broker.broker), host.broker.broker_id);
+        self.hosts.sort_by_key(key);
         let of = |is_away: bool| {
-            let places = self.places.iter().filter(|place| (place.state == State::Away) == is_away);
-            places.map(|place| place.broker.clone()).collect::<Vec<_>>()
+            let hosts = self.hosts.iter().filter(|host| (host.state == State::Away) == is_away);
+            hosts.map(|host| host.broker.clone()).collect::<Vec<_>>()
         };
         let (brokers, away) = (of(false), of(true));
         // An offline broker may have the layout of a topic that was deleted since.
-        let current = |place: &&Place| brokers.is_empty() || place.state != State::Away;
-        let layout = self.places.iter().filter(current).filter_map(|p| p.layout.clone()).max();
+        let current = |host: &&TopicHost| brokers.is_empty() || host.state != State::Away;
+        let layout = self.hosts.iter().filter(current).filter_map(|p| p.layout.clone()).max();
         if brokers == self.route.brokers && away == self.route.away && layout == self.route.layout {
             return false;
         }
@@ -189,7 +189,7 @@ impl Topic {
     }
 }
 
-impl Place {
+impl TopicHost {
     fn is_of(&self, broker: &BrokerRoute) -> bool {
         (&self.broker.broker, self.broker.broker_id) == (&broker.broker, broker.broker_id)
     }

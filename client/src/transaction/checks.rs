@@ -4,7 +4,7 @@
 //! questions at all brokers, also at those to which it sent nothing: another producer of the group
 //! may have done so, and stopped.
 
-use super::{Place, Resolution};
+use super::{Resolution, TransactionLocation};
 use crate::admin::Admin;
 use crate::connection::{Answer, Request};
 use crate::consumer::Asker;
@@ -154,7 +154,7 @@ impl Checker {
         asking.await
     }
 
-    fn read(&self, answer: &Answer) -> Result<Vec<(Place, Record)>> {
+    fn read(&self, answer: &Answer) -> Result<Vec<(TransactionLocation, Record)>> {
         let table = answer.read::<CheckBackAnswer<'_>>(CHECK)?;
         let asked = table.transactions().into_iter().flatten();
         let topics = table.topics().into_iter().flatten();
@@ -162,13 +162,17 @@ impl Checker {
         let mut found = Vec::new();
         for ((asked, topic), half) in asked.zip(topics).zip(record::records(&run)) {
             let half = half.map_err(|error| Error::protocol(CHECK, error))?;
-            let place = Place::numbered(&self.broker, self.shards, asked.transaction());
+            let place =
+                TransactionLocation::numbered(&self.broker, self.shards, asked.transaction());
             let queue = Queue::new(topic, Arc::clone(&self.broker), half.header.queue.get());
             let bytes = Bytes::copy_from_slice(half.bytes);
             match Record::verify(&Arc::new(queue), place.at.shard, bytes) {
                 Ok(mut record) => {
                     record.checks = u8::try_from(asked.checks()).unwrap_or(u8::MAX);
-                    found.push((Place { message_id: Some(record.message_id()), ..place }, record));
+                    found.push((
+                        TransactionLocation { message_id: Some(record.message_id()), ..place },
+                        record,
+                    ));
                 }
                 Err(error) => {
                     tracing::warn!(id = %place.id(), error, "a half message is corrupt");
@@ -193,7 +197,7 @@ fn forget(
     };
 }
 
-async fn resolve(place: &Place, asker: &Asker, resolution: Resolution) {
+async fn resolve(place: &TransactionLocation, asker: &Asker, resolution: Resolution) {
     let outcome = match resolution {
         Resolution::Commit => Outcome::Committed,
         Resolution::Rollback => Outcome::RolledBack,

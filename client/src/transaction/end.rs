@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Where a transaction is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct TransactionLocation {
     pub(crate) broker: Arc<str>,
     /// Number of shards of the broker.
     pub(crate) shards: u16,
@@ -37,10 +37,10 @@ pub(crate) struct Ended {
     pub(crate) offset: u64,
 }
 
-impl Place {
-    pub(crate) fn numbered(broker: &Arc<str>, shards: u16, number: u64) -> Place {
+impl TransactionLocation {
+    pub(crate) fn numbered(broker: &Arc<str>, shards: u16, number: u64) -> TransactionLocation {
         let at = StoredId::from_number(number, shards);
-        Place { broker: Arc::clone(broker), shards, at, message_id: None }
+        TransactionLocation { broker: Arc::clone(broker), shards, at, message_id: None }
     }
 
     pub(crate) fn number(&self) -> u64 {

@@ -3,7 +3,7 @@
 pub(crate) mod checks;
 mod end;
 
-pub(crate) use end::{Ended, Place};
+pub(crate) use end::{Ended, TransactionLocation};
 
 use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
@@ -31,7 +31,7 @@ pub enum Resolution {
 #[must_use = "commit it or roll it back: until then the message is not delivered"]
 pub struct Transaction {
     pub(crate) asker: Asker,
-    pub(crate) place: Place,
+    pub(crate) place: TransactionLocation,
     pub(crate) queue: Arc<Queue>,
     pub(crate) message_id: MessageId,
 }

@@ -47,7 +47,7 @@ pub(super) type ShardKey = (Arc<str>, u16);
 
 /// A shard of a broker.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Place {
+pub(crate) struct BrokerShard {
     pub(crate) broker: Arc<str>,
     pub(crate) shard: u16,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Place {
 #[derive(Debug, Clone)]
 pub(super) struct Holding {
     pub(super) queue: Arc<Queue>,
-    pub(super) place: Place,
+    pub(super) place: BrokerShard,
     pub(super) topic_id: u32,
     /// Id of the group on this broker.
     pub(super) group_id: u32,

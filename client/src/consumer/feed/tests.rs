@@ -1,6 +1,6 @@
 //! Tests of the feed with answers and calls that come late.
 
-use super::{Feed, Holding, Place, Room};
+use super::{BrokerShard, Feed, Holding, Room};
 use crate::connection::Answer;
 use crate::consumer::held::{Position, Taken, Waiting};
 use crate::consumer::missed::OnMissed;
@@ -24,7 +24,7 @@ fn holding() -> Holding {
     let broker: Arc<str> = "broker-a".into();
     Holding {
         queue: Arc::new(Queue::new("orders", Arc::clone(&broker), 0)),
-        place: Place { broker, shard: 0 },
+        place: BrokerShard { broker, shard: 0 },
         topic_id: TOPIC,
         group_id: 1,
         generation: 1,

@@ -14,7 +14,7 @@
 //! - a message that nobody was handed loses no attempt: it is given back uncounted.
 
 use super::Settings;
-use super::places::{Place, PlaceKey, Places};
+use super::places::{TopicShard, TopicShardKey, TopicShards};
 use super::receipts::Receipts;
 use super::received::{Received, give_back_all};
 use super::requests::{Kind, Outcome, Requests};
@@ -27,7 +27,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::pool::Pool;
 use crate::race::{HEAD_START, side_by_side};
 use crate::record::Record;
-use crate::retry::Patience;
+use crate::retry::RetryDeadline;
 use crate::route::Routes;
 use crate::trace::Trace;
 use ringmq_schema::error::Status;
@@ -64,7 +64,7 @@ pub(super) struct Engine {
     asker: Asker,
     beginnings: Beginnings,
     pub(super) receipts: Receipts,
-    places: Places,
+    places: TopicShards,
     trace: Option<Arc<Trace>>,
     state: Mutex<State>,
     /// Notified when messages arrived, a request ended, or the consumer was closed.
@@ -92,7 +92,7 @@ struct State {
     /// Connections of this consumer only. Closing them ends the waiting long polls.
     connections: HashMap<(Arc<str>, u16), Slot>,
     /// Places where the group has begun.
-    begun: HashMap<PlaceKey, Begun>,
+    begun: HashMap<TopicShardKey, Begun>,
     requests: Requests,
     rotation: usize,
     tasks: JoinSet<()>,
@@ -128,7 +128,7 @@ impl Engine {
             routes: client.inner.routes(),
             asker,
             receipts: Receipts::new(pool, limit),
-            places: Places::default(),
+            places: TopicShards::default(),
             trace: client.inner.trace().cloned(),
             state: Mutex::default(),
             changed: Notify::new(),
@@ -142,7 +142,7 @@ impl Engine {
         self.state.lock().expect("nothing panics with it locked")
     }
 
-    fn places(&self) -> Arc<Vec<Arc<Place>>> {
+    fn places(&self) -> Arc<Vec<Arc<TopicShard>>> {
         self.places.get(&self.settings, &self.routes)
     }
 
@@ -179,7 +179,7 @@ impl Engine {
 
     /// Begins the group at a place. Repeats this while the shard does not know the topic or the
     /// group yet.
-    async fn begin_soon(&self, place: &Place) -> Result<Begun> {
+    async fn begin_soon(&self, place: &TopicShard) -> Result<Begun> {
         let deadline = Instant::now() + self.asker.limit;
         loop {
             match self.begin(place).await {
@@ -196,7 +196,7 @@ impl Engine {
     }
 
     /// Begins the group at a place.
-    async fn begin(&self, place: &Place) -> Result<Begun> {
+    async fn begin(&self, place: &TopicShard) -> Result<Begun> {
         if let Some(begun) = self.lock().begun.get(&place.key())
             && begun.instance == place.instance
         {
@@ -225,7 +225,7 @@ impl Engine {
 
     /// Begins the group in the topic at the broker, if it starts at the last message. Returns
     /// whether the broker knows where the queues ended then.
-    async fn begin_at(&self, place: &Place, group_id: u32) -> Result<bool> {
+    async fn begin_at(&self, place: &TopicShard, group_id: u32) -> Result<bool> {
         if self.settings.from != ConsumeFrom::Last {
             return Ok(false);
         }
@@ -240,7 +240,7 @@ impl Engine {
     }
 
     /// Returns a connection of this consumer only.
-    async fn connection(&self, place: &Place) -> Result<Arc<Connection>> {
+    async fn connection(&self, place: &TopicShard) -> Result<Arc<Connection>> {
         let slot = {
             let mut state = self.lock();
             let key = (Arc::clone(&place.broker), place.shard);
@@ -269,7 +269,7 @@ impl Engine {
 
     async fn ask(
         &self,
-        place: &Place,
+        place: &TopicShard,
         begun: Begun,
         queues: &[PopQueue],
         max_records: u32,
@@ -292,7 +292,7 @@ impl Engine {
     async fn ask_on(
         &self,
         connection: &Connection,
-        place: &Place,
+        place: &TopicShard,
         begun: Begun,
         queues: &[PopQueue],
         max_records: u32,
@@ -346,7 +346,7 @@ impl Engine {
     /// Asks a shard in a task of its own, which keeps the messages. The result is their number.
     fn spawn_pop(
         self: &Arc<Self>,
-        place: &Arc<Place>,
+        place: &Arc<TopicShard>,
         max: usize,
         wait: Duration,
     ) -> oneshot::Receiver<Result<usize>> {
@@ -378,7 +378,7 @@ impl Engine {
 
     /// Waits for the brief request of a call that was dropped, or for a release. Returns whether
     /// there was one.
-    async fn await_brief(&self, place: &PlaceKey) -> bool {
+    async fn await_brief(&self, place: &TopicShardKey) -> bool {
         if !self.lock().requests.is_busy(place) {
             return false;
         }
@@ -398,7 +398,7 @@ impl Engine {
     }
 
     /// Refreshes the route after a refusal that a newer route may solve.
-    async fn refresh(&self, place: &Place, error: &Error) {
+    async fn refresh(&self, place: &TopicShard, error: &Error) {
         use Status as S;
         if let Some(S::UnknownTopic | S::UnknownQueue | S::UnknownGroup | S::NotMaster) =
             error.status()
@@ -412,7 +412,7 @@ impl Engine {
 
     async fn pop(
         self: &Arc<Self>,
-        place: &Arc<Place>,
+        place: &Arc<TopicShard>,
         max: usize,
         wait: Duration,
     ) -> Result<(Vec<Received>, Outcome)> {
@@ -442,7 +442,7 @@ impl Engine {
                     received.push(Received::new(record, receipt, group_id, place, until, engine));
                 }
                 // Another tag with the same hash: the group's filter does not select it.
-                Ok(_) => self.receipts.ack_unseen(place.line(group_id), receipt),
+                Ok(_) => self.receipts.ack_unseen(place.ack_target(group_id), receipt),
                 // It is delivered again until its attempts are used up.
                 Err(error) => {
                     let offset = popped.offset();
@@ -456,7 +456,7 @@ impl Engine {
     /// Ends a request, and keeps its messages for the next call. Returns their number.
     async fn keep(
         &self,
-        place: &Place,
+        place: &TopicShard,
         kind: Kind,
         received: Vec<Received>,
         outcome: Outcome,
@@ -498,7 +498,7 @@ impl Engine {
     }
 
     /// Returns the next place in turn.
-    fn turn(&self, places: &[Arc<Place>]) -> Arc<Place> {
+    fn turn(&self, places: &[Arc<TopicShard>]) -> Arc<TopicShard> {
         let mut state = self.lock();
         state.rotation = state.rotation.wrapping_add(1);
         Arc::clone(&places[state.rotation % places.len()])
@@ -510,7 +510,7 @@ impl Engine {
         wait: Duration,
     ) -> Result<Vec<Received>> {
         let deadline = Instant::now() + wait;
-        let mut patience = Patience::new(wait);
+        let mut retry = RetryDeadline::new(wait);
         let _call = Counted::begin(self, |requests| &mut requests.calls);
         loop {
             let places = self.places();
@@ -547,7 +547,7 @@ impl Engine {
             let left = deadline.saturating_duration_since(Instant::now());
             match failed.pop() {
                 Some(error) if failed.len() + 1 == places.len() || !error.is_retryable() => {
-                    patience.after(error).await?;
+                    retry.after(error).await?;
                     continue;
                 }
                 _ if left.is_zero() => return Ok(Vec::new()),
@@ -566,7 +566,7 @@ impl Engine {
     /// requests have ended.
     async fn wait(
         self: &Arc<Self>,
-        places: &[Arc<Place>],
+        places: &[Arc<TopicShard>],
         max: usize,
         deadline: Instant,
     ) -> Result<Vec<Received>> {
@@ -608,7 +608,7 @@ impl Engine {
     }
 
     /// Starts a long poll at each place that may have another.
-    fn park(self: &Arc<Self>, places: &[Arc<Place>], max: usize, deadline: Instant) {
+    fn park(self: &Arc<Self>, places: &[Arc<TopicShard>], max: usize, deadline: Instant) {
         let left = deadline.saturating_duration_since(Instant::now());
         let wait = left.min(POLL).max(Duration::from_millis(1));
         for place in places {
@@ -649,7 +649,7 @@ impl Engine {
     /// their invisible time is over. Each counts as a request at its place: a pop that overtook it
     /// would bring later messages first.
     fn give_back_later(self: &Arc<Self>, messages: Vec<Received>) {
-        let mut by_place: HashMap<PlaceKey, Vec<Received>> = HashMap::new();
+        let mut by_place: HashMap<TopicShardKey, Vec<Received>> = HashMap::new();
         for message in messages {
             by_place.entry(message.place.key()).or_default().push(message);
         }
@@ -693,7 +693,7 @@ impl Engine {
             changed.as_mut().enable();
             {
                 let state = self.lock();
-                let waits = |key: &PlaceKey| state.requests.has_polls(key);
+                let waits = |key: &TopicShardKey| state.requests.has_polls(key);
                 if !state.requests.has_brief() && !ended.iter().flatten().any(waits) {
                     return;
                 }
@@ -704,7 +704,7 @@ impl Engine {
     }
 
     /// Asks a broker to answer the long polls at a place. Returns the place if it does so.
-    async fn end_polls(&self, place: &Place) -> Option<PlaceKey> {
+    async fn end_polls(&self, place: &TopicShard) -> Option<TopicShardKey> {
         let (begun, slot) = {
             let state = self.lock();
             state.requests.has_polls(&place.key()).then_some(())?;

@@ -2,7 +2,7 @@
 //! topic.
 
 use super::Settings;
-use super::receipts::Line;
+use super::receipts::AckTarget;
 use crate::filter::Filter;
 use crate::route::{Routes, TopicRoute};
 use crate::types::Queue;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 /// One topic on one shard.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct TopicShard {
     pub(super) broker: Arc<str>,
     /// Identifies the start of the broker: it is different after a restart.
     pub(super) instance: u64,
@@ -25,15 +25,15 @@ pub(super) struct Place {
 
 /// Identifies a place, also across restarts and failovers: a request that waits for the old master
 /// goes on to the new one, and would overtake a second request there.
-pub(super) type PlaceKey = (Arc<str>, u32, u16);
+pub(super) type TopicShardKey = (Arc<str>, u32, u16);
 
-impl Place {
-    pub(super) fn key(&self) -> PlaceKey {
+impl TopicShard {
+    pub(super) fn key(&self) -> TopicShardKey {
         (Arc::clone(&self.broker), self.topic_id, self.shard)
     }
 
     /// Where this group's acknowledgements go.
-    pub(super) fn line(&self, group_id: u32) -> Line {
+    pub(super) fn ack_target(&self, group_id: u32) -> AckTarget {
         (Arc::clone(&self.broker), self.shard, group_id)
     }
 
@@ -44,12 +44,12 @@ impl Place {
 
 /// All places. They are determined again when a route changed.
 #[derive(Debug, Default)]
-pub(super) struct Places {
-    known: Mutex<(u64, Arc<Vec<Arc<Place>>>)>,
+pub(super) struct TopicShards {
+    known: Mutex<(u64, Arc<Vec<Arc<TopicShard>>>)>,
 }
 
-impl Places {
-    pub(super) fn get(&self, settings: &Settings, routes: &Routes) -> Arc<Vec<Arc<Place>>> {
+impl TopicShards {
+    pub(super) fn get(&self, settings: &Settings, routes: &Routes) -> Arc<Vec<Arc<TopicShard>>> {
         let epoch = routes.epoch();
         let mut known = self.known.lock().expect("nothing panics with it locked");
         if known.0 != epoch {
@@ -70,7 +70,7 @@ impl Places {
     }
 }
 
-fn add(route: &TopicRoute, filter: &Arc<Filter>, places: &mut Vec<Arc<Place>>) {
+fn add(route: &TopicRoute, filter: &Arc<Filter>, places: &mut Vec<Arc<TopicShard>>) {
     for broker in route.masters().filter(|broker| broker.is_readable()) {
         let mut shards: HashMap<u16, BTreeMap<u32, Arc<Queue>>> = HashMap::new();
         for id in 0..broker.read_queues {
@@ -80,7 +80,7 @@ fn add(route: &TopicRoute, filter: &Arc<Filter>, places: &mut Vec<Arc<Place>>) {
         let mut shards: Vec<_> = shards.into_iter().collect();
         shards.sort_unstable_by_key(|(shard, _)| *shard);
         places.extend(shards.into_iter().map(|(shard, queues)| {
-            Arc::new(Place {
+            Arc::new(TopicShard {
                 broker: Arc::clone(&broker.broker),
                 instance: broker.instance,
                 shard,

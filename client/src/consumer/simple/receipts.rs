@@ -22,7 +22,7 @@ use tokio::time::Instant;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Broker, shard and group id.
-pub(crate) type Line = (Arc<str>, u16, u32);
+pub(crate) type AckTarget = (Arc<str>, u16, u32);
 /// Statuses in the order of the receipts, and whether it is certain that no earlier attempt was
 /// executed.
 type Answered = Result<(Vec<u16>, bool)>;
@@ -39,19 +39,19 @@ type Waiting = Vec<Batch>;
 pub(crate) struct Receipts {
     pool: Arc<Pool>,
     limit: Duration,
-    /// Acknowledgements that wait. A line exists while some of its acknowledgements are being sent.
-    lines: Arc<Mutex<HashMap<Line, Waiting>>>,
+    /// Acknowledgements that wait. An entry exists while some of its acknowledgements are being sent.
+    targets: Arc<Mutex<HashMap<AckTarget, Waiting>>>,
 }
 
 impl Receipts {
     pub(crate) fn new(pool: Arc<Pool>, limit: Duration) -> Receipts {
-        Receipts { pool, limit, lines: Arc::default() }
+        Receipts { pool, limit, targets: Arc::default() }
     }
 
     /// Acknowledges messages of one place and group. Returns the results in their order.
-    pub(crate) async fn ack(&self, line: Line, receipts: Vec<Receipt>) -> Vec<Result<()>> {
+    pub(crate) async fn ack(&self, target: AckTarget, receipts: Vec<Receipt>) -> Vec<Result<()>> {
         let count = receipts.len();
-        let answered = self.enqueue(line, receipts).await;
+        let answered = self.enqueue(target, receipts).await;
         match answered.unwrap_or_else(|_| Err(Error::closed(ACKNOWLEDGE))) {
             Ok((statuses, is_certain)) => {
                 let missing = Status::Internal.code();
@@ -63,25 +63,26 @@ impl Receipts {
     }
 
     /// Acknowledges a message without waiting for the result.
-    pub(super) fn ack_unseen(&self, line: Line, receipt: Receipt) {
-        drop(self.enqueue(line, vec![receipt]));
+    pub(super) fn ack_unseen(&self, target: AckTarget, receipt: Receipt) {
+        drop(self.enqueue(target, vec![receipt]));
     }
 
-    fn enqueue(&self, line: Line, receipts: Vec<Receipt>) -> oneshot::Receiver<Answered> {
+    fn enqueue(&self, target: AckTarget, receipts: Vec<Receipt>) -> oneshot::Receiver<Answered> {
         let (answer, answered) = oneshot::channel();
         let batch = Batch { receipts, answer };
-        let mut lines = self.lines.lock().expect("nothing panics with it locked");
-        if let Some(waiting) = lines.get_mut(&line) {
+        let mut targets = self.targets.lock().expect("nothing panics with it locked");
+        if let Some(waiting) = targets.get_mut(&target) {
             waiting.push(batch);
             return answered;
         }
-        lines.insert(line.clone(), vec![batch]);
-        let (pool, limit, lines) = (Arc::clone(&self.pool), self.limit, Arc::clone(&self.lines));
+        targets.insert(target.clone(), vec![batch]);
+        let (pool, limit, targets) =
+            (Arc::clone(&self.pool), self.limit, Arc::clone(&self.targets));
         tokio::spawn(async move {
             // Acknowledgements of the same turn are sent together.
             tokio::task::yield_now().await;
-            while let Some(waiting) = take(&lines, &line) {
-                send(&pool, limit, &line, waiting).await;
+            while let Some(waiting) = take(&targets, &target) {
+                send(&pool, limit, &target, waiting).await;
             }
         });
         answered
@@ -91,31 +92,31 @@ impl Receipts {
     pub(crate) async fn change(
         &self,
         operation: &'static str,
-        line: &Line,
+        target: &AckTarget,
         receipt: Receipt,
         invisible_ms: u32,
     ) -> Result<Receipt> {
-        self.change_one(operation, line, receipt, Change::Hide(invisible_ms)).await
+        self.change_one(operation, target, receipt, Change::Hide(invisible_ms)).await
     }
 
     /// Like [`Receipts::change`], but the receipt stays valid unless the broker is of 0.2.0.
     pub(crate) async fn renew(
         &self,
-        line: &Line,
+        target: &AckTarget,
         receipt: Receipt,
         invisible_ms: u32,
     ) -> Result<Receipt> {
-        self.change_one("hide", line, receipt, Change::Renew(invisible_ms)).await
+        self.change_one("hide", target, receipt, Change::Renew(invisible_ms)).await
     }
 
     async fn change_one(
         &self,
         operation: &'static str,
-        line: &Line,
+        target: &AckTarget,
         receipt: Receipt,
         change: Change,
     ) -> Result<Receipt> {
-        let (changed, is_certain) = self.change_all(operation, line, &[receipt], change).await?;
+        let (changed, is_certain) = self.change_all(operation, target, &[receipt], change).await?;
         let Some(changed) = changed.first() else {
             return Err(Error::protocol(operation, "the response names no receipt"));
         };
@@ -125,10 +126,14 @@ impl Receipts {
 
     /// Gives messages of one place and group back, as if they had not been handed out. Returns the
     /// results in their order.
-    pub(crate) async fn give_back(&self, line: &Line, receipts: &[Receipt]) -> Vec<Result<()>> {
+    pub(crate) async fn give_back(
+        &self,
+        target: &AckTarget,
+        receipts: &[Receipt],
+    ) -> Vec<Result<()>> {
         let mut results = Vec::with_capacity(receipts.len());
         for receipts in receipts.chunks(RECEIPTS_MAX) {
-            match self.change_all(GIVE_BACK, line, receipts, Change::GiveBack).await {
+            match self.change_all(GIVE_BACK, target, receipts, Change::GiveBack).await {
                 Ok((changed, is_certain)) => {
                     let missing = Status::Internal.code();
                     let status = |at: usize| changed.get(at).map_or(missing, Changed::status);
@@ -147,13 +152,13 @@ impl Receipts {
     async fn change_all(
         &self,
         operation: &'static str,
-        line: &Line,
+        target: &AckTarget,
         receipts: &[Receipt],
         change: Change,
     ) -> Result<(Vec<Changed>, bool)> {
         let mut tries = Tries::new(operation, self.limit);
         let answer = loop {
-            match tries.within(self.ask_change(operation, line, receipts, change)).await {
+            match tries.within(self.ask_change(operation, target, receipts, change)).await {
                 Ok(answer) => break answer,
                 Err(error) => tries.after(error).await?,
             }
@@ -166,7 +171,7 @@ impl Receipts {
     async fn ask_change(
         &self,
         operation: &'static str,
-        (broker, shard, group): &Line,
+        (broker, shard, group): &AckTarget,
         receipts: &[Receipt],
         change: Change,
     ) -> Result<Answer> {
@@ -203,10 +208,10 @@ enum Change {
     GiveBack,
 }
 
-/// Takes acknowledgements that wait in a line. Removes the line if there are none.
-fn take(lines: &Mutex<HashMap<Line, Waiting>>, line: &Line) -> Option<Waiting> {
-    let mut lines = lines.lock().expect("nothing panics with it locked");
-    let waiting = lines.get_mut(line)?;
+/// Takes acknowledgements that wait for a target. Removes the target if there are none.
+fn take(targets: &Mutex<HashMap<AckTarget, Waiting>>, target: &AckTarget) -> Option<Waiting> {
+    let mut targets = targets.lock().expect("nothing panics with it locked");
+    let waiting = targets.get_mut(target)?;
     let mut count = 0;
     let mut fits = |batch: &&Batch| {
         count += batch.receipts.len();
@@ -217,7 +222,7 @@ fn take(lines: &Mutex<HashMap<Line, Waiting>>, line: &Line) -> Option<Waiting> {
     let rest = waiting.split_off(together);
     let first = std::mem::replace(waiting, rest);
     if first.is_empty() {
-        lines.remove(line);
+        targets.remove(target);
         return None;
     }
     Some(first)
@@ -229,10 +234,10 @@ const GIVE_BACK: &str = "give back";
 /// For errors of acknowledgements.
 const ACKNOWLEDGE: &str = "acknowledge";
 
-async fn send(pool: &Pool, limit: Duration, line: &Line, waiting: Waiting) {
+async fn send(pool: &Pool, limit: Duration, target: &AckTarget, waiting: Waiting) {
     let all = waiting.iter().flat_map(|batch| &batch.receipts);
     let receipts: Vec<Receipt> = all.copied().collect();
-    let answered = ask_ack(pool, limit, line, &receipts).await;
+    let answered = ask_ack(pool, limit, target, &receipts).await;
     let mut at = 0;
     for Batch { receipts, answer } in waiting {
         let of = at..at + receipts.len();
@@ -246,10 +251,15 @@ async fn send(pool: &Pool, limit: Duration, line: &Line, waiting: Waiting) {
 }
 
 /// Returns the statuses, and whether it is certain that no earlier attempt was executed.
-async fn ask_ack(pool: &Pool, limit: Duration, line: &Line, receipts: &[Receipt]) -> Answered {
+async fn ask_ack(
+    pool: &Pool,
+    limit: Duration,
+    target: &AckTarget,
+    receipts: &[Receipt],
+) -> Answered {
     let mut tries = Tries::new(ACKNOWLEDGE, limit);
     loop {
-        match tries.within(ask_ack_once(pool, limit, line, receipts)).await {
+        match tries.within(ask_ack_once(pool, limit, target, receipts)).await {
             Ok(answer) => {
                 let table = answer.read::<AckAnswer<'_>>(ACKNOWLEDGE)?;
                 return Ok((table.statuses().into_iter().flatten().collect(), tries.is_certain));
@@ -262,7 +272,7 @@ async fn ask_ack(pool: &Pool, limit: Duration, line: &Line, receipts: &[Receipt]
 async fn ask_ack_once(
     pool: &Pool,
     limit: Duration,
-    (broker, shard, group): &Line,
+    (broker, shard, group): &AckTarget,
     receipts: &[Receipt],
 ) -> Result<Answer> {
     let request = Request::new(Opcode::Ack, ACKNOWLEDGE).shard(*shard);

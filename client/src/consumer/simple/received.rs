@@ -2,8 +2,8 @@
 
 use super::check_time;
 use super::engine::Engine;
-use super::places::Place;
-use super::receipts::{Line, Receipts};
+use super::places::TopicShard;
+use super::receipts::{AckTarget, Receipts};
 use crate::error::{Error, Result};
 use crate::record::Record;
 use crate::trace::{self, Delivering, Trace, TraceResult};
@@ -21,7 +21,7 @@ pub struct Received {
     record: Record,
     pub(super) receipt: Receipt,
     pub(super) group_id: u32,
-    pub(super) place: Arc<Place>,
+    pub(super) place: Arc<TopicShard>,
     /// About when another member may get the message.
     until: Instant,
     engine: Arc<Engine>,
@@ -33,7 +33,7 @@ impl Received {
         record: Record,
         receipt: Receipt,
         group_id: u32,
-        place: Arc<Place>,
+        place: Arc<TopicShard>,
         until: Instant,
         engine: Arc<Engine>,
     ) -> Received {
@@ -58,7 +58,7 @@ impl Received {
     /// over, and the message was handed out again.
     pub async fn ack(self) -> Result<()> {
         let receipts = vec![self.receipt];
-        let mut done = self.engine.receipts.ack(self.line(), receipts).await;
+        let mut done = self.engine.receipts.ack(self.ack_target(), receipts).await;
         let done = done.pop().unwrap_or(Ok(())).map_err(|error| error.on(self.name()));
         self.ended(&done, TraceResult::Consumed);
         done
@@ -70,7 +70,8 @@ impl Received {
         let invisible_ms = check_time("extend", time, 0)?;
         let begun = Instant::now();
         let receipts = &self.engine.receipts;
-        let changed = receipts.change("extend", &self.line(), self.receipt, invisible_ms).await;
+        let changed =
+            receipts.change("extend", &self.ack_target(), self.receipt, invisible_ms).await;
         self.receipt = changed.map_err(|error| error.on(self.name()))?;
         self.until = begun + time;
         Ok(())
@@ -81,7 +82,8 @@ impl Received {
     pub async fn retry_after(self, time: Duration) -> Result<()> {
         let invisible_ms = check_time("retry", time, 0)?;
         let receipts = &self.engine.receipts;
-        let changed = receipts.change("retry", &self.line(), self.receipt, invisible_ms).await;
+        let changed =
+            receipts.change("retry", &self.ack_target(), self.receipt, invisible_ms).await;
         let done = changed.map(|_| ()).map_err(|error| error.on(self.name()));
         self.ended(&done, TraceResult::RetriedLater);
         done
@@ -91,7 +93,7 @@ impl Received {
     /// this delivery does not count as an attempt. Use it for messages that you did not begin to
     /// process. Brokers of 0.1.0 count the attempt.
     pub async fn give_back(self) -> Result<()> {
-        let given = self.engine.receipts.give_back(&self.line(), &[self.receipt]).await.pop();
+        let given = self.engine.receipts.give_back(&self.ack_target(), &[self.receipt]).await.pop();
         let done = given.unwrap_or(Ok(())).map_err(|error| error.on(self.name()));
         self.ended(&done, TraceResult::RetriedLater);
         done
@@ -113,8 +115,8 @@ impl Received {
     }
 
     /// Where its acknowledgement goes.
-    pub(super) fn line(&self) -> Line {
-        self.place.line(self.group_id)
+    pub(super) fn ack_target(&self) -> AckTarget {
+        self.place.ack_target(self.group_id)
     }
 
     pub(super) fn name(&self) -> String {
@@ -168,9 +170,9 @@ async fn settle_run(receipts: &Receipts, run: &[Received], result: TraceResult) 
     let Some(first) = run.first() else { return Vec::new() };
     let of: Vec<Receipt> = run.iter().map(|message| message.receipt).collect();
     let done = if result == TraceResult::Consumed {
-        receipts.ack(first.line(), of).await
+        receipts.ack(first.ack_target(), of).await
     } else {
-        receipts.give_back(&first.line(), &of).await
+        receipts.give_back(&first.ack_target(), &of).await
     };
     let named = done.into_iter().zip(run);
     named.map(|(done, message)| done.map_err(|error| error.on(message.name()))).collect()

@@ -5,7 +5,7 @@
 //!   each other, so this is what keeps a queue in order for calls that follow each other;
 //! - a place has no more long polls than there are waiting calls, and at most [`POLLS`].
 
-use super::places::PlaceKey;
+use super::places::TopicShardKey;
 use std::collections::HashMap;
 
 /// Most long polls that wait at a shard.
@@ -47,7 +47,7 @@ struct AtPlace {
 /// The requests of one consumer.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    places: HashMap<PlaceKey, AtPlace>,
+    places: HashMap<TopicShardKey, AtPlace>,
     /// Number of calls of `receive`.
     pub(super) calls: usize,
     /// Number of those that wait for long polls.
@@ -55,11 +55,11 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    fn at(&self, place: &PlaceKey) -> AtPlace {
+    fn at(&self, place: &TopicShardKey) -> AtPlace {
         self.places.get(place).copied().unwrap_or_default()
     }
 
-    fn change(&mut self, place: &PlaceKey, change: impl FnOnce(&mut AtPlace)) {
+    fn change(&mut self, place: &TopicShardKey, change: impl FnOnce(&mut AtPlace)) {
         let mut at = self.at(place);
         change(&mut at);
         if at == AtPlace::default() {
@@ -73,14 +73,14 @@ impl Requests {
         at.polls + at.brief < self.calls
     }
 
-    pub(super) fn begin(&mut self, place: &PlaceKey, kind: Kind) {
+    pub(super) fn begin(&mut self, place: &TopicShardKey, kind: Kind) {
         self.change(place, |at| match kind {
             Kind::Brief => at.brief += 1,
             Kind::Poll => at.polls += 1,
         });
     }
 
-    pub(super) fn end(&mut self, place: &PlaceKey, kind: Kind, outcome: Outcome) {
+    pub(super) fn end(&mut self, place: &TopicShardKey, kind: Kind, outcome: Outcome) {
         self.change(place, |at| {
             match kind {
                 Kind::Brief => at.brief -= 1,
@@ -95,44 +95,44 @@ impl Requests {
     }
 
     /// Notes that a place is late, so that nobody waits for it again before it has responded.
-    pub(super) fn note_silent(&mut self, place: &PlaceKey) {
+    pub(super) fn note_silent(&mut self, place: &TopicShardKey) {
         self.change(place, |at| at.is_silent = at.brief > 0);
     }
 
     /// Allows a long poll at a place where the last one failed.
-    pub(super) fn forget_failure(&mut self, place: &PlaceKey) {
+    pub(super) fn forget_failure(&mut self, place: &TopicShardKey) {
         self.change(place, |at| at.has_failed = false);
     }
 
     /// Whether a brief request may be sent. A place with a waiting long poll has no messages, unless
     /// its last response was full.
-    pub(super) fn may_ask(&self, place: &PlaceKey) -> bool {
+    pub(super) fn may_ask(&self, place: &TopicShardKey) -> bool {
         let at = self.at(place);
         !at.is_silent && self.has_room(at) && (at.polls == 0 || at.has_more)
     }
 
     /// Whether a brief request has to end before another is sent, and is expected to do so soon.
-    pub(super) fn is_busy(&self, place: &PlaceKey) -> bool {
+    pub(super) fn is_busy(&self, place: &TopicShardKey) -> bool {
         let at = self.at(place);
         !at.is_silent && at.brief > 0 && !self.has_room(at)
     }
 
     /// Whether a brief request would probably bring messages.
-    pub(super) fn has_more(&self, place: &PlaceKey) -> bool {
+    pub(super) fn has_more(&self, place: &TopicShardKey) -> bool {
         self.at(place).has_more && self.may_ask(place)
     }
 
-    pub(super) fn may_poll(&self, place: &PlaceKey) -> bool {
+    pub(super) fn may_poll(&self, place: &TopicShardKey) -> bool {
         let at = self.at(place);
         let is_wanted = at.polls < self.waiting.min(POLLS);
         is_wanted && self.has_room(at) && !at.has_more && !at.has_failed
     }
 
-    pub(super) fn has_polls(&self, place: &PlaceKey) -> bool {
+    pub(super) fn has_polls(&self, place: &TopicShardKey) -> bool {
         self.at(place).polls > 0
     }
 
-    pub(super) fn has_requests(&self, place: &PlaceKey) -> bool {
+    pub(super) fn has_requests(&self, place: &TopicShardKey) -> bool {
         let at = self.at(place);
         at.polls + at.brief > 0
     }
@@ -147,7 +147,7 @@ impl Requests {
 mod tests {
     use super::*;
 
-    fn place() -> PlaceKey {
+    fn place() -> TopicShardKey {
         ("broker-a".into(), 1, 0)
     }
 
