@@ -126,7 +126,6 @@ mod consumer;
 mod error;
 mod fence;
 mod filter;
-#[doc(hidden)]
 pub mod gateway;
 mod identity;
 mod message;

@@ -2,12 +2,9 @@
 //!
 //! This is internal to RingMQ and may change in any release.
 
-pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
-pub use crate::fence::Fence;
-pub use crate::request::slot::{ReplySlot, send_reply};
-
 use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
+use crate::fence::Fence;
 use crate::{
     Admin, Client, Message, MessageId, Producer, ProducerBuilder, Queue, Received, Record, Result,
     SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,

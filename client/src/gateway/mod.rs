@@ -1,0 +1,36 @@
+//! For applications that act for other clients, such as protocol gateways and proxies.
+//!
+//! - [`Client::group_access`](crate::Client::group_access) reads, commits and acknowledges for a
+//!   consumer group without joining it.
+//! - [`Client::register`](crate::Client::register) shows a client of the gateway to operators.
+//!
+//! The crate's root exports the same types.
+//!
+//! ```no_run
+//! use ringmq::gateway::GroupAccess;
+//!
+//! # async fn example(billing: GroupAccess, queue: ringmq::Queue) -> ringmq::Result<()> {
+//! // A consumer behind the gateway has processed the offsets below 42.
+//! billing.commit(&queue, 42).await?;
+//! # Ok(()) }
+//! ```
+
+mod internal;
+
+#[doc(inline)]
+pub use crate::consumer::{Companions, GroupAccess, Sharers};
+#[doc(inline)]
+pub use crate::registration::{ClientInfo, RegisteredClient};
+
+// The rest is for RingMQ's own gateway, and may change in any release.
+#[doc(hidden)]
+pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
+#[doc(hidden)]
+pub use crate::fence::Fence;
+#[doc(hidden)]
+pub use crate::request::slot::{ReplySlot, send_reply};
+#[doc(hidden)]
+pub use internal::{
+    any_type, binds_by, checks, clock_ahead_ms, drain, end_transaction, fenced, known_queues,
+    lenient, ordered_topics, ping, placed_by, raise, routed_topic_id, stored_record, topic_id,
+};
