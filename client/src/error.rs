@@ -132,7 +132,8 @@ impl Error {
                 error.inner.retry_after = Some(pause);
             }
             error.inner.fence = refusal.fence();
-            if status == Status::OffsetOutOfRange {
+            // Offsets that the server omits are read as 0.
+            if status == Status::OffsetOutOfRange && refusal.max_offset() > 0 {
                 error.inner.bounds = Some((refusal.min_offset(), refusal.max_offset()));
             }
         }

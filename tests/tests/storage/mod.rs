@@ -5,5 +5,6 @@ mod cores;
 mod corrupt_files;
 mod kill_nine;
 mod lost_files;
+mod readable_offsets;
 mod retention;
 mod stored;
