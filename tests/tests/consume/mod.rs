@@ -2,6 +2,7 @@
 
 mod attempts;
 mod backlog;
+mod backoff;
 mod chaos;
 mod filters;
 mod groups;
