@@ -229,8 +229,30 @@ impl PullConsumerBuilder {
 
 impl PullConsumer {
     /// Returns the next records, each queue in order. Waits for at least one record, and returns
-    /// none after `timeout`. Dropping the future loses nothing. If an earlier `commit_async`
-    /// failed, its error is returned here.
+    /// none after `timeout`. If an earlier `commit_async` failed, its error is returned here.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped future has taken no records: the next call returns them. With
+    /// [`auto_commit`](PullConsumerBuilder::auto_commit), the records of the previous call count as
+    /// consumed as soon as this one starts, even if it is dropped later.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(mut consumer: ringmq::PullConsumer) -> ringmq::Result<()> {
+    /// # let (_stop, mut shutdown) = tokio::sync::oneshot::channel::<()>();
+    /// loop {
+    ///     let records = tokio::select! {
+    ///         records = consumer.poll(Duration::from_secs(5)) => records?,
+    ///         _ = &mut shutdown => break,
+    ///     };
+    ///     records.iter().for_each(|record| println!("{}", record.offset()));
+    ///     consumer.commit().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn poll(&mut self, timeout: Duration) -> Result<Vec<Record>> {
         self.finish_returned();
         self.earlier_error()?;
@@ -360,6 +382,24 @@ impl PullConsumer {
     }
 
     /// Commits everything that `poll` has returned, in every queue.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the offsets of all, some or none of the queues are committed. The
+    /// next commit covers the rest. Without one, the next owner of a queue gets the uncommitted
+    /// records again.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(mut consumer: ringmq::PullConsumer) -> ringmq::Result<()> {
+    /// for record in consumer.poll(Duration::from_secs(5)).await? {
+    ///     println!("{}", String::from_utf8_lossy(record.body()));
+    /// }
+    /// consumer.commit().await?; // after processing, so that a crash skips nothing
+    /// # Ok(()) }
+    /// ```
     pub async fn commit(&mut self) -> Result<()> {
         self.check_group()?;
         self.finish_returned();

@@ -444,6 +444,21 @@ impl PushConsumer {
 
     /// Commits [`PushConsumer::positions`] at once instead of at the next interval. In each queue,
     /// this covers the messages up to the first one whose listener call has not ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the offsets of all, some or none of the queues are committed. The
+    /// next commit covers the rest.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(consumer: ringmq::PushConsumer) -> ringmq::Result<()> {
+    /// let positions = consumer.positions();
+    /// consumer.commit().await?;
+    /// println!("committed at least {positions:?}");
+    /// # Ok(()) }
+    /// ```
     pub async fn commit(&self) -> Result<()> {
         self.inner.reader.commit_patiently().await
     }

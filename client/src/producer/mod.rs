@@ -81,6 +81,23 @@ impl Producer {
     /// Sends a message and waits for its acknowledgement. Failed attempts are repeated under the
     /// same message id, until the [timeout](ProducerBuilder::timeout), which includes waiting for
     /// space in the window.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the message may or may not be stored. It is discarded if the call
+    /// was still waiting for space in the window or for the topic's route. Otherwise it is sent and
+    /// retried as usual, so sending it again can create a duplicate. To tell these cases apart, use
+    /// [`enqueue`](Producer::enqueue).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use ringmq::Message;
+    /// # async fn example(producer: ringmq::Producer) -> ringmq::Result<()> {
+    /// let receipt = producer.send(Message::new("orders", "a book").key("42")).await?;
+    /// println!("stored at offset {} of {}", receipt.offset, receipt.queue);
+    /// # Ok(()) }
+    /// ```
     pub async fn send(&self, message: Message) -> Result<SendReceipt> {
         let span = tracing::debug_span!("send", topic = %message.topic);
         async {
@@ -93,9 +110,30 @@ impl Producer {
 
     /// Waits for space in the window, takes the message, and returns a future of its
     /// acknowledgement. A producer with [`fail_fast`](ProducerBuilder::fail_fast) does not wait for
-    /// space, but fails at once. Dropping the future does not take the message back. Messages that
-    /// one task enqueues for one queue are stored in this order, unless one of them must be sent
-    /// again. Messages of a message group always keep their order.
+    /// space, but fails at once. Messages that one task enqueues for one queue are stored in this
+    /// order, unless one of them must be sent again. Messages of a message group always keep their
+    /// order.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop this future before it completes, the message is discarded and never sent. If you
+    /// drop the [`Delivery`], the message is sent and retried as usual, but a failure is not
+    /// reported.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use ringmq::Message;
+    /// # async fn example(producer: ringmq::Producer) -> ringmq::Result<()> {
+    /// let mut deliveries = Vec::new();
+    /// for item in ["a book", "a pen"] {
+    ///     deliveries.push(producer.enqueue(Message::new("orders", item)).await?);
+    /// }
+    /// for delivery in deliveries {
+    ///     println!("stored at offset {}", delivery.await?.offset);
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn enqueue(&self, message: Message) -> Result<Delivery> {
         self.take(message, None).await
     }

@@ -53,6 +53,24 @@ impl Transaction {
     ///
     /// The first end of a transaction decides, so it is safe to call this again after an error. An
     /// error of kind [`ErrorKind::Exists`] means that the transaction was rolled back before.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the transaction may or may not be committed. Call this again: the
+    /// message is stored in its queue only once. If the transaction stays open, the broker checks
+    /// back.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use ringmq::Message;
+    /// # async fn example(producer: ringmq::Producer) -> ringmq::Result<()> {
+    /// let transaction = producer.begin(Message::new("payments", "order 42 is paid")).await?;
+    /// // Commit the local transaction here.
+    /// let receipt = transaction.commit().await?;
+    /// println!("stored at offset {}", receipt.offset);
+    /// # Ok(()) }
+    /// ```
     pub async fn commit(&self) -> Result<SendReceipt> {
         let ended = self.place.end(&self.asker, Outcome::Committed).await?;
         Ok(SendReceipt {

@@ -3,6 +3,7 @@
 mod attempts;
 mod backlog;
 mod backoff;
+mod cancellation;
 mod chaos;
 mod filters;
 mod groups;

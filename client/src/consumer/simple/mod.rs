@@ -179,10 +179,38 @@ impl SimpleConsumerBuilder {
 
 impl SimpleConsumer {
     /// Returns the next messages, at most `max` and never more than 32. Waits for at least one
-    /// message, and returns none after `wait`. Dropping the future loses nothing.
+    /// message, and returns none after `wait`.
     ///
     /// Calls that follow each other get the messages of a queue in order, except for redeliveries.
     /// Concurrent calls have no order.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, its requests continue, and the next call returns their messages. The
+    /// invisible time of these messages runs meanwhile. If it ends, that counts as a failed
+    /// attempt: they are redelivered, or become dead letters after the last attempt. So if no call
+    /// follows soon, release them with [`rest`](SimpleConsumer::rest) or
+    /// [`close`](SimpleConsumer::close).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(consumer: ringmq::SimpleConsumer) -> ringmq::Result<()> {
+    /// # let (_stop, mut shutdown) = tokio::sync::oneshot::channel::<()>();
+    /// loop {
+    ///     let messages = tokio::select! {
+    ///         messages = consumer.receive(32, Duration::from_secs(5)) => messages?,
+    ///         _ = &mut shutdown => break,
+    ///     };
+    ///     for message in messages {
+    ///         println!("{}", String::from_utf8_lossy(message.body()));
+    ///         message.ack().await?;
+    ///     }
+    /// }
+    /// consumer.close(Duration::from_secs(10)).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<Received>> {
         self.shared.engine.receive(max.clamp(1, POP_RECORDS_MAX), wait).await
     }

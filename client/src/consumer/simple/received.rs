@@ -56,6 +56,23 @@ impl Received {
     /// Acknowledges the message: the group does not get it again. An error of kind
     /// [`ErrorKind::BadReceipt`](crate::ErrorKind::BadReceipt) means that its invisible time was
     /// over, and the message was handed out again.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future was polled, the acknowledgement is sent even if you drop the future, but a
+    /// failure is not reported, and a shutdown does not wait for it. If it fails, or the future was
+    /// never polled, the message is redelivered after its invisible time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(message: ringmq::Received) -> ringmq::Result<()> {
+    /// match message.ack().await {
+    ///     Err(error) if error.kind() == ringmq::ErrorKind::BadReceipt => println!("too late"),
+    ///     result => result?,
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn ack(self) -> Result<()> {
         let receipts = vec![self.receipt];
         let mut done = self.engine.receipts.ack(self.ack_target(), receipts).await;

@@ -1,0 +1,266 @@
+//! `docs/internals/guarantees.md`, "cancellation": what happens when the future of a call is dropped.
+//!
+//! A call that needs a response is dropped while the broker is frozen, so it cannot have completed.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use futures_util::FutureExt;
+use ringmq::{
+    Client, ConsumeFrom, Filter, GroupSpec, Message, MessageType, Producer, PullConsumer,
+    PullConsumerBuilder, Received, Resolution, SimpleConsumer, TopicSpec,
+};
+use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::wait::{PATIENCE, until};
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+const TOPIC: &str = "orders";
+const GROUP: &str = "billing";
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer than any test.
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Runs a test with a topic of one queue, and a producer whose window holds one message.
+fn with_topic(test: impl AsyncFnOnce(&Site, &Client, &Producer)) {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
+        client
+            .admin()
+            .create_group(GroupSpec::new(GROUP).shortest_invisible(SECOND))
+            .await
+            .unwrap();
+        let producer = client.producer("sender").topic(TOPIC).max_in_flight(1).timeout(PATIENCE);
+        test(&site, &client, &producer.build().await.unwrap()).await;
+    });
+    site.end();
+}
+
+/// Runs a call until it has to wait, and drops it.
+#[track_caller]
+fn cancel(call: impl Future) {
+    // Otherwise tokio could make the call yield before it has done anything.
+    assert!(tokio::task::unconstrained(call).now_or_never().is_none(), "the call completed");
+}
+
+#[track_caller]
+fn cancel_unanswered(site: &Site, call: impl Future) {
+    site.broker().freeze();
+    cancel(call);
+    site.broker().thaw();
+}
+
+fn message(body: &'static str) -> Message {
+    Message::new(TOPIC, body)
+}
+
+async fn send(producer: &Producer, body: &'static str) {
+    let _ = producer.send(message(body)).await.unwrap();
+}
+
+async fn stored(client: &Client, topic: &str) -> Vec<String> {
+    let records = read_topic(client, topic).await.into_values().flatten();
+    records.map(|record| String::from_utf8(record.body().to_vec()).unwrap()).collect()
+}
+
+fn pull_consumer(client: &Client) -> PullConsumerBuilder {
+    let consumer = client.pull_consumer(GROUP).subscribe(TOPIC, Filter::all());
+    consumer.from(ConsumeFrom::First).max_records(1)
+}
+
+async fn poll_offset(consumer: &mut PullConsumer) -> u64 {
+    consumer.poll(PATIENCE).await.unwrap()[0].offset()
+}
+
+async fn committed(client: &Client) -> u64 {
+    client.admin().lag(GROUP).await.unwrap().iter().filter_map(|queue| queue.committed).sum()
+}
+
+async fn simple_consumer(client: &Client, invisible: Duration) -> SimpleConsumer {
+    let consumer = client.simple_consumer(GROUP).subscribe(TOPIC, Filter::all());
+    consumer.from(ConsumeFrom::First).invisible_for(invisible).build().await.unwrap()
+}
+
+async fn receive(consumer: &SimpleConsumer) -> Received {
+    consumer.receive(1, PATIENCE).await.unwrap().remove(0)
+}
+
+/// Waits until the group has popped this many messages and not acknowledged them.
+async fn until_in_flight(client: &Client, count: u64) {
+    until("the messages are in flight", async || {
+        let lag = client.admin().lag(GROUP).await.unwrap();
+        lag.iter().map(|queue| queue.in_flight).sum::<u64>() == count
+    })
+    .await;
+}
+
+#[test]
+fn a_dropped_send_is_stored_only_if_it_was_enqueued() {
+    with_topic(async |site, client, producer| {
+        site.broker().freeze();
+        cancel(producer.send(message("enqueued")));
+        cancel(producer.send(message("waits for space")));
+        site.broker().thaw();
+        producer.flush().await;
+        assert_eq!(stored(client, TOPIC).await, ["enqueued"]);
+        send(producer, "later").await;
+        assert_eq!(stored(client, TOPIC).await, ["enqueued", "later"]);
+        assert_eq!(producer.in_flight(), (0, 0));
+    });
+}
+
+#[test]
+fn a_dropped_enqueue_sends_nothing_and_a_dropped_delivery_is_stored() {
+    with_topic(async |site, client, producer| {
+        site.name_servers[0].freeze();
+        cancel(producer.enqueue(Message::new("unknown", "waits for a route")));
+        site.name_servers[0].thaw();
+        assert_eq!(producer.in_flight(), (0, 0));
+
+        site.broker().freeze();
+        drop(producer.enqueue(message("enqueued")).await.unwrap());
+        cancel(producer.enqueue(message("waits for space")));
+        site.broker().thaw();
+        send(producer, "later").await;
+        assert_eq!(stored(client, TOPIC).await, ["enqueued", "later"]);
+        assert_eq!(producer.in_flight(), (0, 0));
+    });
+}
+
+#[test]
+fn a_dropped_poll_takes_no_record() {
+    with_topic(async |_, client, producer| {
+        let mut consumer = pull_consumer(client).build().await.unwrap();
+        {
+            let mut polling = pin!(consumer.poll(HOUR));
+            assert!(polling.as_mut().now_or_never().is_none());
+            send(producer, "arrives during the poll").await;
+        }
+        consumer.commit().await.unwrap();
+        assert_eq!(committed(client).await, 0);
+        assert_eq!(poll_offset(&mut consumer).await, 0);
+    });
+}
+
+#[test]
+fn a_dropped_poll_lets_auto_commit_cover_the_poll_before() {
+    with_topic(async |_, client, producer| {
+        send(producer, "first").await;
+        let mut consumer = pull_consumer(client).auto_commit(SECOND / 50).build().await.unwrap();
+        assert_eq!(poll_offset(&mut consumer).await, 0);
+        cancel(consumer.poll(HOUR));
+        until("it is committed", async || committed(client).await == 1).await;
+    });
+}
+
+#[test]
+fn a_dropped_commit_can_be_repeated_and_skips_nothing() {
+    with_topic(async |site, client, producer| {
+        send(producer, "first").await;
+        send(producer, "second").await;
+        let mut pull = pull_consumer(client).build().await.unwrap();
+        assert_eq!(poll_offset(&mut pull).await, 0);
+        // The second commit waits, too: the first does not count as done.
+        cancel_unanswered(site, pull.commit());
+        cancel_unanswered(site, pull.commit());
+        pull.commit().await.unwrap();
+        assert_eq!(committed(client).await, 1);
+        assert_eq!(poll_offset(&mut pull).await, 1);
+    });
+}
+
+#[test]
+fn a_dropped_commit_of_a_push_consumer_can_be_repeated() {
+    with_topic(async |site, client, producer| {
+        let push = client.push_consumer(GROUP).subscribe(TOPIC, Filter::all());
+        let push = push.from(ConsumeFrom::First).commit_interval(HOUR);
+        let push = push.listen(|_| async { Ok::<(), Infallible>(()) }).await.unwrap();
+        send(producer, "first").await;
+        until("it is consumed", async || push.positions().iter().any(|(_, at)| *at == 1)).await;
+        cancel_unanswered(site, push.commit());
+        push.commit().await.unwrap();
+        assert_eq!(committed(client).await, 1);
+    });
+}
+
+#[test]
+fn a_dropped_commit_of_a_transaction_can_be_repeated() {
+    with_topic(async |site, client, _| {
+        let topic = TopicSpec::new("paid").queues(1).message_type(MessageType::Transaction);
+        client.admin().create_topic(topic).await.unwrap();
+        let producer = client.producer("bank").transactional(|_| async { Resolution::Unknown });
+        let producer = producer.timeout(PATIENCE).build().await.unwrap();
+        let transaction = producer.begin(Message::new("paid", "once")).await.unwrap();
+        cancel_unanswered(site, transaction.commit());
+        assert_eq!(transaction.commit().await.unwrap().offset, 0);
+        assert_eq!(stored(client, "paid").await, ["once"]);
+    });
+}
+
+#[test]
+fn a_dropped_receive_keeps_its_messages_for_the_next_call() {
+    with_topic(async |site, client, producer| {
+        let consumer = simple_consumer(client, HOUR).await;
+        send(producer, "first").await;
+        send(producer, "second").await;
+        cancel_unanswered(site, consumer.receive(1, HOUR));
+        until_in_flight(client, 1).await;
+        for offset in 0..2 {
+            let received = receive(&consumer).await;
+            assert_eq!((received.offset(), received.delivery_attempt()), (offset, 1));
+        }
+    });
+}
+
+#[test]
+fn rest_and_close_release_the_messages_of_a_dropped_receive() {
+    with_topic(async |site, client, producer| {
+        for closes in [false, true] {
+            let consumer = simple_consumer(client, HOUR).await;
+            send(producer, "unseen").await;
+            cancel_unanswered(site, consumer.receive(1, HOUR));
+            until_in_flight(client, 1).await;
+            if closes {
+                consumer.close(PATIENCE).await.unwrap();
+            } else {
+                consumer.rest().await;
+            }
+            let other = simple_consumer(client, HOUR).await;
+            let received = receive(&other).await;
+            assert_eq!(received.delivery_attempt(), 1);
+            received.ack().await.unwrap();
+            other.close(PATIENCE).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn the_messages_of_a_dropped_receive_are_redelivered_if_no_call_follows() {
+    with_topic(async |site, client, producer| {
+        let idle = simple_consumer(client, SECOND).await;
+        send(producer, "unseen").await;
+        cancel_unanswered(site, idle.receive(1, HOUR));
+        // A counter, because a slow test could miss the second for which the message is in flight.
+        until("it is popped", async || site.broker().metric("ringmq_popped_total") > 0.0).await;
+        let other = simple_consumer(client, HOUR).await;
+        assert_eq!(receive(&other).await.delivery_attempt(), 2);
+    });
+}
+
+#[test]
+fn a_dropped_ack_is_sent_only_if_it_was_polled() {
+    with_topic(async |site, client, producer| {
+        let consumer = simple_consumer(client, HOUR).await;
+        send(producer, "first").await;
+        let mut first = receive(&consumer).await;
+        first.extend(SECOND).await.unwrap();
+        drop(first.ack());
+        let again = receive(&consumer).await;
+        assert_eq!(again.delivery_attempt(), 2);
+        until_in_flight(client, 1).await;
+        cancel_unanswered(site, again.ack());
+        let is_consumed = async || client.admin().lag(GROUP).await.unwrap()[0].messages == 0;
+        until("it is acknowledged", is_consumed).await;
+    });
+}
