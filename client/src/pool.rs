@@ -403,6 +403,7 @@ impl Shared {
             expected: None,
             pushes: None,
             ping: self.ping,
+            #[cfg_attr(not(feature = "tls"), allow(clippy::clone_on_copy))]
             tls: self.tls.clone(),
             known_as: None,
             credentials: self.credentials.clone(),
