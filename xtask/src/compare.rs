@@ -143,8 +143,23 @@ fn lint() -> anyhow::Result<()> {
     let mut vet = Command::new("go");
     vet.args(["vet", "./compare", "./amqp"]).current_dir(root().join("tests/interop/go"));
     crate::run(vet)?;
+    lint_load_generators()?;
     ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3", "amqp-jms-2.10.0", "amqp-spring-7.0.11"]
         .into_iter()
         .try_for_each(|client| build(client).map(drop))?;
     maven("artemis", ARTEMIS, results(&format!("artemis-{ARTEMIS}"))).map(drop)
+}
+
+/// The same for the programs with which the benchmark drives other brokers.
+fn lint_load_generators() -> anyhow::Result<()> {
+    let mut vet = Command::new("go");
+    vet.args(["vet", "."]).current_dir(root().join("bench/peers/nats"));
+    crate::run(vet)?;
+    ["kafka", "rocketmq"].into_iter().try_for_each(|peer| {
+        let mut maven = Command::new("mvn");
+        maven.args(["-q", "-B", "compile", "-P", peer]);
+        maven.arg(format!("-Dfolder={}", results(&format!("peers-{peer}")).display()));
+        maven.current_dir(root().join("bench/peers/java"));
+        crate::run(maven)
+    })
 }

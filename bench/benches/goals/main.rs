@@ -44,6 +44,7 @@ mod subjects {
     mod noise;
     mod one;
     mod padding;
+    mod peers;
     mod produce;
     mod queues;
     mod replicas;
@@ -122,6 +123,8 @@ mod subjects {
         Access(access::Options),
         /// RocketMQ's Java client on RingMQ with a gateway, against RocketMQ
         Rocketmq(rocketmq::Options),
+        /// The client crate on RingMQ, against Kafka, NATS JetStream and RocketMQ with their clients
+        Peers(peers::Options),
         /// A name server of 100 000 topics
         Routes(routes::Options),
         /// Devices with MQTT at a gateway
@@ -162,6 +165,7 @@ mod subjects {
                 Subject::Replicas(options) => replicas::run(place, options),
                 Subject::Access(options) => access::run(place, options),
                 Subject::Rocketmq(options) => rocketmq::run(place, options),
+                Subject::Peers(options) => peers::run(place, options),
                 Subject::Routes(options) => routes::run(options),
                 Subject::Devices(options) => devices::run(place, options),
                 Subject::Fleet(options) => fleet::run(place, options),

@@ -13,6 +13,7 @@ use crate::args::Reproduce;
 use crate::environment::{Environment, since_epoch_ms};
 use crate::goals::kept::{Kept, read_all};
 use crate::goals::page::page;
+use crate::goals::peers::{self, summary};
 use crate::goals::picture::picture;
 use crate::goals::subjects::{SUBJECTS, Subject};
 use crate::json::read_json;
@@ -47,13 +48,17 @@ pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
     write_page(&bench)
 }
 
-/// Writes the page and its picture from the results in the folder `bench`.
+/// Writes the page and its pictures from the results in the folder `bench`.
 fn write_page(bench: &Path) -> anyhow::Result<()> {
     let all = read_all(&bench.join("results"))?;
     let rows = all
         .iter()
         .flat_map(|(subject, kept)| kept.results.rows.iter().map(|row| (subject.name, row)));
-    for (name, text) in [("RESULTS.md", page(&all)?), ("results/goals.svg", picture(rows)?)] {
+    let mut files = vec![("RESULTS.md", page(&all)?), ("results/goals.svg", picture(rows)?)];
+    if let Some((_, kept)) = all.iter().find(|(subject, _)| subject.name == peers::SUBJECT) {
+        files.push(("results/peers.svg", summary::chart(&kept.results)?));
+    }
+    for (name, text) in files {
         let path = bench.join(name);
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
         eprintln!("wrote {}", path.display());

@@ -6,6 +6,7 @@
 
 pub mod kept;
 pub mod page;
+pub mod peers;
 pub mod picture;
 pub mod subjects;
 

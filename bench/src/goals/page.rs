@@ -5,6 +5,7 @@ use std::fmt::{self, Write as _};
 
 use super::Row;
 use super::kept::Kept;
+use super::peers::{self, summary};
 use super::subjects::Subject;
 use crate::environment::utc;
 
@@ -38,6 +39,11 @@ pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
     }
     writeln!(text, "\n¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
     machines(&mut text, all)?;
+    if let Some((subject, kept)) = all.iter().find(|(subject, _)| subject.name == peers::SUBJECT) {
+        writeln!(text, "\n**{}** ([method](README.md#other-brokers)):\n", subject.title)?;
+        writeln!(text, "![RingMQ against the best other broker](results/peers.svg)\n")?;
+        text += &summary::table(&kept.results);
+    }
     writeln!(text, "\n<details><summary>Every goal</summary>\n")?;
     writeln!(text, "![How near each result is to its goal](results/goals.svg)\n")?;
     writeln!(text, "| | goal | RingMQ | compared with | |\n|---|---|---:|---|---|")?;

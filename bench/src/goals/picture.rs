@@ -1,4 +1,4 @@
-//! `bench/results/goals.svg`: how near each figure is to its goal.
+//! Ratios as bars around 1, and `bench/results/goals.svg`: how near each figure is to its goal.
 
 use askama::Template;
 
@@ -8,13 +8,24 @@ const LEFT: f64 = 440.0;
 const RIGHT: f64 = 940.0;
 const TOP: u32 = 40;
 const ROW: u32 = 22;
-/// Right end of the scale, which is logarithmic. The left end is its inverse; longer bars end
-/// there.
-const NEAREST: f64 = 8.0;
+/// The scale of the goals ends at 8.
+const DOUBLINGS: i32 = 3;
+
+/// What a bar shows.
+pub(super) struct Ratio {
+    pub(super) name: String,
+    /// The tooltip.
+    pub(super) title: String,
+    /// More is better.
+    pub(super) value: f64,
+    pub(super) holds: bool,
+}
 
 #[derive(Template)]
 #[template(path = "goals.svg")]
 struct Picture {
+    heading: &'static str,
+    middle: &'static str,
     height: u32,
     ticks: Vec<Tick>,
     bars: Vec<Bar>,
@@ -46,8 +57,8 @@ fn nearness(row: &Row) -> Option<f64> {
     }
 }
 
-fn across(nearness: f64) -> f64 {
-    let share = (nearness.max(1e-9).ln() / NEAREST.ln()).clamp(-1.0, 1.0);
+fn across(ratio: f64, doublings: i32) -> f64 {
+    let share = (ratio.max(1e-9).log2() / f64::from(doublings)).clamp(-1.0, 1.0);
     ((LEFT + RIGHT) / 2.0 + share * (RIGHT - LEFT) / 2.0).round()
 }
 
@@ -56,20 +67,36 @@ fn across(nearness: f64) -> f64 {
 /// # Errors
 /// Where the template cannot be filled in.
 pub fn picture<'a>(rows: impl Iterator<Item = (&'a str, &'a Row)>) -> askama::Result<String> {
-    let goal_x = across(1.0);
-    let with_goal = rows.filter_map(|(subject, row)| Some((subject, row, nearness(row)?)));
+    let ratios = rows.filter_map(|(subject, row)| {
+        let title = [row.shown(), row.compared(), row.asks()?, row.verdict()].join("; ");
+        Some(Ratio {
+            name: format!("{subject}: {}", row.what),
+            title,
+            value: nearness(row)?,
+            holds: row.holds()?,
+        })
+    });
+    draw("How near each figure is to its goal", "1 is the goal", DOUBLINGS, ratios)
+}
+
+/// Bars on a logarithmic scale with so many doublings on each side of 1. Longer bars end there.
+pub(super) fn draw(
+    heading: &'static str,
+    middle: &'static str,
+    doublings: i32,
+    ratios: impl Iterator<Item = Ratio>,
+) -> askama::Result<String> {
+    let goal_x = across(1.0, doublings);
     let bars: Vec<Bar> = (0..)
-        .zip(with_goal)
-        .map(|(at, (subject, row, near))| {
-            let end = across(near);
+        .zip(ratios)
+        .map(|(at, Ratio { name, title, value, holds })| {
+            let end = across(value, doublings);
             let (x, width) = (end.min(goal_x), (end - goal_x).abs().max(2.0));
-            let goal = row.asks().unwrap_or_default();
-            let title = [row.shown(), row.compared(), goal, row.verdict()].join("; ");
             Bar {
-                name: shortened(&format!("{subject}: {}", row.what)),
+                name: shortened(&name),
                 title,
-                label: format!("{near:.2}"),
-                holds: row.holds() == Some(true),
+                label: format!("{value:.2}"),
+                holds,
                 y: TOP + at * ROW,
                 x,
                 width,
@@ -77,13 +104,13 @@ pub fn picture<'a>(rows: impl Iterator<Item = (&'a str, &'a Row)>) -> askama::Re
             }
         })
         .collect();
-    let ticks = [0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0].map(|at| Tick {
-        x: across(at),
+    let ticks = (-doublings..=doublings).map(|power| 2f64.powi(power)).map(|at| Tick {
+        x: across(at, doublings),
         label: format!("{at}"),
         is_goal: at == 1.0,
     });
     let height = TOP + bars.len() as u32 * ROW + 40;
-    Picture { height, ticks: ticks.into(), bars }.render()
+    Picture { heading, middle, height, ticks: ticks.collect(), bars }.render()
 }
 
 /// A name, cut off where the bars begin.
@@ -109,9 +136,9 @@ mod tests {
         let text = picture(results.rows.iter().map(|row| ("one", row))).unwrap();
         assert_eq!(text.matches("<title>").count(), 2, "{text}");
         assert!(text.contains("p50 &#60; p99") || text.contains("p50 &lt; p99"), "{text}");
-        let middle = across(1.0);
+        let middle = across(1.0, DOUBLINGS);
         assert!(text.contains(&format!("class=\"holds\" x=\"{middle}\"")), "{text}");
-        assert!(across(nearness(&results.rows[1]).unwrap()) < middle);
+        assert!(across(nearness(&results.rows[1]).unwrap(), DOUBLINGS) < middle);
         assert!(text.contains(">0.50<"), "half of its goal: {text}");
     }
 }

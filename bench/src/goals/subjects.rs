@@ -24,7 +24,7 @@ const fn subject(name: &'static str, title: &'static str) -> Subject {
 const LEAST_CODE: &str = "the least code that does the same work misses the goal too";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 31] = [
+pub const SUBJECTS: [Subject; 32] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
@@ -77,6 +77,7 @@ pub const SUBJECTS: [Subject; 31] = [
                      until the disk has taken it",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
+    subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream and RocketMQ"),
     subject("routes", "A name server of 100 000 topics"),
     subject("devices", "Devices with MQTT at one gateway"),
     subject("fleet", "MQTT reconnects and retained publishes"),

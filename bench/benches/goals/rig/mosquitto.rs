@@ -5,13 +5,11 @@ use super::cpus::run_anywhere;
 use super::place::Place;
 use super::process::{Owned, cpu_of_process, free_address};
 use super::server::{self, Server};
-use anyhow::{Context as _, bail, ensure};
-use std::net::{SocketAddr, TcpStream};
+use anyhow::Context as _;
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 const INSTALL: &str = "starting mosquitto: install it, and put its folder (sbin) in PATH";
-const START_MAX: Duration = Duration::from_secs(30);
 
 /// The processes of one server. They end when it is dropped.
 pub struct Side {
@@ -58,14 +56,8 @@ impl Side {
         std::fs::write(&file, settings)?;
         run_anywhere()?;
         let started = Command::new("mosquitto").arg("-c").arg(file).stdin(Stdio::null()).spawn();
-        let (mut program, begun) = (Owned(started.context(INSTALL)?), Instant::now());
-        while TcpStream::connect(address).is_err() {
-            if let Some(status) = program.0.try_wait()? {
-                bail!("mosquitto ended before it was ready: {status}");
-            }
-            ensure!(begun.elapsed() < START_MAX, "mosquitto does not listen on {address}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let mut program = Owned(started.context(INSTALL)?);
+        program.wait_for_port(address).context("starting mosquitto")?;
         Ok(Side { address, processes: Processes::Mosquitto { program, _folder: folder } })
     }
 

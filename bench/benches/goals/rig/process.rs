@@ -1,14 +1,32 @@
 //! CPU, memory, open files and the lifetime of a process.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail, ensure};
 use ringmq_bench::cpu::cpu_seconds;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Child;
+use std::time::{Duration, Instant};
+
+const START_MAX: Duration = Duration::from_secs(120);
 
 /// A program that ends with its owner.
 pub struct Owned(pub Child);
+
+impl Owned {
+    /// Waits until this server accepts connections.
+    pub fn wait_for_port(&mut self, address: SocketAddr) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        while TcpStream::connect(address).is_err() {
+            if let Some(status) = self.0.try_wait()? {
+                bail!("the server ended before it was ready: {status}");
+            }
+            ensure!(begun.elapsed() < START_MAX, "the server does not listen on {address}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+}
 
 impl Drop for Owned {
     fn drop(&mut self) {

@@ -1,24 +1,19 @@
 //! RocketMQ's Java client, and a cluster for it: RocketMQ, or RingMQ with a gateway.
 
+use super::java::{java, maven};
 use super::place::Place;
 use super::process::{Owned, cpu_of_process, free_address};
 use super::server::{self, Server};
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{ChildStdin, ChildStdout, Command, Stdio};
+use std::path::Path;
+use std::process::{ChildStdin, ChildStdout, Stdio};
 
 /// Builds `bench/rocketmq` with Maven, which also gets RocketMQ. Returns the class path.
 pub fn program() -> anyhow::Result<String> {
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("rocketmq");
-    let mut maven = Command::new("mvn");
-    maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]);
-    maven.arg(format!("-Dfolder={}", folder.display()));
-    maven.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/rocketmq"));
-    ensure!(maven.status().context("starting mvn: install maven")?.success(), "mvn failed");
-    Ok(format!("{0}/classes:{0}/lib/*", folder.display()))
+    maven("rocketmq", "rocketmq", &[])
 }
 
 /// A cluster, and the client that uses it.
@@ -30,14 +25,32 @@ pub struct Side {
     _folder: tempfile::TempDir,
 }
 
-fn java(program: &str, home: &Path, memory: &str, class: &str) -> Command {
-    let mut java = Command::new("java");
-    java.args([format!("-Xms{memory}"), format!("-Xmx{memory}")]);
-    java.args(["-XX:+UseG1GC", "-XX:MaxDirectMemorySize=2g"]);
-    java.arg("--add-exports=java.base/sun.nio.ch=ALL-UNNAMED");
-    java.arg(format!("-Duser.home={}", home.display())).args(["-cp", program, class]);
-    java.env("ROCKETMQ_HOME", home).current_dir(home).stderr(Stdio::null());
-    java
+/// Starts RocketMQ's name server, and a broker with further settings. Returns the address of the
+/// name server too.
+pub fn servers(
+    program: &str,
+    home: &Path,
+    settings: &str,
+) -> anyhow::Result<(SocketAddr, Vec<Owned>)> {
+    let (names, broker, shown) = (free_address()?, free_address()?, home.display());
+    let of_names = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
+    let of_broker = format!(
+        "brokerName=b\nnamesrvAddr={names}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\n\
+         listenPort={}\nstorePathRootDir={shown}/store\nstorePathCommitLog={shown}/store/commitlog\n\
+         diskMaxUsedSpaceRatio=99\nautoCreateTopicEnable=true\n{settings}",
+        broker.port()
+    );
+    let start = |name: &str, class: &str, memory: &str, settings: String| {
+        fs::write(home.join(name), settings)?;
+        let mut java = java(program, home, memory, class);
+        let java = java.arg("-c").arg(home.join(name)).stdout(Stdio::null()).spawn();
+        anyhow::Ok(Owned(java.context("starting java")?))
+    };
+    let servers = vec![
+        start("names", "org.apache.rocketmq.namesrv.NamesrvStartup", "256m", of_names)?,
+        start("broker", "org.apache.rocketmq.broker.BrokerStartup", "2g", of_broker)?,
+    ];
+    Ok((names, servers))
 }
 
 impl Side {
@@ -57,25 +70,7 @@ impl Side {
     /// A broker and a name server of RocketMQ, which acknowledges durable messages as such.
     pub fn rocketmq(place: &Place, program: &str) -> anyhow::Result<Side> {
         let folder = place.folder()?;
-        let home = folder.path();
-        let (names, broker, shown) = (free_address()?, free_address()?, home.display());
-        let of_names = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
-        let of_broker = format!(
-            "brokerName=b\nnamesrvAddr={names}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\n\
-             listenPort={}\nstorePathRootDir={shown}/store\nstorePathCommitLog={shown}/store/commitlog\n\
-             diskMaxUsedSpaceRatio=99\nflushDiskType=SYNC_FLUSH\nautoCreateTopicEnable=true\n",
-            broker.port()
-        );
-        let start = |name: &str, class: &str, memory: &str, settings: String| {
-            fs::write(home.join(name), settings)?;
-            let mut java = java(program, home, memory, class);
-            let java = java.arg("-c").arg(home.join(name)).stdout(Stdio::null()).spawn();
-            anyhow::Ok(Owned(java.context("starting java")?))
-        };
-        let servers = vec![
-            start("names", "org.apache.rocketmq.namesrv.NamesrvStartup", "256m", of_names)?,
-            start("broker", "org.apache.rocketmq.broker.BrokerStartup", "2g", of_broker)?,
-        ];
+        let (names, servers) = servers(program, folder.path(), "flushDiskType=SYNC_FLUSH\n")?;
         Side::new(folder, Vec::new(), servers, names, program)
     }
 

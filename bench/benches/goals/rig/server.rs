@@ -14,13 +14,20 @@ use std::time::{Duration, Instant};
 pub struct Options {
     pub data_dir: PathBuf,
     pub namesrv: Option<SocketAddr>,
+    /// Otherwise the broker chooses its shards and threads.
+    pub has_one_shard: bool,
     pub flags: Vec<String>,
 }
 
 impl Options {
     /// One shard on one CPU.
     pub fn new(data_dir: &Path) -> Options {
-        Options { data_dir: data_dir.to_owned(), namesrv: None, flags: Vec::new() }
+        Options {
+            data_dir: data_dir.to_owned(),
+            namesrv: None,
+            has_one_shard: true,
+            flags: Vec::new(),
+        }
     }
 
     /// Starts the broker and waits for its ready line.
@@ -28,10 +35,11 @@ impl Options {
         let mut args = vec![
             format!("--data-dir={}", self.data_dir.display()),
             "--port=0".to_owned(),
-            "--shards=1".to_owned(),
-            "--cores=1".to_owned(),
             "--http-listen=127.0.0.1:0".to_owned(),
         ];
+        if self.has_one_shard {
+            args.extend(["--shards=1", "--cores=1"].map(str::to_owned));
+        }
         args.extend(self.namesrv.map(|address| format!("--namesrv={address}")));
         args.extend(self.flags.iter().cloned());
         Server::start("ringmq-broker", &args)

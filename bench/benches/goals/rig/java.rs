@@ -1,0 +1,29 @@
+//! Building and starting Java programs.
+
+use anyhow::{Context as _, ensure};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Builds a project below `bench`, with its dependencies, into the folder `name` of the target
+/// directory. Returns the class path.
+pub fn maven(project: &str, name: &str, flags: &[String]) -> anyhow::Result<String> {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let mut maven = Command::new("mvn");
+    maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]).args(flags);
+    maven.arg(format!("-Dfolder={}", folder.display()));
+    maven.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(project));
+    ensure!(maven.status().context("starting mvn: install maven")?.success(), "mvn failed");
+    Ok(format!("{0}/classes:{0}/lib/*", folder.display()))
+}
+
+/// A JVM that leaves files only in `home`, even if it is killed.
+pub fn java(program: &str, home: &Path, memory: &str, class: &str) -> Command {
+    let mut java = Command::new("java");
+    java.args([format!("-Xms{memory}"), format!("-Xmx{memory}")]);
+    java.args(["-XX:+UseG1GC", "-XX:MaxDirectMemorySize=2g", "-XX:-UsePerfData"]);
+    java.arg("--add-exports=java.base/sun.nio.ch=ALL-UNNAMED");
+    java.args(["user.home", "java.io.tmpdir"].map(|key| format!("-D{key}={}", home.display())));
+    java.args(["-cp", program, class]);
+    java.env("ROCKETMQ_HOME", home).current_dir(home).stderr(Stdio::null());
+    java
+}

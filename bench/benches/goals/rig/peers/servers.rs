@@ -1,0 +1,131 @@
+//! Where each peer comes from, and the settings of its servers. All listen on loopback only.
+
+use super::generator::Generator;
+use crate::rig::java::{java, maven};
+use crate::rig::process::{Owned, free_address};
+use crate::rig::rocketmq;
+use anyhow::{Context as _, ensure};
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const KAFKA: &str = "4.3.1";
+const ROCKETMQ: &str = "5.3.3";
+/// The release that published results use. Results name the one that was found.
+const NATS: &str = "2.15.3";
+/// Any 16 bytes in Base64.
+const KAFKA_CLUSTER: &str = "cmluZ21xLWJlbmNobWFyaw";
+
+/// Another broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Peer {
+    Kafka,
+    Nats,
+    Rocketmq,
+}
+
+/// A peer that is ready to start.
+pub struct Installed {
+    pub peer: Peer,
+    /// With its version.
+    pub name: String,
+    /// The class path of server and generator; for NATS, the generator.
+    program: String,
+}
+
+impl Peer {
+    pub fn is_java(self) -> bool {
+        self != Peer::Nats
+    }
+
+    /// Finds or downloads the server, and builds the generator.
+    pub fn install(self) -> anyhow::Result<Installed> {
+        let build = |profile: &str, version: &str| {
+            let flags = [format!("-P{profile}"), format!("-D{profile}.version={version}")];
+            maven("peers/java", &format!("peers-{profile}-{version}"), &flags)
+        };
+        let (name, program) = match self {
+            Peer::Kafka => (format!("Kafka {KAFKA}"), build("kafka", KAFKA)?),
+            Peer::Nats => (format!("NATS {}", nats_version()?), build_nats_generator()?),
+            Peer::Rocketmq => (format!("RocketMQ {ROCKETMQ}"), build("rocketmq", ROCKETMQ)?),
+        };
+        Ok(Installed { peer: self, name, program })
+    }
+}
+
+impl Installed {
+    /// Starts servers and generator, with all their files in `home`.
+    pub(super) fn start(&self, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
+        let start = match self.peer {
+            Peer::Kafka => start_kafka,
+            Peer::Nats => start_nats,
+            Peer::Rocketmq => start_rocketmq,
+        };
+        start(&self.program, home, is_durable).with_context(|| format!("starting {}", self.name))
+    }
+}
+
+fn nats_version() -> anyhow::Result<String> {
+    let output = Command::new("nats-server").arg("--version").output().with_context(|| {
+        format!("starting nats-server: put release {NATS} in PATH, or leave it out with --peers")
+    })?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.trim().strip_prefix("nats-server: v");
+    Ok(version.with_context(|| format!("no version of nats-server in {text:?}"))?.to_owned())
+}
+
+fn build_nats_generator() -> anyhow::Result<String> {
+    let program = concat!(env!("CARGO_TARGET_TMPDIR"), "/peers-nats");
+    let mut go = Command::new("go");
+    go.args(["build", "-buildvcs=false", "-o", program]).env("CGO_ENABLED", "0");
+    go.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/nats"));
+    ensure!(go.status().context("starting go: install Go")?.success(), "go build failed");
+    Ok(program.to_owned())
+}
+
+fn start_kafka(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
+    let (address, controller) = (free_address()?, free_address()?);
+    let flush = if is_durable { "log.flush.interval.messages=1" } else { "" };
+    // With -1, the kernel sizes the socket buffers, as it does for the other brokers.
+    let settings = format!(
+        "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.voters=1@{controller}\n\
+         listeners=PLAINTEXT://{address},CONTROLLER://{controller}\n\
+         controller.listener.names=CONTROLLER\nlog.dirs=data\nauto.create.topics.enable=false\n\
+         socket.send.buffer.bytes=-1\nsocket.receive.buffer.bytes=-1\n{flush}\n"
+    );
+    fs::write(home.join("settings"), settings)?;
+    let mut format = java(program, home, "256m", "kafka.tools.StorageTool");
+    format.args(["format", "-t", KAFKA_CLUSTER, "-c", "settings"]);
+    let output = format.stderr(Stdio::piped()).output().context("starting java")?;
+    ensure!(output.status.success(), "formatting: {}", String::from_utf8_lossy(&output.stderr));
+    let mut server = java(program, home, "2g", "kafka.Kafka");
+    let mut server = Owned(server.arg("settings").stdout(Stdio::null()).spawn()?);
+    server.wait_for_port(address)?;
+    let mut generator = java(program, home, "1g", "KafkaDriver");
+    Generator::start(generator.arg(address.to_string()), vec![server])
+}
+
+fn start_nats(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
+    let address = free_address()?;
+    let flush = if is_durable { "sync_interval: always" } else { "" };
+    let settings = format!(
+        "listen: \"{address}\"\nlog_file: \"log\"\njetstream {{\nstore_dir: \"data\"\n{flush}\n}}\n"
+    );
+    fs::write(home.join("settings"), settings)?;
+    let mut server = Command::new("nats-server");
+    let mut server = Owned(server.args(["-c", "settings"]).current_dir(home).spawn()?);
+    server.wait_for_port(address)?;
+    let arguments = [address.to_string(), is_durable.to_string()];
+    Generator::start(Command::new(program).args(arguments), vec![server])
+}
+
+fn start_rocketmq(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
+    let flush = if is_durable { "SYNC_FLUSH" } else { "ASYNC_FLUSH" };
+    // By default, it rejects sends that have waited for 200 ms, and a pull gets 32 messages.
+    let settings = format!(
+        "flushDiskType={flush}\nbrokerFastFailureEnable=false\nosPageCacheBusyTimeOutMills=30000\n\
+         maxTransferCountOnMessageInMemory=256\n"
+    );
+    let (names, servers) = rocketmq::servers(program, home, &settings)?;
+    Generator::start(java(program, home, "1g", "RocketmqDriver").arg(names.to_string()), servers)
+}

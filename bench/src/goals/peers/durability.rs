@@ -1,0 +1,94 @@
+//! Whether a broker is as durable as its rows say, by the cache flushes that its disk completes.
+//!
+//! Messages that are sent one after the other cannot share a flush, so a durable broker causes at
+//! least one for each, whether by `fsync`, `msync` or `O_DSYNC`. The count includes other processes,
+//! and does not show that a flush came before its acknowledgement.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+
+/// The index of "flush I/Os" in the kernel's `Documentation/block/stat.rst`.
+const FLUSHES_FIELD: usize = 15;
+
+/// The flush counter of a disk on which only flushes make writes durable.
+#[derive(Debug)]
+pub struct FlushCounter(PathBuf);
+
+impl FlushCounter {
+    /// That of the disk below a directory. The error says why there is none.
+    pub fn below(directory: &Path) -> anyhow::Result<FlushCounter> {
+        let device = fs::metadata(directory)?.dev();
+        let device = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
+        FlushCounter::of(Path::new(&device))
+    }
+
+    fn of(device: &Path) -> anyhow::Result<FlushCounter> {
+        // The kernel counts flushes only for whole disks with a request queue.
+        let disk = device.join(if device.join("partition").exists() { ".." } else { "." });
+        ensure!(disk.join("mq").exists(), "the file system is not directly on a disk");
+        let setting = |name| fs::read_to_string(disk.join("queue").join(name));
+        ensure!(setting("write_cache")?.trim() == "write back", "the disk has no volatile cache");
+        ensure!(setting("fua")?.trim() == "0", "the disk has durable writes without a flush (FUA)");
+        Ok(FlushCounter(disk.join("stat")))
+    }
+
+    /// Flushes since boot.
+    pub fn read(&self) -> anyhow::Result<u64> {
+        let stat = fs::read_to_string(&self.0)?;
+        let flushes = stat.split_whitespace().nth(FLUSHES_FIELD).and_then(|n| n.parse().ok());
+        flushes.with_context(|| format!("{} has no count of flushes", self.0.display()))
+    }
+}
+
+/// Fails if the flushes during some lone messages contradict the durability that is claimed.
+pub fn check(is_durable: bool, messages: u64, flushes: u64) -> anyhow::Result<()> {
+    let seen = format!("{flushes} flushes for {messages} messages");
+    if is_durable {
+        ensure!(flushes >= messages, "{seen}: a durable broker needs one for each");
+    } else {
+        ensure!(
+            2 * flushes < messages,
+            "{seen}: the broker flushes although it need not, or another process uses the disk"
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_count_passes_as_both_durable_and_not() {
+        let passes = |flushes| [true, false].map(|claim| check(claim, 500, flushes).is_ok());
+        assert_eq!([500, 1000].map(passes), [[true, false]; 2]);
+        assert_eq!([250, 499].map(passes), [[false, false]; 2]);
+        assert_eq!([0, 249].map(passes), [[false, true]; 2]);
+    }
+
+    #[test]
+    fn flushes_are_those_of_the_whole_disk_if_it_needs_them() {
+        let disk = tempfile::tempdir().unwrap();
+        let write = |name, text| fs::write(disk.path().join(name), text).unwrap();
+        let read = || FlushCounter::of(&disk.path().join("vda1"))?.read();
+        let error = || read().unwrap_err().to_string();
+        assert!(error().contains("not directly on a disk"));
+        for folder in ["mq", "queue", "vda1"] {
+            fs::create_dir(disk.path().join(folder)).unwrap();
+        }
+        write("vda1/partition", "1\n");
+        write("queue/write_cache", "write through\n");
+        assert!(error().contains("no volatile cache"));
+        write("queue/write_cache", "write back\n");
+        write("queue/fua", "1\n");
+        assert!(error().contains("FUA"));
+        write("queue/fua", "0\n");
+        write("stat", "  1 2 3 4 5 6 7 8 9 10 11\n");
+        assert!(error().contains("no count"));
+        write("stat", "  1 2 3 4 5 6 7 8 9 10 11 12 13 14 15   16 17\n");
+        assert_eq!(read().unwrap(), 16);
+    }
+}

@@ -1,0 +1,123 @@
+//! What a load generator is asked, and what it responds: one line each.
+//!
+//! `bench/peers` implements this in Java and Go, and the benchmark for the client crate.
+
+use anyhow::{Context as _, bail};
+
+/// The length of every body.
+pub const BODY_BYTES: usize = 1024;
+/// The most single messages in flight.
+pub const CALLERS: u64 = 64;
+
+/// What to do with a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    /// Creates it.
+    Create,
+    /// Asks the broker for the number of its messages.
+    Stored,
+    /// Sends in a closed loop until either limit. Latencies are those of a single caller only.
+    Send {
+        /// Batches in flight.
+        callers: u64,
+        /// Messages of a batch.
+        batch: u64,
+        /// The limit of time.
+        millis: u64,
+        /// The limit of messages.
+        messages_max: u64,
+    },
+    /// Reads this many messages and compares their bodies. Time counts from the first message.
+    Read(u64),
+    /// Waits until a consumer has received [`CALLERS`] messages, and then sends at a fixed rate.
+    /// Latency counts from when a message was due until the consumer has it.
+    EndToEnd {
+        /// Messages a second.
+        rate: u64,
+        /// Messages that are measured.
+        messages: u64,
+    },
+}
+
+impl Request {
+    /// The line for a generator.
+    pub fn line(self, topic: &str) -> String {
+        match self {
+            Request::Create => format!("create {topic}"),
+            Request::Stored => format!("stored {topic}"),
+            Request::Send { callers, batch, millis, messages_max } => {
+                format!("send {topic} {callers} {batch} {millis} {messages_max}")
+            }
+            Request::Read(messages) => format!("read {topic} {messages}"),
+            Request::EndToEnd { rate, messages } => format!("e2e {topic} {rate} {messages}"),
+        }
+    }
+}
+
+/// What a generator measured. What does not apply is 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Response {
+    /// Messages that were acknowledged, stored or received.
+    pub messages: u64,
+    /// How long that took.
+    pub elapsed_ns: u64,
+    /// p50, p99 and p99.9, by nearest rank.
+    pub percentiles_ns: [u64; 3],
+}
+
+impl Response {
+    /// Takes the percentiles of latencies in any order.
+    pub fn new(messages: u64, elapsed_ns: u64, mut latencies_ns: Vec<u64>) -> Response {
+        latencies_ns.sort_unstable();
+        let percentiles_ns = [500, 990, 999].map(|permille| {
+            let rank = (latencies_ns.len() * permille).div_ceil(1000);
+            rank.checked_sub(1).map_or(0, |index| latencies_ns[index])
+        });
+        Response { messages, elapsed_ns, percentiles_ns }
+    }
+
+    /// Parses `RESULT MESSAGES ELAPSED P50 P99 P99.9`. `None` for other lines, which clients log.
+    pub fn parse(line: &str) -> anyhow::Result<Option<Response>> {
+        let Some(words) = line.strip_prefix("RESULT ") else { return Ok(None) };
+        let numbers: Result<Vec<u64>, _> = words.split_whitespace().map(str::parse).collect();
+        let numbers = numbers.with_context(|| format!("parsing {line:?}"))?;
+        let [messages, elapsed_ns, p50, p99, p999] = numbers[..] else {
+            bail!("expected five numbers in {line:?}");
+        };
+        Ok(Some(Response { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] }))
+    }
+
+    /// Messages a second.
+    pub fn rate(&self) -> f64 {
+        self.messages as f64 * 1e9 / self.elapsed_ns as f64
+    }
+}
+
+/// The body that all generators send: the high bytes of a linear congruential generator.
+pub fn body() -> Vec<u8> {
+    let next = |state: &u32| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+    let states = std::iter::successors(Some(1), next).skip(1);
+    states.take(BODY_BYTES).map(|state| (state >> 24) as u8).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responses_are_parsed_logs_skipped_and_malformed_lines_rejected() {
+        let response = Response::parse("RESULT 300 2000000000 1 2 3").unwrap().unwrap();
+        assert_eq!((response.rate(), response.percentiles_ns), (150.0, [1, 2, 3]));
+        assert_eq!(Response::parse("WARN no logger").unwrap(), None);
+        for line in ["RESULT 1 2 3 4", "RESULT 1 2 3 4 5 6", "RESULT 1 2 -3 4 5"] {
+            assert!(Response::parse(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn percentiles_are_by_nearest_rank() {
+        let of = |latencies| Response::new(0, 0, latencies).percentiles_ns;
+        assert_eq!(of((1..=1000).rev().collect()), [500, 990, 999]);
+        assert_eq!((of(vec![7]), of(vec![])), ([7; 3], [0; 3]));
+    }
+}
