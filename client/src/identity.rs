@@ -1,8 +1,7 @@
 //! Parses the texts that identify a message: its ids and its recall handle.
 
 use crate::error::{Error, Result};
-pub(crate) use crate::types::{ID_PROPERTY, StoredMessageId};
-use crate::types::{MessageId, Queue, RecallHandle};
+use crate::types::{MessageId, Queue, RecallHandle, StoredMessageId};
 use ringmq_schema::stored_id::StoredId;
 use std::fmt;
 use std::str::FromStr;

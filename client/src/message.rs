@@ -3,8 +3,7 @@
 //! A [`Message`] is checked against the protocol's limits when it is sent. The record builder of
 //! the schema does that.
 
-use crate::types::{ID_PROPERTY, Queue, ReplyAddress, unix_ms};
-pub(crate) use crate::types::{MessageId, time_of};
+use crate::types::{ID_PROPERTY, MessageId, Queue, ReplyAddress, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::MessageSpec;
 use ringmq_schema::limits::{self, DELAY_LEVELS_MS};
@@ -133,7 +132,7 @@ impl Message {
         let text = id.into();
         self.properties.retain(|(key, _)| key != ID_PROPERTY);
         let id = MessageId::of(&text);
-        if id.to_string() != text {
+        if text.len() != uuid::fmt::Hyphenated::LENGTH || id.to_string() != text {
             self.properties.push((ID_PROPERTY.to_owned(), text));
         }
         self.id = Some(id);

@@ -7,13 +7,12 @@
 
 use crate::compression;
 use crate::consumer::Asker;
-use crate::identity::{ID_PROPERTY, StoredMessageId};
-use crate::message::{Flush, MessageId, time_of};
-use crate::request::ReplyAddress;
-use crate::route::Queue;
+use crate::message::Flush;
+use crate::types::{ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, time_of};
 use bytes::Bytes;
 use ringmq_schema::build::MessageSpec;
-use ringmq_schema::message;
+use ringmq_schema::fields::MessageFields;
+use ringmq_schema::message::Message as Field;
 use ringmq_schema::names::RETRY_PREFIX;
 use ringmq_schema::record::{self, RecordHeader, RecordRef};
 use ringmq_schema::zerocopy::FromBytes;
@@ -102,8 +101,8 @@ impl Record {
 
     /// Where a reply goes.
     pub(crate) fn reply_address(&self) -> Option<ReplyAddress> {
-        let message = self.message();
-        Some(ReplyAddress::of(message.reply_to()?, message.correlation().unwrap_or_default()))
+        let correlation = self.fields().text(Field::VT_CORRELATION).unwrap_or_default();
+        Some(ReplyAddress::of(self.fields().text(Field::VT_REPLY_TO)?, correlation))
     }
 
     /// Whether its producer waits for a reply ([`crate::Producer::request`]), or did when it sent the message.
@@ -132,12 +131,8 @@ impl Record {
         header
     }
 
-    fn message(&self) -> message::Message<'_> {
-        let (_, found) = record::read_one(&self.bytes, 0).expect("verified when it was made");
-        let found = found.expect("no control record, seen when it was made");
-        // This verifies the message again, because reading without it is unsafe. Only rarely used
-        // parts are read this way.
-        found.message().expect("verified when it was made")
+    fn fields(&self) -> MessageFields<'_> {
+        MessageFields::of(&self.bytes[record::HEADER_BYTES..]).expect("verified when it was made")
     }
 
     /// The queue it was read from.
@@ -156,14 +151,14 @@ impl Record {
     /// Its original queue and offset, if it comes from a retry topic or a dead-letter topic.
     pub fn origin(&self) -> Option<Origin> {
         let topic = self.text(&self.origin_topic)?;
-        let message = self.message();
-        let queue = Queue::new(topic, Arc::clone(&self.queue.broker), message.origin_queue());
-        Some(Origin { queue, offset: message.origin_offset() })
+        let id = u32::from_le_bytes(self.fields().number(Field::VT_ORIGIN_QUEUE));
+        let offset = u64::from_le_bytes(self.fields().number(Field::VT_ORIGIN_OFFSET));
+        Some(Origin { queue: Queue::new(topic, Arc::clone(&self.queue.broker), id), offset })
     }
 
     /// The error of its last failed attempt, if it comes from a retry topic or a dead-letter topic.
     pub fn last_error(&self) -> Option<&str> {
-        self.message().last_error()
+        self.fields().text(Field::VT_LAST_ERROR)
     }
 
     /// Name of the broker that stores it.
@@ -237,29 +232,27 @@ impl Record {
 
     /// Its keys.
     pub fn keys(&self) -> Vec<&str> {
-        self.message().keys().map(|keys| keys.iter().collect()).unwrap_or_default()
+        self.fields().keys()
     }
 
     /// The value of a property.
     pub fn property(&self, key: &str) -> Option<&str> {
-        let found = self.message().properties()?.iter().find(|property| property.key() == key)?;
-        Some(found.value())
+        self.fields().property(key)
     }
 
     /// Its properties, in the producer's order.
     pub fn properties(&self) -> Vec<(&str, &str)> {
-        let properties = self.message().properties();
-        properties.map(|all| all.iter().map(|p| (p.key(), p.value())).collect()).unwrap_or_default()
+        self.fields().properties()
     }
 
     /// Its message group.
     pub fn group(&self) -> Option<&str> {
-        self.message().group()
+        self.fields().text(Field::VT_GROUP)
     }
 
     /// The number that the application set with [`Message::flag`](crate::Message::flag).
     pub fn flag(&self) -> i32 {
-        self.message().flag()
+        i32::from_le_bytes(self.fields().number(Field::VT_FLAG))
     }
 
     /// When the producer created it, by the producer's clock.
@@ -269,7 +262,7 @@ impl Record {
 
     /// The host of its producer, if the message names it.
     pub fn born_host(&self) -> Option<&str> {
-        self.message().born_host()
+        self.fields().text(Field::VT_BORN_HOST)
     }
 
     /// When the broker stored it, by the broker's clock.
@@ -291,7 +284,6 @@ impl Record {
     /// Passes the message to `use_spec`, in the form that the record builder takes, to store it
     /// again. It keeps its id and birth time, and has no delivery time.
     pub(crate) fn with_spec<R>(&self, use_spec: impl FnOnce(MessageSpec<'_>) -> R) -> R {
-        let message = self.message();
         let (keys, properties) = (self.keys(), self.properties());
         let reply = self.reply_address();
         use_spec(MessageSpec {
@@ -301,9 +293,9 @@ impl Record {
             tag: self.tag(),
             keys: &keys,
             properties: &properties,
-            group: message.group(),
-            flag: message.flag(),
-            born_host: message.born_host(),
+            group: self.group(),
+            flag: self.flag(),
+            born_host: self.born_host(),
             born_ms: self.header().born_ms.get(),
             message_id: self.header().message_id,
             reply: reply.as_ref().map(ReplyAddress::spec),

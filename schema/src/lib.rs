@@ -16,11 +16,13 @@
 //! - [`names`]: rules for the names of topics and groups;
 //! - [`stored_id`]: ids of messages by their place in the log;
 //! - [`build`]: reusable builders of frames and records;
+//! - [`fields`]: single fields of a message that was verified;
 //! - [`tables`]: fast reading and writing of the tables that come with every message.
 
 pub mod build;
 pub mod checksum;
 pub mod error;
+pub mod fields;
 pub mod frame;
 pub mod latest;
 pub mod layout;

@@ -25,13 +25,13 @@ pub struct BadTable;
 
 /// Reads one of the flags of a `Produce` request, such as [`Produce::VT_LENIENT`].
 pub fn has_produce_flag(table: &[u8], flag: VOffsetT) -> bool {
-    Numbers::of(table).is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
+    Table::of(table).is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
 }
 
 /// Reads the table of a `Produce` request without its flags, which matter only to one that would be
 /// refused.
 pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
-    let numbers = Numbers::of(table).ok_or(BadTable)?;
+    let numbers = Table::of(table).ok_or(BadTable)?;
     let u32_of = |field| Ok(numbers.field(field)?.map_or(0, u32::from_le_bytes));
     Ok(ProduceArgs {
         topic: u32_of(Produce::VT_TOPIC)?,
@@ -47,25 +47,37 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
 
 /// Whether a `Produce` request has fences. Only the verifier can read them.
 pub fn has_fences(table: &[u8]) -> bool {
-    Numbers::of(table).is_some_and(|numbers| numbers.field::<4>(Produce::VT_FENCES) != Ok(None))
+    Table::of(table).is_some_and(|numbers| numbers.field::<4>(Produce::VT_FENCES) != Ok(None))
 }
 
-/// A table that has only numbers.
-struct Numbers<'a> {
+/// A table that is read with bounds checks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Table<'a> {
     /// The table, in which the places of the fields are counted.
     fields: &'a [u8],
     /// Two lengths, then the place of each field, or 0 if it is missing.
     places: &'a [u8],
 }
 
-impl<'a> Numbers<'a> {
-    fn of(bytes: &'a [u8]) -> Option<Numbers<'a>> {
-        let root = u32::from_le_bytes(number(bytes, 0)?) as usize;
+impl<'a> Table<'a> {
+    pub(crate) fn of(bytes: &'a [u8]) -> Option<Table<'a>> {
+        Table::at(bytes, u32::from_le_bytes(number(bytes, 0)?) as usize)
+    }
+
+    #[inline]
+    pub(crate) fn at(bytes: &'a [u8], root: usize) -> Option<Table<'a>> {
         let fields = bytes.get(root..)?;
         let back = i32::from_le_bytes(number(fields, 0)?);
         let places = bytes.get(usize::try_from(root as i64 - i64::from(back)).ok()?..)?;
         let length = u16::from_le_bytes(number(places, 0)?);
-        Some(Numbers { fields, places: places.get(..usize::from(length))? })
+        Some(Table { fields, places: places.get(..usize::from(length))? })
+    }
+
+    /// The bytes from a field to the end of the buffer, unless the field is missing.
+    #[inline]
+    pub(crate) fn rest_from(&self, field: VOffsetT) -> Option<&'a [u8]> {
+        let place = u16::from_le_bytes(number(self.places, usize::from(field))?);
+        self.fields.get(usize::from(place)..).filter(|_| place != 0)
     }
 
     /// Returns `None` for a missing field, which has its default value.
@@ -77,7 +89,7 @@ impl<'a> Numbers<'a> {
     }
 }
 
-fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<[u8; BYTES]> {
+pub(crate) fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<[u8; BYTES]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 

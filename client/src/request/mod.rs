@@ -19,7 +19,6 @@ use crate::message::Message;
 use crate::pool::Pool;
 use crate::producer::Producer;
 use crate::route::{BrokerRoute, Routes};
-pub(crate) use crate::types::ReplyAddress;
 use crate::types::SendReceipt;
 use inbox::{Awaited, Inbox, Phase};
 use std::collections::HashMap;

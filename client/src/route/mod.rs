@@ -10,7 +10,6 @@ pub(crate) use cache::{Routes, unknown_topic};
 pub(crate) use unheard::no_master;
 
 use crate::error::{Error, ErrorKind, Result};
-pub(crate) use crate::types::Queue;
 use ringmq_schema::layout::Layout;
 use ringmq_schema::placement;
 use ringmq_schema::route as wire;
