@@ -1,8 +1,8 @@
 //! Headers in RocketMQ's own binary encoding.
 
-use super::fields::{Fields, Text};
+use super::fields::{FIELDS_USUAL, Fields, Text};
 use super::frame::{Encoding, Header};
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut};
 
 /// Names of languages by their number.
 pub(crate) const LANGUAGES: [&str; 14] = [
@@ -23,7 +23,7 @@ pub(super) fn read(mut bytes: &[u8]) -> Result<Header, String> {
     let remark = text(from, remark_bytes as usize)?;
     let fields_bytes = from.try_get_u32().map_err(|_| SHORT)? as usize;
     let mut fields = from.get(..fields_bytes).ok_or(SHORT)?;
-    let mut read = Vec::new();
+    let mut read = Vec::with_capacity(FIELDS_USUAL);
     while !fields.is_empty() {
         let key_bytes = fields.try_get_u16().map_err(|_| SHORT)?;
         let key = text(&mut fields, key_bytes.into())?;
@@ -50,7 +50,7 @@ fn text(from: &mut &[u8], bytes: usize) -> Result<Text, String> {
     Ok(text.into())
 }
 
-pub(super) fn write(header: &Header, out: &mut BytesMut) {
+pub(super) fn write(header: &Header, out: &mut Vec<u8>) {
     let language = LANGUAGES.iter().position(|name| header.language == **name).unwrap_or(7);
     // Codes above 32767 do not fit: the upper bits are lost, as in RocketMQ.
     out.put_i16(header.code as i16);

@@ -11,6 +11,9 @@ use std::str::FromStr;
 /// Most names and values are short, and such a text needs no memory of its own.
 pub(crate) type Text = CompactString;
 
+/// Space for the fields of a send or a pull, so that their list does not grow.
+pub(super) const FIELDS_USUAL: usize = 16;
+
 /// See the module. Requests have a dozen fields, so a list is as fast as a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Fields(pub(crate) Vec<(Text, Text)>);
@@ -18,13 +21,18 @@ pub(crate) struct Fields(pub(crate) Vec<(Text, Text)>);
 impl Fields {
     /// Adds a field.
     pub(crate) fn with(mut self, name: &str, value: impl ToCompactString) -> Fields {
+        if self.0.is_empty() {
+            self.0.reserve(FIELDS_USUAL);
+        }
         self.0.push((name.into(), value.to_compact_string()));
         self
     }
 
     /// The value of a field.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        // The names in a send all have one letter, so their lengths do not tell them apart.
+        let is_it = |known: &str| known.bytes().next() == name.bytes().next() && known == name;
+        self.0.iter().find(|(known, _)| is_it(known)).map(|(_, value)| value.as_str())
     }
 
     /// The value of a field that a request must have.
@@ -125,7 +133,7 @@ impl<'de> Deserialize<'de> for Fields {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
-                let mut fields = Vec::new();
+                let mut fields = Vec::with_capacity(FIELDS_USUAL);
                 while let Some(name) = map.next_key::<Text>()? {
                     if let Value(Some(value)) = map.next_value()? {
                         fields.push((name, value));

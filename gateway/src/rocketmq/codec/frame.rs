@@ -10,6 +10,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Bytes in front of the header: the length of the rest, and encoding and length of the header.
 const PREFIX: usize = 8;
+/// Space for what comes before the body in the response to a send.
+const HEAD_BYTES_USUAL: usize = 384;
 /// Flag of an answer.
 const ANSWER: i32 = 1;
 /// Flag of a request to which nobody waits for an answer.
@@ -141,6 +143,12 @@ pub(crate) fn take(input: &mut BytesMut, limits: Limits) -> Result<Option<Frame>
     Ok(Some(Frame { header: header?, body: frame }))
 }
 
+/// How many bytes are still to come of the frame with which `input` begins, if that is known.
+pub(crate) fn missing_bytes(input: &[u8]) -> usize {
+    let Some((length, rest)) = input.split_first_chunk() else { return 0 };
+    (u32::from_be_bytes(*length) as usize).saturating_sub(rest.len())
+}
+
 fn check_length(length: usize, limits: Limits) -> Result<(), String> {
     let max = limits.frame_bytes;
     if length > max {
@@ -154,20 +162,20 @@ fn check_length(length: usize, limits: Limits) -> Result<(), String> {
 
 /// Writes a frame.
 pub(crate) fn write(header: &Header, body: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(PREFIX + 256 + body.len());
+    let mut out = Vec::with_capacity(HEAD_BYTES_USUAL + body.len());
     write_head(header, body.len(), &mut out);
     out.put_slice(body);
-    out.freeze()
+    out.into()
 }
 
 /// The part of a frame before its body.
 pub(crate) fn head(header: &Header, body_bytes: usize) -> Bytes {
-    let mut out = BytesMut::with_capacity(PREFIX + 256);
+    let mut out = Vec::with_capacity(HEAD_BYTES_USUAL);
     write_head(header, body_bytes, &mut out);
-    out.freeze()
+    out.into()
 }
 
-fn write_head(header: &Header, body_bytes: usize, out: &mut BytesMut) {
+fn write_head(header: &Header, body_bytes: usize, out: &mut Vec<u8>) {
     out.put_bytes(0, PREFIX);
     let kind = match header.encoding {
         Encoding::Json => {

@@ -2,8 +2,7 @@
 
 use super::fields::{Fields, Text};
 use super::frame::{Encoding, Header};
-use bytes::{BufMut, BytesMut};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 #[derive(Deserialize)]
 struct Read {
@@ -22,23 +21,10 @@ struct Read {
     fields: Fields,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Written<'a> {
-    code: i32,
-    ext_fields: &'a Fields,
-    flag: i32,
-    language: &'a str,
-    opaque: i32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    remark: &'a Option<String>,
-    #[serde(rename = "serializeTypeCurrentRPC")]
-    encoding: &'static str,
-    version: i32,
-}
-
 pub(super) fn read(bytes: &[u8]) -> Result<Header, String> {
-    let read: Read = serde_json::from_slice(bytes)
+    // One check of UTF-8 for the whole header is faster than one for each string.
+    let read: Read = std::str::from_utf8(bytes)
+        .map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)
         .map_err(|error| format!("the header is not valid JSON: {error}"))?;
     Ok(Header {
         encoding: Encoding::Json,
@@ -52,11 +38,54 @@ pub(super) fn read(bytes: &[u8]) -> Result<Header, String> {
     })
 }
 
-pub(super) fn write(header: &Header, out: &mut BytesMut) {
-    let Header { code, opaque, flag, version, language, remark, fields, .. } = header;
-    let (code, opaque, flag, version) = (*code, *opaque, *flag, *version);
-    let encoding = "JSON";
-    let written =
-        Written { code, ext_fields: fields, flag, language, opaque, remark, encoding, version };
-    serde_json::to_writer(out.writer(), &written).expect("memory takes all, and every key is text");
+/// Every response passes here. With serde it would take several times the instructions.
+pub(super) fn write(header: &Header, out: &mut Vec<u8>) {
+    put_number(out, r#"{"code":"#, header.code);
+    out.extend_from_slice(br#","extFields":{"#);
+    for (index, (name, value)) in header.fields.0.iter().enumerate() {
+        put_text(out, if index == 0 { "" } else { "," }, name);
+        put_text(out, ":", value);
+    }
+    put_number(out, r#"},"flag":"#, header.flag);
+    put_text(out, r#","language":"#, &header.language);
+    put_number(out, r#","opaque":"#, header.opaque);
+    if let Some(remark) = &header.remark {
+        put_text(out, r#","remark":"#, remark);
+    }
+    put_number(out, r#","serializeTypeCurrentRPC":"JSON","version":"#, header.version);
+    out.push(b'}');
+}
+
+fn put_number(out: &mut Vec<u8>, before: &str, number: i32) {
+    out.extend_from_slice(before.as_bytes());
+    serde_json::to_writer(out, &number).expect("memory takes all");
+}
+
+fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
+    out.extend_from_slice(before.as_bytes());
+    // Without an early end, the compiler tests many bytes at once.
+    let is_special = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
+    if text.bytes().fold(false, |found, byte| found | is_special(byte)) {
+        return serde_json::to_writer(out, text).expect("memory takes all");
+    }
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
+    out.push(b'"');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_text_in_a_header_stays_text() {
+        for character in ('\0'..='\u{100}').chain(['\u{2028}', '😀']) {
+            let text = format!("a{character}b");
+            let fields = Fields::default().with(&text, &text).with("", "");
+            let header = Header::default().answered(i32::MIN, Some(text), fields);
+            let mut written = Vec::new();
+            write(&header, &mut written);
+            assert_eq!(read(&written), Ok(header));
+        }
+    }
 }

@@ -110,11 +110,14 @@ pub(crate) fn get<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 /// Appends a property. One that is empty, or has the characters between properties, cannot be
 /// written and is left out.
 pub(crate) fn write(out: &mut Vec<u8>, key: &str, value: &str) {
-    let fits = |text: &str| !text.is_empty() && !text.contains([KEY_END, VALUE_END]);
-    if fits(key) && fits(value) {
-        for part in [key, "\u{1}", value, "\u{2}"] {
-            out.extend_from_slice(part.as_bytes());
-        }
+    // Without an early end, the compiler tests many bytes at once.
+    let is_plain = |all, byte| all & (byte != KEY_END as u8) & (byte != VALUE_END as u8);
+    let fits = |text: &str| text.bytes().fold(!text.is_empty(), is_plain);
+    if fits(value) && fits(key) {
+        out.extend_from_slice(key.as_bytes());
+        out.push(KEY_END as u8);
+        out.extend_from_slice(value.as_bytes());
+        out.push(VALUE_END as u8);
     }
 }
 

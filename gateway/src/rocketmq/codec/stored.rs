@@ -140,10 +140,22 @@ fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
 
 /// The id that says where a message is stored: address of the broker, and number of the message.
 pub(crate) fn offset_id(host: SocketAddr, number: u64) -> String {
-    let mut bytes = Vec::with_capacity(28);
-    put_host(&mut bytes, host);
-    bytes.put_u64(number);
+    offset_ids(host, [number].into_iter())
+}
+
+/// The ids of several messages, joined by commas.
+pub(crate) fn offset_ids(host: SocketAddr, numbers: impl ExactSizeIterator<Item = u64>) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    let digits = |byte: &u8| [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)] as char);
-    bytes.iter().flat_map(digits).collect()
+    let digits = |byte: u8| [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
+    let mut address = Vec::with_capacity(20);
+    put_host(&mut address, host);
+    let address: Vec<[u8; 2]> = address.into_iter().map(digits).collect();
+    let mut ids = Vec::with_capacity(numbers.len() * (2 * (address.len() + size_of::<u64>()) + 1));
+    for number in numbers {
+        ids.extend_from_slice(address.as_flattened());
+        ids.extend_from_slice(number.to_be_bytes().map(digits).as_flattened());
+        ids.push(b',');
+    }
+    ids.pop();
+    String::from_utf8(ids).expect("only digits and commas")
 }

@@ -38,6 +38,9 @@ use tokio::time::timeout;
 /// Room made for each read.
 const READ_BYTES: usize = 16 << 10;
 
+/// A long frame gets at most this many times the space of what has arrived, whatever it announces.
+const READ_AHEAD: usize = 16;
+
 /// Most frames that one write sends.
 const FRAMES_TOGETHER: usize = 64;
 
@@ -52,6 +55,8 @@ type Sent = [Bytes; 2];
 pub(crate) struct Link {
     /// The client's address.
     pub(crate) peer: SocketAddr,
+    /// The same as text, which each of its messages gets.
+    pub(crate) born_host: String,
     /// The address at which the client reached the gateway.
     pub(crate) host: IpAddr,
     /// The broker whose port this is. The port for name server requests has none.
@@ -173,8 +178,18 @@ pub(crate) async fn serve(
     let (waiting, running, opaque, asked) = Default::default();
     let consuming =
         Mutex::new(Consuming::new(rocketmq.config.groups_max, rocketmq.config.locks_max));
-    let link =
-        Arc::new(Link { peer, host, broker, out, waiting, running, opaque, asked, consuming });
+    let link = Arc::new(Link {
+        peer,
+        born_host: peer.to_string(),
+        host,
+        broker,
+        out,
+        waiting,
+        running,
+        opaque,
+        asked,
+        consuming,
+    });
     if input.is_empty() && within(idle, stream.read_buf(&mut input)).await? == 0 {
         return Ok(());
     }
@@ -275,7 +290,9 @@ async fn read(
                 tokio::spawn(answering);
             }
         }
-        input.reserve(READ_BYTES);
+        // A buffer that doubles until a batch fits would copy it, and take a read for each step.
+        let missing = frame::missing_bytes(&input).min(READ_AHEAD * input.len());
+        input.reserve(missing.max(READ_BYTES));
         if within(config.idle_timeout, reader.read_buf(&mut input)).await? == 0 {
             return Ok(());
         }

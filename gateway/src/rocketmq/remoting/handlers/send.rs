@@ -1,6 +1,5 @@
 //! Messages from producers.
 
-use super::offsets::may_be_absent;
 use super::reply::{self, Expected};
 use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, retry};
@@ -8,14 +7,15 @@ use crate::rocketmq::codec::codes::{answer, request};
 use crate::rocketmq::codec::compressed::{COMPRESSED, unpack};
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::properties as names;
-use crate::rocketmq::codec::stored::offset_id;
+use crate::rocketmq::codec::stored::{offset_id, offset_ids};
 use crate::rocketmq::queue;
 use crate::rocketmq::recall;
 use bytes::{Buf, Bytes};
 use ringmq::gateway::lenient;
 use ringmq::{ErrorKind, Message, Queue, SendReceipt, SendStatus};
+use ringmq_schema::names::RETRY_PREFIX;
 use std::str::FromStr;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Flags of a message that belongs to a transaction, and their value until that ends.
 const TRANSACTION: i32 = 12;
@@ -65,7 +65,7 @@ impl<'a> Header<'a> {
     pub(super) fn single(&self, call: &Call, queue: &Queue) -> Result<Message, Refusal> {
         let body = unpack(self.flags()?, call.body.clone())
             .map_err(|error| Refusal::new(answer::MESSAGE_ILLEGAL, error))?;
-        self.message(call, queue, body, self.number("h", "flag")?)
+        Ok(plain(call, queue, body, (self.number("h", "flag")?, self.born()?)))
     }
 
     /// Whether unpacking the body may take long.
@@ -122,19 +122,16 @@ impl<'a> Header<'a> {
         Ok(prepare().await?)
     }
 
-    /// The message without what the properties say.
-    fn message(
-        &self,
-        call: &Call,
-        queue: &Queue,
-        body: Bytes,
-        flag: i32,
-    ) -> Result<Message, Refusal> {
+    fn born(&self) -> Result<SystemTime, Refusal> {
         let born: i64 = self.number("g", "bornTimestamp")?;
-        let born = UNIX_EPOCH + Duration::from_millis(born.max(0) as u64);
-        let message = Message::new(queue.topic.clone(), body).queue(queue.clone());
-        Ok(lenient(message).flag(flag).born(born).born_host(call.link.peer.to_string()))
+        Ok(UNIX_EPOCH + Duration::from_millis(born.max(0) as u64))
     }
+}
+
+/// The message without what the properties say.
+fn plain(call: &Call, queue: &Queue, body: Bytes, (flag, born): (i32, SystemTime)) -> Message {
+    let message = Message::new(queue.topic.clone(), body).queue(queue.clone());
+    lenient(message).flag(flag).born(born).born_host(&call.link.born_host)
 }
 
 /// Adds the properties of RocketMQ to a message, and delays it as they say.
@@ -171,7 +168,7 @@ fn with_properties(mut message: Message, properties: &str) -> Result<Message, Re
 pub(super) async fn message(call: &Call) -> Answered {
     let header = Header::of(call);
     let topic = header.topic()?;
-    if may_be_absent(&queue(topic, &"".into(), 0)) {
+    if topic.starts_with(RETRY_PREFIX) {
         return Box::pin(retry::sent_again(call, &header)).await;
     }
     let queue = header.queue(call).await?;
@@ -241,19 +238,16 @@ async fn sent(call: &Call, receipts: &[SendReceipt], properties: &str) -> Answer
         return Err(Refusal::new(answer::MESSAGE_ILLEGAL, "the batch has no message"));
     };
     let place = call.place(first.broker()).await?;
-    let id = |receipt: &SendReceipt| {
-        let number = receipt.stored_id().map_or(0, |id| id.number(place.shards));
-        offset_id(place.host, number)
-    };
+    let number =
+        |receipt: &SendReceipt| receipt.stored_id().map_or(0, |id| id.number(place.shards));
     let code = match first.status {
         SendStatus::FlushDiskTimeout => answer::FLUSH_DISK_TIMEOUT,
         SendStatus::FlushSlaveTimeout => answer::FLUSH_SLAVE_TIMEOUT,
         SendStatus::SlaveNotAvailable => answer::SLAVE_NOT_AVAILABLE,
         _ => answer::SUCCESS,
     };
-    let ids: Vec<String> = receipts.iter().map(id).collect();
     let mut fields = Fields::default()
-        .with("msgId", ids.join(","))
+        .with("msgId", offset_ids(place.host, receipts.iter().map(number)))
         .with("queueId", first.queue.id)
         // A delayed message has no offset yet.
         .with("queueOffset", first.offset().unwrap_or(0))
@@ -273,13 +267,13 @@ pub(super) async fn batch(call: &Call) -> Answered {
     let queue = header.queue(call).await?;
     check_broker(call, &queue).await?;
     let mut messages = Vec::new();
-    let mut rest = call.body.clone();
+    let (mut rest, born) = (call.body.clone(), header.born()?);
     while rest.has_remaining() {
         let (body, flag, properties) = next_of_batch(&mut rest)
             .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
         let properties = std::str::from_utf8(&properties)
             .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
-        messages.push(with_properties(header.message(call, &queue, body, flag)?, properties)?);
+        messages.push(with_properties(plain(call, &queue, body, (flag, born)), properties)?);
     }
     let receipts = call.agent().untyped.send_batch(messages).await?;
     sent(call, &receipts, "").await

@@ -1,0 +1,147 @@
+//! Counts the instructions of a gateway for each message of RocketMQ's Java client.
+//!
+//! `cargo bench -p ringmq-gateway --bench instructions --profile release` counts each path twice,
+//! once with double the requests. The difference is compared with `instructions.txt` beside this
+//! file, and fails if a path takes over a tenth more; `-- --write` writes a new file.
+//!
+//! The counted process has the gateway, and a client that repeats one frame. The broker is real, and
+//! runs in the process that counts. Messages have a body of 1 KiB, a key and a tag.
+#![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is the benchmark's.
+
+#[path = "../../broker/core/benches/counting/mod.rs"]
+mod counting;
+
+use bytes::BufMut as _;
+use ringmq::{Client, TopicSpec};
+use ringmq_broker::{Broker, BrokerConfig};
+use ringmq_gateway::Config;
+use ringmq_namesrv::{NameServer, NamesrvConfig};
+use ringmq_service::settings::Layers;
+use serde_json::{Value, json};
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
+/// Requests of the shorter count.
+const REQUESTS: usize = 400;
+const BATCH: usize = 100;
+const PULLED: usize = 32;
+/// With the messages of one request. The pull reads the first messages that were sent, so it runs
+/// while the broker has them in memory.
+const PATHS: [(&str, usize); 3] = [("send", 1), ("pull", PULLED), ("batch", BATCH)];
+const BODY: [u8; 1024] = [7; 1024];
+const PROPERTIES: &str = "KEYS\u{1}order-1\u{2}UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}\
+                          WAIT\u{1}true\u{2}TAGS\u{1}paid\u{2}";
+
+fn main() -> ExitCode {
+    // With one thread, tasks take turns in the same way each time.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    if let [run, path, requests, namesrv] = args.as_slice()
+        && run == "run"
+    {
+        runtime.block_on(serve(request(path), requests.parse().unwrap(), namesrv));
+        return ExitCode::SUCCESS;
+    }
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let config = NamesrvConfig { listen, http_listen: None, ..NamesrvConfig::default() };
+    let name_server = NameServer::start(config).unwrap();
+    let namesrv = name_server.address().to_string();
+    let broker = Broker::start(BrokerConfig {
+        port: 0,
+        http_listen: None,
+        namesrv: vec![namesrv.clone()],
+        data_dir: directory.path().join("data"),
+        shards: Some(1),
+        ..BrokerConfig::default()
+    });
+    let broker = broker.unwrap();
+    runtime.block_on(async {
+        create_topic(&namesrv).await;
+        // The first gateway of a cluster stores its ports.
+        serve(request("send"), 1, &namesrv).await;
+    });
+    let counted = PATHS.into_iter().map(|(path, messages)| {
+        let count = |times: usize| counting::count(&["run", path, &times.to_string(), &namesrv]);
+        (path, (count(2 * REQUESTS) - count(REQUESTS)) as f64 / (REQUESTS * messages) as f64)
+    });
+    let verdict = counting::compare(COUNTS, counted);
+    broker.stop().unwrap();
+    verdict
+}
+
+async fn create_topic(namesrv: &str) {
+    let (client, begun) = (Client::connect(namesrv).await.unwrap(), Instant::now());
+    while client.admin().brokers().await.unwrap().is_empty() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "the broker does not register");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    client.admin().create_topic(TopicSpec::new("orders")).await.unwrap();
+}
+
+/// Starts a gateway, and sends it a frame several times.
+async fn serve(frame: Vec<u8>, times: usize, namesrv: &str) {
+    let flags = format!(
+        "gateway --listen=127.0.0.1:0 --broker-port=0 --grpc-port=any --mqtt-port=any \
+         --amqp-port=any --http-listen=off --namesrv={namesrv}"
+    );
+    let mut layers = Layers::<Config>::default();
+    layers.flags(&ringmq_gateway::program::command().get_matches_from(flags.split(' '))).unwrap();
+    let gateway = ringmq_gateway::start(layers.resolve().unwrap()).await.unwrap();
+    let mut stream = TcpStream::connect(gateway.address()).unwrap();
+    let repeat = move || {
+        let (mut length, mut response) = ([0; 4], Vec::new());
+        for _ in 0..times {
+            stream.write_all(&frame).unwrap();
+            stream.read_exact(&mut length).unwrap();
+            response.resize(u32::from_be_bytes(length) as usize, 0);
+            stream.read_exact(&mut response).unwrap();
+            let is_success = response[4..].starts_with(br#"{"code":0,"#);
+            assert!(is_success, "{}", String::from_utf8_lossy(&response));
+        }
+    };
+    tokio::task::spawn_blocking(repeat).await.unwrap();
+    gateway.stop().await.unwrap();
+}
+
+fn request(path: &str) -> Vec<u8> {
+    let send = json!({
+        "a": "shop", "b": "orders", "c": "TBW102", "d": "4", "e": "0", "f": "0", "g": "1797952413333",
+        "h": "0", "i": PROPERTIES, "j": "0", "k": "false", "m": (path == "batch").to_string(),
+    });
+    let pull = json!({
+        "consumerGroup": "billing", "topic": "orders", "queueId": "0", "queueOffset": "0",
+        "maxMsgNums": PULLED.to_string(), "sysFlag": "6", "commitOffset": "0", "subscription": "*",
+        "suspendTimeoutMillis": "15000", "subVersion": "0", "expressionType": "TAG",
+    });
+    match path {
+        "send" => frame(310, &send, &BODY),
+        "batch" => frame(320, &send, &message_of_batch().repeat(BATCH)),
+        _ => frame(11, &pull, &[]),
+    }
+}
+
+fn message_of_batch() -> Vec<u8> {
+    let mut message = Vec::new();
+    // Its length, magic number, checksum, flag, and the length of the body.
+    for number in [22 + BODY.len() + PROPERTIES.len(), 0, 0, 0, BODY.len()] {
+        message.put_u32(number as u32);
+    }
+    message.put_slice(&BODY);
+    message.put_u16(PROPERTIES.len() as u16);
+    message.put_slice(PROPERTIES.as_bytes());
+    message
+}
+
+fn frame(code: u32, fields: &Value, body: &[u8]) -> Vec<u8> {
+    let header = json!({
+        "code": code, "extFields": fields, "flag": 0, "language": "JAVA", "opaque": 1,
+        "serializeTypeCurrentRPC": "JSON", "version": 479,
+    });
+    let header = header.to_string();
+    let lengths = [4 + header.len() + body.len(), header.len()].map(|it| (it as u32).to_be_bytes());
+    [lengths.as_flattened(), header.as_bytes(), body].concat()
+}
