@@ -49,8 +49,8 @@ static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 /// Small blocks come and go more often, so each of the first threads that use any has a lane of its
 /// own.
 static LANES: [Mutex<Pages>; 64] = [const { Mutex::new(Pages::new()) }; 64];
-/// Fewer chunks are ready than should be.
-static IS_SHORT: Condvar = Condvar::new();
+/// Fewer or more chunks are ready than should be.
+static NEEDS_UPKEEP: Condvar = Condvar::new();
 
 /// See the crate.
 #[derive(Debug, Clone, Copy, Default)]
@@ -91,22 +91,32 @@ fn take(bytes: usize) -> Option<*mut u8> {
 /// Returns `false` if it is not a block, but memory from the system's allocator.
 fn give_back(block: *mut u8, bytes: usize) -> bool {
     if bytes >= SLOT_BYTES {
-        return pool().give_back(block, bytes);
+        return change_pool(|pool| pool.give_back(block, bytes));
     }
     let rest = |slab| {
-        let is_known = pool().give_back(slab, SLAB_BYTES);
+        let is_known = change_pool(|pool| pool.give_back(slab, SLAB_BYTES));
         debug_assert!(is_known, "slabs are the pool's");
     };
     lanes().any(|mut lane| lane.give_back(block, bytes, rest))
 }
 
 fn take_slots(bytes: usize) -> Option<*mut u8> {
+    change_pool(|pool| pool.take(bytes))
+}
+
+fn change_pool<T>(change: impl FnOnce(&mut Pool) -> T) -> T {
     let mut pool = pool();
-    let block = pool.take(bytes);
+    let result = change(&mut pool);
     if pool.asks() {
-        IS_SHORT.notify_one();
+        NEEDS_UPKEEP.notify_one();
     }
-    block
+    result
+}
+
+/// Whether enough is [kept ready](keep_ready) for a cache to grow. If caches grow only then, they
+/// never make an executor wait for memory.
+pub fn has_reserve() -> bool {
+    pool().has_reserve()
 }
 
 /// Keeps this many bytes of empty blocks ready, however many are in use: a separate thread takes
@@ -130,14 +140,18 @@ pub fn keep_ready(bytes: usize) {
             pool().ready_min = 0;
         }
     });
-    IS_SHORT.notify_one();
+    NEEDS_UPKEEP.notify_one();
 }
 
-/// Makes chunks ready when there are too few.
+/// Makes chunks ready when there are too few, and returns them when there are too many.
 fn make_ready() {
     loop {
-        let waited = IS_SHORT.wait_while(pool(), |pool| !pool.is_short());
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        let waited = NEEDS_UPKEEP.wait_while(pool(), |pool| !pool.needs_upkeep());
+        let surplus = waited.unwrap_or_else(PoisonError::into_inner).take_surplus();
+        if let Some(chunk) = surplus {
+            pool::unmap(chunk, CHUNK_BYTES);
+            continue;
+        }
         match pool::map_touched() {
             Some(chunk) => pool().add(chunk),
             None => std::thread::sleep(NO_MEMORY_PAUSE),

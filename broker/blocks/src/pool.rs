@@ -31,13 +31,14 @@ pub(super) struct Chunk {
 #[derive(Debug)]
 pub(super) struct Pool {
     chunks: Vec<Chunk>,
-    /// No chunk before this one has a free slot.
-    first_free: usize,
+    /// For each chunk, its most free slots in a row. Nearly every chunk has a gap, and the caches of
+    /// a large host have thousands of chunks, which are searched with the pool locked.
+    gaps: Vec<u8>,
     /// Addresses of empty chunks. The last one was used last.
     empty: Vec<usize>,
     /// At least this many of these should exist.
     pub(super) ready_min: usize,
-    /// More were already asked for.
+    /// Upkeep was already asked for.
     has_asked: bool,
 }
 
@@ -54,6 +55,15 @@ pub(super) fn find(used: u64, slots: u32) -> Option<u32> {
         begins &= begins >> 1;
     }
     (begins != 0).then(|| begins.trailing_zeros())
+}
+
+/// Returns the most free slots in a row.
+fn longest_gap(used: u64) -> u8 {
+    let (mut begins, mut slots) = (!used, 0);
+    while begins != 0 {
+        (begins, slots) = (begins & begins >> 1, slots + 1);
+    }
+    slots
 }
 
 /// Frees the slots of a block. Returns its chunk, or `None` if it is in none of these.
@@ -77,22 +87,37 @@ impl Pool {
     pub(super) const fn new() -> Pool {
         Pool {
             chunks: Vec::new(),
-            first_free: 0,
+            gaps: Vec::new(),
             empty: Vec::new(),
             ready_min: 0,
             has_asked: false,
         }
     }
 
-    /// Whether fewer chunks are ready than should be.
-    pub(super) fn is_short(&mut self) -> bool {
-        self.has_asked = self.empty.len() < self.ready_min;
+    /// Whether fewer or more chunks are ready than should be.
+    pub(super) fn needs_upkeep(&mut self) -> bool {
+        self.has_asked = self.empty.len() < self.ready_min || self.has_surplus();
         self.has_asked
     }
 
-    /// Whether to ask for more, which is done once.
+    /// Twice `ready_min` stay, so that bursts do not take new chunks from the system each time.
+    fn has_surplus(&self) -> bool {
+        self.empty.len() > SPARE_CHUNKS_MAX.max(2 * self.ready_min)
+    }
+
+    /// An empty chunk that is to be returned to the system.
+    pub(super) fn take_surplus(&mut self) -> Option<usize> {
+        if self.has_surplus() { self.empty.pop() } else { None }
+    }
+
+    /// Whether at least half of the chunks are ready that should be.
+    pub(super) fn has_reserve(&self) -> bool {
+        2 * self.empty.len() >= self.ready_min
+    }
+
+    /// Whether to ask for upkeep, which is done once.
     pub(super) fn asks(&mut self) -> bool {
-        !self.has_asked && self.is_short()
+        !self.has_asked && self.needs_upkeep()
     }
 
     /// Adds a chunk of [`map_touched`].
@@ -102,8 +127,17 @@ impl Pool {
 
     fn insert(&mut self, chunk: Chunk) {
         let at = self.chunks.partition_point(|other| other.address < chunk.address);
+        self.gaps.insert(at, longest_gap(chunk.used));
         self.chunks.insert(at, chunk);
-        self.first_free = self.first_free.min(at);
+    }
+
+    /// The lowest chunk with this many free slots in a row.
+    fn first_with(&self, slots: u8) -> Option<usize> {
+        // Without an early end, the compiler tests a whole group at once.
+        const GROUP: usize = 64;
+        let is_full = |group: &&[u8; GROUP]| group.iter().copied().fold(0, u8::max) < slots;
+        let passed = self.gaps.as_chunks().0.iter().take_while(is_full).count() * GROUP;
+        Some(passed + self.gaps[passed..].iter().position(|gap| *gap >= slots)?)
     }
 
     /// Returns a block of this many bytes, at least one and at most a chunk's, or `None` if the
@@ -111,13 +145,11 @@ impl Pool {
     pub(super) fn take(&mut self, bytes: usize) -> Option<*mut u8> {
         let wanted = mask(bytes, SLOT_BYTES);
         let slots = wanted.count_ones();
-        while self.chunks.get(self.first_free).is_some_and(|chunk| chunk.used == u64::MAX) {
-            self.first_free += 1;
-        }
-        let mut open = self.chunks[self.first_free..].iter_mut();
-        let found = open.find_map(|chunk| Some((find(chunk.used, slots)?, chunk)));
-        if let Some((slot, chunk)) = found {
+        if let Some(at) = self.first_with(slots as u8) {
+            let chunk = &mut self.chunks[at];
+            let slot = find(chunk.used, slots)?;
             chunk.used |= wanted << slot;
+            self.gaps[at] = longest_gap(chunk.used);
             return Some((chunk.address + slot as usize * SLOT_BYTES) as *mut u8);
         }
         let address = self.empty.pop().or_else(|| map().map(|chunk| chunk as usize))?;
@@ -128,13 +160,14 @@ impl Pool {
     /// Takes a block back. Returns `false` if it is not from here.
     pub(super) fn give_back(&mut self, block: *mut u8, bytes: usize) -> bool {
         let Some(at) = free(&mut self.chunks, block, bytes, SLOT_BYTES) else { return false };
-        self.first_free = self.first_free.min(at);
+        self.gaps[at] = longest_gap(self.chunks[at].used);
         if self.chunks[at].used == 0 {
-            let address = self.chunks.remove(at).address;
-            // Twice `ready_min`, so that bursts do not take new chunks from the system each time.
-            if self.empty.len() < SPARE_CHUNKS_MAX.max(2 * self.ready_min) {
-                self.empty.push(address);
-            } else {
+            self.gaps.remove(at);
+            self.empty.push(self.chunks.remove(at).address);
+            // Otherwise the thread that keeps chunks ready does this, with the pool unlocked.
+            if self.ready_min == 0
+                && let Some(address) = self.take_surplus()
+            {
                 unmap(address, CHUNK_BYTES);
             }
         }
@@ -178,7 +211,7 @@ pub(super) fn map_touched() -> Option<*mut u8> {
 }
 
 /// Returns memory of [`map`] to the system.
-fn unmap(address: usize, bytes: usize) {
+pub(super) fn unmap(address: usize, bytes: usize) {
     // SAFETY: `map` mapped it, and no block lies in it.
     unsafe { libc::munmap(address as *mut libc::c_void, bytes) };
 }
@@ -209,15 +242,15 @@ mod tests {
     fn what_is_ready_is_taken_first_and_asked_for_once() {
         let mut pool = Pool::new();
         pool.ready_min = 2;
-        assert!(pool.is_short() && !pool.asks(), "it was asked for");
+        assert!(pool.needs_upkeep() && !pool.asks(), "it was asked for");
         let ready = [(); 2].map(|()| map_touched().unwrap());
         ready.into_iter().for_each(|chunk| pool.add(chunk));
-        assert!(!pool.is_short() && !pool.asks());
+        assert!(!pool.needs_upkeep() && !pool.asks());
         let block = pool.take(CHUNK_BYTES).unwrap();
         assert!(ready.contains(&block) && pool.empty.len() == 1);
         assert!(pool.asks() && !pool.asks());
         assert!(pool.give_back(block, CHUNK_BYTES));
-        assert!(!pool.is_short() && pool.empty.len() == 2);
+        assert!(!pool.needs_upkeep() && pool.empty.len() == 2);
         unmap_all(&mut pool);
     }
 
@@ -236,6 +269,25 @@ mod tests {
         assert_eq!((pool.chunks.len(), pool.empty.len()), (1, 2));
         assert!(pool.take(SLOT_BYTES).is_some());
         assert_eq!((pool.chunks.len(), pool.empty.len()), (2, 1));
+        unmap_all(&mut pool);
+    }
+
+    #[test]
+    fn the_lowest_gap_that_fits_is_found_among_many_chunks() {
+        let (mut pool, mut held, mut seed) = (Pool::new(), Vec::new(), 3u64);
+        for _ in 0..3000 {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let slots = (seed >> 33) as u32 % 64 + 1;
+            let lowest = pool.chunks.iter().position(|chunk| find(chunk.used, slots).is_some());
+            assert_eq!(pool.first_with(slots as u8), lowest);
+            let bytes = slots as usize * SLOT_BYTES;
+            held.push((pool.take(bytes).unwrap(), bytes));
+            if held.len() > 300 {
+                let (block, bytes) = held.swap_remove((seed >> 45) as usize % 300);
+                assert!(pool.give_back(block, bytes));
+            }
+        }
+        assert!(pool.chunks.len() > 128);
         unmap_all(&mut pool);
     }
 
