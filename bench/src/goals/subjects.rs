@@ -77,7 +77,11 @@ pub const SUBJECTS: [Subject; 32] = [
                      until the disk has taken it",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
-    subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream and RocketMQ"),
+    Subject {
+        why_missed: "a message that need not be durable still waits until the disk has taken it, \
+                     and the client shares two cores with the broker",
+        ..subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream and RocketMQ")
+    },
     subject("routes", "A name server of 100 000 topics"),
     subject("devices", "Devices with MQTT at one gateway"),
     subject("fleet", "MQTT reconnects and retained publishes"),
