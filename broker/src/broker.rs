@@ -22,7 +22,7 @@ use crate::executor::loans::loans_max;
 use crate::executor::mesh::{Mesh, Parcel};
 use crate::executor::state::{BrokerState, Checks, RoleState, Threads};
 use crate::executor::{self, Start};
-use crate::machine::Machine;
+use crate::machine::{Machine, available_memory};
 use crate::net::listen;
 use crate::net::transfer::{Desk, Transfers};
 use crate::sys::runtime::{EndsProcessOnPanic, Kind};
@@ -558,12 +558,19 @@ fn instance_now() -> u64 {
 /// disk may fill what is left below the watermark, and then not even a shorter retention can be
 /// stored.
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
+const LOOK_AT_MEMORY_EVERY: Duration = Duration::from_secs(1);
 
 /// Checks regularly whether the data directory is in its place, and whether the free space is above
-/// the watermark. Counts the files of truncated messages too, because operators delete them.
+/// the watermark. Counts the files of truncated messages too, because operators delete them, and
+/// notes the available memory.
 fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle<()>)> {
     let (stop, stopped) = mpsc::channel();
-    let look = move || {
+    let mut memory_seen = Instant::now();
+    let mut look = move || {
+        if memory_seen.elapsed() >= LOOK_AT_MEMORY_EVERY {
+            memory_seen = Instant::now();
+            state.available_memory.store(available_memory(), Ordering::Relaxed);
+        }
         if state.lost().is_some() {
             return;
         }

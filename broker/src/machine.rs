@@ -1,9 +1,9 @@
 //! The CPUs and the memory that this process may use. In a container these are the container's.
 //!
-//! Invariant: they are read once, at start. A limit that cannot be read counts as none.
+//! Invariant: a [`Machine`] is read once, at start. A limit that cannot be read counts as none.
 
 use rustix::thread::CpuSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Memory that a shard with its connections should have. With less, there are fewer shards than
 /// CPUs.
@@ -54,30 +54,81 @@ fn cpus() -> Vec<usize> {
     }
 }
 
+/// Bytes that this process can get at the moment, without swapping or reaching a cgroup's limit.
+pub(crate) fn available_memory() -> u64 {
+    let read = |file| std::fs::read_to_string(file).unwrap_or_default();
+    let system = value_in(&read("/proc/meminfo"), "MemAvailable:").saturating_mul(1024);
+    let left = memory_left(&read("/proc/self/cgroup"), Path::new("/sys/fs/cgroup"));
+    left.map_or(system, |left| left.min(system))
+}
+
+/// The names that a version of cgroups uses for memory.
+struct MemoryNames {
+    limits: &'static [&'static str],
+    usage: &'static str,
+    /// In `memory.stat`: the page cache that the kernel drops first.
+    reclaimable: &'static str,
+}
+
+const VERSION_1: MemoryNames = MemoryNames {
+    limits: &["memory.limit_in_bytes"],
+    usage: "memory.usage_in_bytes",
+    reclaimable: "total_inactive_file",
+};
+const VERSION_2: MemoryNames = MemoryNames {
+    limits: &["memory.max", "memory.high"],
+    usage: "memory.current",
+    reclaimable: "inactive_file",
+};
+
 /// Returns the lowest memory limit of the process's cgroups and of those above them, if there is
 /// one. `own` is the text of /proc/PID/cgroup, `mounted` the folder where cgroups are mounted.
 fn memory_limit(own: &str, mounted: &Path) -> Option<u64> {
-    let limits = own.lines().flat_map(|line| {
+    limited_groups(own, mounted).into_iter().map(|(limit, ..)| limit).min()
+}
+
+/// The least that one of those cgroups has left. Where the usage is unknown, nothing is left.
+fn memory_left(own: &str, mounted: &Path) -> Option<u64> {
+    let left = |(limit, folder, names): (u64, PathBuf, &MemoryNames)| {
+        let stat = std::fs::read_to_string(folder.join("memory.stat")).unwrap_or_default();
+        let usage = number_in(&folder.join(names.usage)).unwrap_or(u64::MAX);
+        limit.saturating_sub(usage.saturating_sub(value_in(&stat, names.reclaimable)))
+    };
+    limited_groups(own, mounted).into_iter().map(left).min()
+}
+
+/// The limit and the folder of each of those cgroups that has a limit.
+fn limited_groups(own: &str, mounted: &Path) -> Vec<(u64, PathBuf, &'static MemoryNames)> {
+    let mut groups = Vec::new();
+    for line in own.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or(""), parts.next().unwrap_or("/"));
-        let (root, files) = match controllers {
-            "" => (mounted.to_owned(), &["memory.max", "memory.high"][..]),
+        let (root, names) = match controllers {
+            "" => (mounted.to_owned(), &VERSION_2),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                (mounted.join("memory"), &["memory.limit_in_bytes"][..])
+                (mounted.join("memory"), &VERSION_1)
             }
-            _ => (mounted.to_owned(), &[][..]),
+            _ => continue,
         };
         // In a container the path may be the one outside. Folders that do not exist are skipped, up
         // to the root, which does.
-        let folders = Path::new(path.trim_start_matches('/')).ancestors();
-        let limits = folders.flat_map(|folder| {
+        for folder in Path::new(path.trim_start_matches('/')).ancestors() {
             let folder = root.join(folder);
-            let limit = move |file| std::fs::read_to_string(folder.join(file)).ok();
-            files.iter().filter_map(limit).filter_map(|text| text.trim().parse().ok())
-        });
-        limits.min()
-    });
-    limits.min()
+            let limit = names.limits.iter().filter_map(|file| number_in(&folder.join(file))).min();
+            groups.extend(limit.map(|limit| (limit, folder, names)));
+        }
+    }
+    groups
+}
+
+fn number_in(file: &Path) -> Option<u64> {
+    std::fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
+/// The number after a name, or 0.
+fn value_in(text: &str, name: &str) -> u64 {
+    let value = text.split_ascii_whitespace().skip_while(|word| *word != name).nth(1);
+    value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -112,6 +163,13 @@ mod tests {
         assert_eq!(limit("0::/pods/one\n"), Some(512 << 20));
         write("pods/one/memory.high", "268435456\n");
         assert_eq!(limit("0::/pods/one\n"), Some(256 << 20));
+        let left = |own| memory_left(own, folder.path());
+        assert_eq!((left("0::/\n"), left("0::/pods/one\n")), (None, Some(0)));
+        write("pods/one/memory.current", "1048576\n");
+        // A neighbour has filled the group above, partly with page cache.
+        write("pods/memory.current", "536870912\n");
+        write("pods/memory.stat", "active_file 7\ninactive_file 4096\n");
+        assert_eq!(left("0::/pods/one\n"), Some(4096));
         // Version 1 of cgroups, in a container that sees its own group as the root.
         write("memory/memory.limit_in_bytes", "1048576\n");
         assert_eq!(limit("9:cpu,memory:/docker/1f\n0::/\n"), Some(1 << 20));

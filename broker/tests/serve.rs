@@ -66,6 +66,39 @@ fn segments_roll_and_old_messages_come_from_the_disk() {
 }
 
 #[test]
+fn the_memory_of_a_grown_tail_cache_goes_back_to_the_system() {
+    let folder = Process::folder();
+    let more = [
+        "--shards=1",
+        "--ready-memory-bytes=8 MiB",
+        "--tail-cache-bytes=1 MiB",
+        "--tail-cache-growth-bytes=128 MiB",
+        "--tail-cache-growth-time=15s",
+    ];
+    let broker = Process::start(&data(&folder), &more);
+    let used_mib = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", broker.id())).unwrap();
+        let kib = status.split_whitespace().skip_while(|word| *word != "RssAnon:").nth(1);
+        kib.unwrap().parse::<u64>().unwrap() >> 10
+    };
+    let mut wire = Wire::connect(&broker.address, 0);
+    let (topic, body) = (wire.create_topic("orders", 1), vec![7; 900_000]);
+    let (before, mut sent) = (used_mib(), 0);
+    while used_mib() < before + 64 {
+        assert!(sent < 1000, "the cache does not grow: are 1.5 GiB of memory available?");
+        sent = wire.produce(topic, 0, 0, &[&body]).unwrap() + 1;
+    }
+    let begun = Instant::now();
+    while used_mib() > before + 40 {
+        assert!(begun.elapsed() < Duration::from_secs(120), "{} MiB after {before}", used_mib());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    for offset in 0..sent {
+        assert!(wire.fetch(topic, 0, 0, offset)[0] == body, "message {offset}");
+    }
+}
+
+#[test]
 fn a_request_at_the_wrong_shard_is_passed_on() {
     // Executors with a CPU of their own poll busily.
     for pin in ["--pin=false", "--pin=true"] {

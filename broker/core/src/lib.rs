@@ -73,6 +73,7 @@ pub use position::LogPosition;
 pub use replica::Replica;
 pub use seam::{
     Action, BLOCK_BYTES, Block, ConnectionId, DamagedRange, DiskError, Finding, Greeting, Input,
-    LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, Stamp,
+    LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, SpareMemory,
+    Stamp,
 };
 pub use shard::{GroupLag, Shard, check_segment};

@@ -116,6 +116,19 @@ pub trait Memory {
     type Block: Block;
     /// Returns a block of exactly `bytes`, a multiple of [`BLOCK_BYTES`], with any content.
     fn allocate(&mut self, bytes: usize) -> Self::Block;
+    /// Whether the next blocks can be had without waiting for the system, even if none is freed.
+    fn has_reserve(&self) -> bool {
+        true
+    }
+}
+
+/// What the tail cache of a master may use beyond `ShardConfig::tail_cache_bytes`.
+#[derive(Debug, Clone, Copy)]
+pub struct SpareMemory {
+    /// How much.
+    pub bytes: usize,
+    /// For how long after a record was written.
+    pub keep_us: u64,
 }
 
 /// Number of a connection, given by the runtime and never used again.
@@ -275,6 +288,8 @@ pub enum Input<'a, B> {
     Routes(TopicRoutes),
     /// Whether the disk is below its watermark. Assumed to be true until this input comes.
     DiskHasRoom(bool),
+    /// Comes regularly, because the tail cache shrinks only then. Until the first, it does not grow.
+    SpareMemory(SpareMemory),
     /// New settings. Those that `ShardConfig::take_over` names count from here on.
     Settings(Box<ShardConfig>),
     /// For the home shard of a master: change the settings of the replica set.

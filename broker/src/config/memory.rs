@@ -4,11 +4,15 @@
 //! Invariant: a value that was set explicitly stays.
 
 use super::{BrokerConfig, Bytes};
+use ringmq_core::SpareMemory;
 
 /// For each shard, if there is enough memory.
 const INDEX_CACHE: Bytes = Bytes::mib(16);
 const READ_CACHE: Bytes = Bytes::mib(16);
 const TAIL_CACHE: Bytes = Bytes::mib(64);
+const TAIL_GROWTH: Bytes = Bytes::mib(4096);
+/// Tail caches leave this much alone, because they shrink only once a second.
+const AVAILABLE_MIN: u64 = 1 << 30;
 /// Up to twice this may wait.
 const BACKLOG: Bytes = Bytes::mib(16);
 /// For each executor.
@@ -59,11 +63,22 @@ impl BrokerConfig {
             let part = u64::try_from(part).unwrap_or(usual.0).next_multiple_of(64 << 10);
             set.get_or_insert(Bytes(part.clamp(LEAST, usual.0)));
         };
+        let growth = if self.tail_cache_bytes.is_none() { TAIL_GROWTH } else { Bytes(0) };
+        self.tail_cache_growth_bytes.get_or_insert(growth);
         fit(&mut self.index_cache_bytes, INDEX_CACHE);
         fit(&mut self.read_cache_bytes, READ_CACHE);
         fit(&mut self.tail_cache_bytes, TAIL_CACHE);
         fit(&mut self.backlog_bytes, BACKLOG);
         fit(&mut self.ready_memory_bytes, READY);
+    }
+
+    /// What each tail cache may add while this much memory is available. A quarter of what is left
+    /// is a fifth of what there was, and several brokers on a host make way for each other.
+    pub(crate) fn spare_memory(&self, available: u64, shards: u16) -> SpareMemory {
+        let share = available.saturating_sub(AVAILABLE_MIN) / 4 / u64::from(shards);
+        let most = self.tail_cache_growth_bytes.map_or(0, |most| most.0);
+        let keep_us = u64::try_from(self.tail_cache_growth_time.as_micros()).unwrap_or(u64::MAX);
+        SpareMemory { bytes: Bytes(share.min(most)).as_usize(), keep_us }
     }
 
     /// Makes segments shorter if the usual length is a large part of the disk: space is freed by
@@ -97,6 +112,19 @@ mod tests {
         assert_eq!(read_cache, 20 << 20);
         let all = 16 * (index_cache + tail_cache + 2 * backlog) + 4 * ready;
         assert!((100 << 20..256 << 20).contains(&all), "{all}");
+    }
+
+    #[test]
+    fn tail_caches_grow_with_available_memory_unless_their_size_was_set() {
+        let spare_mib = |tail_cache_bytes, tail_cache_growth_bytes, available_gib: u64| {
+            let mut config =
+                BrokerConfig { tail_cache_bytes, tail_cache_growth_bytes, ..Default::default() };
+            config.fit_memory(64 << 30, 2, 2);
+            config.spare_memory(available_gib << 30, 2).bytes >> 20
+        };
+        assert_eq!([0, 1, 9, 64].map(|gib| spare_mib(None, None, gib)), [0, 0, 1024, 4096]);
+        let set = Some(Bytes::mib(8));
+        assert_eq!([None, set].map(|growth| spare_mib(set, growth, 64)), [0, 8]);
     }
 
     #[test]

@@ -212,6 +212,12 @@ settings! {
     /// Size of the per-shard cache for the most recently written log data (auto: 64 MiB, less on
     /// hosts with little memory).
     tail_cache_bytes: Option<Bytes> = None;
+    /// Maximum growth of each shard's tail cache during bulk writes; 0 disables growth. Together
+    /// they grow by at most a fifth of the available memory beyond 1 GiB (auto: 4 GiB, or 0 if
+    /// tail_cache_bytes is set).
+    tail_cache_growth_bytes: Option<Bytes> = None;
+    /// How long a grown tail cache keeps log data before it returns the memory.
+    tail_cache_growth_time: Duration = Duration::from_secs(60);
     /// Memory preallocated for log buffers per shard thread; 0 disables preallocation (auto: 32
     /// MiB, less on hosts with little memory).
     ready_memory_bytes: Option<Bytes> = None;

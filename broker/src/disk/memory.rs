@@ -22,6 +22,10 @@ impl Memory for BlockMemory {
         assert!(bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES), "blocks are whole device blocks");
         LogBlock(Rc::new(new_buffer(bytes)))
     }
+
+    fn has_reserve(&self) -> bool {
+        ringmq_blocks::has_reserve()
+    }
 }
 
 /// Returns memory for a block that is to be read.

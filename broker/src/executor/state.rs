@@ -15,7 +15,7 @@ use crate::disk::removal::Removals;
 use crate::disk::room::Room;
 use crate::net::transfer::Transfers;
 use crate::quotas::Usages;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use ringmq_access::Certificates;
@@ -102,6 +102,8 @@ pub(crate) struct BrokerState {
     pub(crate) certificates: Certificates,
     /// What each user takes.
     pub(crate) usages: Usages,
+    /// See [`crate::machine::available_memory`].
+    pub(crate) available_memory: AtomicU64,
     stopping: AtomicBool,
     disk_has_room: AtomicBool,
     lost: OnceLock<DiskError>,
@@ -141,6 +143,7 @@ impl BrokerState {
             guard: checks.guard,
             audit: checks.audit,
             usages: Usages::default(),
+            available_memory: AtomicU64::new(crate::machine::available_memory()),
             stopping: AtomicBool::new(false),
             disk_has_room: AtomicBool::new(true),
             lost: OnceLock::new(),

@@ -8,6 +8,7 @@ use super::executor::{Executor, Slot};
 use hdrhistogram::Histogram;
 use ringmq_core::{Host, Input};
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Pause between two looks at flags from outside. Ten wake-ups a second cost a quarter of a percent
@@ -120,6 +121,11 @@ fn look(executor: &Rc<Executor>) {
 
 fn each_second(executor: &Rc<Executor>) {
     executor.state.turns(executor.id);
+    let available = executor.state.available_memory.load(Ordering::Relaxed);
+    let spare = executor.state.config.spare_memory(available, executor.state.shards());
+    for at in 0..executor.slots.len() {
+        executor.drive(at, executor.state.now(), Input::SpareMemory(spare));
+    }
     let busy_us = cpu_time_us();
     for slot in &executor.slots {
         let mut shard = slot.shard.borrow_mut();

@@ -194,6 +194,7 @@ impl<M: Memory> Follower<M> {
                 self.readers.take_over(&new);
             }
             Input::DiskHasRoom(has_room) => self.disk_has_room = has_room,
+            Input::SpareMemory(_) => {}
             Input::Roster(roster) => {
                 if self.page.page.roster != roster {
                     self.page.page.roster = roster.to_vec();

@@ -34,7 +34,7 @@ use crate::log::ends::Ends;
 use crate::log::tail::Tail;
 use crate::log::unit::{Mark, OpenUnit, State, Unit};
 use crate::position::LogPosition;
-use crate::seam::{Action, BLOCK_BYTES, Block, Memory, Now, Outbox, Stamp};
+use crate::seam::{Action, BLOCK_BYTES, Block, Memory, Now, Outbox, SpareMemory, Stamp};
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::limits::LENIENT_COUNT_MAX;
 use ringmq_schema::record::{
@@ -490,6 +490,11 @@ impl<M: Memory> Log<M> {
         self.append(&bytes, durable, None, now, out, |h, _, _| h.store_ms = store_ms.into()).1
     }
 
+    /// Adapts the tail cache to the memory that the host can spare.
+    pub(crate) fn fit_tail(&mut self, spare: SpareMemory, now: Now) {
+        self.tail.fit(spare, now.mono_us, self.ends.flushed().0, self.ends.written().0);
+    }
+
     /// A block that holds these bytes, for an answer.
     pub(crate) fn block_of(&mut self, bytes: &[u8]) -> Rc<M::Block> {
         let mut block = self.memory.allocate(bytes.len().next_multiple_of(BLOCK_BYTES));
@@ -585,6 +590,10 @@ impl<M: Memory> Log<M> {
         self.figures.padding_bytes += padding as u64;
         let segment = if is_seal { self.segment_of(unit.position) } else { None };
         let next = segment.map_or(unit.end(), |segment| segment.end());
+        // Short units mean a slow writer: the disk serves its backlog faster than it was written.
+        if bytes >= self.limits.small_unit_bytes / 4 {
+            self.tail.grow(bytes, || self.memory.has_reserve());
+        }
         self.tail.push((unit.position, next), &block, self.ends.flushed().0, self.ends.written().0);
         self.units.push_back(unit);
     }

@@ -3,9 +3,10 @@
 //! Invariants:
 //! - units lie in the order of their positions;
 //! - a unit is evicted only after the device has taken it and, while a reader holds the cache, only
-//!   after it was flushed.
+//!   after it was flushed;
+//! - the cache grows beyond its usual size only into [`SpareMemory`], and gives that back.
 
-use crate::seam::{Block, Slice};
+use crate::seam::{Block, Slice, SpareMemory};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -15,6 +16,8 @@ struct Kept<B> {
     block: Rc<B>,
     /// Where the log continues: after the last unit of a segment, in the next one.
     next: u64,
+    /// The time of the last [`Tail::fit`] before it was added.
+    added_us: u64,
 }
 
 /// See the module.
@@ -22,14 +25,30 @@ struct Kept<B> {
 pub(crate) struct Tail<B> {
     units: VecDeque<Kept<B>>,
     bytes: usize,
+    /// From `usual_bytes` to that and `spare_bytes` together.
     limit: usize,
+    usual_bytes: usize,
+    spare_bytes: usize,
+    fitted_us: u64,
+    /// Units before this position expire. Those that were added to a grown cache are scattered over
+    /// all of its pages, so keeping a few would keep most of the memory.
+    grown_until: u64,
     /// Readers that wait for records to be flushed, and then want them from memory.
     held: usize,
 }
 
 impl<B: Block> Tail<B> {
     pub(crate) fn new(limit: usize) -> Tail<B> {
-        Tail { units: VecDeque::new(), bytes: 0, limit, held: 0 }
+        Tail {
+            units: VecDeque::new(),
+            bytes: 0,
+            limit,
+            usual_bytes: limit,
+            spare_bytes: 0,
+            fitted_us: 0,
+            grown_until: 0,
+            held: 0,
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -45,6 +64,25 @@ impl<B: Block> Tail<B> {
         self.held -= 1;
     }
 
+    /// Makes space for a unit of this length without evicting another, as far as memory is spare.
+    pub(crate) fn grow(&mut self, bytes: usize, is_ready: impl FnOnce() -> bool) {
+        let wanted = (self.bytes + bytes).min(self.usual_bytes.saturating_add(self.spare_bytes));
+        if wanted > self.limit && is_ready() {
+            self.limit = wanted;
+        }
+    }
+
+    /// Evicts what has expired, and what no longer fits.
+    pub(crate) fn fit(&mut self, spare: SpareMemory, now_us: u64, flushed: u64, written: u64) {
+        (self.spare_bytes, self.fitted_us) = (spare.bytes, now_us);
+        if self.grown_until == 0 {
+            return;
+        }
+        self.limit = self.limit.min(self.usual_bytes.saturating_add(spare.bytes));
+        self.evict(now_us.saturating_sub(spare.keep_us), flushed, written);
+        self.limit = self.limit.min(self.bytes).max(self.usual_bytes);
+    }
+
     /// Adds the newest unit, and evicts old ones. Normally a unit may be evicted before it is
     /// flushed: at the speed of the disk, more is written in 500 ms than fits here, and nobody
     /// reads it before.
@@ -56,10 +94,25 @@ impl<B: Block> Tail<B> {
         written: u64,
     ) {
         self.bytes += block.bytes().len();
-        self.units.push_back(Kept { position, block: Rc::clone(block), next });
+        self.units.push_back(Kept {
+            position,
+            block: Rc::clone(block),
+            next,
+            added_us: self.fitted_us,
+        });
+        if self.limit > self.usual_bytes {
+            self.grown_until = next;
+        }
+        self.evict(0, flushed, written);
+    }
+
+    fn evict(&mut self, expired_us: u64, flushed: u64, written: u64) {
         let may_go = if self.held > 0 { flushed } else { written };
-        while self.bytes > self.limit {
-            let Some(front) = self.units.front() else { return };
+        while let Some(front) = self.units.front() {
+            let has_expired = front.added_us < expired_us && front.position < self.grown_until;
+            if self.bytes <= self.limit && !has_expired {
+                return;
+            }
             let bytes = front.block.bytes().len();
             if front.position + bytes as u64 > may_go {
                 return;

@@ -24,6 +24,12 @@ impl World {
         let is_tick = matches!(input, Input::Tick);
         let slot = &mut self.shards[usize::from(shard)];
         let Some(core) = slot.core.as_mut() else { return Ok(()) };
+        if is_tick && self.life % 2 == 1 {
+            // The clock's low bits stand for what the host's other processes take.
+            let bytes = [0, 64 << 10, 1 << 20, 1 << 20][now.mono_us as usize % 4];
+            let spare = ringmq_core::SpareMemory { bytes, keep_us: 50_000 };
+            core.handle(now, Input::SpareMemory(spare), &mut slot.out);
+        }
         core.handle(now, input, &mut slot.out);
         if !slot.faulted
             && let Some(reason) = core.failure()
