@@ -37,6 +37,7 @@ mod segments;
 mod settings;
 mod sharing;
 mod stale_replicas;
+mod tail_cache;
 mod timers;
 mod transactions;
 mod unwanted;

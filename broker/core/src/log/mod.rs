@@ -591,9 +591,8 @@ impl<M: Memory> Log<M> {
         let segment = if is_seal { self.segment_of(unit.position) } else { None };
         let next = segment.map_or(unit.end(), |segment| segment.end());
         // Short units mean a slow writer: the disk serves its backlog faster than it was written.
-        if bytes >= self.limits.small_unit_bytes / 4 {
-            self.tail.grow(bytes, || self.memory.has_reserve());
-        }
+        let is_bulk = bytes >= self.limits.small_unit_bytes / 4;
+        self.tail.grow(bytes, is_bulk, || self.memory.has_reserve());
         self.tail.push((unit.position, next), &block, self.ends.flushed().0, self.ends.written().0);
         self.units.push_back(unit);
     }

@@ -29,6 +29,9 @@ pub(crate) struct Tail<B> {
     limit: usize,
     usual_bytes: usize,
     spare_bytes: usize,
+    /// By how much short units may grow the cache until the next long one. Otherwise each mark or
+    /// commit among bulk writes would evict a long unit from the start of the backlog.
+    short_bytes_left: usize,
     fitted_us: u64,
     /// Units before this position expire. Those that were added to a grown cache are scattered over
     /// all of its pages, so keeping a few would keep most of the memory.
@@ -45,6 +48,7 @@ impl<B: Block> Tail<B> {
             limit,
             usual_bytes: limit,
             spare_bytes: 0,
+            short_bytes_left: 0,
             fitted_us: 0,
             grown_until: 0,
             held: 0,
@@ -65,7 +69,14 @@ impl<B: Block> Tail<B> {
     }
 
     /// Makes space for a unit of this length without evicting another, as far as memory is spare.
-    pub(crate) fn grow(&mut self, bytes: usize, is_ready: impl FnOnce() -> bool) {
+    pub(crate) fn grow(&mut self, bytes: usize, is_bulk: bool, is_ready: impl FnOnce() -> bool) {
+        if is_bulk {
+            self.short_bytes_left = bytes;
+        } else if let Some(left) = self.short_bytes_left.checked_sub(bytes) {
+            self.short_bytes_left = left;
+        } else {
+            return;
+        }
         let wanted = (self.bytes + bytes).min(self.usual_bytes.saturating_add(self.spare_bytes));
         if wanted > self.limit && is_ready() {
             self.limit = wanted;
