@@ -10,12 +10,13 @@
 
 use super::names::{base_of, failed, file_name};
 use ringmq_core::DiskError;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,13 +27,28 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 /// Returns an error if a path does not lead to this open file.
 pub(crate) fn leads_to(path: &Path, file: impl AsFd) -> Result<(), DiskError> {
-    let is_there = match (rustix::fs::stat(path), rustix::fs::fstat(file)) {
-        (Ok(there), Ok(open)) => (there.st_dev, there.st_ino) == (open.st_dev, open.st_ino),
+    let is_there = match (identity(CWD, path), identity(file.as_fd(), Path::new(""))) {
+        (Ok(there), Ok(open)) => there == open,
         (Err(Errno::NOENT | Errno::NOTDIR), _) => false,
         // Unknown, so nothing is reported.
         _ => true,
     };
     if is_there { Ok(()) } else { Err(is_gone(path)) }
+}
+
+/// Device and inode of a path, or of `base` if the path is empty.
+///
+/// It does not ask for the file's times. Since Linux 6.13, the next write would then get a new
+/// timestamp, and a durable one may have to write the inode too.
+fn identity(base: BorrowedFd<'_>, path: &Path) -> Result<(u64, u64), Errno> {
+    match rustix::fs::statx(base, path, AtFlags::EMPTY_PATH, StatxFlags::INO) {
+        Ok(found) => {
+            Ok((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))
+        }
+        // Old seccomp profiles refuse `statx`.
+        Err(_) => rustix::fs::statat(base, path, AtFlags::EMPTY_PATH)
+            .map(|found| (found.st_dev, found.st_ino)),
+    }
 }
 
 /// Returns the error for a missing file.
