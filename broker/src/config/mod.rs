@@ -280,7 +280,7 @@ settings! {
     /// Maximum amount of log data in one fetch response.
     fetch_bytes: Bytes = Bytes::mib(4);
     /// Amount of space after the end of the log that is pre-filled with zeros while the write rate
-    /// is low, which speeds up durable writes; 0 disables this.
+    /// is low, which speeds up short writes; 0 disables this.
     zero_ahead_bytes: Bytes = Bytes::mib(4);
     /// Maximum number of concurrent disk reads per shard.
     reads_in_flight: usize = 16;

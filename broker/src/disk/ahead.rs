@@ -1,10 +1,9 @@
-//! Writes zeros ahead of the log's end, so that durable writes find blocks that were written
-//! before.
+//! Writes zeros ahead of the log's end, so that writes find blocks that were written before.
 //!
-//! On fresh blocks of a file each durable write also converts an extent and waits for the file
-//! system's journal: 154–222 µs instead of 121 for 4 KiB (measured). While the log is slow, the
-//! zeros cost almost nothing. At the speed of the disk they would double the work, so then this
-//! stops.
+//! On fresh blocks of a file each write also waits for a kernel thread to convert an extent, and a
+//! durable one for the file system's journal: 154–222 µs instead of 121 for 4 KiB (measured). While
+//! the log is slow, the zeros cost almost nothing. At the speed of the disk they would double the
+//! work, so then this stops.
 //!
 //! Invariants:
 //! - zeros are never written at or below the highest position that a write was announced for;
@@ -24,6 +23,8 @@ use std::time::{Duration, Instant};
 
 /// Zeros written at once. 128 appends of 4 KiB then share one conversion of an extent.
 const CHUNK_BYTES: u64 = 512 << 10;
+/// A plain write gains from zeros up to this length. Beside a longer one, the conversion is short.
+const SHORT_BYTES: u64 = 8 << 10;
 /// Gap between the log's end and the first zeros, so that they rarely meet.
 const GAP_BYTES: u64 = 128 << 10;
 /// Above this the log runs at the speed of the disk, and zeros are expensive.
@@ -38,8 +39,8 @@ pub(crate) struct Ahead {
     bytes: u64,
     /// End of the highest write that has begun.
     end: Cell<u64>,
-    /// End of the highest durable write: only these gain from zeros. `None` before the first.
-    durable_end: Cell<Option<u64>>,
+    /// End of the highest write that gains from zeros. `None` before the first.
+    gaining_end: Cell<Option<u64>>,
     zeroed: Cell<u64>,
     under_way: RefCell<Option<Range<u64>>>,
     waiting: Waiters,
@@ -55,7 +56,7 @@ impl Ahead {
         Ahead {
             bytes,
             end: Cell::new(0),
-            durable_end: Cell::new(None),
+            gaining_end: Cell::new(None),
             zeroed: Cell::new(0),
             under_way: RefCell::new(None),
             waiting: Waiters::default(),
@@ -69,8 +70,8 @@ impl Ahead {
     pub(crate) fn log_writes(&self, position: u64, bytes: u64, durable: bool) {
         let end = (position + bytes).max(self.end.get());
         self.end.set(end);
-        if durable {
-            self.durable_end.set(Some(end));
+        if durable || bytes <= SHORT_BYTES {
+            self.gaining_end.set(Some(end));
             if !self.stopped.get() && self.zeroed.get() < end + self.bytes {
                 self.signal.set();
             }
@@ -106,7 +107,7 @@ impl Ahead {
 
     /// Returns the next range to be zeroed, if there is one within a segment.
     fn next(&self, segments: &Segments) -> Option<Range<u64>> {
-        let target = self.durable_end.get()? + self.bytes;
+        let target = self.gaining_end.get()? + self.bytes;
         let end = self.end.get();
         let zeroed = self.zeroed.get();
         // The log has overtaken the zeros. They continue a little ahead of it.
@@ -207,7 +208,7 @@ mod tests {
     use std::path::PathBuf;
 
     #[test]
-    fn zeros_run_ahead_of_durable_writes_alone() {
+    fn zeros_run_ahead_of_durable_or_short_writes_alone() {
         let file = SegmentFile { base: 0, bytes: 8 << 20 };
         let segments = Segments::new(PathBuf::new(), &[file], Vec::new());
         let ahead = Ahead::new(2 << 20);
@@ -219,5 +220,7 @@ mod tests {
         assert_eq!(ahead.next(&segments), Some(first..first + CHUNK_BYTES));
         ahead.log_writes((1 << 20) + 4096, 2 << 20, false);
         assert_eq!(ahead.next(&segments), None, "the log came further than zeros were wanted");
+        ahead.log_writes((3 << 20) + 4096, SHORT_BYTES, false);
+        assert!(ahead.next(&segments).is_some());
     }
 }
