@@ -1,7 +1,8 @@
 //! One connection of a client.
 //!
 //! Invariants:
-//! - a request runs in a task of its own, so that a long poll delays nothing;
+//! - requests run concurrently, so that a long poll delays nothing. Short sends share a task, and
+//!   every other request has its own;
 //! - memory is bounded: no more is read while requests of `request_bytes_max` are under way, and a
 //!   client that takes nothing is closed after `write_timeout`;
 //! - polls end with their connection. What a client sent before it left is still stored.
@@ -17,11 +18,13 @@ use crate::rocketmq::codec::frame::{self, Frame, Header, Limits};
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::signature;
 use crate::rocketmq::remoting::consuming::Consuming;
-use crate::rocketmq::remoting::handlers::{Answer, Call, is_poll, is_route};
+use crate::rocketmq::remoting::handlers::{Answer, Call, is_poll, is_route, is_short_send};
 use crate::rocketmq::remoting::order::{Order, Turn};
 use crate::rocketmq::remoting::proxy_protocol;
+use crate::rocketmq::remoting::sends::Sends;
 use crate::rocketmq::signatures::{Sender, Unknown};
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use std::collections::HashMap;
 use std::io::{self, Cursor, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -264,6 +267,11 @@ async fn read(
         Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
     let room = Arc::new(Semaphore::new(config.request_bytes_max));
     let (mut polls, mut order) = (JoinSet::new(), Order::default());
+    let mut sends = Sends::default();
+    let spawn_watched = |task: BoxFuture<'static, ()>| {
+        let rocketmq = Arc::clone(rocketmq);
+        tokio::spawn(async move { rocketmq.figures.stalls.watch(task).await });
+    };
     loop {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         while let Some(frame) = frame::take(&mut input, limits).map_err(invalid)? {
@@ -280,6 +288,14 @@ async fn read(
             let is_poll = is_poll(frame.header.code);
             let turn = (order.next(frame.header.code), Instant::now());
             let (rocketmq, link) = (Arc::clone(rocketmq), Arc::clone(link));
+            if is_short_send(&frame) {
+                let send = Box::pin(async move {
+                    answer_one(&rocketmq, link, frame, turn).await;
+                    drop(taken);
+                });
+                sends.add(send, spawn_watched).await;
+                continue;
+            }
             let answering = async move {
                 rocketmq.figures.stalls.watch(pin!(answer_one(&rocketmq, link, frame, turn))).await;
                 drop(taken);

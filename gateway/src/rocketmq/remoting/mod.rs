@@ -18,5 +18,6 @@ mod order;
 mod proxy_protocol;
 pub(super) mod resets;
 pub(super) mod samples;
+mod sends;
 
 pub(crate) use connection::serve;

@@ -1,6 +1,6 @@
 //! The order of a connection's commits, and of the requests that rely on them.
 //!
-//! Each request has its own task. But clients commit one-way, and then give a queue up: its next
+//! Requests run concurrently. But clients commit one-way, and then give a queue up: its next
 //! consumer must find that commit.
 
 use crate::rocketmq::codec::codes::request as code;

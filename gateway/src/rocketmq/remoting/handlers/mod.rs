@@ -19,6 +19,8 @@ mod retry;
 mod routes;
 mod send;
 
+pub(crate) use send::is_short_send;
+
 use crate::base::stalls::LARGE_BYTES;
 use crate::base::users::Agent;
 use crate::rocketmq::RocketMq;
@@ -140,8 +142,8 @@ impl Call {
     /// Does what the client asks.
     pub(crate) async fn answer(&self) -> Answer {
         tracing::trace!(request = self.header.code, fields = ?self.header.fields.0, peer = %self.link.peer);
-        let is_large =
-            self.body.len() > LARGE_BYTES || send::Header::of(self).may_expand(&self.body);
+        let is_large = self.body.len() > LARGE_BYTES && !send::is_light_batch(self)
+            || send::Header::of(self).may_expand(&self.body);
         // Some requests are answered by `begin` itself.
         let work = pin!(async { self.begin().await });
         let answered = self.rocketmq.figures.stalls.aside(is_large, work).await;

@@ -3,9 +3,11 @@
 use super::reply::{self, Expected};
 use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, retry};
+use crate::base::stalls::LARGE_BYTES;
 use crate::rocketmq::codec::codes::{answer, request};
 use crate::rocketmq::codec::compressed::{COMPRESSED, unpack};
 use crate::rocketmq::codec::fields::Fields;
+use crate::rocketmq::codec::frame::{self, Frame};
 use crate::rocketmq::codec::properties as names;
 use crate::rocketmq::codec::stored::{offset_id, offset_ids};
 use crate::rocketmq::queue;
@@ -27,6 +29,11 @@ const ROLLBACK: i32 = 12;
 /// A compressed body of this length expands to 1 MiB at most with zlib. The other ways are faster.
 const PACKED_BYTES_SMALL: usize = 1 << 10;
 
+/// From this length on, the producer compresses a body, which is worth a thread.
+const SHORT_BODY_BYTES: usize = 4 << 10;
+/// Bodies of this length together are copied and compressed within a millisecond.
+const LIGHT_BATCH_BYTES: usize = 256 << 10;
+
 /// How long a one-way message is tried, and the pause in between.
 const ONE_WAY_LIMIT: Duration = Duration::from_secs(10);
 const ONE_WAY_PAUSE: Duration = Duration::from_millis(100);
@@ -39,9 +46,12 @@ pub(super) struct Header<'a> {
 
 impl<'a> Header<'a> {
     pub(super) fn of(call: &'a Call) -> Header<'a> {
-        let fields = &call.header.fields;
+        Header::from_frame(&call.header)
+    }
+
+    fn from_frame(header: &'a frame::Header) -> Header<'a> {
         let is_long = [request::SEND_MESSAGE, request::SEND_REPLY_MESSAGE];
-        Header { fields, is_short: !is_long.contains(&call.header.code) }
+        Header { fields: &header.fields, is_short: !is_long.contains(&header.code) }
     }
 
     pub(super) fn name(&self, short: &'static str, long: &'static str) -> &'static str {
@@ -279,6 +289,27 @@ pub(super) async fn batch(call: &Call) -> Answered {
     sent(call, &receipts, "").await
 }
 
+/// Whether a request sends a single message that needs no compression or decompression.
+pub(crate) fn is_short_send(frame: &Frame) -> bool {
+    let header = Header::from_frame(&frame.header);
+    matches!(frame.header.code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2)
+        && frame.body.len() + header.properties().len() < SHORT_BODY_BYTES
+        && header.flags().is_ok_and(|flags| flags & COMPRESSED == 0)
+        && !header.is_batch()
+}
+
+/// Whether a request is a batch that takes less time than handing it to another thread is worth.
+pub(super) fn is_light_batch(call: &Call) -> bool {
+    call.header.code == request::SEND_BATCH_MESSAGE && is_light(call.body.clone())
+}
+
+/// Only what is not a body needs parsing.
+fn is_light(mut batch: Bytes) -> bool {
+    let bytes = batch.len();
+    let bodies = std::iter::from_fn(|| next_of_batch(&mut batch)).map(|(body, ..)| body.len());
+    bytes <= LIGHT_BATCH_BYTES && bytes - bodies.sum::<usize>() <= LARGE_BYTES
+}
+
 /// Body, flag and properties of the next message.
 fn next_of_batch(rest: &mut Bytes) -> Option<(Bytes, i32, Bytes)> {
     let size = usize::try_from(rest.try_get_u32().ok()?.checked_sub(4)?).ok()?;
@@ -337,4 +368,30 @@ pub(super) async fn end_transaction(call: &Call) -> Answered {
 pub(super) async fn take_back(call: &Call) -> Answered {
     let id = recall::by_handle(call.agent(), call.header.fields.text("recallHandle")?).await?;
     Ok(Fields::default().with("msgId", id).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::BufMut as _;
+
+    fn batch_of(messages: usize, body: u32, properties: u16) -> Bytes {
+        let mut one = Vec::new();
+        for number in [22 + body + u32::from(properties), 0, 0, 0, body] {
+            one.put_u32(number);
+        }
+        one.put_bytes(b'b', body as usize);
+        one.put_u16(properties);
+        one.put_bytes(b'p', properties.into());
+        one.repeat(messages).into()
+    }
+
+    #[test]
+    fn a_batch_is_light_if_it_is_short_and_mostly_bodies() {
+        assert!(is_light(batch_of(200, 1024, 100)));
+        assert!(!is_light(batch_of(300, 1024, 100)));
+        assert!(!is_light(batch_of(5000, 1, 0)));
+        assert!(!is_light(batch_of(4, 1024, 30_000)));
+        assert!(!is_light(vec![0; 100_000].into()));
+    }
 }
