@@ -28,15 +28,5 @@
       <artifactId>rocketmq-client</artifactId>
       <version>${client.version}</version>
     </dependency>
-    <dependency>
-      <groupId>org.apache.rocketmq</groupId>
-      <artifactId>rocketmq-broker</artifactId>
-      <version>${client.version}</version>
-    </dependency>
-    <dependency>
-      <groupId>org.apache.rocketmq</groupId>
-      <artifactId>rocketmq-namesrv</artifactId>
-      <version>${client.version}</version>
-    </dependency>
   </dependencies>
 </project>

@@ -56,6 +56,7 @@ mod subjects {
     mod sending;
     mod singles;
     mod small;
+    mod stalls;
     mod tail;
     mod throughput;
     mod timers;
@@ -109,6 +110,8 @@ mod subjects {
         Connections(connections::Options),
         /// Messages of 64 bytes, in and out
         Small(small::Options),
+        /// Stalls of lone messages, and those of the host
+        Stalls(stalls::Options),
         /// CPU of the broker for each message
         Cpu(cpu::Options),
         /// Tail latency at most of the full load, beside a consumer that catches up
@@ -158,6 +161,7 @@ mod subjects {
                 Subject::Tail(options) => tail::run(place, options),
                 Subject::Connections(options) => connections::run(place, options),
                 Subject::Small(options) => small::run(place, options),
+                Subject::Stalls(options) => stalls::run(place, options),
                 Subject::Cpu(options) => cpu::run(place, options),
                 Subject::Load(options) => load::run(place, options),
                 Subject::Idle(options) => idle::run(place, options),

@@ -299,6 +299,9 @@ pub struct Reproduce {
     /// Directory on the disk to measure
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
+    /// Directory with iggy-server; adds Iggy to the subject `peers`
+    #[arg(long, value_name = "DIR")]
+    pub iggy: Option<PathBuf>,
 }
 
 /// Kind of consumer.

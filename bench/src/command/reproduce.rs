@@ -38,6 +38,9 @@ pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
         );
         return Err(Usage(text).into());
     }
+    if let Some(iggy) = args.iggy.as_ref().filter(|iggy| !iggy.join("iggy-server").is_file()) {
+        return Err(Usage(format!("--iggy: there is no iggy-server in {}", iggy.display())).into());
+    }
     let results = bench.join("results");
     let is_wanted = |subject: &&Subject| {
         args.subjects.is_empty() || args.subjects.iter().any(|name| name == subject.name)
@@ -69,13 +72,19 @@ fn write_page(bench: &Path) -> anyhow::Result<()> {
 /// Runs the benchmark in a checkout.
 fn measure(subject: &Subject, args: &Reproduce) -> anyhow::Result<Kept> {
     let out = tempfile::tempdir().context("making a directory for the result")?;
-    let command = format!("cargo {}", subject.arguments().join(" "));
+    let iggy = args.iggy.as_ref().filter(|_| subject.name == peers::SUBJECT);
+    let command =
+        format!("cargo {}{}", subject.arguments().join(" "), iggy.map_or("", |_| " --iggy DIR"));
     eprintln!("{command}");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut run = Command::new(cargo);
     run.current_dir(&args.checkout).args(subject.arguments()).arg("--out").arg(out.path());
     if let Some(directory) = &args.dir {
-        run.arg("--dir").arg(directory);
+        run.arg("--dir").arg(std::path::absolute(directory)?);
+    }
+    if let Some(iggy) = iggy {
+        // cargo runs a benchmark in another directory.
+        run.arg("--iggy").arg(std::path::absolute(iggy)?);
     }
     let status = run.status().context("starting cargo")?;
     if !status.success() {

@@ -24,7 +24,7 @@ const fn subject(name: &'static str, title: &'static str) -> Subject {
 const LEAST_CODE: &str = "the least code that does the same work misses the goal too";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 32] = [
+pub const SUBJECTS: [Subject; 33] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
@@ -47,6 +47,7 @@ pub const SUBJECTS: [Subject; 32] = [
     Subject { options: &["--loops", "16"], ..subject("latency", "From due to received") },
     subject("throughput", "Consuming stored messages"),
     subject("one", "One durable message in flight"),
+    subject("stalls", "Stalls of lone messages, and those of the host"),
     Subject { why_missed: LEAST_CODE, ..subject("produce", "Batches of 100 at full speed") },
     Subject {
         command: "produce",
@@ -78,9 +79,9 @@ pub const SUBJECTS: [Subject; 32] = [
         ..subject("rocketmq", "RocketMQ's Java client")
     },
     Subject {
-        why_missed: "a message that need not be durable still waits until the disk has taken it, \
-                     and the client shares two cores with the broker",
-        ..subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream and RocketMQ")
+        why_missed: "the host stalls a busy machine every 100 ms, the disk takes no writes while it \
+                     flushes, and the client shares two cores with the broker",
+        ..subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream, RocketMQ and Iggy")
     },
     subject("routes", "A name server of 100 000 topics"),
     subject("devices", "Devices with MQTT at one gateway"),

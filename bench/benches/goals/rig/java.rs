@@ -16,6 +16,12 @@ pub fn maven(project: &str, name: &str, flags: &[String]) -> anyhow::Result<Stri
     Ok(format!("{0}/classes:{0}/lib/*", folder.display()))
 }
 
+/// Builds the server and the load generator of a peer in `bench/peers/java`.
+pub fn peer(profile: &str, version: &str) -> anyhow::Result<String> {
+    let flags = [format!("-P{profile}"), format!("-D{profile}.version={version}")];
+    maven("peers/java", &format!("peers-{profile}-{version}"), &flags)
+}
+
 /// A JVM that leaves files only in `home`, even if it is killed.
 pub fn java(program: &str, home: &Path, memory: &str, class: &str) -> Command {
     let mut java = Command::new("java");

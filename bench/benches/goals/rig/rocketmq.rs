@@ -1,6 +1,6 @@
 //! RocketMQ's Java client, and a cluster for it: RocketMQ, or RingMQ with a gateway.
 
-use super::java::{java, maven};
+use super::java::{java, maven, peer};
 use super::place::Place;
 use super::process::{Owned, cpu_of_process, free_address};
 use super::server::{self, Server};
@@ -11,7 +11,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{ChildStdin, ChildStdout, Stdio};
 
-/// Builds `bench/rocketmq` with Maven, which also gets RocketMQ. Returns the class path.
+pub const ROCKETMQ: &str = "5.3.3";
+
+/// Builds the client in `bench/rocketmq`. Returns the class path.
 pub fn program() -> anyhow::Result<String> {
     maven("rocketmq", "rocketmq", &[])
 }
@@ -70,7 +72,9 @@ impl Side {
     /// A broker and a name server of RocketMQ, which acknowledges durable messages as such.
     pub fn rocketmq(place: &Place, program: &str) -> anyhow::Result<Side> {
         let folder = place.folder()?;
-        let (names, servers) = servers(program, folder.path(), "flushDiskType=SYNC_FLUSH\n")?;
+        // This build keeps the replication port closed, which would be open on all interfaces.
+        let server = peer("rocketmq", ROCKETMQ)?;
+        let (names, servers) = servers(&server, folder.path(), "flushDiskType=SYNC_FLUSH\n")?;
         Side::new(folder, Vec::new(), servers, names, program)
     }
 

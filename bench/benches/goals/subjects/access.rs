@@ -99,6 +99,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
             let goal = match (access && !tls, unit) {
                 (true, "messages/s") => Goal::AtLeast(0.95),
                 (true, "us/message") => Goal::AtMost(1.1),
+                _ if !access && what == "messages read" => Goal::AtLeast(0.8),
                 _ => Goal::Shown,
             };
             let both = (median(&figures[at]), median(&all[0][at]));

@@ -115,7 +115,7 @@ fn with_queues(
     against_stream("bare client", &counted, goal);
     against_stream("bare answers", &answered, Goal::Shown);
     if !options.no_client {
-        against_stream("client crate", &client, Goal::Shown);
+        against_stream("client crate", &client, Goal::AtLeast(0.9));
     }
     results.figure(name("sent by transfer"), "of the bytes", median(&transferred), Goal::Shown);
     results.figure(name("broker CPU"), "s/GB", median(&cpu), Goal::Shown);
@@ -210,8 +210,7 @@ fn by_client(namesrv: SocketAddr, records: u64, log_bytes: u64) -> anyhow::Resul
         for queue in stats {
             builder = builder.assign(queue.queue, Filter::all());
         }
-        let builder = builder.from(ConsumeFrom::First).max_records(8192);
-        let mut consumer = builder.max_waiting(20_000).build().await.context("consuming")?;
+        let mut consumer = builder.from(ConsumeFrom::First).build().await.context("consuming")?;
         for (queue, _) in consumer.positions() {
             consumer.seek(&queue, ringmq::SeekTo::Offset(0)).await?;
         }

@@ -1,4 +1,4 @@
-//! RingMQ beside Kafka, NATS JetStream and RocketMQ, each with its official client.
+//! RingMQ beside Kafka, NATS JetStream, RocketMQ and Iggy, each with its official client.
 //!
 //! Durability is a setting of each server, so all start twice: durable, and then not. Brokers are
 //! interleaved within each workload, and another one begins in each round.
@@ -13,6 +13,7 @@ use ringmq_bench::goals::peers::durability::{self, FlushCounter};
 use ringmq_bench::goals::peers::protocol::{BODY_BYTES, CALLERS, Request, Response};
 use ringmq_bench::goals::peers::{LATENCY, SUBJECT, THROUGHPUT};
 use ringmq_bench::goals::{Goal, Results, median, rounds};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const BATCH: u64 = 100;
@@ -34,6 +35,9 @@ pub struct Options {
     /// Brokers to compare with
     #[arg(long, value_delimiter = ',', default_value = "kafka,nats,rocketmq")]
     peers: Vec<Peer>,
+    /// Directory with iggy-server; adds Iggy to the peers
+    #[arg(long, value_name = "DIR")]
+    iggy: Option<PathBuf>,
     /// Turns of each broker in each workload
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..))]
     rounds: u8,
@@ -97,8 +101,12 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         "turns of {seconds} s, JVMs warmed up for {warmup} s, a backlog of {backlog} messages, \
          end to end at {rate} messages/s"
     ));
+    let (mut peers, iggy) = (options.peers.clone(), options.iggy.as_deref());
+    if iggy.is_some() && !peers.contains(&Peer::Iggy) {
+        peers.insert(0, Peer::Iggy);
+    }
     let peers: Vec<Installed> =
-        options.peers.iter().map(|peer| peer.install()).collect::<Result<_, _>>()?;
+        peers.iter().map(|peer| peer.install(iggy)).collect::<Result<_, _>>()?;
     for is_durable in [true, false] {
         let phase = Phase { place, options, is_durable };
         let mut sides = Vec::new();
@@ -239,12 +247,15 @@ impl Phase<'_> {
                 medians.push(median(&figures));
             }
             for (side, theirs) in sides.iter().zip(&medians).skip(1) {
-                let has_goal = match (workload, metric) {
-                    (Workload::Lone, Metric::P999) => medians[1..].iter().all(|any| theirs <= any),
-                    (Workload::Lone, _) => !self.is_durable && side.peer == Some(Peer::Nats),
-                    _ => false,
+                let is_lowest = medians[1..].iter().all(|any| theirs <= any);
+                let goal = match (workload, metric, side.peer, self.is_durable) {
+                    (Workload::Lone, Metric::P999, ..) if is_lowest => Goal::AtMost(1.0),
+                    (Workload::Lone, Metric::P50, Some(Peer::Nats), false) => Goal::AtMost(1.0),
+                    (Workload::Batches, _, Some(Peer::Iggy), true) => Goal::AtLeast(4.0),
+                    (Workload::Batches, _, Some(Peer::Iggy), false) => Goal::AtLeast(1.5),
+                    (Workload::Backlog, _, Some(Peer::Iggy), _) => Goal::AtLeast(1.25),
+                    _ => Goal::Shown,
                 };
-                let goal = if has_goal { Goal::AtMost(1.0) } else { Goal::Shown };
                 results.ratio(&what, unit, (medians[0], *theirs), &side.name, goal);
             }
         }

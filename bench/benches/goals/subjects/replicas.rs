@@ -1,5 +1,5 @@
 //! A `sync_master` with one slave against a single broker, in turns. Both brokers of the set and the
-//! client share the CPUs and the disk.
+//! client share the CPUs, and by default the disk.
 
 use crate::rig::bed::Bed;
 use crate::rig::place::Place;
@@ -7,6 +7,7 @@ use crate::rig::requests::Batch;
 use crate::rig::traffic::fill_queues;
 use ringmq_bench::goals::{Goal, Results, median};
 use ringmq_schema::produce::Flush;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
@@ -29,12 +30,15 @@ pub struct Options {
     /// Bytes of a body
     #[arg(long, default_value_t = 1024)]
     body: usize,
+    /// Directory for the slave, on another disk [default: that of the master]
+    #[arg(long, value_name = "DIR")]
+    slave_dir: Option<PathBuf>,
 }
 
 const SUBJECTS: [(&str, &str, Goal); 4] = [
     ("one durable message in flight, p50", "us", Goal::Shown),
     ("one durable message in flight, p99.9", "us", Goal::Shown),
-    ("batches, SYNC", "MB/s", Goal::AtLeast(0.5)),
+    ("batches, SYNC", "MB/s", Goal::AtLeast(0.7)),
     ("CPU of all brokers, batches", "us/message", Goal::Shown),
 ];
 
@@ -46,7 +50,8 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let master = Bed::start(place, &flags(&["--pin=false", "--role=sync_master"]))?;
     let follows = format!("--master={}", master.broker.address("listen")?);
     let slave = ["--pin=false", "--role=slave", "--broker-id=1", &follows];
-    let slave = Bed::start(place, &flags(&slave))?;
+    let other = options.slave_dir.clone().map(|dir| Place { dir });
+    let slave = Bed::start(other.as_ref().unwrap_or(place), &flags(&slave))?;
     while master.broker.settled_metric("ringmq_in_sync_replicas")? < 2.0 {}
     let sides = [vec![&master, &slave], vec![&single]];
     let mut all = [const { [const { Vec::new() }; SUBJECTS.len()] }; 2];

@@ -92,7 +92,12 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         }
     }
     for (way, [ours, theirs]) in WAYS.iter().zip(&all) {
-        let goals = [("messages/s", Goal::AtLeast(1.0)), ("us/message", Goal::AtMost(0.5))];
+        let cpu_share = match way.order {
+            ("push", ..) => 0.5,
+            (_, _, 1, "written") => 0.333,
+            _ => 0.2,
+        };
+        let goals = [("messages/s", Goal::AtLeast(1.0)), ("us/message", Goal::AtMost(cpu_share))];
         for (at, (unit, goal)) in goals.into_iter().enumerate() {
             let what = if at == 0 { way.what.to_owned() } else { format!("CPU, {}", way.what) };
             let both = (median(&ours[at]), median(&theirs[at]));

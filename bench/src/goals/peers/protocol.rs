@@ -1,6 +1,6 @@
 //! What a load generator is asked, and what it responds: one line each.
 //!
-//! `bench/peers` implements this in Java and Go, and the benchmark for the client crate.
+//! `bench/peers` implements this in Java, Go and Rust, and the benchmark for the client crate.
 
 use anyhow::{Context as _, bail};
 
@@ -51,6 +51,24 @@ impl Request {
             Request::Read(messages) => format!("read {topic} {messages}"),
             Request::EndToEnd { rate, messages } => format!("e2e {topic} {rate} {messages}"),
         }
+    }
+
+    /// The topic and the request of a [`Request::line`].
+    pub fn parse(line: &str) -> Option<(&str, Request)> {
+        let mut words = line.split_whitespace();
+        let (verb, topic) = (words.next()?, words.next()?);
+        let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        let request = match (verb, &numbers[..]) {
+            ("create", []) => Request::Create,
+            ("stored", []) => Request::Stored,
+            ("send", &[callers, batch, millis, messages_max]) => {
+                Request::Send { callers, batch, millis, messages_max }
+            }
+            ("read", &[messages]) => Request::Read(messages),
+            ("e2e", &[rate, messages]) => Request::EndToEnd { rate, messages },
+            _ => return None,
+        };
+        Some((topic, request))
     }
 }
 
@@ -112,6 +130,16 @@ mod tests {
         for line in ["RESULT 1 2 3 4", "RESULT 1 2 3 4 5 6", "RESULT 1 2 -3 4 5"] {
             assert!(Response::parse(line).is_err(), "{line}");
         }
+    }
+
+    #[test]
+    fn requests_are_parsed_as_they_are_written() {
+        for line in ["create t", "stored t", "send t 1 2 3 4", "read t 1", "e2e t 1 2"] {
+            let (topic, request) = Request::parse(line).unwrap();
+            assert_eq!(request.line(topic), line);
+            assert_eq!(Request::parse(&format!("{line} 9")), None);
+        }
+        assert_eq!(["", "create", "read t x", "drop t"].map(Request::parse), [None; 4]);
     }
 
     #[test]

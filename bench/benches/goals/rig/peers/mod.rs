@@ -4,6 +4,7 @@
 //! a consumer has received as many as were sent.
 
 mod generator;
+mod load;
 mod native;
 mod servers;
 
@@ -11,7 +12,7 @@ pub use servers::{Installed, Peer};
 
 use super::place::Place;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::peers::protocol::{CALLERS, Request, Response};
+use ringmq_bench::goals::peers::protocol::{self, CALLERS, Request, Response};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 

@@ -1,16 +1,15 @@
 //! Where each peer comes from, and the settings of its servers. All listen on loopback only.
 
 use super::generator::Generator;
-use crate::rig::java::{java, maven};
+use crate::rig::java::{java, peer};
 use crate::rig::process::{Owned, free_address};
-use crate::rig::rocketmq;
+use crate::rig::rocketmq::{self, ROCKETMQ};
 use anyhow::{Context as _, ensure};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const KAFKA: &str = "4.3.1";
-const ROCKETMQ: &str = "5.3.3";
 /// The release that published results use. Results name the one that was found.
 const NATS: &str = "2.15.3";
 /// Any 16 bytes in Base64.
@@ -22,6 +21,7 @@ pub enum Peer {
     Kafka,
     Nats,
     Rocketmq,
+    Iggy,
 }
 
 /// A peer that is ready to start.
@@ -29,39 +29,44 @@ pub struct Installed {
     pub peer: Peer,
     /// With its version.
     pub name: String,
-    /// The class path of server and generator; for NATS, the generator.
+    /// The class path of server and generator; for NATS and Iggy, the generator.
     program: String,
+    /// Iggy's server.
+    server: PathBuf,
 }
 
 impl Peer {
     pub fn is_java(self) -> bool {
-        self != Peer::Nats
+        matches!(self, Peer::Kafka | Peer::Rocketmq)
     }
 
-    /// Finds or downloads the server, and builds the generator.
-    pub fn install(self) -> anyhow::Result<Installed> {
-        let build = |profile: &str, version: &str| {
-            let flags = [format!("-P{profile}"), format!("-D{profile}.version={version}")];
-            maven("peers/java", &format!("peers-{profile}-{version}"), &flags)
-        };
+    /// Finds or downloads the server, and builds the generator. `iggy` has Iggy's binaries.
+    pub fn install(self, iggy: Option<&Path>) -> anyhow::Result<Installed> {
+        let mut server = PathBuf::new();
         let (name, program) = match self {
-            Peer::Kafka => (format!("Kafka {KAFKA}"), build("kafka", KAFKA)?),
+            Peer::Kafka => (format!("Kafka {KAFKA}"), peer("kafka", KAFKA)?),
             Peer::Nats => (format!("NATS {}", nats_version()?), build_nats_generator()?),
-            Peer::Rocketmq => (format!("RocketMQ {ROCKETMQ}"), build("rocketmq", ROCKETMQ)?),
+            Peer::Rocketmq => (format!("RocketMQ {ROCKETMQ}"), peer("rocketmq", ROCKETMQ)?),
+            Peer::Iggy => {
+                let folder = iggy.context("Iggy needs --iggy, the directory of iggy-server")?;
+                server = std::path::absolute(folder.join("iggy-server"))?;
+                (format!("Iggy {}", iggy_version(&server)?), build_iggy_generator()?)
+            }
         };
-        Ok(Installed { peer: self, name, program })
+        Ok(Installed { peer: self, name, program, server })
     }
 }
 
 impl Installed {
     /// Starts servers and generator, with all their files in `home`.
     pub(super) fn start(&self, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
-        let start = match self.peer {
-            Peer::Kafka => start_kafka,
-            Peer::Nats => start_nats,
-            Peer::Rocketmq => start_rocketmq,
+        let started = match self.peer {
+            Peer::Kafka => start_kafka(&self.program, home, is_durable),
+            Peer::Nats => start_nats(&self.program, home, is_durable),
+            Peer::Rocketmq => start_rocketmq(&self.program, home, is_durable),
+            Peer::Iggy => start_iggy(&self.server, &self.program, home, is_durable),
         };
-        start(&self.program, home, is_durable).with_context(|| format!("starting {}", self.name))
+        started.with_context(|| format!("starting {}", self.name))
     }
 }
 
@@ -81,6 +86,45 @@ fn build_nats_generator() -> anyhow::Result<String> {
     go.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/nats"));
     ensure!(go.status().context("starting go: install Go")?.success(), "go build failed");
     Ok(program.to_owned())
+}
+
+fn iggy_version(server: &Path) -> anyhow::Result<String> {
+    let output = Command::new(server).arg("--version").output();
+    let output = output.with_context(|| format!("starting {} (--iggy)", server.display()))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.split_whitespace().nth(1).filter(|_| output.status.success());
+    Ok(version.with_context(|| format!("no version of iggy-server in {text:?}"))?.to_owned())
+}
+
+fn build_iggy_generator() -> anyhow::Result<String> {
+    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/peers-iggy");
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--release", "--locked", "--target-dir", target]);
+    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/iggy"));
+    ensure!(cargo.status().context("starting cargo")?.success(), "cargo build failed");
+    Ok(format!("{target}/release/peers-iggy"))
+}
+
+/// Durability is an option of each topic, so the generator sets it.
+fn start_iggy(
+    server: &Path,
+    program: &str,
+    home: &Path,
+    is_durable: bool,
+) -> anyhow::Result<Generator> {
+    let address = free_address()?;
+    let mut server = Command::new(server);
+    server.arg("--with-default-root-credentials").current_dir(home).stdout(Stdio::null());
+    server.env_clear().env("IGGY_TCP_ADDRESS", address.to_string());
+    server
+        .envs(["HTTP", "QUIC", "WEBSOCKET"].map(|name| (format!("IGGY_{name}_ENABLED"), "false")));
+    let mut server = Owned(server.spawn()?);
+    server.wait_for_port(address)?;
+    let arguments = [address.to_string(), is_durable.to_string()];
+    // Otherwise glibc returns each poll's buffer to the kernel, and reading is a third slower.
+    let tunables = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456";
+    let mut generator = Command::new(program);
+    Generator::start(generator.args(arguments).env("GLIBC_TUNABLES", tunables), vec![server])
 }
 
 fn start_kafka(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {

@@ -1,0 +1,159 @@
+//! The load of `bench/peers` for a client in Rust: RingMQ's, and Iggy's in `bench/peers/iggy`.
+
+use super::protocol::{CALLERS, Request, Response, body};
+use anyhow::{Context as _, Result, ensure};
+use bytes::{Buf as _, Bytes};
+use futures_util::future::{FutureExt as _, try_join, try_join_all};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc;
+
+/// Queues or partitions of a topic.
+pub const QUEUES: u32 = 8;
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A topic, as a broker's client sees it.
+pub trait Topic: Clone + Send + Sync + 'static {
+    type Consumer: Consumer;
+
+    async fn create(&self) -> Result<()>;
+    /// The number of its messages at the broker.
+    async fn stored(&self) -> Result<u64>;
+    /// Returns when the whole batch is acknowledged.
+    fn publish(&self, body: Bytes, batch: u64) -> impl Future<Output = Result<()>> + Send;
+    /// It begins with the first message.
+    fn consumer(&self) -> impl Future<Output = Result<Self::Consumer>> + Send;
+}
+
+pub trait Consumer: Send {
+    /// Passes on the bodies that come next, and returns their number: 0 after [`TIMEOUT`].
+    fn poll(
+        &mut self,
+        each: &mut (impl FnMut(&[u8]) -> Result<()> + Send),
+    ) -> impl Future<Output = Result<usize>> + Send;
+    fn close(self) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// One thread, as in `ringmq-bench`. It also sends heartbeats while another broker is measured.
+pub fn runtime() -> Result<Runtime> {
+    Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
+}
+
+/// What is measured is spawned, so that it runs on the thread of the client's connections.
+pub async fn execute(topic: impl Topic, request: Request) -> Result<Response> {
+    let load = Load { topic, body: body().into() };
+    match request {
+        Request::Create => load.topic.create().await.map(|()| Response::default()),
+        Request::Stored => Ok(Response::new(load.topic.stored().await?, 0, Vec::new())),
+        Request::Send { callers, batch, millis, messages_max } => {
+            load.send(callers, batch, Duration::from_millis(millis), messages_max).await
+        }
+        Request::Read(messages) => tokio::spawn(load.read(messages)).await?,
+        Request::EndToEnd { rate, messages } => {
+            tokio::spawn(load.end_to_end(rate, messages)).await?
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Load<T> {
+    topic: T,
+    body: Bytes,
+}
+
+impl<T: Topic> Load<T> {
+    async fn send(
+        &self,
+        callers: u64,
+        batch: u64,
+        limit: Duration,
+        messages_max: u64,
+    ) -> Result<Response> {
+        let (taken, begun) = (Arc::new(AtomicU64::new(0)), Instant::now());
+        let tasks = (0..callers).map(|_| {
+            let (load, taken) = (self.clone(), Arc::clone(&taken));
+            tokio::spawn(async move {
+                let (mut acknowledged, mut latencies) = (0, Vec::new());
+                while begun.elapsed() < limit
+                    && taken.fetch_add(batch, Ordering::Relaxed) + batch <= messages_max
+                {
+                    let sent = Instant::now();
+                    load.topic.publish(load.body.clone(), batch).await?;
+                    latencies.extend((callers == 1).then(|| elapsed_ns(sent)));
+                    acknowledged += batch;
+                }
+                anyhow::Ok((acknowledged, latencies))
+            })
+        });
+        let ended = try_join_all(tasks).await?.into_iter();
+        let (counts, latencies): (Vec<u64>, Vec<Vec<u64>>) = ended.collect::<Result<_, _>>()?;
+        Ok(Response::new(counts.iter().sum(), elapsed_ns(begun), latencies.concat()))
+    }
+
+    async fn read(self, messages: u64) -> Result<Response> {
+        let (mut consumer, mut first) = (self.topic.consumer().await?, None);
+        let receiving = receive(&mut consumer, messages, |body| {
+            first.get_or_insert_with(Instant::now);
+            ensure!(self.body == body, "a body is corrupt");
+            Ok(())
+        });
+        let received = receiving.await?;
+        let elapsed = elapsed_ns(first.context("the backlog is empty")?);
+        consumer.close().await?;
+        Ok(Response::new(received, elapsed, Vec::new()))
+    }
+
+    async fn end_to_end(self, rate: u64, messages: u64) -> Result<Response> {
+        let mut consumer = self.topic.consumer().await?;
+        self.send(CALLERS, 1, TIMEOUT, CALLERS).await?;
+        receive(&mut consumer, CALLERS, |_| Ok(())).await?;
+        let (due, mut bodies) = mpsc::channel(CALLERS as usize);
+        let (body, begun) = (self.body.clone(), Instant::now());
+        // Tokio's timers can be a millisecond late.
+        let pacer = tokio::task::spawn_blocking(move || {
+            (0..messages).try_for_each(|number| {
+                let due_ns = number * 1_000_000_000 / rate;
+                let stamped = [&due_ns.to_be_bytes(), &body[8..]].concat();
+                std::thread::sleep(Duration::from_nanos(due_ns).saturating_sub(begun.elapsed()));
+                due.blocking_send(Bytes::from(stamped))
+            })
+        });
+        let sending = stream::poll_fn(|context| bodies.poll_recv(context))
+            .map(Ok)
+            .try_for_each_concurrent(CALLERS as usize, |body| self.topic.publish(body, 1))
+            .boxed();
+        let mut latencies = Vec::new();
+        let receiving = receive(&mut consumer, messages, |mut body| {
+            let latency = elapsed_ns(begun).checked_sub(body.try_get_u64()?);
+            latencies.push(latency.context("a body is corrupt")?);
+            Ok(())
+        });
+        let ((), received) = try_join(sending, receiving).await?;
+        let response = Response::new(received, elapsed_ns(begun), latencies);
+        pacer.await??;
+        consumer.close().await?;
+        Ok(response)
+    }
+}
+
+/// Polls until at least this many messages have come. Returns how many.
+async fn receive(
+    consumer: &mut impl Consumer,
+    messages: u64,
+    mut each: impl FnMut(&[u8]) -> Result<()> + Send,
+) -> Result<u64> {
+    let mut received = 0;
+    while received < messages {
+        let count = consumer.poll(&mut each).await?;
+        ensure!(count > 0, "received {received} of {messages} messages");
+        received += count as u64;
+    }
+    Ok(received)
+}
+
+fn elapsed_ns(since: Instant) -> u64 {
+    since.elapsed().as_nanos() as u64
+}
