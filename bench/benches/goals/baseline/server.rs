@@ -15,7 +15,7 @@ use crate::rig::process::cpu_of_thread;
 use crate::rig::raw::{self, Blocks, SYNC_TIME};
 use anyhow::{Context as _, anyhow};
 use futures_util::io::AsyncReadExt as _;
-use glommio::io::{DmaFile, OpenOptions};
+use glommio::io::DmaFile;
 use glommio::net::{TcpListener, TcpStream};
 use ringmq_schema::frame::{FrameHeader, HEADER_BYTES, padded};
 use ringmq_schema::zerocopy::FromBytes as _;
@@ -74,7 +74,7 @@ impl BareServer {
         let thread = std::thread::Builder::new().name("bare".to_owned()).spawn(move || {
             started.send(rustix::thread::gettid())?;
             executor(busy_poll)?.run(async move {
-                let file = Rc::new(open(&path, store).await?);
+                let file = Rc::new(raw::open(&path, store.durable).await?);
                 let log = Rc::new(RefCell::new(Log::new(store.bytes)));
                 let syncing =
                     (!store.durable).then(|| glommio::spawn_local(sync(Rc::clone(&file))));
@@ -99,27 +99,6 @@ impl BareServer {
     pub fn finish(self) -> anyhow::Result<()> {
         self.thread.join().ok().context("the bare server panicked")?
     }
-}
-
-/// glommio judges a device by the first file opened on it, and misjudges a file without written
-/// blocks.
-async fn judge_by_written_file(beside: &Path) -> anyhow::Result<()> {
-    let path = beside.with_extension("probe");
-    std::fs::write(&path, [1; 4096])?;
-    let opened = OpenOptions::new().read(true).write(true).dma_open(&path).await;
-    let file = opened.map_err(|error| anyhow!("opening the probe file: {error}"))?;
-    file.close().await.map_err(|error| anyhow!("closing the probe file: {error}"))?;
-    Ok(std::fs::remove_file(&path)?)
-}
-
-async fn open(path: &Path, store: Store) -> anyhow::Result<DmaFile> {
-    judge_by_written_file(path).await?;
-    let mut options = OpenOptions::new();
-    options.read(true).write(true);
-    if store.durable {
-        options.custom_flags(libc::O_DSYNC);
-    }
-    options.dma_open(path).await.map_err(|error| anyhow!("opening the file: {error}"))
 }
 
 /// Syncs the file as often as the broker does for ASYNC messages. Otherwise the next sync on this

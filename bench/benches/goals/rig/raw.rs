@@ -51,6 +51,28 @@ pub fn make(path: &Path, bytes: u64, blocks: Blocks) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Opens a file that [`make`] made.
+pub async fn open(path: &Path, durable: bool) -> anyhow::Result<DmaFile> {
+    judge_by_written_file(path).await?;
+    let mut options = OpenOptions::new();
+    options.read(true).write(true);
+    if durable {
+        options.custom_flags(libc::O_DSYNC);
+    }
+    options.dma_open(path).await.map_err(|error| anyhow!("opening {}: {error}", path.display()))
+}
+
+/// glommio judges a device by the first file opened on it, and misjudges a file without written
+/// blocks.
+async fn judge_by_written_file(beside: &Path) -> anyhow::Result<()> {
+    let path = beside.with_extension("probe");
+    std::fs::write(&path, [1; 4096])?;
+    let opened = OpenOptions::new().read(true).write(true).dma_open(&path).await;
+    let file = opened.map_err(|error| anyhow!("opening the probe file: {error}"))?;
+    file.close().await.map_err(|error| anyhow!("closing the probe file: {error}"))?;
+    Ok(std::fs::remove_file(&path)?)
+}
+
 /// Writes a file from front to back, again and again.
 pub struct Writer {
     file: Rc<DmaFile>,
@@ -63,13 +85,7 @@ pub struct Writer {
 impl Writer {
     /// Opens a file that [`make`] made.
     pub async fn open(path: &Path, plan: Plan) -> anyhow::Result<Writer> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true);
-        if plan.durable {
-            options.custom_flags(libc::O_DSYNC);
-        }
-        let opened = options.dma_open(path).await;
-        let file = Rc::new(opened.map_err(|error| anyhow!("opening the raw file: {error}"))?);
+        let file = Rc::new(open(path, plan.durable).await?);
         // More buffers than fit into the caches, in turn: a broker does not write the same bytes
         // twice, and a disk that is a program reads them.
         let buffers = plan.depth + MEMORY_BYTES / plan.write_bytes;
