@@ -97,7 +97,6 @@ impl Broker {
         term: RoleState,
         dial: Dial,
     ) -> anyhow::Result<BrokerHandle> {
-        sys::keep_freed_blocks();
         let machine = Machine::look();
         let (default_shards, why) = machine.shards();
         let owner =
@@ -122,6 +121,8 @@ impl Broker {
         let files = files_wanted(&config, usize::from(shards), executors);
         let possible =
             preflight::check(&data.probe_path(), config.runtime, executors, files as u64)?;
+        // Any earlier, the allocator would keep the ring memory of the check's executor.
+        sys::keep_freed_blocks();
         let executors = possible.executors;
         let most = connections_within(preflight::files_max(), usize::from(shards), executors);
         if most < config.max_connections {

@@ -216,8 +216,8 @@ fn within(limit: u64, wanted: usize) -> Choice {
     }
     let most = usize::try_from(limit / RINGS_BYTES).unwrap_or(usize::MAX);
     // glommio registers as much as it can, which leaves nothing for other rings. If more is asked
-    // for than may be locked, the system refuses at once and glommio continues without it. Unused
-    // memory costs nothing.
+    // for than may be locked, the system refuses and glommio continues without it. The attempt can
+    // leave that memory resident.
     let ring_memory =
         usize::try_from(limit).unwrap_or(usize::MAX / 4).next_multiple_of(4096) + 4096;
     choice(wanted.min(most).max(1), ring_memory)
