@@ -1,13 +1,20 @@
-//! What the allocator costs when it holds the tail caches of many shards.
+//! The cost of what shards share, for `docs/internals/scaling.md`.
 //!
 //! `cargo bench -p ringmq-blocks --bench shards` lets simulated shards take turns on one thread. Each
 //! takes a block for a write unit and frees its oldest ones. Nearly all of that time is spent with
 //! the pool locked, so it limits the units of all shards together. The memory is never touched.
+//!
+//! Then two threads contend for each of the primitives from which the other shared parts are built.
 #![allow(unsafe_code)]
 
 use ringmq_blocks::BlockAllocator;
 use std::alloc::{GlobalAlloc as _, Layout};
 use std::collections::VecDeque;
+use std::hint::black_box;
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Barrier, Mutex};
 use std::time::Instant;
 
 const UNITS: usize = 50_000;
@@ -39,6 +46,54 @@ impl Cache {
 }
 
 fn main() {
+    caches();
+    let counter = AtomicU64::new(0);
+    contended("add to a counter and subtract", 2_000_000, || {
+        counter.fetch_add(1, Relaxed);
+        counter.fetch_sub(1, Relaxed);
+    });
+    contended("compare and swap", 2_000_000, || {
+        let _ = counter.fetch_update(Relaxed, Relaxed, |paid| Some(paid + 1));
+    });
+    let inbox = Mutex::new(VecDeque::new());
+    let lock = || inbox.lock().expect("nobody panics");
+    contended("pass 1 KiB through a locked queue", 200_000, || {
+        let frame = black_box(vec![1u8; 1024]);
+        lock().push_back(frame);
+        let parcels = std::mem::take(&mut *lock());
+        black_box(parcels);
+    });
+    let (bell, ear) = UnixStream::pair().expect("two file descriptors are free");
+    contended("pass a byte through a socket", 50_000, || {
+        (&bell).write_all(&[1]).and_then(|()| (&ear).read_exact(&mut [0])).expect("it is open");
+    });
+    contended("take a block of 1 MiB and free it", 200_000, || {
+        let mut cache = Cache::default();
+        cache.add(1 << 20);
+        cache.shrink_to(0);
+    });
+}
+
+/// Prints the time of a step while another thread repeats it too.
+fn contended(what: &str, steps: u32, step: impl Fn() + Sync) {
+    let start = Barrier::new(2);
+    let repeat = || {
+        start.wait();
+        let begun = Instant::now();
+        (0..steps).for_each(|_| step());
+        begun.elapsed() / steps
+    };
+    let mut rounds = [(); ROUNDS].map(|()| {
+        std::thread::scope(|threads| {
+            let other = threads.spawn(repeat);
+            repeat().max(other.join().expect("nobody panics"))
+        })
+    });
+    rounds.sort();
+    println!("2 threads {what}: {} ns", rounds[ROUNDS / 2].as_nanos());
+}
+
+fn caches() {
     for (shards, cache_mib) in [(2, 64), (32, 64), (32, 1024)] {
         let mut caches: Vec<Cache> = (0..shards).map(|_| Cache::default()).collect();
         let mut seed = 1u64;
