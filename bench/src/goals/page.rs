@@ -37,7 +37,10 @@ pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
         let (shown, compared, goals) = (row.shown(), row.compared(), tally(kept));
         writeln!(text, "| {name} | {shown}{mark} | {compared} | {goals} | {} |", kept.commit)?;
     }
-    writeln!(text, "\n¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
+    writeln!(text)?;
+    if all.iter().any(|(_, kept)| kept.environment.disk_is_in_memory()) {
+        writeln!(text, "¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
+    }
     machines(&mut text, all)?;
     if let Some((subject, kept)) = all.iter().find(|(subject, _)| subject.name == peers::SUBJECT) {
         writeln!(text, "\n**{}** ([method](README.md#other-brokers)):\n", subject.title)?;
@@ -119,13 +122,13 @@ fn machines(text: &mut String, all: &[(&Subject, Kept)]) -> fmt::Result {
     let date = |kept: &Kept| utc(kept.measured_at_ms)[..10].to_owned();
     let dates = || all.iter().map(|(_, kept)| date(kept));
     let (first, last) = (dates().min().unwrap_or_default(), dates().max().unwrap_or_default());
-    let machines =
-        machines.iter().map(|(name, subjects)| format!("{name} ({})", subjects.join(", ")));
-    writeln!(
-        text,
-        "Measured from {first} to {last} on {}.",
-        machines.collect::<Vec<_>>().join("; ")
-    )
+    let when =
+        if first == last { format!("on {first}") } else { format!("from {first} to {last}") };
+    let named = machines.iter().map(|(name, subjects)| match machines.len() {
+        1 => name.clone(),
+        _ => format!("{name} ({})", subjects.join(", ")),
+    });
+    writeln!(text, "Measured {when} on {}.", named.collect::<Vec<_>>().join("; "))
 }
 
 #[cfg(test)]

@@ -20,8 +20,9 @@ const fn subject(name: &'static str, title: &'static str) -> Subject {
     Subject { name, command: name, title, options: &[], why_missed: "" }
 }
 
-/// The reason of most.
 const LEAST_CODE: &str = "the least code that does the same work misses the goal too";
+const DISK: &str = "the disk is the limit";
+const UNKNOWN: &str = "the cause has not been profiled";
 
 /// All of them, in the order of the page.
 pub const SUBJECTS: [Subject; 33] = [
@@ -30,10 +31,18 @@ pub const SUBJECTS: [Subject; 33] = [
         ..subject("write", "The log alone")
     },
     subject("padding", "Padding in the log"),
-    subject("catch-up", "A consumer that reads everything from disk"),
+    Subject {
+        why_missed: "the client crate verifies and decodes every record on one thread, and bare \
+                     responses reach only 0.9 of sendfile",
+        ..subject("catch-up", "A consumer that reads everything from disk")
+    },
     subject("beside", "Appending while a consumer catches up"),
-    subject("queues", "Many queues"),
-    Subject { options: &["--mib", "10240"], ..subject("restart", "Start with 10 GiB of log") },
+    Subject { why_missed: UNKNOWN, ..subject("queues", "Many queues") },
+    Subject {
+        options: &["--mib", "10240"],
+        why_missed: UNKNOWN,
+        ..subject("restart", "Start with 10 GiB of log")
+    },
     Subject {
         options: &["--mib", "10240", "--lookups", "1000"],
         ..subject("lookup", "Messages by key in 10 GiB, from disk")
@@ -45,17 +54,20 @@ pub const SUBJECTS: [Subject; 33] = [
     subject("filter", "Messages that one CPU examines for a filter"),
     subject("timers", "Delayed messages"),
     Subject { options: &["--loops", "16"], ..subject("latency", "From due to received") },
-    subject("throughput", "Consuming stored messages"),
+    Subject { why_missed: UNKNOWN, ..subject("throughput", "Consuming stored messages") },
     subject("one", "One durable message in flight"),
     subject("stalls", "Stalls of lone messages, and those of the host"),
-    Subject { why_missed: LEAST_CODE, ..subject("produce", "Batches of 100 at full speed") },
+    Subject { why_missed: DISK, ..subject("produce", "Batches of 100 at full speed") },
     Subject {
         command: "produce",
         options: &["--batch", "900", "--in-flight", "8"],
-        why_missed: LEAST_CODE,
+        why_missed: DISK,
         ..subject("large", "Batches of 1 MiB at full speed")
     },
-    subject("singles", "Single durable messages on many connections"),
+    Subject {
+        why_missed: DISK,
+        ..subject("singles", "Single durable messages on many connections")
+    },
     subject("sending", "Ways to send with the client crate"),
     subject("noise", "Beside a noisy client"),
     Subject { why_missed: LEAST_CODE, ..subject("tail", "A consumer of messages in memory") },
@@ -64,18 +76,25 @@ pub const SUBJECTS: [Subject; 33] = [
         ..subject("connections", "A thousand connections")
     },
     Subject { why_missed: LEAST_CODE, ..subject("small", "Messages of 64 bytes") },
-    Subject { why_missed: LEAST_CODE, ..subject("cpu", "CPU of the broker for each message") },
-    Subject { why_missed: LEAST_CODE, ..subject("load", "Tail latency at 70 % of full speed") },
-    subject("idle", "A broker without work"),
-    subject("runtimes", "The portable runtime"),
-    subject("replicas", "Two replicas of each message"),
     Subject {
-        why_missed: "the rounds of one side differ by more than the two sides do",
+        why_missed: "half of it is new memory for the growing tail cache, and the bare server \
+                     misses the goal too",
+        ..subject("cpu", "CPU of the broker for each message")
+    },
+    Subject { why_missed: LEAST_CODE, ..subject("load", "Tail latency at 70 % of full speed") },
+    Subject { why_missed: UNKNOWN, ..subject("idle", "A broker without work") },
+    subject("runtimes", "The portable runtime"),
+    Subject {
+        why_missed: "both replicas write to one disk",
+        ..subject("replicas", "Two replicas of each message")
+    },
+    Subject {
+        why_missed: "TLS encrypts and copies every byte; with access control, the rounds of one \
+                     side differ by more than the two sides do",
         ..subject("access", "Access control and TLS")
     },
     Subject {
-        why_missed: "each message passes the gateway, and one that need not be durable still waits \
-                     until the disk has taken it",
+        why_missed: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
     Subject {
@@ -83,9 +102,13 @@ pub const SUBJECTS: [Subject; 33] = [
                      flushes, and the client shares two cores with the broker",
         ..subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream, RocketMQ and Iggy")
     },
-    subject("routes", "A name server of 100 000 topics"),
+    Subject {
+        why_missed: "queries take a whole core at this rate; the other misses have not been \
+                     profiled",
+        ..subject("routes", "A name server of 100 000 topics")
+    },
     subject("devices", "Devices with MQTT at one gateway"),
-    subject("fleet", "MQTT reconnects and retained publishes"),
+    Subject { why_missed: UNKNOWN, ..subject("fleet", "MQTT reconnects and retained publishes") },
 ];
 
 impl Subject {
