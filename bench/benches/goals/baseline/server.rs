@@ -22,7 +22,6 @@ use ringmq_schema::zerocopy::FromBytes as _;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::mpsc;
 use std::task::{Poll, Waker};
