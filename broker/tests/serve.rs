@@ -72,7 +72,7 @@ fn the_memory_of_a_grown_tail_cache_goes_back_to_the_system() {
         "--shards=1",
         "--ready-memory-bytes=8 MiB",
         "--tail-cache-bytes=1 MiB",
-        "--tail-cache-growth-bytes=128 MiB",
+        "--tail-cache-growth-bytes=256 MiB",
         "--tail-cache-growth-time=15s",
     ];
     let broker = Process::start(&data(&folder), &more);

@@ -78,7 +78,8 @@ impl BrokerConfig {
         let share = available.saturating_sub(AVAILABLE_MIN) / 4 / u64::from(shards);
         let most = self.tail_cache_growth_bytes.map_or(0, |most| most.0);
         let keep_us = u64::try_from(self.tail_cache_growth_time.as_micros()).unwrap_or(u64::MAX);
-        SpareMemory { bytes: Bytes(share.min(most)).as_usize(), keep_us }
+        // A cache counts bytes of the log, and its blocks can be little more than half full.
+        SpareMemory { bytes: Bytes(share.min(most) / 2).as_usize(), keep_us }
     }
 
     /// Makes segments shorter if the usual length is a large part of the disk: space is freed by
@@ -122,9 +123,9 @@ mod tests {
             config.fit_memory(64 << 30, 2, 2);
             config.spare_memory(available_gib << 30, 2).bytes >> 20
         };
-        assert_eq!([0, 1, 9, 64].map(|gib| spare_mib(None, None, gib)), [0, 0, 1024, 4096]);
+        assert_eq!([0, 1, 9, 64].map(|gib| spare_mib(None, None, gib)), [0, 0, 512, 2048]);
         let set = Some(Bytes::mib(8));
-        assert_eq!([None, set].map(|growth| spare_mib(set, growth, 64)), [0, 8]);
+        assert_eq!([None, set].map(|growth| spare_mib(set, growth, 64)), [0, 4]);
     }
 
     #[test]
