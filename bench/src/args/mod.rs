@@ -34,7 +34,7 @@ pub struct Arguments {
 pub enum Verb {
     /// Send, then read back and check what was stored
     Produce(Produce),
-    /// Read a topic from its beginning (or --from) to its end
+    /// Read an existing --topic from its beginning to its end
     Consume(Consume),
     /// Send and receive at the same time: latency from due to received
     E2e(EndToEnd),

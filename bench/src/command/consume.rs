@@ -77,8 +77,7 @@ pub(super) async fn run(args: &Consume) -> anyhow::Result<u8> {
     let mut outcome = measured.outcome(&frame, args)?;
     if args.count.is_none() {
         // Nothing was sent here: all messages that the topic had when the run began must come.
-        let correctness = &mut outcome.report.correctness;
-        correctness.acknowledged = there - correctness.foreign.min(there);
+        outcome.report.correctness.expect_stored(there);
     }
     conclude(&outcome, out)
 }

@@ -51,6 +51,17 @@ impl Correctness {
         }
     }
 
+    /// Judges a run that only read, by the number of messages that the topic had at its start.
+    pub fn expect_stored(&mut self, stored: u64) {
+        self.acknowledged = stored.saturating_sub(self.foreign);
+        // What is missing at the end of a queue leaves no gap.
+        let missing = self.acknowledged.saturating_sub(self.received);
+        if missing > 0 && self.faults.is_clean() {
+            self.faults.lost = missing;
+            self.faults.examples.push(format!("no message came for {missing} of {stored} offsets"));
+        }
+    }
+
     /// Whether no message was at fault and no send failed.
     pub fn is_clean(&self) -> bool {
         self.faults.is_clean() && self.failed == 0
@@ -78,5 +89,29 @@ impl Correctness {
             lines.push(format!("{} sends failed, the first: {first}", grouped(self.failed)));
         }
         lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_that_ends_early_has_lost_messages() {
+        let lost = |stored| {
+            let mut correctness = Correctness {
+                checked: true,
+                sent: 0,
+                acknowledged: 0,
+                received: 100,
+                failed: 0,
+                foreign: 5,
+                first_failure: None,
+                faults: Faults::default(),
+            };
+            correctness.expect_stored(stored);
+            correctness.faults.lost
+        };
+        assert_eq!([90, 105, 125].map(lost), [0, 0, 20]);
     }
 }
