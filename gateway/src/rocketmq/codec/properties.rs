@@ -107,13 +107,15 @@ pub(crate) fn get<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     read(text).find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// Appends a property. One that is empty, or has the characters between properties, cannot be
+/// Appends a property. One that is empty, or has a character that would end it early, cannot be
 /// written and is left out.
 pub(crate) fn write(out: &mut Vec<u8>, key: &str, value: &str) {
     // Without an early end, the compiler tests many bytes at once.
-    let is_plain = |all, byte| all & (byte != KEY_END as u8) & (byte != VALUE_END as u8);
-    let fits = |text: &str| text.bytes().fold(!text.is_empty(), is_plain);
-    if fits(value) && fits(key) {
+    let fits = |text: &str, end: char| {
+        let is_plain = |all, byte| all & (byte != end as u8) & (byte != VALUE_END as u8);
+        text.bytes().fold(!text.is_empty(), is_plain)
+    };
+    if fits(value, VALUE_END) && fits(key, KEY_END) {
         out.extend_from_slice(key.as_bytes());
         out.push(KEY_END as u8);
         out.extend_from_slice(value.as_bytes());

@@ -166,11 +166,13 @@ fn a_small_body_cannot_unpack_to_more_than_the_limit() {
 #[test]
 fn properties_that_would_break_the_text_are_left_out() {
     let mut text = Vec::new();
-    for (key, value) in [("a", "1"), ("", "x"), ("b", ""), ("c", "x\u{1}y"), ("d", "2")] {
+    for (key, value) in
+        [("a", "1"), ("", "x"), ("b", ""), ("c", "x\u{2}y"), ("e\u{1}", "x"), ("d", "2\u{1}3")]
+    {
         properties::write(&mut text, key, value);
     }
     let text = String::from_utf8(text).unwrap();
-    assert_eq!(properties::read(&text).collect::<Vec<_>>(), [("a", "1"), ("d", "2")]);
+    assert_eq!(properties::read(&text).collect::<Vec<_>>(), [("a", "1"), ("d", "2\u{1}3")]);
     // Older clients leave out the last character.
     assert_eq!(properties::read("a\u{1}1\u{2}b\u{1}2").last(), Some(("b", "2")));
     assert_eq!(properties::read("nonsense").next(), None);
