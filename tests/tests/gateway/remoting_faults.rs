@@ -429,3 +429,16 @@ fn a_reply_needs_only_the_broker_of_its_request() {
     assert_eq!(replied.code, 0, "{replied:?}");
     assert_eq!(requester.read().unwrap().1.code, PUSH_REPLY);
 }
+
+#[test]
+fn one_way_sends_beyond_the_limit_of_requests_wait() {
+    let site = gateway_site(&["--requests-max=3"]);
+    let (mut producer, mut consumer) = (topic(&site, "t", 1), connect(&site).of_topic("t"));
+    let fields = [("a", "p"), ("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
+    let mut request = producer.request(SEND, &fields, b"x");
+    let flag = request.windows(8).position(|bytes| bytes == br#""flag":0"#).unwrap();
+    request[flag + 7] = b'2';
+    producer.send_raw(&request.repeat(30));
+    consumer.call(BEAT, &[], &beat("c", "g", "t"));
+    eventually("all are stored", || stored(&pull(&mut consumer, "t", 0, 0, 0).body).len() == 30);
+}

@@ -5,6 +5,7 @@
 //!   every other request has its own;
 //! - memory is bounded: no more is read while requests of `request_bytes_max` are under way, and a
 //!   client that takes nothing is closed after `write_timeout`;
+//! - one-way requests beyond `requests_max` wait unread, since nobody would see them refused;
 //! - polls end with their connection. What a client sent before it left is still stored.
 
 use crate::base::socket::within;
@@ -266,6 +267,7 @@ async fn read(
     let limits =
         Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
     let room = Arc::new(Semaphore::new(config.request_bytes_max));
+    let one_way = Arc::new(Semaphore::new(config.requests_max.clamp(1, Semaphore::MAX_PERMITS)));
     let (mut polls, mut order) = (JoinSet::new(), Order::default());
     let mut sends = Sends::default();
     let spawn_watched = |task: BoxFuture<'static, ()>| {
@@ -284,6 +286,10 @@ async fn read(
             }
             let bytes = frame.body.len().min(config.request_bytes_max) as u32;
             let Ok(taken) = Arc::clone(&room).acquire_many_owned(bytes).await else { break };
+            let taken = match frame.header.is_one_way() {
+                true => (taken, Arc::clone(&one_way).acquire_owned().await.ok()),
+                false => (taken, None),
+            };
             while polls.try_join_next().is_some() {}
             let is_poll = is_poll(frame.header.code);
             let turn = (order.next(frame.header.code), Instant::now());
@@ -348,7 +354,9 @@ async fn answer_one(
     let running = link.admit(rocketmq.config.requests_max);
     let Frame { header, body } = frame;
     let asked = header.without_fields();
-    let answer = if let Err(refusal) = &running {
+    let answer = if let Err(refusal) = &running
+        && !asked.is_one_way()
+    {
         Answer::from(refusal.clone())
     } else {
         turn.wait().await;
