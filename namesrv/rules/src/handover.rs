@@ -24,10 +24,11 @@ pub fn weigh(
     let was_reached = set.in_sync.get(&number).is_some_and(|member| member.epoch == epoch);
     let is_current = (epoch, version) == (set.epoch, set.version) && set.election.is_none();
     let others = set.replicas.iter().filter(|(n, replica)| **n != master && replica.votes);
+    let voters = others.clone().count();
     let here = others.filter(|(n, replica)| presence.is_here(name, **n, replica.id, now_ms));
     let here: Vec<Number> = here.map(|(number, _)| *number).collect();
     let min = min_in_sync as usize;
-    if !is_current || !was_reached || min < 2 || here.len() < min || !here.contains(&number) {
+    if !is_current || !was_reached || min < 2 || voters < min {
         return Some(command);
     }
     let lacks_master =
@@ -45,6 +46,8 @@ pub fn weigh(
         });
     }
     // By then dead slaves count as offline, and live ones have said whether they hear the master.
+    // One that is silent gets this time too: it may only have stalled, and once it is removed, nobody
+    // can take over.
     let is_needed = set.in_sync.len() <= min;
     (!is_needed || presence.has_waited(name, version, now_ms)).then_some(command)
 }

@@ -284,6 +284,8 @@ fn a_master_that_is_cut_off_hands_over_and_one_whose_slaves_died_does_not() {
     assert_eq!(world.removal(2, 2), None, "both were heard a moment ago");
     assert!(is_removal(world.removal(2, 0)), "an async_master has no minimum");
     world.pass(700, &[0]);
+    assert_eq!(world.removal(2, 2), None, "they may only have stalled");
+    world.pass(200, &[0]);
     assert!(is_removal(world.removal(2, 2)), "they are dead");
     world.pass(300, &[0, 1, 2]);
     assert!(is_removal(world.removal(2, 2)), "they are only slow");
