@@ -28,6 +28,10 @@ pub fn weigh(
     let here = others.filter(|(n, replica)| presence.is_here(name, **n, replica.id, now_ms));
     let here: Vec<Number> = here.map(|(number, _)| *number).collect();
     let min = min_in_sync as usize;
+    // A follower's table can lag, and the leader carries out what it passes on without weighing it.
+    if min >= 2 && voters >= min && epoch == set.epoch && version > set.version {
+        return None;
+    }
     if !is_current || !was_reached || min < 2 || voters < min {
         return Some(command);
     }

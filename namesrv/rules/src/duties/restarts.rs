@@ -300,3 +300,14 @@ fn a_master_that_is_cut_off_hands_over_and_one_whose_slaves_died_does_not() {
     assert_eq!(world.elects(&[0, 1, 2]), Some(2));
     assert!(world.set().in_sync.keys().eq(&[2]));
 }
+
+#[test]
+fn a_name_server_that_has_not_seen_the_first_removal_does_not_pass_on_the_second() {
+    let mut world = World::new();
+    world.hear(&[0, 1, 2]);
+    let (lagging, first) = (world.set().clone(), world.removal(1, 2).unwrap());
+    world.give(first);
+    let (epoch, version) = (world.set().epoch, world.set().version);
+    let second = Command::Change { epoch, version, number: 2, id: 12, add: false };
+    assert_eq!(weigh(("s", &lagging), &mut world.presence, (second, 2), world.now_ms), None);
+}
