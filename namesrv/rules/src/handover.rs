@@ -24,15 +24,17 @@ pub fn weigh(
     let was_reached = set.in_sync.get(&number).is_some_and(|member| member.epoch == epoch);
     let is_current = (epoch, version) == (set.epoch, set.version) && set.election.is_none();
     let others = set.replicas.iter().filter(|(n, replica)| **n != master && replica.votes);
-    let voters = others.clone().count();
+    let min = min_in_sync as usize;
+    if min < 2 || others.clone().count() < min {
+        return Some(command);
+    }
     let here = others.filter(|(n, replica)| presence.is_here(name, **n, replica.id, now_ms));
     let here: Vec<Number> = here.map(|(number, _)| *number).collect();
-    let min = min_in_sync as usize;
     // A follower's table can lag, and the leader carries out what it passes on without weighing it.
-    if min >= 2 && voters >= min && epoch == set.epoch && version > set.version {
+    if epoch == set.epoch && version > set.version {
         return None;
     }
-    if !is_current || !was_reached || min < 2 || voters < min {
+    if !is_current || !was_reached {
         return Some(command);
     }
     let lacks_master =
