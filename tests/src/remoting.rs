@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 /// Starts a gateway on free ports.
@@ -141,8 +142,10 @@ impl Remoting {
     /// The frame of the next request, for [`Remoting::send_raw`].
     pub fn request(&mut self, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
         let fields: BTreeMap<_, _> = fields.iter().copied().collect();
-        let opaque = self.next;
-        self.next += 1;
+        // As in RocketMQ's clients, the numbers rise across all connections.
+        static REQUESTS: AtomicI64 = AtomicI64::new(1);
+        let opaque = REQUESTS.fetch_add(1, Ordering::Relaxed);
+        self.next = opaque + 1;
         let header = json!({
             "code": code, "extFields": fields, "flag": 0, "language": "JAVA", "opaque": opaque,
             "serializeTypeCurrentRPC": "JSON", "version": 479,

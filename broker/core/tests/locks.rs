@@ -31,6 +31,7 @@ fn ask(desk: &mut Desk, id: u128, (topic, queues): (u32, &[u32]), release: bool)
             queues: Some(fbb.create_vector(&queues)),
             lease_ms: LEASE_MS as u32,
             release,
+            sequence: None,
         };
         LockQueues::create(fbb, &args)
     });

@@ -124,12 +124,13 @@ impl Foreign {
 
     /// Locks queues of one broker with this many shards for the time of `lease`, or with `None`
     /// releases them. Returns those that the consumer has. A queue that does not exist counts as
-    /// locked, since nobody can read it.
+    /// locked, since nobody can read it. `sequence` is the consumer's number of its request.
     pub fn lock<'a>(
         &'a self,
         (broker, shards): (&'a Arc<str>, u16),
         queues: &'a [Queue],
         lease: Option<Duration>,
+        sequence: i32,
     ) -> BoxFuture<'a, Result<HashSet<Queue>>> {
         Box::pin(async move {
             let (access, mut locked, mut named) = (&self.access, HashSet::new(), HashMap::new());
@@ -171,6 +172,7 @@ impl Foreign {
                         lease_ms: lease
                             .map_or(0, |it| u32::try_from(it.as_millis()).unwrap_or(u32::MAX)),
                         release: lease.is_none(),
+                        sequence: Some(sequence),
                     };
                     wire::LockQueues::create(fbb, &args)
                 });

@@ -7068,6 +7068,7 @@ impl<'a> LockQueues<'a> {
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 8;
   pub const VT_LEASE_MS: ::flatbuffers::VOffsetT = 10;
   pub const VT_RELEASE: ::flatbuffers::VOffsetT = 12;
+  pub const VT_SEQUENCE: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7079,6 +7080,7 @@ impl<'a> LockQueues<'a> {
     args: &'args LockQueuesArgs<'args>
   ) -> ::flatbuffers::WIPOffset<LockQueues<'bldr>> {
     let mut builder = LockQueuesBuilder::new(_fbb);
+    if let Some(x) = args.sequence { builder.add_sequence(x); }
     builder.add_lease_ms(args.lease_ms);
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.holder { builder.add_holder(x); }
@@ -7125,6 +7127,14 @@ impl<'a> LockQueues<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(LockQueues::VT_RELEASE, Some(false)).unwrap()}
   }
+  /// The number that the consumer gave its request; it wraps. A release from before the last lock is ignored.
+  #[inline]
+  pub fn sequence(&self) -> Option<i32> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i32>(LockQueues::VT_SEQUENCE, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for LockQueues<'_> {
@@ -7138,6 +7148,7 @@ impl ::flatbuffers::Verifiable for LockQueues<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueRef>>>("queues", Self::VT_QUEUES, false)?
      .visit_field::<u32>("lease_ms", Self::VT_LEASE_MS, false)?
      .visit_field::<bool>("release", Self::VT_RELEASE, false)?
+     .visit_field::<i32>("sequence", Self::VT_SEQUENCE, false)?
      .finish();
     Ok(())
   }
@@ -7148,6 +7159,7 @@ pub struct LockQueuesArgs<'a> {
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueRef>>>,
     pub lease_ms: u32,
     pub release: bool,
+    pub sequence: Option<i32>,
 }
 impl<'a> Default for LockQueuesArgs<'a> {
   #[inline]
@@ -7158,6 +7170,7 @@ impl<'a> Default for LockQueuesArgs<'a> {
       queues: None,
       lease_ms: 0,
       release: false,
+      sequence: None,
     }
   }
 }
@@ -7188,6 +7201,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LockQueuesBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<bool>(LockQueues::VT_RELEASE, release, false);
   }
   #[inline]
+  pub fn add_sequence(&mut self, sequence: i32) {
+    self.fbb_.push_slot_always::<i32>(LockQueues::VT_SEQUENCE, sequence);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LockQueuesBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     LockQueuesBuilder {
@@ -7211,6 +7228,7 @@ impl ::core::fmt::Debug for LockQueues<'_> {
       ds.field("queues", &self.queues());
       ds.field("lease_ms", &self.lease_ms());
       ds.field("release", &self.release());
+      ds.field("sequence", &self.sequence());
       ds.finish()
   }
 }

@@ -96,6 +96,23 @@ fn an_unlock_that_the_next_lock_has_overtaken_releases_nothing() {
     site.end();
 }
 
+/// promise: one-owner
+#[test]
+fn an_unlock_that_a_lock_at_another_gateway_has_overtaken_releases_nothing() {
+    let site = site();
+    let (mut slow, mut second) = (consumer(&site, 0, "first"), consumer(&site, 1, "second"));
+    eventually("the first has the queue", || locks(&mut slow, "first") == Some(true));
+    let late = slow.request(UNLOCK, &[], &lock_request("first"));
+    let mut first = consumer(&site, 1, "first");
+    assert_eq!(locks(&mut first, "first"), Some(true));
+    slow.send_raw(&late);
+    slow.try_call(QUERY_OFFSET, &of_queue(""), b"", &mut Vec::new()).unwrap();
+    assert_eq!(locks(&mut second, "second"), Some(false));
+    slow.send(UNLOCK, &[], &lock_request("first"));
+    eventually("a new unlock counts at any gateway", || locks(&mut second, "second") == Some(true));
+    site.end();
+}
+
 #[test]
 fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
     let site = site();

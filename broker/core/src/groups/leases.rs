@@ -6,13 +6,21 @@
 use crate::peer::{Member, QueueId};
 use std::collections::BTreeMap;
 
+#[derive(Debug)]
+struct Lease {
+    holder: Member,
+    until_us: u64,
+    /// The holder's number of the request that renewed it last.
+    sequence: Option<i32>,
+}
+
 /// Holders, and when their leases end.
 #[derive(Debug, Default)]
-pub(super) struct Leases(BTreeMap<QueueId, (Member, u64)>);
+pub(super) struct Leases(BTreeMap<QueueId, Lease>);
 
 impl Leases {
     pub(super) fn holder(&self, queue: QueueId) -> Option<Member> {
-        self.0.get(&queue).map(|(holder, _)| *holder)
+        self.0.get(&queue).map(|lease| lease.holder)
     }
 
     pub(super) fn queues(&self) -> impl Iterator<Item = QueueId> {
@@ -24,8 +32,20 @@ impl Leases {
     }
 
     /// Gives a queue to this holder, whoever had it.
-    pub(super) fn set(&mut self, queue: QueueId, holder: Member, until_us: u64) {
-        self.0.insert(queue, (holder, until_us));
+    pub(super) fn set(
+        &mut self,
+        queue: QueueId,
+        holder: Member,
+        until_us: u64,
+        sequence: Option<i32>,
+    ) {
+        self.0.insert(queue, Lease { holder, until_us, sequence });
+    }
+
+    /// Whether the lease was renewed by a later request than this one.
+    pub(super) fn is_renewed_after(&self, queue: QueueId, sequence: Option<i32>) -> bool {
+        let renewed = self.0.get(&queue).and_then(|lease| lease.sequence);
+        renewed.zip(sequence).is_some_and(|(renewed, this)| renewed.wrapping_sub(this) > 0)
     }
 
     /// Ends the lease of this holder. Returns whether it had one.
@@ -36,7 +56,7 @@ impl Leases {
     /// Ends the leases whose time is over. Returns whether there were any.
     pub(super) fn expire(&mut self, now_us: u64) -> bool {
         let before = self.0.len();
-        self.0.retain(|_, (_, until_us)| now_us < *until_us);
+        self.0.retain(|_, lease| now_us < lease.until_us);
         self.0.len() < before
     }
 

@@ -58,10 +58,12 @@ impl Groups {
         let mut queues = Vec::new();
         for queue in named.iter().map(|it| QueueId { topic: it.topic(), queue: it.queue() }) {
             if request.release() {
-                has_changed |= state.leases.release(queue, holder);
+                // It may have been held up in one gateway while its consumer locked again at another.
+                let is_outdated = state.leases.is_renewed_after(queue, request.sequence());
+                has_changed |= !is_outdated && state.leases.release(queue, holder);
             } else if queue.queue < cx.readable_queues(queue.topic) && state.may_lock(queue, holder)
             {
-                state.leases.set(queue, holder, until_us);
+                state.leases.set(queue, holder, until_us, request.sequence());
                 has_changed |= !state.has_locked(queue, holder);
                 queues.push(queue);
             }

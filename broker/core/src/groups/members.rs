@@ -365,7 +365,7 @@ impl GroupState {
         let Ownership { queue, member, generation, .. } = *ownership;
         let is_news = |known: &Owner| known.member != member && known.generation < generation;
         if is_holder(member) && self.owners.get(&queue).is_none_or(is_news) {
-            self.leases.set(queue, member, now_us + LOCK_AFTER_START_MS * 1000);
+            self.leases.set(queue, member, now_us + LOCK_AFTER_START_MS * 1000, None);
         }
     }
 

@@ -64,8 +64,10 @@ pub(super) async fn lock(call: &Call) -> Answered {
     } else {
         let at = (&broker, call.place(&broker).await?.shards);
         if consumer.foreign.has_state_at(&broker).await? {
-            let locked =
-                consumer.foreign.lock(at, &queues, Some(rocketmq.config.lock_time)).await?;
+            let locked = consumer
+                .foreign
+                .lock(at, &queues, Some(rocketmq.config.lock_time), call.header.opaque)
+                .await?;
             locked.iter().for_each(|queue| locks.note(&group, &client_id, queue));
             locked
         } else {
@@ -117,7 +119,8 @@ pub(super) async fn unlock(call: &Call) -> Answered {
         rocketmq.clients.mark(&group);
     }
     if !queues.is_empty() && consumer.foreign.has_state_at(&broker).await? {
-        consumer.foreign.lock((&broker, call.place(&broker).await?.shards), &queues, None).await?;
+        let at = (&broker, call.place(&broker).await?.shards);
+        consumer.foreign.lock(at, &queues, None, call.header.opaque).await?;
     }
     Ok(Default::default())
 }
