@@ -6,9 +6,9 @@
 
 use crate::message::Message;
 use bytes::Bytes;
-use lz4_flex::block::{compress_prepend_size, decompress_into};
+use lz4_flex::block::compress_prepend_size;
 use ringmq_schema::limits::BODY_BYTES_MAX;
-use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, FLAG_COMPRESSION_MASK, FLAG_COMPRESSION_ZSTD};
+use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, FLAG_COMPRESSION_ZSTD};
 
 /// Shorter bodies are not worth the time. RocketMQ calls this limit `compressMsgBodyOverHowmuch`.
 const BYTES_MIN: usize = 4 << 10;
@@ -56,48 +56,14 @@ impl Compression {
 
 /// Decompresses the body of a record with these flags; `None` if it is not compressed.
 pub(crate) fn unpack(flags: u16, stored: &[u8]) -> Result<Option<Bytes>, String> {
-    let body = match flags & FLAG_COMPRESSION_MASK {
-        0 => return Ok(None),
-        FLAG_COMPRESSION_LZ4 => unpack_lz4(stored),
-        FLAG_COMPRESSION_ZSTD => unpack_zstd(stored),
-        other => return Err(format!("its body is compressed in an unknown way ({other:#x})")),
-    };
-    body.map(|body| Some(body.into()))
-}
-
-fn unpack_lz4(stored: &[u8]) -> Result<Vec<u8>, String> {
-    let (length, rest) = stored.split_first_chunk().ok_or_else(damaged)?;
-    let bytes = u32::from_le_bytes(*length) as usize;
-    check_length(bytes as u64)?;
-    let mut body = vec![0; bytes];
-    match decompress_into(rest, &mut body) {
-        Ok(found) if found == bytes => Ok(body),
-        _ => Err(damaged()),
-    }
-}
-
-fn unpack_zstd(stored: &[u8]) -> Result<Vec<u8>, String> {
-    // A compressor that streams does not know the length in advance.
-    check_length(zstd::decompressed_size(stored).unwrap_or_default())?;
-    let mut body = zstd::bulk::decompress(stored, BODY_BYTES_MAX).map_err(|_| damaged())?;
-    body.shrink_to_fit();
-    Ok(body)
-}
-
-fn check_length(bytes: u64) -> Result<(), String> {
-    if bytes > BODY_BYTES_MAX as u64 {
-        return Err(format!("its body has {bytes} bytes; at most {BODY_BYTES_MAX} are allowed"));
-    }
-    Ok(())
-}
-
-fn damaged() -> String {
-    "its compressed body is corrupt".to_owned()
+    let body = ringmq_compression::unpack(flags, stored, BODY_BYTES_MAX);
+    Ok(body.map_err(|error| error.to_string())?.map(Bytes::from))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringmq_schema::record::FLAG_COMPRESSION_MASK;
     use std::io::Write;
 
     const BOTH: [Compression; 2] = [Compression::Lz4, Compression::Zstd];

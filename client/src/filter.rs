@@ -73,6 +73,9 @@ impl Filter {
     /// that the message does not have is unknown, which does not select the message. Subscribing
     /// with an invalid expression fails with an error of kind [`ErrorKind::BadFilter`], which shows
     /// the position of the mistake.
+    ///
+    /// `name(100, 'x')` calls a function, which can also read the body: see
+    /// [`Admin::deploy_function`](crate::Admin::deploy_function).
     pub fn sql(expression: impl AsRef<str>) -> Filter {
         let text = expression.as_ref();
         let wanted = match Expression::parse(text) {
@@ -90,6 +93,12 @@ impl Filter {
             Wanted::Tags(tags) => tags.join(" || "),
             Wanted::Sql(text) | Wanted::Bad(text, _) => text.clone(),
         }
+    }
+
+    /// The names of the functions that the filter calls.
+    pub fn functions(&self) -> Vec<String> {
+        let expression = self.sql_text().and_then(|text| Expression::parse(text).ok());
+        expression.iter().flat_map(Expression::calls).map(|call| call.name.clone()).collect()
     }
 
     /// The same filter, decided by the broker alone: it compares hashes of tags, and tags themselves

@@ -153,11 +153,11 @@ mod types;
 pub use admin::{
     Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,
     ConnectedClient, ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages,
-    Gone, GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec, KeyQuery, LagBounds,
-    LeftMember, Membership, MessageType, OpenTransaction, OwnedQueue, PendingMessage,
-    PendingMessages, Permission, QueueLag, QueuePosition, QueueProgress, QueueReset, QueueStats,
-    ReplicaStatus, ResetTo, RetryPauses, RunningMessage, ShardStatus, SlaveStatus,
-    TopicDescription, TopicFigures, TopicSpec,
+    Function, FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings,
+    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageType, OpenTransaction,
+    OwnedQueue, PendingMessage, PendingMessages, Permission, QueueLag, QueuePosition,
+    QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RetryPauses, RunningMessage,
+    ShardStatus, SlaveStatus, TopicDescription, TopicFigures, TopicSpec,
 };
 pub use client::{Client, ClientBuilder};
 pub use compression::Compression;

@@ -48,6 +48,9 @@ pub const FEATURE_FIXED_TOPICS: u64 = 1 << 8;
 /// [`Opcode::LockQueues`], and `follows_resets`, `rewinds`, `keeps_receipt`, `unplaced`, `own_limit`,
 /// `lenient` and `any_type` in requests.
 pub const FEATURE_GATEWAY_STATE: u64 = 1 << 9;
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker stores filter
+/// functions.
+pub const FEATURE_FUNCTIONS: u64 = 1 << 10;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

@@ -54,6 +54,7 @@ mod generated {
     pub mod connection_generated;
     pub mod consume_generated;
     pub mod controller_generated;
+    pub mod function_generated;
     pub mod message_generated;
     pub mod pop_generated;
     pub mod produce_generated;
@@ -71,6 +72,7 @@ pub use generated::client_generated::client;
 pub use generated::connection_generated::connection;
 pub use generated::consume_generated::consume;
 pub use generated::controller_generated::controller;
+pub use generated::function_generated::function;
 pub use generated::message_generated::message;
 pub use generated::pop_generated::pop;
 pub use generated::produce_generated::produce;

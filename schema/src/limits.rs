@@ -98,6 +98,8 @@ pub const LONG_POLL_MS_MAX: u32 = 60_000;
 pub const QUEUES_PER_TOPIC_MAX: u32 = 65_536;
 /// Longest layout of a fixed topic. Each broker takes 6 bytes and its name.
 pub const LAYOUT_BYTES_MAX: usize = 16 << 10;
+/// Largest module of a filter function that a broker can be set to accept. It must fit into a table.
+pub const FUNCTION_BYTES_MAX: usize = 768 << 10;
 /// Deepest nesting of tables in a flatbuffer. With the defaults of the flatbuffers crate, verifying
 /// a frame of 404 bytes can take 54 ms of CPU (measured). With these limits, it takes at most 0.2
 /// ms.

@@ -247,6 +247,11 @@ opcodes! {
     ListHandled = 76, Get, Shard, true;
     /// `PurgeQueue` → `RemovedAnswer`: removes the first messages of a queue.
     PurgeQueue = 77, Delete, Shard, true;
+    // function.fbs
+    /// `ChangeFunction` → empty: deploys or deletes a filter function. Only for administrators.
+    ChangeFunction = 78, Update, Home, true;
+    /// `ListFunctions` → `ListFunctionsAnswer`: the functions, with the shard's counters.
+    ListFunctions = 79, List, Shard, true;
     // replicate.fbs
     /// `ReplicateFetch` → `ReplicateFetchAnswer` + write units: a slave copies its master's log.
     ReplicateFetch = 80, Peer, Shard, true;

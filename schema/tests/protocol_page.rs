@@ -148,6 +148,7 @@ fn limits_stand_in_the_page() {
         ("QUEUES_PER_REQUEST_MAX", limits::QUEUES_PER_REQUEST_MAX),
         ("FIND_RECORDS_MAX", limits::FIND_RECORDS_MAX),
         ("POP_RECORDS_MAX", limits::POP_RECORDS_MAX),
+        ("FUNCTION_BYTES_MAX", limits::FUNCTION_BYTES_MAX),
         ("INBOXES_MAX", limits::INBOXES_MAX),
         ("ACTORS_MAX", limits::ACTORS_MAX),
         ("INBOX_NAME_BYTES_MAX", limits::INBOX_NAME_BYTES_MAX),

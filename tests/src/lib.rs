@@ -17,6 +17,8 @@ pub mod faulty;
 pub mod grpc;
 pub mod hand_over;
 pub mod member;
+#[path = "../sim/src/modules.rs"]
+pub mod modules;
 pub mod mqtt;
 pub mod proxy;
 // The generator of the simulation, without the core that its crate would bring along.

@@ -16,6 +16,10 @@ const TOOLS: &[(&str, &str)] = &[
     ("systemd-analyze", "systemd"),
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),
+    ("make", "make"),
+    ("clang", "clang"),
+    ("wasm-ld", "lld"),
+    ("npm", "npm"),
 ];
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {

@@ -25,7 +25,7 @@ struct Suite {
     is_simulated: bool,
 }
 
-const SUITES: [Suite; 4] = [
+const SUITES: [Suite; 5] = [
     Suite {
         title: "simulated brokers",
         program: "sim",
@@ -56,6 +56,14 @@ const SUITES: [Suite; 4] = [
         test: "drains_and_new_brokers_reorder_no_message_group",
         prefix: "cluster: ",
         batch: 200,
+        is_simulated: true,
+    },
+    Suite {
+        title: "simulated functions",
+        program: "sim",
+        test: "functions_skip_nothing_through_deploys_faults_and_crashes",
+        prefix: "functions: ",
+        batch: 50,
         is_simulated: true,
     },
 ];
@@ -275,6 +283,7 @@ real processes: 2 seeds, 4 rounds, 590 acknowledged, 4 lost; failures: 1
   seed 2: round 1
     replay: RINGMQ_CHAOS_SEED=2 RINGMQ_CHAOS_ROUNDS=3 cargo test --workspace --test live pairs_of_faults_lose_nothing -- --nocapture
 simulated clusters: 0 seeds; failures: 0
+simulated functions: 0 seeds; failures: 0
 ";
         assert_eq!(report(&tallies), expected);
     }

@@ -111,6 +111,39 @@ impl Default for Replication {
     }
 }
 
+/// Limits of filter functions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FunctionConfig {
+    /// Without it, deploys are refused, and consumers wait as for a missing function.
+    pub is_enabled: bool,
+    /// Most functions.
+    pub count: usize,
+    /// Largest module.
+    pub module_bytes: usize,
+    /// Most bytes of all modules. Every snapshot of every shard has them.
+    pub total_bytes: usize,
+    /// Most instances that a shard keeps.
+    pub instances: usize,
+    /// Percentage of a shard's time that functions may use.
+    pub share_percent: u32,
+    /// Limits of each call.
+    pub call: ringmq_function::Limits,
+}
+
+impl Default for FunctionConfig {
+    fn default() -> FunctionConfig {
+        FunctionConfig {
+            is_enabled: true,
+            count: 64,
+            module_bytes: 256 << 10,
+            total_bytes: 4 << 20,
+            instances: 16,
+            share_percent: 25,
+            call: ringmq_function::Limits::default(),
+        }
+    }
+}
+
 /// Settings of one shard. [`ShardConfig::new`] has the defaults.
 #[derive(Debug, Clone)]
 pub struct ShardConfig {
@@ -246,6 +279,8 @@ pub struct ShardConfig {
     pub filter_tags: usize,
     /// Most bytes of SQL expressions in one fetch: each may have to be parsed.
     pub filter_bytes: usize,
+    /// Limits of filter functions.
+    pub functions: FunctionConfig,
     /// Most produce requests waiting for their write.
     pub waiting_produces: usize,
     /// Messages that waited for longer than this before the shard could take them are refused, ms.
@@ -312,6 +347,8 @@ impl ShardConfig {
         self.transactions = new.transactions;
         self.pop_in_flight = new.pop_in_flight;
         self.pop_unwanted = new.pop_unwanted;
+        self.functions.is_enabled = new.functions.is_enabled;
+        self.functions.share_percent = new.functions.share_percent;
         self.topics = new.topics;
         self.queues = new.queues;
         self.groups = new.groups;
@@ -378,6 +415,7 @@ impl ShardConfig {
             fetch_filters: 1024,
             filter_tags: 64,
             filter_bytes: 64 << 10,
+            functions: FunctionConfig::default(),
             waiting_produces: 262_144,
             request_wait_ms: 3_000,
             unindexed_segments: 8,
@@ -553,6 +591,12 @@ pub struct Figures {
     pub out_of_range: u64,
     /// Records that SQL filters left out.
     pub sql_left_out: u64,
+    /// Time of the turns in which functions ran, and time that requests waited for a turn, µs.
+    pub function_busy_us: u64,
+    /// See `function_busy_us`.
+    pub function_wait_us: u64,
+    /// Fetches and pops that were refused because a function is missing.
+    pub function_missing: u64,
     /// Snapshots of the state written.
     pub snapshots: u64,
     /// Delayed messages that wait for their time.

@@ -5,24 +5,28 @@
 //!   the limits of messages, goes to the consumer, which sets it aside;
 //! - everything that a filter examines costs work, and a fetch has a limited amount of it (promise:
 //!   isolation);
-//! - no memory is allocated for a record, unless an expression names its keys.
+//! - a fault of a function delivers the record, whatever the rest of the expression says;
+//! - no memory is allocated for a record, unless an expression names its keys or calls a function.
 
+use crate::calls::runner::Runner;
 use crate::index::Entry;
 use crate::log::tail::Tail;
-use crate::peer::QueueId;
+use crate::peer::{FunctionModule, QueueId};
 use crate::reads::cut::is_record;
 use crate::reads::windows::Windows;
 use crate::request::{Refuse, refuse};
 use crate::seam::Block;
-use ringmq_filter::{Error, Expression, KEYS, Properties, TAGS, evaluate};
+use ringmq_filter::{Call, Error, Expression, KEYS, Properties, TAGS, evaluate};
+use ringmq_function::FaultKind;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{ForwardsUOffset, Vector};
 use ringmq_schema::limits::{LENIENT_COUNT_MAX, PROPERTIES_BYTES_MAX};
 use ringmq_schema::message::{Message, Property};
-use ringmq_schema::record;
-use std::cell::{Cell, OnceCell};
+use ringmq_schema::record::{self, RecordHeader};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 /// Most parsed expressions that are kept, since long polls repeat them.
 const PROGRAMS_MAX: usize = 256;
@@ -40,6 +44,10 @@ pub(crate) const STRANGE_WORK: u32 = 10_000;
 /// Most work of evaluating one message. Within the limits of properties and expressions none costs
 /// more.
 const EVALUATION_WORK_MAX: u32 = 1_000_000;
+/// This much fuel of a function costs 1.
+const FUEL_PER_WORK: u64 = 8;
+/// Least work of a call that ran out of fuel: all that a request has, so endless loops never run in a row.
+pub(crate) const LOOP_WORK: u32 = 50_000;
 
 /// Selects the records of a queue that a fetch wants.
 #[derive(Debug, Clone)]
@@ -55,7 +63,7 @@ impl Filter {
         match (self, other) {
             (Filter::Tags(tags), Filter::Tags(others)) => tags == others,
             (Filter::Sql(sql), Filter::Sql(other)) => {
-                Rc::ptr_eq(sql, other) || sql.text() == other.text()
+                Rc::ptr_eq(sql, other) || sql.name() == other.name()
             }
             (Filter::Tags(_), Filter::Sql(_)) | (Filter::Sql(_), Filter::Tags(_)) => false,
         }
@@ -65,7 +73,7 @@ impl Filter {
     pub(crate) fn name(&self) -> Rc<str> {
         match self {
             Filter::Tags(tags) => format!("{tags:?}").into(),
-            Filter::Sql(sql) => sql.text().into(),
+            Filter::Sql(sql) => sql.name().into(),
         }
     }
 
@@ -81,9 +89,23 @@ impl Filter {
 /// An expression that is ready to be evaluated.
 #[derive(Debug)]
 pub(crate) struct Sql {
-    expression: Expression,
+    expression: Rc<Expression>,
+    /// The functions that it calls, once a request has bound them.
+    bound: Option<Bound>,
     /// Only records with one of these hashes are examined: equal tags have equal hashes.
     tags: Option<Vec<u32>>,
+}
+
+/// The versions of functions that an expression calls.
+#[derive(Debug)]
+struct Bound {
+    /// One for each call.
+    modules: Vec<Arc<FunctionModule>>,
+    /// Of all functions of the shard at that time.
+    digest: u64,
+    /// The canonical text with the hashes of the modules.
+    name: String,
+    runner: Rc<RefCell<Runner>>,
 }
 
 /// The result of examining a record.
@@ -99,9 +121,47 @@ impl Sql {
         self.expression.as_str()
     }
 
+    /// A text that only the same expression with the same versions of functions has.
+    fn name(&self) -> &str {
+        self.bound.as_ref().map_or(self.text(), |bound| &bound.name)
+    }
+
+    pub(crate) fn calls(&self) -> &[Call] {
+        self.expression.calls()
+    }
+
+    /// The same expression with a module for each of its calls.
+    pub(crate) fn bind(
+        &self,
+        modules: Vec<Arc<FunctionModule>>,
+        digest: u64,
+        runner: Rc<RefCell<Runner>>,
+    ) -> Sql {
+        let hashes: Vec<_> = modules.iter().map(|module| module.sha256).collect();
+        let bound = Bound { name: format!("{} {hashes:x?}", self.text()), modules, digest, runner };
+        Sql { expression: Rc::clone(&self.expression), bound: Some(bound), tags: self.tags.clone() }
+    }
+
     /// Examines a record, of which `bytes` has everything. The checksum is verified only if it
-    /// comes from disk.
-    pub(crate) fn judge(&self, bytes: &[u8], is_from_disk: bool) -> Judged {
+    /// comes from disk. `None`: that takes a turn to call functions (`calls/`).
+    #[inline]
+    pub(crate) fn judge(&self, bytes: &[u8], is_from_disk: bool) -> Option<Judged> {
+        match &self.bound {
+            None => Some(self.examine(bytes, is_from_disk)),
+            Some(bound) => self.judge_in_turn(bound, bytes, is_from_disk),
+        }
+    }
+
+    #[inline(never)] // It stays out of the loops of fetches without functions.
+    fn judge_in_turn(&self, bound: &Bound, bytes: &[u8], is_from_disk: bool) -> Option<Judged> {
+        let mut turn = bound.runner.borrow().turn.filter(|turn| turn.digest == bound.digest)?;
+        let judged = self.examine(bytes, is_from_disk);
+        turn.work = turn.work.saturating_add(judged.work);
+        bound.runner.borrow_mut().turn = Some(turn);
+        Some(judged)
+    }
+
+    fn examine(&self, bytes: &[u8], is_from_disk: bool) -> Judged {
         let strange = Judged { is_wanted: true, work: STRANGE_WORK };
         let Ok((_, Some(found))) = record::read_one(bytes, 0) else { return strange };
         if is_from_disk && found.check_payload().is_err() {
@@ -112,22 +172,39 @@ impl Sql {
         if properties.is_some_and(|properties| properties.len() > LENIENT_COUNT_MAX) {
             return strange;
         }
-        let message = Seen { message, properties, keys: OnceCell::new(), work: Cell::new(0) };
+        let message = Seen {
+            sql: self,
+            header: found.header,
+            message,
+            properties,
+            keys: OnceCell::new(),
+            work: Cell::new(0),
+            call_work: Cell::new(0),
+            has_fault: Cell::new(false),
+        };
         let is_true = evaluate(&self.expression, &message) == Some(true);
         let work = message.work.get();
         Judged {
-            is_wanted: is_true || work > EVALUATION_WORK_MAX,
-            work: MESSAGE_WORK + (bytes.len() / BYTES_PER_WORK) as u32 + work,
+            is_wanted: is_true || work > EVALUATION_WORK_MAX || message.has_fault.get(),
+            work: MESSAGE_WORK
+                + (bytes.len() / BYTES_PER_WORK) as u32
+                + work
+                + message.call_work.get(),
         }
     }
 }
 
 /// A message as expressions see it. It counts the work of reading it.
 struct Seen<'a> {
+    sql: &'a Sql,
+    header: &'a RecordHeader,
     message: Message<'a>,
     properties: Option<Vector<'a, ForwardsUOffset<Property<'a>>>>,
     keys: OnceCell<String>,
     work: Cell<u32>,
+    /// Apart from `work`, because a call within its fuel has a result, however much that is.
+    call_work: Cell<u32>,
+    has_fault: Cell<bool>,
 }
 
 impl Seen<'_> {
@@ -166,6 +243,22 @@ impl Properties for Seen<'_> {
         found
     }
 
+    #[inline(never)]
+    fn call(&self, index: usize) -> Option<bool> {
+        // After a fault, the record is delivered in any case.
+        let Some(bound) = self.sql.bound.as_ref().filter(|_| !self.has_fault.get()) else {
+            self.has_fault.set(true);
+            return None;
+        };
+        let call = (&self.sql.calls()[index], &bound.modules[index]);
+        let (result, fuel) = bound.runner.borrow_mut().call(call, (self.header, self.message));
+        let least = if result == Err(FaultKind::Fuel) { LOOP_WORK } else { 0 };
+        let work = (fuel / FUEL_PER_WORK).clamp(least.into(), EVALUATION_WORK_MAX.into()) as u32;
+        self.call_work.set(self.call_work.get() + work);
+        self.has_fault.set(result.is_err());
+        result.unwrap_or(None)
+    }
+
     fn compared(&self, characters: usize) {
         let more = (characters / VALUE_BYTES_PER_WORK) as u32;
         self.work.set(self.work.get().saturating_add(more));
@@ -184,7 +277,7 @@ impl<'a, B: Block> InMemory<'a, B> {
         InMemory { tail, windows, last: None }
     }
 
-    /// `None`: the record must be read first.
+    /// `None`: the record must be read first, or needs a turn to call functions.
     pub(crate) fn judge(
         &mut self,
         sql: &Sql,
@@ -192,13 +285,13 @@ impl<'a, B: Block> InMemory<'a, B> {
         (base, position, bytes): (u64, u64, u32),
     ) -> Option<Judged> {
         if let Some(slice) = self.tail.slice(position, bytes) {
-            return Some(sql.judge(slice.bytes(), false));
+            return sql.judge(slice.bytes(), false);
         }
         let slice = self.windows.record(&mut self.last, base, position, bytes)?;
         // A record that is not the one in the index is reported when it is to be sent.
         let is_sound = is_record(&slice, id, offset);
         Some(if is_sound {
-            sql.judge(slice.bytes(), true)
+            sql.judge(slice.bytes(), true)?
         } else {
             Judged { is_wanted: true, work: MESSAGE_WORK }
         })
@@ -214,7 +307,7 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Returns an expression, and parses it if it is not kept.
+    /// Returns an expression, and parses it if it is not kept. Its calls are not bound.
     pub(crate) fn get(&mut self, text: &str) -> Result<Rc<Sql>, Refuse> {
         self.uses += 1;
         if let Some((used, sql)) = self.by_text.get_mut(text) {
@@ -227,7 +320,7 @@ impl Programs {
         let expression = Expression::parse(text).map_err(|error| bad_filter(&error))?;
         let hashes = |tags: &mut dyn Iterator<Item = &str>| tags.map(record::tag_hash).collect();
         let tags = expression.tags().map(|mut tags| hashes(&mut tags));
-        let sql = Rc::new(Sql { expression, tags });
+        let sql = Rc::new(Sql { expression: Rc::new(expression), bound: None, tags });
         let text: Rc<str> = text.into();
         self.by_use.insert(self.uses, Rc::clone(&text));
         self.by_text.insert(text, (self.uses, Rc::clone(&sql)));
@@ -271,30 +364,30 @@ mod tests {
             ("missing = 'x'", false),
             ("missing IS NULL AND TAGS IS NOT NULL", true),
         ] {
-            let judged = sql(text).judge(&bytes, true);
+            let judged = sql(text).examine(&bytes, true);
             assert_eq!(judged.is_wanted, expected, "{text}");
             assert!(judged.work >= MESSAGE_WORK && judged.work < 100);
         }
-        assert!(sql("TAGS IS NULL").judge(&record(&[], Some("")), false).is_wanted);
+        assert!(sql("TAGS IS NULL").examine(&record(&[], Some("")), false).is_wanted);
     }
 
     #[test]
     fn a_message_that_does_not_verify_goes_to_the_consumer() {
         let mut bytes = record(&[("a", "1")], None);
         let filter = sql("a = '2'");
-        assert!(!filter.judge(&bytes, true).is_wanted);
+        assert!(!filter.examine(&bytes, true).is_wanted);
         let last = record::HEADER_BYTES + 20;
         bytes[last] ^= 1;
-        assert!(filter.judge(&bytes, true).is_wanted, "its checksum is wrong");
+        assert!(filter.examine(&bytes, true).is_wanted, "its checksum is wrong");
         for at in record::HEADER_BYTES..bytes.len() {
             // Damaged bytes never cause a panic. The checksum is not verified here.
             let mut damaged = bytes.clone();
             damaged[at] = 0xff;
-            filter.judge(&damaged, false);
+            filter.examine(&damaged, false);
         }
         let payload = record::HEADER_BYTES;
         bytes[payload..payload + 4].copy_from_slice(&[0xff; 4]);
-        let judged = filter.judge(&bytes, false);
+        let judged = filter.examine(&bytes, false);
         assert!(judged.is_wanted && judged.work == STRANGE_WORK);
     }
 
@@ -304,7 +397,7 @@ mod tests {
         let long = "x".repeat(30_000);
         let bytes = record(&[("a", &long)], None);
         let terms = vec!["a CONTAINS 'xy'"; 200].join(" OR ");
-        let judged = sql(&terms).judge(&bytes, false);
+        let judged = sql(&terms).examine(&bytes, false);
         assert!(!judged.is_wanted && judged.work > 200 * 30_000 / 32, "{}", judged.work);
         assert!(judged.work < EVALUATION_WORK_MAX);
     }
@@ -331,7 +424,7 @@ mod tests {
             let mut bytes = header.as_bytes().to_vec();
             bytes.extend_from_slice(payload);
             bytes.resize(record::record_bytes(payload.len()), 0);
-            let judged = sql("a = 'y'").judge(&bytes, false);
+            let judged = sql("a = 'y'").examine(&bytes, false);
             assert!(judged.is_wanted && judged.work >= STRANGE_WORK);
         }
     }

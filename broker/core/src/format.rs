@@ -19,8 +19,10 @@ impl Format {
     pub const OF_0_3: Format = Format(2);
     /// Also purged messages and handled dead letters.
     pub const REMOVALS: Format = Format(3);
+    /// Also filter functions.
+    pub const FUNCTIONS: Format = Format(4);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::REMOVALS;
+    pub const NEWEST: Format = Format::FUNCTIONS;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {

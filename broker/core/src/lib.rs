@@ -19,6 +19,7 @@ extern crate self as ringmq_core;
 #[path = "../tests/desk/mod.rs"]
 mod desk;
 
+mod calls;
 mod clients;
 mod clock;
 pub mod config;
@@ -28,6 +29,7 @@ mod fetch;
 mod filter;
 mod follow;
 mod format;
+mod functions;
 mod groups;
 pub mod hole;
 pub mod index;
@@ -64,13 +66,17 @@ mod transactions;
 mod upkeep;
 mod users;
 
-pub use config::{Figures, FlushMode, Host, LATENESS_BOUNDS_MS, Replication, ShardConfig};
+pub use calls::runner::{FunctionUsage, LastFault};
+pub use config::{
+    Figures, FlushMode, FunctionConfig, Host, LATENESS_BOUNDS_MS, Replication, ShardConfig,
+};
 pub use follow::Follower;
 pub use format::Format;
 pub use left::Left;
 pub use log::error::OpenError;
 pub use position::LogPosition;
 pub use replica::Replica;
+pub use ringmq_function::{FaultKind, Limits as CallLimits};
 pub use seam::{
     Action, BLOCK_BYTES, Block, ConnectionId, DamagedRange, DiskError, Finding, Greeting, Input,
     LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, SpareMemory,

@@ -171,6 +171,44 @@ pub enum Change {
         /// `None`: it is deleted.
         user: Option<Arc<User>>,
     },
+    /// A filter function is deployed or deleted.
+    Function {
+        /// Its name.
+        name: String,
+        /// `None`: it is deleted.
+        module: Option<Arc<FunctionModule>>,
+    },
+}
+
+/// One version of a filter function.
+#[derive(Clone, PartialEq, Eq)]
+pub struct FunctionModule {
+    /// The module in binary format.
+    pub wasm: Box<[u8]>,
+    /// Its hash.
+    pub sha256: [u8; 32],
+    /// Name of a user; empty without access control.
+    pub deployed_by: String,
+}
+
+impl FunctionModule {
+    /// The SHA-256 of a module.
+    pub fn hash(wasm: &[u8]) -> [u8; 32] {
+        let mut sha256 = [0; 32];
+        sha256.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, wasm).as_ref());
+        sha256
+    }
+
+    pub(crate) fn new(wasm: &[u8], deployed_by: &str) -> Arc<FunctionModule> {
+        let sha256 = FunctionModule::hash(wasm);
+        Arc::new(FunctionModule { wasm: wasm.into(), sha256, deployed_by: deployed_by.to_owned() })
+    }
+}
+
+impl std::fmt::Debug for FunctionModule {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes, {:02x?}", self.wasm.len(), &self.sha256[..6])
+    }
 }
 
 impl Change {
@@ -179,6 +217,7 @@ impl Change {
     pub fn format(&self) -> Format {
         match self {
             Change::Settings(_) => Format::OF_0_3,
+            Change::Function { .. } => Format::FUNCTIONS,
             Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,
             _ => Format::FIRST,
         }

@@ -4,6 +4,7 @@
 //! Consumers see nothing above the high watermark, which every replica that may become master has.
 //! A slave serves readers from tables that get each record once it is below that watermark.
 
+use crate::calls::runner::FunctionUsage;
 use crate::config::{Figures, Host, ShardConfig};
 use crate::follow::Follower;
 use crate::log::error::OpenError;
@@ -168,6 +169,14 @@ impl<M: Memory> Replica<M> {
         match self {
             Replica::Leads(shard) => shard.set_host(host),
             Replica::Follows(follower) => follower.set_host(host),
+        }
+    }
+
+    /// The counters of each function.
+    pub fn function_usage(&self) -> Vec<FunctionUsage> {
+        match self {
+            Replica::Leads(shard) => shard.function_usage(),
+            Replica::Follows(follower) => follower.function_usage(),
         }
     }
 

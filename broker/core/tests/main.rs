@@ -14,6 +14,7 @@ mod desk;
 mod filters;
 mod fixed;
 mod full_disk;
+mod functions;
 mod isolation;
 mod lag;
 mod late;

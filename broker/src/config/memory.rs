@@ -53,7 +53,7 @@ impl BrokerConfig {
     }
 
     /// Gives every part that is `auto` its share of half of this memory. The other half is for
-    /// connections, indexes that are being written, and the system's cache.
+    /// connections, indexes that are being written, instances of functions, and the system's cache.
     pub(crate) fn fit_memory(&mut self, memory: u64, shards: u16, cores: usize) {
         let shard = INDEX_CACHE.0 + READ_CACHE.0 + TAIL_CACHE.0 + 2 * BACKLOG.0;
         let wanted = u64::from(shards) * shard + cores as u64 * READY.0;
@@ -70,6 +70,7 @@ impl BrokerConfig {
         fit(&mut self.tail_cache_bytes, TAIL_CACHE);
         fit(&mut self.backlog_bytes, BACKLOG);
         fit(&mut self.ready_memory_bytes, READY);
+        self.fit_functions(memory, shards);
     }
 
     /// What each tail cache may add while this much memory is available. A quarter of what is left

@@ -4,6 +4,7 @@
 //! help and `--print-config` all use it, so none can lack a key. `layers.rs` has the order of the
 //! sources.
 
+mod functions;
 mod layers;
 pub(crate) mod live;
 mod memory;
@@ -364,6 +365,29 @@ settings! {
     max_filter_tags: usize = 64;
     /// Maximum total size of the SQL filter expressions in one fetch request.
     max_filter_bytes: Bytes = Bytes(64 << 10);
+    /// Whether filter functions run. `off`: deploys are rejected, and consumers whose filters call a
+    /// function wait.
+    functions: Access = Access::On;
+    /// Maximum number of filter functions.
+    max_functions: usize = 64;
+    /// Maximum size of a filter function's module, up to 768 KiB.
+    max_function_bytes: Bytes = Bytes(256 << 10);
+    /// Maximum total size of all modules. Every snapshot of every shard contains them.
+    max_function_total_bytes: Bytes = Bytes::mib(4);
+    /// Maximum memory of a function instance, from 64 KiB to 256 MiB.
+    function_memory: Bytes = Bytes::mib(4);
+    /// Number of function instances that a shard keeps between calls (auto: 16, fewer on hosts with
+    /// little memory).
+    function_instances: Option<u16> = None;
+    /// Longest body that a function sees, after decompression. Of a longer one it gets the length.
+    function_body_bytes: Bytes = Bytes(64 << 10);
+    /// Fuel of one function call. A WebAssembly instruction uses about 1. The shard does nothing else
+    /// during a call.
+    function_fuel: u32 = 100_000;
+    /// Additional fuel of a call for each byte of its input.
+    function_fuel_per_byte: u16 = 64;
+    /// Percentage of a shard's time that filter functions may use, from 1 to 90.
+    function_share: u32 = 25;
     /// Maximum number of produce requests per shard that are waiting to be written.
     max_waiting_produces: usize = 262_144;
     /// Maximum time that a produce request waits for an overloaded shard. It is rejected after this
@@ -526,6 +550,7 @@ impl BrokerConfig {
         if !matches!(self.pin.as_deref(), None | Some("true" | "false")) {
             return refuse("pin", "auto, true or false".to_owned());
         }
+        self.check_functions()?;
         let positive = [
             ("units_in_flight", self.units_in_flight),
             ("small_units_in_flight", self.small_units_in_flight),
@@ -678,6 +703,7 @@ impl BrokerConfig {
             fetch_filters: self.max_fetch_filters,
             filter_tags: self.max_filter_tags,
             filter_bytes: self.max_filter_bytes.as_usize(),
+            functions: self.function_config(),
             waiting_produces: self.max_waiting_produces,
             request_wait_ms: ms(self.max_request_wait),
             unindexed_segments: self.max_unindexed_segments,

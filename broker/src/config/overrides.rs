@@ -39,6 +39,8 @@ pub(crate) const LIVE: &[&str] = &[
     "max_groups",
     "max_members",
     "create_groups",
+    "functions",
+    "function_share",
 ];
 
 /// Names of the settings in a [`Retention`].

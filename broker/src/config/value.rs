@@ -164,7 +164,7 @@ impl Value for WantedRuntime {
     }
 }
 
-/// Whether requests are checked.
+/// Whether requests are checked. Other settings with `on` and `off` use it too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Everybody may do everything.

@@ -3,7 +3,7 @@
 //! `/healthz` only tells that the process runs. Faults that a restart would not cure, such as a
 //! full disk, are reported by `/readyz`.
 
-use super::metrics::Scraper;
+use super::scrape::Scraper;
 use super::{ControlConfig, Shared, until_stopped};
 use anyhow::Context as _;
 use axum::Router;

@@ -16,6 +16,7 @@ mod members;
 mod metrics;
 mod peer;
 mod routes;
+mod scrape;
 mod session;
 pub(crate) mod set;
 mod shared;
@@ -23,8 +24,8 @@ mod topics;
 mod users;
 
 pub(crate) use elected::Orders;
-pub(crate) use metrics::Scraper;
 pub use metrics::{Kind, METRICS, Metric};
+pub(crate) use scrape::Scraper;
 pub use shared::{Latency, Shared};
 
 use anyhow::{Context, anyhow, bail};

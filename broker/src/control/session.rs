@@ -94,7 +94,7 @@ impl Session {
         session.request(out, Opcode::Hello, |fbb| {
             let client = Some(fbb.create_string(&client));
             let version = u16::from(frame::VERSION);
-            let features = frame::FEATURE_FIXED_TOPICS;
+            let features = frame::FEATURE_FIXED_TOPICS | frame::FEATURE_FUNCTIONS;
             Hello::create(fbb, &HelloArgs { version, features, client, ..HelloArgs::default() })
         });
         session

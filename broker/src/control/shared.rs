@@ -8,7 +8,7 @@
 use super::elected::Elections;
 use hdrhistogram::Histogram;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
-use ringmq_core::{Figures, GroupLag};
+use ringmq_core::{Figures, FunctionUsage, GroupLag};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,6 +42,7 @@ pub(crate) struct Published {
     pub(crate) latency: Latency,
     /// How many messages groups have not consumed on the shard's queues.
     pub(crate) lags: Arc<[GroupLag]>,
+    pub(crate) functions: Vec<FunctionUsage>,
 }
 
 /// Changes from the executors for the links.
@@ -158,6 +159,14 @@ impl Shared {
         let Some(shard) = self.shards.get(usize::from(shard)) else { return };
         if let Ok(mut slot) = shard.published.try_lock() {
             slot.lags = lags;
+        }
+    }
+
+    /// Publishes the counters of a shard's functions. Executors call this each second.
+    pub fn publish_functions(&self, shard: u16, functions: Vec<FunctionUsage>) {
+        let Some(shard) = self.shards.get(usize::from(shard)) else { return };
+        if let Ok(mut slot) = shard.published.try_lock() {
+            slot.functions = functions;
         }
     }
 

@@ -15,11 +15,13 @@ use anyhow::Context as _;
 use ringmq_access::gate::{Need, NoNames, touched};
 use ringmq_access::{Rule, User};
 use ringmq_core::Replica;
+use ringmq_core::peer::FunctionModule;
 use ringmq_schema::access::{self, ChangeAccess};
 use ringmq_schema::admin::{AlterGroup, AlterTopic, ChangeConfig, ChangeRole, DrainBroker};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
+use ringmq_schema::function::ChangeFunction;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry::{DiscardLetters, PurgeQueue};
 use std::fs::OpenOptions;
@@ -99,7 +101,7 @@ impl Audit {
     }
 }
 
-/// Returns what a request changes, if it changes users, topics, groups or the broker.
+/// Returns what a request changes, if it changes users, functions, topics, groups or the broker.
 fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
     if opcode == Opcode::ChangeAccess {
         let change = frame::read_table::<ChangeAccess<'_>>(table).ok()?;
@@ -111,6 +113,11 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             (None, false) => "alter",
         };
         return Some((action, format!("user {}", change.deleted().or(user)?)));
+    }
+    if opcode == Opcode::ChangeFunction {
+        let change = frame::read_table::<ChangeFunction<'_>>(table).ok()?;
+        let action = if change.deletes() { "delete" } else { "deploy" };
+        return (!change.dry_run()).then(|| (action, format!("function {:.64}", change.name())));
     }
     let is_change = matches!(
         opcode,
@@ -152,6 +159,11 @@ fn details(
         Opcode::DrainBroker => {
             let is_drained = frame::read_table::<DrainBroker<'_>>(table).ok()?.drained();
             format!("{} broker {broker}", if is_drained { "drain" } else { "undrain" })
+        }
+        Opcode::ChangeFunction => {
+            let wasm = frame::read_table::<ChangeFunction<'_>>(table).ok()?.wasm()?.bytes();
+            let hash = FunctionModule::hash(wasm).map(|byte| format!("{byte:02x}")).concat();
+            format!("{} bytes, SHA-256 {hash}", wasm.len())
         }
         Opcode::ChangeRole => {
             let role = frame::read_table::<ChangeRole<'_>>(table).ok()?;

@@ -21,8 +21,8 @@ use ringmq_schema::connection::{
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{
     self, ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_CREATE_TOPICS,
-    FEATURE_END_POPS, FEATURE_FIXED_TOPICS, FEATURE_GATEWAY_STATE, FEATURE_KEEP_UNWANTED, Frame,
-    FrameError, FrameHeader,
+    FEATURE_END_POPS, FEATURE_FIXED_TOPICS, FEATURE_FUNCTIONS, FEATURE_GATEWAY_STATE,
+    FEATURE_KEEP_UNWANTED, Frame, FrameError, FrameHeader,
 };
 use ringmq_schema::limits;
 use ringmq_schema::opcode::{Opcode, Permission, Place};
@@ -330,7 +330,8 @@ fn hello(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>)
 fn features(state: &BrokerState) -> u64 {
     let creates = if state.config.auto_create_topics { FEATURE_CREATE_TOPICS } else { 0 };
     let checks = if state.checks_access() { FEATURE_ACCESS } else { 0 };
-    let consumers = FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE;
+    let consumers =
+        FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
     FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_FIXED_TOPICS | consumers | creates | checks
 }
 

@@ -23,6 +23,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
     let (mut next_second, mut next_minute) = (0, 0);
     let mut stop_seen = None;
     let mut had_room = true;
+    let mut faults_logged_us = None;
     while !executor.has_finished() {
         let now = executor.state.now();
         let is_second = now.mono_us >= next_second;
@@ -61,6 +62,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         if is_second {
             next_second = now.mono_us + SECOND_US;
             each_second(&executor);
+            report_faults(&executor, now.mono_us, &mut faults_logged_us);
         }
         if now.mono_us >= next_minute {
             next_minute = now.mono_us + 60 * SECOND_US;
@@ -146,11 +148,34 @@ fn each_second(executor: &Rc<Executor>) {
         report_set_back(slot, figures.queues_set_back);
         executor.state.control.publish(slot.number, figures, &latency);
         executor.state.control.publish_lags(slot.number, shard.lags());
+        executor.state.control.publish_functions(slot.number, shard.function_usage());
     }
     (0..executor.slots.len()).for_each(|at| executor.look_for_files(at));
     executor.connections.sweep(&executor.settings());
     executor.dismiss();
     executor.give_up_overdue_loans();
+}
+
+/// Logs the last fault of each function that had new ones, at most once a minute.
+fn report_faults(executor: &Executor, now_us: u64, logged_us: &mut Option<u64>) {
+    let since_us = *logged_us;
+    if since_us.is_some_and(|since_us| now_us < since_us + 60 * SECOND_US) {
+        return;
+    }
+    for usage in executor.slots.iter().flat_map(|slot| slot.shard.borrow().function_usage()) {
+        let Some(fault) = usage.last_fault.filter(|fault| Some(fault.at_us) > since_us) else {
+            continue;
+        };
+        *logged_us = Some(now_us);
+        tracing::warn!(
+            function = usage.name,
+            topic = fault.topic,
+            queue = fault.queue.queue,
+            offset = fault.offset,
+            reason = fault.reason,
+            "a filter function failed, so the message was delivered"
+        );
+    }
 }
 
 /// CPU time that this thread has used: with one executor for each thread, the executor's.

@@ -94,6 +94,19 @@ groups:
         annotations:
           summary: Messages exhausted their retries and moved to a dead-letter topic.
           manual: docs/runbook.md#ringmqdeadletters
+      - alert: RingmqFunctionFaults
+        expr: sum by (function) (increase(ringmq_function_faults_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The filter function {{ $labels.function }} fails, and those messages are delivered.
+          manual: docs/runbook.md#ringmqfunctionfaults
+      - alert: RingmqFunctionMissing
+        expr: sum by (instance) (increase(ringmq_function_missing_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Consumers of {{ $labels.instance }} wait for a filter function that it does not run.
+          manual: docs/runbook.md#ringmqfunctionmissing
       - alert: RingmqOpenTransactions
         expr: sum(increase(ringmq_transactions_given_up_total[10m])) > 0
         labels: {severity: warning}

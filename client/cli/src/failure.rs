@@ -106,6 +106,9 @@ impl From<ringmq::Error> for Failure {
         let (exit, advice) = match error.kind() {
             // The message says what to do about TLS.
             ErrorKind::Denied if error.operation() == "connect" => (Exit::Denied, ""),
+            ErrorKind::BadFilter if error.to_string().contains("there is no function") => {
+                (Exit::NotFound, "`ringmq function deploy NAME` deploys a function")
+            }
             kind => of_kind(kind),
         };
         let advice = about_subject(&error).unwrap_or(advice);
@@ -139,6 +142,13 @@ fn about_subject(error: &ringmq::Error) -> Option<&'static str> {
         (Some(Status::TooMany | Status::MessageTooLarge), _) => {
             "`ringmq config show BROKER` shows the limits"
         }
+        _ if chain(error).contains("functions = \"off\"") => {
+            "`ringmq config set BROKER functions=on` enables them"
+        }
+        (_, K::Invalid) if is_about("deploy") => {
+            "`ringmq function test` checks a module; `ringmq config show BROKER` shows the limits"
+        }
+        (_, K::NotFound) if is_about("function") => "`ringmq function ls` lists the functions",
         (_, K::NotFound) if is_about("access key") => "`ringmq user key ls USER` lists the keys",
         (_, K::NotFound) if is_about("user") => "`ringmq user ls` lists the users",
         (_, K::NotFound) if is_about("queue") || is_about("offsets") => {

@@ -17,6 +17,7 @@ use hints::{EXTRA, HINTS, NEGATIVE};
 const ALIASES: &[(&str, &[&str])] = &[
     ("topic", &["topics"]),
     ("group", &["groups"]),
+    ("function", &["functions"]),
     ("context", &["contexts", "ctx", "profile"]),
     ("ls", &["list"]),
     ("rm", &["delete", "del", "remove"]),

@@ -5,7 +5,9 @@
 use crate::cluster::unread;
 use crate::cluster::{GroupRow, GroupRows, QueueRow, add_clients};
 use crate::text;
-use ringmq::{Admin, ErrorKind, GroupDescription, LeftMember, Queue, QueueProgress};
+use ringmq::{
+    Admin, ErrorKind, Filter, Function, GroupDescription, LeftMember, Queue, QueueProgress,
+};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Above this share of failed attempts, failures are the cause.
@@ -58,6 +60,8 @@ struct Known<'a> {
     away: &'a [(String, SystemTime)],
     last_error: Option<String>,
     last_left: Option<LeftMember>,
+    /// The functions that its filters call. `None`: one is not deployed.
+    functions: Vec<(String, Option<Function>)>,
     now: SystemTime,
 }
 
@@ -109,8 +113,10 @@ fn find(known: &Known<'_>) -> Cause {
     no_consumer(known)
         .or_else(|| switched_off(known))
         .or_else(|| broker_away(known))
+        .or_else(|| function_missing(known))
         .or_else(|| stuck(known))
         .or_else(|| failing(known))
+        .or_else(|| function_slow(known))
         .or_else(|| moving(known))
         .or_else(|| one_queue(known))
         .or_else(|| idle(known))
@@ -167,6 +173,28 @@ fn broker_away(known: &Known<'_>) -> Option<Cause> {
     let queues = known.group.queues.len();
     let detail = format!("{} of {queues} queues wait for it.", waits_for(broker));
     Some(Cause::new(title, format!("waits for {broker}"), detail).look("Open broker", "brokers"))
+}
+
+fn function_missing(known: &Known<'_>) -> Option<Cause> {
+    known.functions.iter().find_map(|(name, function)| {
+        let title = match function {
+            None => format!("The function {name} is not deployed"),
+            Some(it) => format!("The function {name} does not run on {}", it.missing_on.first()?),
+        };
+        let detail = "The group's filter calls it. Its messages wait, and none is skipped.";
+        Some(
+            Cause::new(title, format!("waits for the function {name}"), detail)
+                .look("See functions", "functions"),
+        )
+    })
+}
+
+fn function_slow(known: &Known<'_>) -> Option<Cause> {
+    let mut deployed = known.functions.iter().filter_map(|(_, function)| function.as_ref());
+    let (name, broker) = deployed.find_map(|it| Some((&it.name, it.throttled_on.first()?)))?;
+    let title = format!("Filter functions are throttled on {broker}");
+    let detail = format!("The group calls {name}. Select by tag first, or raise function_share.");
+    Some(Cause::new(title, "waits for filter functions", detail).look("See functions", "functions"))
 }
 
 fn stuck(known: &Known<'_>) -> Option<Cause> {
@@ -309,7 +337,30 @@ pub async fn of(
     let last_left = described.as_ref().and_then(|group| group.last_left.clone());
     let members = described.map(members);
     let now = SystemTime::now();
-    find(&Known { group, limit, consume_enabled, members, away, last_error, last_left, now })
+    let functions = called_functions(admin, group).await.unwrap_or_default();
+    find(&Known {
+        group,
+        limit,
+        consume_enabled,
+        members,
+        away,
+        last_error,
+        last_left,
+        functions,
+        now,
+    })
+}
+
+async fn called_functions(
+    admin: &Admin,
+    group: &GroupRow,
+) -> Option<Vec<(String, Option<Function>)>> {
+    let called: Vec<String> =
+        group.topics.values().flatten().flat_map(|it| Filter::sql(it).functions()).collect();
+    called.first()?;
+    let deployed = admin.functions().await.ok()?;
+    let find = |name: &String| (name.clone(), deployed.iter().find(|it| it.name == *name).cloned());
+    Some(called.iter().map(find).collect())
 }
 
 fn members(described: GroupDescription) -> Vec<Member> {

@@ -9,6 +9,7 @@
 //! | `cluster/` | asks name servers and brokers, and joins their responses |
 //! | `findings/` | what needs attention, how urgently, and what to do |
 //! | `elections.rs` | why a replica set has no master |
+//! | `functions.rs` | who calls which filter function |
 //! | `thresholds.rs` | from where on something needs attention; the Prometheus alerts have the same |
 //! | `late.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs` | the columns of lists; messages as JSON |
@@ -19,6 +20,7 @@ pub mod cluster;
 pub mod elections;
 pub mod figures;
 pub mod findings;
+pub mod functions;
 mod late;
 pub mod lists;
 pub mod record_json;

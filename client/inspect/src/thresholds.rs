@@ -28,3 +28,5 @@ pub const DEAD_LETTERS_NEW: Duration = Duration::from_secs(86_400);
 pub const ELECTION: Duration = Duration::from_secs(5);
 /// A replica is offline when the controller has had no heartbeat for longer than this.
 pub const REPLICA_SILENCE: Duration = Duration::from_secs(3);
+/// A function is failing if its last fault is younger than this.
+pub const FUNCTION_FAULT_NEW: Duration = Duration::from_secs(600);

@@ -13,6 +13,7 @@ use ringmq_schema::route::{
     RegisterGatewayArgs,
 };
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How often name servers that know no broker are asked again.
@@ -93,6 +94,21 @@ impl Admin {
                 tokio::time::sleep(CLUSTER_STEP).await;
             }
         })
+    }
+
+    /// Brokers without a feature, slaves and offline ones included. An older name
+    /// server reports no features, so all its brokers count.
+    pub(super) async fn without_feature(&self, feature: u64) -> Result<BTreeSet<String>> {
+        let mut older = BTreeSet::new();
+        for answer in self.routes().find_brokers().await? {
+            let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
+            let all = table.brokers().into_iter().chain(table.away()).flatten();
+            // Nothing is known of a master without shards: it has never registered.
+            let all = all.filter(|broker| broker.shards() > 0);
+            let without = all.filter(|broker| broker.features() & feature == 0);
+            older.extend(without.map(|broker| broker.broker().to_owned()));
+        }
+        Ok(older)
     }
 
     /// Statistics of a broker's shards.

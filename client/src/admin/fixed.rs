@@ -16,8 +16,6 @@ use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
 use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::route::QueryClusterAnswer;
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 const FIX: &str = "fix topic";
@@ -51,7 +49,7 @@ impl Admin {
                     present_layout(&route)?
                 }
             };
-            let older = self.without_fixed_topics().await?;
+            let older = self.without_feature(FEATURE_FIXED_TOPICS).await?;
             if !older.is_empty() {
                 let text = format!(
                     "all name servers and brokers must be of 0.3.0 or later; upgrade the name \
@@ -73,7 +71,8 @@ impl Admin {
     /// starting a gateway must not rule out a downgrade of that broker.
     pub(super) async fn fix_new(&self, spec: &TopicSpec, brokers: &[&str]) -> Result<bool> {
         let (name, queues) = (spec.name.as_str(), spec.write_queues);
-        if names::is_reserved(name) || !self.without_fixed_topics().await?.is_empty() {
+        if names::is_reserved(name) || !self.without_feature(FEATURE_FIXED_TOPICS).await?.is_empty()
+        {
             return Ok(false);
         }
         let layout = Layout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());
@@ -106,21 +105,6 @@ impl Admin {
             wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
         });
         sent.await.map(drop)
-    }
-
-    /// Brokers without support for fixed topics, slaves and offline ones included. An older name
-    /// server reports no features, so all its brokers count.
-    async fn without_fixed_topics(&self) -> Result<BTreeSet<String>> {
-        let mut older = BTreeSet::new();
-        for answer in self.routes().find_brokers().await? {
-            let table = answer.read::<QueryClusterAnswer<'_>>("query cluster")?;
-            let all = table.brokers().into_iter().chain(table.away()).flatten();
-            // Nothing is known of a master without shards: it has never registered.
-            let all = all.filter(|broker| broker.shards() > 0);
-            let without = all.filter(|broker| broker.features() & FEATURE_FIXED_TOPICS == 0);
-            older.extend(without.map(|broker| broker.broker().to_owned()));
-        }
-        Ok(older)
     }
 }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod controller;
 mod count;
 mod fixed;
+mod functions;
 mod gone;
 mod group_spec;
 mod groups;
@@ -25,6 +26,7 @@ mod users;
 
 pub use clients::{ClientSubscription, ConnectedClient, Membership};
 pub use controller::{BrokerSetStatus, ControllerServer, ControllerStatus, ReplicaStatus};
+pub use functions::{Function, FunctionFault};
 pub use gone::Gone;
 pub use group_spec::{GroupSettings, GroupSpec, RetryPauses};
 pub use letters::DeadLetters;

@@ -81,6 +81,6 @@ impl Admin {
     }
 }
 
-fn is_silence(kind: ErrorKind) -> bool {
+pub(super) fn is_silence(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::Unreachable | ErrorKind::Timeout | ErrorKind::Unknown)
 }

@@ -5,8 +5,8 @@ use super::runtime::Runtime;
 use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
     BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, DeadLetters,
-    FoundMessages, Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery, LagBounds,
-    MessageRef, MessageTrace, OpenTransaction, PendingMessages, Pulled, Queue, QueueLag,
+    Filter, FoundMessages, Function, Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery,
+    LagBounds, MessageRef, MessageTrace, OpenTransaction, PendingMessages, Pulled, Queue, QueueLag,
     QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo,
     ShardStatus, StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec,
 };
@@ -105,6 +105,11 @@ waiting! { Admin {
     fn create_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn alter_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn delete_user(self: &Self, name: &str) -> Result<()>;
+    fn deploy_function(self: &Self, name: &str, wasm: &[u8]) -> Result<()>;
+    fn delete_function(self: &Self, name: &str, force: bool) -> Result<()>;
+    fn functions(self: &Self) -> Result<Vec<Function>>;
+    fn function_module(self: &Self, name: &str) -> Result<Vec<u8>>;
+    fn check_filter(self: &Self, filter: &Filter) -> Result<()>;
     fn create_access_key(self: &Self, user: &str, key: &AccessKey) -> Result<()>;
     fn delete_access_key(self: &Self, user: &str, access_key: &str) -> Result<()>;
     fn signer(self: &Self, access_key: &str) -> Result<Option<Signer>>;

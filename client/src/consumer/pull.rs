@@ -67,6 +67,14 @@ impl Drop for PullConsumer {
 }
 
 impl PullConsumerBuilder {
+    /// The functions that its filters call.
+    fn functions(&self) -> Vec<String> {
+        let subscribed = self.subscriptions.iter().map(|(_, filter)| filter);
+        let of_queues = self.assigned.iter().map(|(_, filter)| filter);
+        let of_topics = self.assigned_topics.iter().map(|(_, filter)| &**filter);
+        subscribed.chain(of_queues).chain(of_topics).flat_map(Filter::functions).collect()
+    }
+
     pub(crate) fn new(client: Client, group: String) -> PullConsumerBuilder {
         PullConsumerBuilder {
             client,
@@ -179,6 +187,7 @@ impl PullConsumerBuilder {
             }
             let subscriptions =
                 if by_hand { Vec::new() } else { check(&self.group, &self.subscriptions)? };
+            self.client.admin().check_functions(self.functions()).await?;
             let settings = ReaderSettings {
                 group: self.group,
                 subscriptions,

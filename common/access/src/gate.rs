@@ -18,7 +18,7 @@ use ringmq_schema::frame;
 use ringmq_schema::names::is_of_servers;
 use ringmq_schema::opcode::{Opcode, Permission};
 use ringmq_schema::tables::read_produce;
-use ringmq_schema::{admin, consume, pop, retry, route, timer, transaction};
+use ringmq_schema::{admin, consume, function, pop, retry, route, timer, transaction};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -318,6 +318,14 @@ pub fn touched(
         }
         Opcode::ForgetBroker | Opcode::ForgetReplica => check(Need::Of(Delete, Cluster)),
         Opcode::ChangeAccess | Opcode::ListUsers | Opcode::SealSecret => check(Need::Administrator),
+        Opcode::ChangeFunction => check(Need::Administrator),
+        // Whoever may subscribe may call any function, but not read its code.
+        Opcode::ListFunctions => {
+            match read::<function::ListFunctions<'_>>(opcode, table)?.wasm_of() {
+                Some(_) => check(Need::Administrator),
+                None => check(Need::User),
+            }
+        }
         Opcode::Produce => topic(check, Publish, read_produce(table).map_err(refuse)?.topic),
         Opcode::EndTransaction => {
             let number = read::<transaction::EndTransaction<'_>>(opcode, table)?.transaction();

@@ -71,6 +71,10 @@ impl fmt::Display for Test {
                     None => Ok(()),
                 }
             }
+            Test::Call { name, arguments, negated } => {
+                let arguments: Vec<String> = arguments.iter().map(Value::to_string).collect();
+                write!(f, "{}{name}({})", not(negated), arguments.join(", "))
+            }
             Test::IsNull { name, negated } => write!(f, "{} IS {}NULL", Name(name), not(negated)),
         }
     }

@@ -9,6 +9,7 @@
 //! - at most [`STACK`] values are aside at any time;
 //! - every index of a name, text or number is within its list.
 
+use crate::call::Call;
 use crate::error::{Error, ErrorKind};
 use crate::like::Like;
 use crate::number::{Number, Operator};
@@ -32,6 +33,7 @@ pub struct Expression {
     pub(crate) patterns: Vec<Like>,
     pub(crate) calculations: Vec<Calculated>,
     tags: Option<Vec<Box<str>>>,
+    calls: Vec<Call>,
 }
 
 /// One step. The numbers are indexes of the lists, or of steps.
@@ -46,6 +48,7 @@ pub(crate) enum Step {
     Part { name: u16, part: Part, text: u16, negated: bool },
     Like { name: u16, pattern: u16, negated: bool },
     IsNull { name: u16, negated: bool },
+    Call { call: u16, negated: bool },
     JumpIfFalse(u16),
     JumpIfTrue(u16),
     Save,
@@ -87,6 +90,7 @@ impl Expression {
             patterns: Vec::new(),
             calculations: Vec::new(),
             tags,
+            calls: Vec::new(),
         };
         made.node(&node, 0);
         let searched = made.patterns.iter().map(Like::searched).sum();
@@ -105,6 +109,11 @@ impl Expression {
     /// Returns the names of the properties in the expression, each once.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(AsRef::as_ref)
+    }
+
+    /// Returns the function calls, in the order of the text.
+    pub fn calls(&self) -> &[Call] {
+        &self.calls
     }
 
     /// Returns the sorted tags of which a message must have one for the expression to be TRUE. A
@@ -160,6 +169,10 @@ impl Expression {
                 self.patterns.push(pattern.compiled());
                 let pattern = number(self.patterns.len() - 1);
                 Step::Like { name: self.name(name), pattern, negated: *negated }
+            }
+            Test::Call { name, arguments, negated } => {
+                self.calls.push(Call::new(name, arguments));
+                Step::Call { call: number(self.calls.len() - 1), negated: *negated }
             }
             Test::IsNull { name, negated } => {
                 Step::IsNull { name: self.name(name), negated: *negated }

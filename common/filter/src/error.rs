@@ -4,6 +4,7 @@
 //! - the position is the first byte of a character, or the end of the expression;
 //! - an error keeps at most [`EXPRESSION_BYTES_MAX`] bytes of the expression.
 
+use crate::call::{ARGUMENTS_MAX, CALLS_MAX, NAME_BYTES_MAX};
 use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, SEARCHED_MAX, TERMS_MAX};
 
 /// Number of characters that are shown on either side of the fault.
@@ -146,6 +147,19 @@ pub enum ErrorKind {
     /// The lower bound of a `BETWEEN` is above the upper one.
     #[error("the lower bound of BETWEEN is above the upper one: nothing lies between")]
     Bounds,
+    /// No function can have this name.
+    #[error(
+        "a function name has at most {max} of a-z, 0-9 and _, begins with a letter, and is not an \
+         SQL keyword",
+        max = NAME_BYTES_MAX
+    )]
+    FunctionName,
+    /// There are more calls than [`CALLS_MAX`].
+    #[error("more than {max} function calls", max = CALLS_MAX)]
+    TooManyCalls,
+    /// A call has more arguments than [`ARGUMENTS_MAX`].
+    #[error("more than {max} arguments", max = ARGUMENTS_MAX)]
+    TooManyArguments,
 }
 
 impl Error {

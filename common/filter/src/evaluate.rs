@@ -99,6 +99,9 @@ impl<'a, P: Properties + ?Sized> Run<'a, P> {
                 self.properties.compared(steps);
                 Some(is != negated)
             }
+            Step::Call { call, negated } => {
+                self.properties.call(call.into()).map(|is| is != negated)
+            }
             Step::IsNull { name, negated } => Some(self.property(name).is_none() != negated),
             Step::JumpIfFalse(_) | Step::JumpIfTrue(_) | Step::Save | Step::And | Step::Or => {
                 unreachable!("no terms")

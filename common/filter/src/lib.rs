@@ -30,6 +30,7 @@
 //! | `a [NOT] LIKE '5!%' ESCAPE '!'` | the same; a wildcard after the escape character stands for itself |
 //! | `a IS [NOT] NULL` | the message lacks (has) the property |
 //! | `a` | `a = TRUE` |
+//! | `name(1, 'x')` | the function of this name matches the message; its arguments are constants |
 //! | `NOT c`, `c AND d`, `c OR d`, `(c)` | `NOT` binds closest, `OR` loosest |
 //!
 //! - Keywords may be in upper or lower case.
@@ -101,6 +102,7 @@
 
 #![forbid(unsafe_code)]
 
+mod call;
 mod canonical;
 mod compile;
 mod error;
@@ -111,6 +113,7 @@ mod parse;
 mod token;
 mod tree;
 
+pub use call::{ARGUMENTS_MAX, CALLS_MAX, Call, check_function_name};
 pub use compile::Expression;
 pub use error::{Error, ErrorKind};
 pub use evaluate::evaluate;
@@ -140,6 +143,13 @@ pub trait Properties {
     /// Learns how many characters a `LIKE` has compared beyond reading the property once.
     fn compared(&self, characters: usize) {
         let _ = characters;
+    }
+
+    /// Calls a function for the message. `index` is its place in [`Expression::calls`]. Code that
+    /// cannot run functions must refuse expressions with calls, because unknown selects nothing.
+    fn call(&self, index: usize) -> Option<bool> {
+        let _ = index;
+        None
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn parse(text: &str) -> Parsed<Node> {
         return Err(Error::new(kind, EXPRESSION_BYTES_MAX, text));
     }
     let token = Token { word: Word::End, at: 0 };
-    let mut parser = Parser { text, token, end: 0, depth: 0, terms: 0 };
+    let mut parser = Parser { text, token, end: 0, depth: 0, terms: 0, calls: 0 };
     parser.advance()?;
     if parser.token.word == Word::End {
         return Err(parser.wrong(ErrorKind::Empty, 0));
@@ -61,6 +61,7 @@ struct Parser<'a> {
     end: usize,
     depth: usize,
     terms: usize,
+    calls: usize,
 }
 
 impl<'a> Parser<'a> {

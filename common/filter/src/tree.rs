@@ -52,6 +52,12 @@ pub(crate) enum Test {
         pattern: Pattern,
         negated: bool,
     },
+    /// The arguments are constants.
+    Call {
+        name: String,
+        arguments: Vec<Value>,
+        negated: bool,
+    },
     IsNull {
         name: String,
         negated: bool,
@@ -164,6 +170,9 @@ impl Test {
             }
             Test::Like { name, pattern, negated } => {
                 Test::Like { name, pattern, negated: !negated }
+            }
+            Test::Call { name, arguments, negated } => {
+                Test::Call { name, arguments, negated: !negated }
             }
             Test::IsNull { name, negated } => Test::IsNull { name, negated: !negated },
         }

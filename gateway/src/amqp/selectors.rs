@@ -83,6 +83,12 @@ fn unquoted(token: &str) -> Option<String> {
 /// The expression for brokers. `subject`: where `JMSType` is stored.
 fn translated(selector: &str, subject: &str) -> Result<String, Refusal> {
     let expression = parse(&tokens(selector).map(decimal).collect::<Result<String, _>>()?)?;
+    if let Some(call) = expression.calls().first() {
+        return Err(invalid(&format!(
+            "JMS selectors have no function calls, such as {}()",
+            call.name
+        )));
+    }
     if let Some(name) = expression.names().find(|name| UNSUPPORTED.contains(name)) {
         return Err(invalid(&format!(
             "{name} is not supported; select by properties, {MESSAGE_ID}, {CORRELATION}, {TYPE}, \

@@ -3392,6 +3392,10 @@ impl<'a> Definition<'a> {
   pub const VT_OWN: ::flatbuffers::VOffsetT = 18;
   pub const VT_USER: ::flatbuffers::VOffsetT = 20;
   pub const VT_DELETED_USER: ::flatbuffers::VOffsetT = 22;
+  pub const VT_FUNCTION_NAME: ::flatbuffers::VOffsetT = 24;
+  pub const VT_FUNCTION_WASM: ::flatbuffers::VOffsetT = 26;
+  pub const VT_FUNCTION_DEPLOYED_BY: ::flatbuffers::VOffsetT = 28;
+  pub const VT_DELETED_FUNCTION: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3405,6 +3409,10 @@ impl<'a> Definition<'a> {
     let mut builder = DefinitionBuilder::new(_fbb);
     builder.add_changed(args.changed);
     builder.add_life(args.life);
+    if let Some(x) = args.deleted_function { builder.add_deleted_function(x); }
+    if let Some(x) = args.function_deployed_by { builder.add_function_deployed_by(x); }
+    if let Some(x) = args.function_wasm { builder.add_function_wasm(x); }
+    if let Some(x) = args.function_name { builder.add_function_name(x); }
     if let Some(x) = args.deleted_user { builder.add_deleted_user(x); }
     if let Some(x) = args.user { builder.add_user(x); }
     if let Some(x) = args.deleted_group { builder.add_deleted_group(x); }
@@ -3495,6 +3503,36 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Definition::VT_DELETED_USER, None)}
   }
+  /// Instead of these: a function with its module, and the user who deployed it.
+  #[inline]
+  pub fn function_name(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Definition::VT_FUNCTION_NAME, None)}
+  }
+  #[inline]
+  pub fn function_wasm(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_FUNCTION_WASM, None)}
+  }
+  #[inline]
+  pub fn function_deployed_by(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Definition::VT_FUNCTION_DEPLOYED_BY, None)}
+  }
+  /// A function of this name was deleted.
+  #[inline]
+  pub fn deleted_function(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Definition::VT_DELETED_FUNCTION, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definition<'_> {
@@ -3513,6 +3551,10 @@ impl ::flatbuffers::Verifiable for Definition<'_> {
      .visit_field::<bool>("own", Self::VT_OWN, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("user", Self::VT_USER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("deleted_user", Self::VT_DELETED_USER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("function_name", Self::VT_FUNCTION_NAME, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("function_wasm", Self::VT_FUNCTION_WASM, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("function_deployed_by", Self::VT_FUNCTION_DEPLOYED_BY, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("deleted_function", Self::VT_DELETED_FUNCTION, false)?
      .finish();
     Ok(())
   }
@@ -3528,6 +3570,10 @@ pub struct DefinitionArgs<'a> {
     pub own: bool,
     pub user: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub deleted_user: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub function_name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub function_wasm: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub function_deployed_by: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub deleted_function: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for DefinitionArgs<'a> {
   #[inline]
@@ -3543,6 +3589,10 @@ impl<'a> Default for DefinitionArgs<'a> {
       own: false,
       user: None,
       deleted_user: None,
+      function_name: None,
+      function_wasm: None,
+      function_deployed_by: None,
+      deleted_function: None,
     }
   }
 }
@@ -3593,6 +3643,22 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_DELETED_USER, deleted_user);
   }
   #[inline]
+  pub fn add_function_name(&mut self, function_name: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_FUNCTION_NAME, function_name);
+  }
+  #[inline]
+  pub fn add_function_wasm(&mut self, function_wasm: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_FUNCTION_WASM, function_wasm);
+  }
+  #[inline]
+  pub fn add_function_deployed_by(&mut self, function_deployed_by: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_FUNCTION_DEPLOYED_BY, function_deployed_by);
+  }
+  #[inline]
+  pub fn add_deleted_function(&mut self, deleted_function: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_DELETED_FUNCTION, deleted_function);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionBuilder {
@@ -3620,6 +3686,10 @@ impl ::core::fmt::Debug for Definition<'_> {
       ds.field("own", &self.own());
       ds.field("user", &self.user());
       ds.field("deleted_user", &self.deleted_user());
+      ds.field("function_name", &self.function_name());
+      ds.field("function_wasm", &self.function_wasm());
+      ds.field("function_deployed_by", &self.function_deployed_by());
+      ds.field("deleted_function", &self.deleted_function());
       ds.finish()
   }
 }

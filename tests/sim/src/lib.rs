@@ -7,7 +7,8 @@
 //! - [`oracle`]: the journal of everything sent, acknowledged and seen, and the judge;
 //! - [`planted`]: faults of the seam, planted to see the judge at work;
 //! - [`replicas`]: another world, of a master and its slaves, with a judge of its own;
-//! - [`cluster`]: a third, of brokers that are drained, added and killed under ordered traffic.
+//! - [`cluster`]: a third, of brokers that are drained, added and killed under ordered traffic;
+//!   [`cluster::functions`] deploys filter functions on such brokers.
 //!
 //! What a run is about follows from the last digit of its seed: see [`plan::Scene`].
 //!
@@ -20,6 +21,7 @@ pub mod clock;
 pub mod cluster;
 pub mod disk;
 pub mod memory;
+pub mod modules;
 pub mod oracle;
 pub mod plan;
 pub mod planted;

@@ -1,8 +1,8 @@
-//! Several brokers that change under ordered traffic. `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set
+//! Several brokers that change under traffic. `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set
 //! which seeds are run, and `RINGMQ_SIM_SEED` replays one.
 
 use crate::replicas::number;
-use ringmq_sim::cluster::{Bug, run};
+use ringmq_sim::cluster::{Bug, functions, run};
 
 /// promise: fifo
 #[test]
@@ -22,5 +22,32 @@ fn planted_bugs_of_placement_are_caught() {
         let found = (1..=10).find_map(|seed| run(seed, Some(bug)).err());
         let is_caught = found.as_ref().is_some_and(|it| it.0.starts_with("out of order"));
         assert!(is_caught, "{bug:?}: {found:?}");
+    }
+}
+
+/// promise: at-least-once
+#[test]
+fn functions_skip_nothing_through_deploys_faults_and_crashes() {
+    let only = number("RINGMQ_SIM_SEED");
+    let first = only.or(number("RINGMQ_SIM_FIRST")).unwrap_or(1);
+    let count = only.map_or(number("RINGMQ_SIM_SEEDS").unwrap_or(30), |_| 1);
+    let clean = |seed| {
+        functions::run(seed, None).unwrap_or_else(|it| panic!("functions: seed {seed}: {it}"))
+    };
+    let all: Vec<_> = (first..first + count).map(clean).collect();
+    assert_eq!(all[0], clean(first), "a seed replays, with the same fuel");
+    let delivered: u64 = all.iter().map(|it| it.delivered).sum();
+    ringmq_sim::say(format_args!("functions: {count} seeds, {delivered} delivered"));
+    assert!(only.is_some() || delivered >= 50 * count && all.iter().any(|it| it.fuel > 0));
+}
+
+#[test]
+fn planted_bugs_of_functions_are_caught() {
+    for bug in [functions::Bug::FaultIsNoMatch, functions::Bug::MarksSurviveDeploy] {
+        let found = (1..=10).find_map(|seed| functions::run(seed, Some(bug)).err());
+        assert!(
+            found.as_ref().is_some_and(|it| it.0.starts_with("wrongly skipped")),
+            "{bug:?}: {found:?}"
+        );
     }
 }

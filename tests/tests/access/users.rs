@@ -249,6 +249,7 @@ fn no_request_is_answered_without_its_permission() {
         Opcode::ListProgress,
         Opcode::QueryTopics,
         Opcode::QueryRoute,
+        Opcode::ListFunctions,
     ];
     for server in [broker.address(), cluster.site.addresses[0]] {
         eventually("the server knows both", || {

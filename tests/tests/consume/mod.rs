@@ -6,6 +6,7 @@ mod backoff;
 mod cancellation;
 mod chaos;
 mod filters;
+mod functions;
 mod groups;
 mod lookups;
 mod pop;

@@ -185,3 +185,26 @@ tests:
               summary: "Messages exhausted their retries and moved to a dead-letter topic."
               manual: docs/runbook.md#ringmqdeadletters
       - {eval_time: 9m, alertname: RingmqDeadLetters}
+  # One fault; and consumers that wait for a function, at b only for a moment.
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_function_faults_total{instance="a",shard="0",function="f",kind="trap"}', values: '0x10 1x40'}
+      - {series: 'ringmq_function_missing_total{instance="a",shard="0"}', values: '0+60x20 1200x30'}
+      - {series: 'ringmq_function_missing_total{instance="b",shard="0"}', values: '0x12 2x38'}
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: RingmqFunctionFaults
+        exp_alerts:
+          - exp_labels: {severity: warning, function: f}
+            exp_annotations:
+              summary: "The filter function f fails, and those messages are delivered."
+              manual: docs/runbook.md#ringmqfunctionfaults
+      - eval_time: 7m
+        alertname: RingmqFunctionMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "Consumers of a wait for a filter function that it does not run."
+              manual: docs/runbook.md#ringmqfunctionmissing
+      - {eval_time: 20m, alertname: RingmqFunctionFaults}
+      - {eval_time: 20m, alertname: RingmqFunctionMissing}

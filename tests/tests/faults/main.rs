@@ -14,3 +14,4 @@ mod packages;
 mod partitions;
 mod power_loss;
 mod small_disk;
+mod templates;

@@ -32,7 +32,8 @@ impl Rig {
     fn new() -> Rig {
         let folder = tempfile::tempdir().unwrap();
         let site = Site::new(folder.path(), &["--shards=2", "--auto-create-topics=true"]);
-        site.run(async |_| {});
+        let module = ringmq_tests::modules::module(false, 0);
+        site.run(async |client| client.admin().deploy_function("ends_in", &module).await.unwrap());
         // The machine may be busy: a message whose answer is late would be sent twice.
         let site = site.owning(folder).with_gateway(&["--send-timeout=30 s"]);
         eventually("the name server knows the gateway", || {
@@ -61,6 +62,7 @@ impl Rig {
             ("push", MessageType::Normal),
             ("simple", MessageType::Normal),
             ("simple-tag", MessageType::Normal),
+            ("function", MessageType::Normal),
             ("fifo", MessageType::Fifo),
             ("dead-letter", MessageType::Normal),
             ("fifo-dead-letter", MessageType::Fifo),

@@ -199,6 +199,7 @@ fn every_page_answers_and_shows_text_of_users_as_text() {
         "/dead-letters",
         "/brokers",
         "/delayed",
+        "/functions",
         "/transactions",
         "/clients",
     ];

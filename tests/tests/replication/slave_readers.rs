@@ -5,9 +5,10 @@ use crate::replication::replicas::{
     SET, TOPIC, end_with_equal_logs, in_sync, number, replica_set, replica_set_with,
 };
 use ringmq::{Client, ConsumeFrom, Filter, Message, PullConsumer, TopicSpec};
+use ringmq_tests::modules::module;
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
-use ringmq_tests::wait::{until, until_ok};
+use ringmq_tests::wait::{eventually, until, until_ok};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -84,6 +85,31 @@ fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
     });
     set.start(0);
     end_with_equal_logs(set);
+}
+
+#[test]
+fn a_slave_runs_the_functions_of_its_master() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "sync_master");
+    Runtime::new().block_on(async {
+        let client = set.connect().await;
+        client.admin().create_topic(TopicSpec::new(TOPIC).queues(4)).await.unwrap();
+        in_sync(&client).await;
+        client.admin().deploy_function("ends_in", &module(false, 0)).await.unwrap();
+        send(&client, 0..1000).await;
+        let consumer = client.pull_consumer("g").subscribe(TOPIC, Filter::sql("ends_in(7)"));
+        let consumer = consumer.from(ConsumeFrom::First).max_waiting(5).max_records(5);
+        let (mut consumer, mut found) = (consumer.build().await.unwrap(), BTreeSet::new());
+        read(&mut consumer, &mut found, 10).await;
+        send(&client, 1000..1004).await;
+        in_sync(&client).await;
+        set.kill(0);
+        read(&mut consumer, &mut found, 100).await;
+        assert_eq!(found, (7..1000).step_by(10).collect());
+    });
+    eventually("the slave has called it", || {
+        set.running(1).metric("ringmq_function_calls_total") > 0.0
+    });
 }
 
 async fn eventually_commits(consumer: &mut PullConsumer) {

@@ -22,6 +22,9 @@
 //! `log-format-3-removals` is of 0.3.0, with marks both in a snapshot and after it. `shipping` has 5 dead letters from `orders`:
 //! the first is discarded and the third retried. `purged` had 9 messages, and only the last is left.
 //!
+//! `log-format-4-functions` is of 0.3.0. A snapshot has the function `same` and the deletion of `gone`, and `other` was deployed
+//! after it. `orders` has the messages `a` and `b`.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -224,6 +227,21 @@ fn a_directory_with_purged_messages_and_handled_letters_opens_whole() {
         let retried = shipping.receive(32, PATIENCE).await.unwrap();
         assert_eq!(retried.iter().map(|it| text(it)).collect::<Vec<_>>(), ["order 2"]);
         shipping.close(PATIENCE).await.unwrap();
+    });
+}
+
+#[test]
+fn a_directory_with_functions_opens_whole() {
+    opens_whole("log-format-4-functions", async |client| {
+        wait_for_topic(client, "orders").await;
+        let functions = client.admin().functions().await.unwrap();
+        assert_eq!(functions.iter().map(|it| &it.name).collect::<Vec<_>>(), ["other", "same"]);
+        let filter = Filter::sql("same('b') AND other('a')");
+        let billing = client.simple_consumer("billing").subscribe("orders", filter);
+        let billing = billing.from(ConsumeFrom::First).build().await.unwrap();
+        let received = billing.receive(32, PATIENCE).await.unwrap();
+        assert_eq!(received.iter().map(|it| text(it)).collect::<Vec<_>>(), ["b"]);
+        billing.close(PATIENCE).await.unwrap();
     });
 }
 

@@ -10,6 +10,7 @@
 mod answers;
 pub(crate) mod append;
 pub(crate) mod checks;
+mod functions;
 pub(crate) mod indexes;
 pub(crate) mod pages;
 pub(crate) mod records;
@@ -17,6 +18,9 @@ pub(crate) mod repairs;
 pub(crate) mod role;
 pub(crate) mod waiting;
 
+use crate::calls::line::Line;
+use crate::calls::runner::Runner;
+use crate::calls::share::Share;
 use crate::clock::Clock;
 use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
@@ -37,7 +41,9 @@ use crate::state::State;
 use crate::state::sealing::Sealing;
 use ringmq_access::Caller;
 use ringmq_schema::build::FrameBuilder;
+use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::rc::Rc;
 
 /// See the module.
 pub(crate) struct Context<M: Memory> {
@@ -56,6 +62,11 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) repairs: Repairs,
     /// Recently used filters.
     pub(crate) programs: Programs,
+    /// Calls functions, for the filters that share it.
+    pub(crate) runner: Rc<RefCell<Runner>>,
+    /// Requests that wait for a turn to call functions, and when the next turn is.
+    pub(crate) line: Line<M::Block>,
+    pub(crate) share: Share,
     pub(crate) delays: DelayClock,
     /// Steps that wait for the log to reach a position.
     pub(crate) waiting: Waiting,
@@ -82,6 +93,7 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) next_hole: Option<u64>,
     pub(crate) role: Role,
     /// The user who asked for a list, which shows only what this user may see. `None`: it shows all.
+    /// Also the user who deploys a function.
     pub(crate) reader: Option<Caller>,
     /// Who left groups last.
     pub(crate) departures: Departures,

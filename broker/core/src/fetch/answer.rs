@@ -16,6 +16,9 @@ use ringmq_schema::opcode::Opcode;
 use std::ops::Range;
 use std::rc::Rc;
 
+/// In place of the work of a fetch: a filter needs a turn to call functions.
+const NEEDS_TURN: u32 = u32::MAX;
+
 /// Where records come from.
 pub(crate) enum Source<'a, B> {
     Tail,
@@ -52,6 +55,8 @@ pub(crate) struct Gathered {
     pub(crate) left_out: u64,
     /// Consumers may see a record that `source` does not have, or whose index is not in memory.
     pub(super) is_partial: bool,
+    /// A filter needs a turn to call functions. That counts as `exhausted` too.
+    pub(super) needs_turn: bool,
 }
 
 /// Collects records from `source` into `out.slices`, one queue after the other, without those at
@@ -232,7 +237,8 @@ pub(crate) fn gather<M: Memory>(
     }
     let exhausted = parked.work >= WORK_MAX;
     let cut_short = cut_short || is_full || exhausted;
-    Gathered { bytes, cut_short, exhausted, has_loss, left_out, is_partial }
+    let needs_turn = parked.work == NEEDS_TURN;
+    Gathered { bytes, cut_short, exhausted, has_loss, left_out, is_partial, needs_turn }
 }
 
 /// Counts the damaged records of a queue from `offset` on, as far as they were read. The answer
@@ -256,7 +262,7 @@ fn damaged<B: Block>(
 enum Fate {
     Sent,
     LeftOut,
-    /// The filters' work is spent, so it is not known yet.
+    /// The filters' work is spent, or they need a turn, so it is not known yet.
     Later,
 }
 
@@ -277,7 +283,10 @@ fn fate<B: Block>(
     if *work >= WORK_MAX && !is_target {
         return Fate::Later;
     }
-    let judged = sql.judge(slice.bytes(), matches!(source, Source::Disk(..)));
+    let Some(judged) = sql.judge(slice.bytes(), matches!(source, Source::Disk(..))) else {
+        *work = NEEDS_TURN;
+        return Fate::Later;
+    };
     *work = work.saturating_add(judged.work);
     if judged.is_wanted { Fate::Sent } else { Fate::LeftOut }
 }

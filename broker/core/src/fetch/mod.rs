@@ -7,8 +7,8 @@
 //! - each answer begins with another queue, so that a busy queue starves no other;
 //! - what is wrong with a queue is reported beside the records of the others, wherever these come
 //!   from (promise: isolation);
-//! - a fetch waits only for a read that is under way, or because nothing is ready for it (promise:
-//!   live). `stalled` checks this in every test, and while the shard serves.
+//! - a fetch waits only for a read that is under way, for a turn to call functions, or because nothing
+//!   is ready for it (promise: live). `stalled` checks this in every test, and while the shard serves.
 
 pub(crate) mod answer;
 mod faults;
@@ -19,10 +19,10 @@ mod resume;
 pub(crate) mod serve;
 pub(crate) mod stalled;
 mod transfer;
-mod turns;
+pub(crate) mod turns;
 pub(crate) mod waiting;
 
-use crate::filter::STRANGE_WORK;
+use crate::filter::{LOOP_WORK, STRANGE_WORK};
 
 /// Most filter work for one fetch. Then it is answered with the offsets that its filters reached,
 /// so that no consumer holds up the others. To leave out one record by its tag costs 1; `filter`
@@ -30,3 +30,4 @@ use crate::filter::STRANGE_WORK;
 pub(crate) const WORK_MAX: u32 = 50_000;
 
 const _: () = assert!(STRANGE_WORK < WORK_MAX, "a fetch can examine several such messages");
+const _: () = assert!(LOOP_WORK >= WORK_MAX, "an endless loop ends the fetch");

@@ -76,7 +76,7 @@ impl<M: Memory> Context<M> {
         Err(refuse(Status::TooMany, text))
     }
 
-    /// Reads a filter of a request.
+    /// Reads a filter of a request. Its calls are not bound.
     pub(crate) fn read_filter(&mut self, filter: TagFilter<'_>) -> Result<Filter, Refuse> {
         let hashes = filter.hashes();
         self.check_tags(hashes.map_or(0, |hashes| hashes.len()))?;
@@ -163,7 +163,8 @@ fn read_filters<M: Memory>(
         return Err(refuse(Status::TooMany, text));
     }
     for filter in filters {
-        into.push(cx.read_filter(filter)?);
+        let filter = cx.read_filter(filter)?;
+        into.push(cx.bind(filter)?);
     }
     Ok(())
 }

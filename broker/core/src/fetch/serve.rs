@@ -1,11 +1,13 @@
 //! Serves a fetch: plan, read what the plan needs, answer.
 
+use crate::calls::line::{Caller, Party, TIMES_MAX};
 use crate::context::Context;
 use crate::context::pages::{join, read_pages};
 use crate::context::records::{Found, find_record};
 use crate::fetch::answer::{Gathered, Source, answer_fetch, gather};
 use crate::fetch::faults::find_faults;
 use crate::fetch::plan::Plan;
+use crate::fetch::turns::Turn;
 use crate::fetch::waiting::{Fetches, Parked, Reading, may_wait};
 use crate::queue::Waiter;
 use crate::queue::locate::{PageName, merge_adjacent};
@@ -30,6 +32,8 @@ enum Tried {
     Waits,
     /// Another plan is needed.
     Again,
+    /// A filter needs a turn to call functions.
+    NeedsTurn,
 }
 
 impl Fetches {
@@ -88,15 +92,59 @@ impl Fetches {
                 }
                 Step::Take(reading, block) => {
                     let source = Source::Disk(&reading, &block);
-                    self.answer_from_disk(cx, &mut parked, (reading.wanted, &source), out)
+                    match self.answer_from_disk(cx, &mut parked, (reading.wanted, &source), out) {
+                        Tried::NeedsTurn => {
+                            return self.join_line(cx, fetch, parked, Some((reading, block)));
+                        }
+                        tried => tried,
+                    }
                 }
             };
             match tried {
                 Tried::Answered => return self.forget(cx, fetch, parked),
                 Tried::Waits => return self.park(cx, fetch, parked),
                 Tried::Again => step = Step::Plan,
+                Tried::NeedsTurn => return self.join_line(cx, fetch, parked, None),
             }
         }
+    }
+
+    /// Lets a fetch wait for a turn to call functions.
+    #[cold]
+    fn join_line<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        fetch: u64,
+        mut parked: Parked,
+        read: Option<(Reading, Rc<M::Block>)>,
+    ) {
+        self.disk_turns.leave(&mut parked);
+        (parked.turn, parked.work) = (Turn::ForCalls, 0);
+        parked.times_in_line += 1;
+        parked.deferred = read.as_ref().map(|(reading, _)| *reading);
+        let party = match parked.group {
+            0 => Party::Connection(parked.connection),
+            group => Party::Group(group),
+        };
+        let block = read.map(|(reading, block)| (reading.start, block));
+        cx.line.join(party, Caller::Fetch(fetch), block, cx.now.mono_us);
+        self.parked.insert(fetch, parked);
+    }
+
+    /// Continues a fetch that has its turn, or has waited for too long.
+    pub(crate) fn leave_line<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        fetch: u64,
+        block: Option<(u64, Rc<M::Block>)>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(mut parked) = self.parked.remove(&fetch) else { return };
+        parked.turn = Turn::None;
+        let read = parked.deferred.take().zip(block);
+        let step = read.map_or(Step::Plan, |(reading, (_, block))| Step::Take(reading, block));
+        let expired = is_due(cx, &parked);
+        self.serve(cx, fetch, parked, (step, expired), out);
     }
 
     fn plan_step<M: Memory>(&mut self, cx: &mut Context<M>, parked: &mut Parked) -> Plan {
@@ -116,6 +164,10 @@ impl Fetches {
         let (slices, faults) = (out.slices.len(), self.faults.len());
         let queues = &mut self.faults;
         let gathered = gather(cx, parked, first, &Source::Tail, slices, queues, out);
+        if gathered.needs_turn && may_line_up(cx, parked) {
+            out.slices.truncate(slices);
+            return Tried::NeedsTurn;
+        }
         let Gathered { bytes, cut_short, has_loss, is_partial, .. } = gathered;
         let has_news = faults > 0 || cut_short || has_loss;
         if is_partial && bytes == 0 && !has_news && !parked.past_memory {
@@ -153,6 +205,10 @@ impl Fetches {
         find_faults(cx, parked, 0..parked.queues.len(), &mut self.faults);
         let slices = out.slices.len();
         let gathered = gather(cx, parked, first, source, slices, &mut self.faults, out);
+        if gathered.needs_turn && may_line_up(cx, parked) {
+            out.slices.truncate(slices);
+            return Tried::NeedsTurn;
+        }
         let has_stopped = gathered.exhausted && !self.faults.is_empty();
         if gathered.bytes == 0 && !gathered.has_loss && !has_stopped {
             // None of these records is wanted: a filter left them out, or they expired during the
@@ -240,6 +296,10 @@ impl Fetches {
         };
         self.serve(cx, fetch, parked, next, out);
     }
+}
+
+fn may_line_up<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {
+    parked.times_in_line < TIMES_MAX && !cx.stopping
 }
 
 pub(super) fn is_due<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {

@@ -22,6 +22,8 @@ pub(crate) enum Turn {
     None,
     InLine,
     Has,
+    /// It waits for a turn to call functions, and leaves the disk to others meanwhile.
+    ForCalls,
 }
 
 /// The turns of each connection that reads.

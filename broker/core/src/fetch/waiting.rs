@@ -112,7 +112,11 @@ pub(crate) struct Parked {
     has_waited: bool,
     /// Its connection closed during a read.
     pub(super) orphaned: bool,
-    pub(super) turn: Turn,
+    pub(crate) turn: Turn,
+    /// How often it has lined up to call functions since it last waited for messages.
+    pub(super) times_in_line: u8,
+    /// The read with which it continues after the line.
+    pub(super) deferred: Option<Reading>,
 }
 
 impl Parked {
@@ -120,9 +124,9 @@ impl Parked {
         self.reading.is_some() || self.pages > 0
     }
 
-    /// Whether it waits for its turn to read.
+    /// Whether it waits for its turn to read, or to call functions.
     pub(crate) fn is_in_line(&self) -> bool {
-        self.turn == Turn::InLine
+        matches!(self.turn, Turn::InLine | Turn::ForCalls)
     }
 }
 
@@ -175,6 +179,7 @@ impl Fetches {
             }
         }
         (parked.work, parked.has_waited, parked.past_memory) = (0, true, false);
+        parked.times_in_line = 0;
         self.disk_turns.leave(&mut parked);
         self.due.insert((parked.due_us, fetch));
         self.parked.insert(fetch, parked);

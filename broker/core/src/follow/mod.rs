@@ -215,8 +215,11 @@ impl<M: Memory> Follower<M> {
             | Input::Routes(_)
             | Input::ChangeSettings(_)
             | Input::InSync(_)
-            | Input::TurnEnd
-            | Input::Tick => {}
+            | Input::TurnEnd => {}
+            Input::Tick => {
+                self.step(out);
+                return self.readers.step_calls(out);
+            }
         }
         self.step(out);
     }

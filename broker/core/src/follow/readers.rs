@@ -16,6 +16,7 @@
 //!   The master has what is missing;
 //! - what the slave does not have yet is waited for, and never reported as missing.
 
+use crate::calls::runner::FunctionUsage;
 use crate::config::{Figures, ShardConfig};
 use crate::context::role::Role;
 use crate::format::NEWER;
@@ -454,6 +455,7 @@ fn is_read(opcode: Opcode) -> bool {
             | Opcode::ListTopics
             | Opcode::QueryQueues
             | Opcode::ListGroups
+            | Opcode::ListFunctions
     )
 }
 
@@ -655,12 +657,23 @@ impl<M: Memory> Readers<M> {
         shard.end_held_reads(out);
     }
 
+    /// Lets readers call functions. Only in a tick, so that the master's acknowledgements do not wait.
+    pub(crate) fn step_calls(&mut self, out: &mut Outbox<M::Block>) {
+        self.shard.step_calls(out);
+    }
+
+    /// See [`Shard::function_usage`].
+    pub(crate) fn function_usage(&self) -> Vec<FunctionUsage> {
+        self.shard.function_usage()
+    }
+
     /// Answers everything that waits, because the shard stops.
     pub(crate) fn stop(&mut self, out: &mut Outbox<M::Block>) {
         let Shard { cx, fetches, lookups, .. } = &mut self.shard;
         cx.stopping = true;
         fetches.end_all(cx, out);
         lookups.end_all(cx, out);
+        self.shard.end_calls(out);
     }
 
     /// Whether no index is being written.
@@ -671,7 +684,11 @@ impl<M: Memory> Readers<M> {
     /// When the next step is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
         let Shard { cx, fetches, lookups, upkeep, scrubber, .. } = &self.shard;
-        let readers = fetches.next_due().into_iter().chain(lookups.next_wake());
+        let readers = fetches
+            .next_due()
+            .into_iter()
+            .chain(lookups.next_wake())
+            .chain(self.shard.calls_wake());
         if self.regained == Regained::All {
             return readers.min();
         }

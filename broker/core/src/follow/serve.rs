@@ -1,5 +1,6 @@
 //! Answers requests: readers are served, and everything else is for the master.
 
+use crate::calls::runner::FunctionUsage;
 use crate::config::Figures;
 use crate::follow::{Follower, Link};
 use crate::position::LogPosition;
@@ -127,6 +128,11 @@ impl<M: Memory> Follower<M> {
     /// [`Shard::stalled`]: crate::Shard::stalled
     pub fn stalled(&self) -> Vec<String> {
         self.readers.stalled()
+    }
+
+    /// The counters of each function.
+    pub fn function_usage(&self) -> Vec<FunctionUsage> {
+        self.readers.function_usage()
     }
 
     /// Returns the shard's figures since it was opened.

@@ -8,6 +8,7 @@
 //!   together, so that counting takes only a part of the shard's time (promise: isolation);
 //! - pages and records that are read for a count go into no cache, so that consumers keep theirs.
 
+use crate::calls::line::{Caller, Party};
 use crate::context::Context;
 use crate::filter::Filter;
 use crate::index::{Entry, PAGE_BYTES, Room, Section, check_page, row};
@@ -79,6 +80,8 @@ enum Stop {
     End,
     /// The step has done enough.
     Enough,
+    /// The filter needs a turn to call functions.
+    NeedsTurn,
     /// These pages must be read.
     Pages(PageName),
     /// This part of the log must be read.
@@ -180,6 +183,8 @@ impl<B: Block> Lookups<B> {
         if count.is_reading {
             return false;
         }
+        // Functions may have changed since the last step. While one is missing, all messages wait for it.
+        count.filter = count.filter.take().and_then(|filter| cx.bound(filter).ok());
         let stop = if count.is_stuck { Stop::Unreadable } else { step_count(cx, count) };
         // An answer always gets further than the last one, however slow the disk is.
         let is_late = cx.now.mono_us >= count.begun_us + REQUEST_US;
@@ -194,11 +199,15 @@ impl<B: Block> Lookups<B> {
                 refuse_count(cx, count, out);
                 return true;
             }
-            Stop::Enough | Stop::Pages(_) | Stop::Log(_) if is_late => {
+            Stop::Enough | Stop::NeedsTurn | Stop::Pages(_) | Stop::Log(_) if is_late => {
                 answer_count(cx, count, out);
                 return true;
             }
             Stop::Enough => self.counting.push_back(number),
+            Stop::NeedsTurn => {
+                let party = Party::Connection(count.asker.connection);
+                cx.line.join(party, Caller::Count(number), None, cx.now.mono_us);
+            }
             Stop::Pages(name) => {
                 count.is_reading = true;
                 self.read_pages_for(cx, number, name, out);
@@ -333,7 +342,9 @@ fn walk<M: Memory>(
                     count.pass_unreadable();
                     continue;
                 }
-                let judged = sql.judge(slice.bytes(), is_from_disk);
+                let Some(judged) = sql.judge(slice.bytes(), is_from_disk) else {
+                    return (Some(Stop::NeedsTurn), left_out);
+                };
                 *work = work.saturating_add(judged.work);
                 left_out += u32::from(!judged.is_wanted);
                 judged.is_wanted

@@ -69,6 +69,18 @@ impl<B: Block> Lookups<B> {
         }
     }
 
+    /// Continues a count that has its turn to call functions, or has waited for too long.
+    pub(crate) fn leave_line<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut Context<M>,
+        number: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if let Some(job) = self.under_way.remove(&number) {
+            self.run(cx, number, job, out);
+        }
+    }
+
     pub(super) fn read_pages_for<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,

@@ -48,6 +48,8 @@ pub(crate) struct Collected<B> {
     pub(crate) need: Option<(usize, Need)>,
     /// Stopped early because one step may not do more: there may be more messages.
     pub(crate) is_cut_short: bool,
+    /// It was cut short because the filter needs a turn to call functions.
+    pub(crate) needs_turn: bool,
 }
 
 /// A pop that is being served.
@@ -90,8 +92,13 @@ impl<'a, B> Taking<'a, B> {
         nonce: u64,
         is_fifo: bool,
     ) -> Taking<'a, B> {
-        let got =
-            Collected { records: Vec::new(), pieces: Vec::new(), need: None, is_cut_short: false };
+        let got = Collected {
+            records: Vec::new(),
+            pieces: Vec::new(),
+            need: None,
+            is_cut_short: false,
+            needs_turn: false,
+        };
         Taking {
             parked,
             ops,
@@ -420,29 +427,33 @@ pub(super) fn find_wanted<M: Memory>(
     };
     match (record_of(cx, at, offset, position, bytes, taking), filter) {
         (Record::There(slice), Some(Filter::Sql(sql))) => {
-            if is_wanted(cx, sql, &slice, (position, bytes), taking) {
-                Record::There(slice)
-            } else {
-                Record::Unwanted
+            match is_wanted(cx, sql, &slice, (position, bytes), taking) {
+                Some(true) => Record::There(slice),
+                Some(false) => Record::Unwanted,
+                None => Record::Wait,
             }
         }
         (found, _) => found,
     }
 }
 
-/// Whether an expression selects a record. Counts the work.
+/// Whether an expression selects a record. Counts the work. `None`: it needs a turn to call functions.
 pub(super) fn is_wanted<M: Memory>(
     cx: &mut Context<M>,
     sql: &Sql,
     slice: &Slice<M::Block>,
     (position, bytes): (u64, u32),
     taking: &mut Taking<'_, M::Block>,
-) -> bool {
+) -> Option<bool> {
     let is_from_disk = cx.log.tail.slice(position, bytes).is_none();
-    let judged = sql.judge(slice.bytes(), is_from_disk);
+    let Some(judged) = sql.judge(slice.bytes(), is_from_disk) else {
+        (taking.got.needs_turn, taking.got.is_cut_short) = (true, true);
+        taking.filter_work = WORK_MAX;
+        return None;
+    };
     taking.filter_work = taking.filter_work.saturating_add(judged.work);
     cx.figures.sql_left_out += u64::from(!judged.is_wanted);
-    judged.is_wanted
+    Some(judged.is_wanted)
 }
 
 /// Takes the record at this position from memory, or notes that it must be read.

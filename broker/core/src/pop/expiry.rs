@@ -88,6 +88,8 @@ impl<B: Block> Poppers<B> {
             first: None,
             alone: false,
             rounds: 0,
+            times_in_line: 0,
+            is_in_line: false,
             is_burial: true,
             missed: Missed::default(),
         };

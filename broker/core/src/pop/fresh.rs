@@ -119,7 +119,11 @@ impl<B: Block> Poppers<B> {
                         taking.got.is_cut_short = true;
                         return offset;
                     }
-                    if !is_wanted(cx, &sql, &slice, (position, bytes), taking) {
+                    let Some(matches) = is_wanted(cx, &sql, &slice, (position, bytes), taking)
+                    else {
+                        return offset;
+                    };
+                    if !matches {
                         if taking.parked.leaves.is_some() {
                             if room_to_leave(cx, group, id) == 0 {
                                 return offset;

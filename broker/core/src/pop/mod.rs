@@ -25,6 +25,7 @@ mod missed;
 pub(crate) mod parked;
 pub(crate) mod receipts;
 
+use crate::calls::line::{Caller, Party, TIMES_MAX};
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
 use crate::context::pages::read_pages;
@@ -171,6 +172,8 @@ impl<B: Block> Poppers<B> {
             first: None,
             alone: false,
             rounds: 0,
+            times_in_line: 0,
+            is_in_line: false,
             is_burial: false,
         };
         let pop = self.number();
@@ -197,7 +200,7 @@ impl<B: Block> Poppers<B> {
         }
         let mut ops = OpWriter::new(parked.group, cx.state.pops.now_ms(now));
         begin_queues(cx, &mut parked, &mut ops);
-        let Collected { records, pieces, need, is_cut_short } =
+        let Collected { records, pieces, need, is_cut_short, needs_turn } =
             self.collect(cx, &mut parked, &mut ops, out);
         let is_later = any_later(&pieces);
         // This costs nothing if the open unit is to be durable anyway.
@@ -210,7 +213,18 @@ impl<B: Block> Poppers<B> {
         let is_over = parked.due_us <= now.mono_us || cx.stopping;
         // Missed messages are reported at once.
         let must_answer = parked.rounds >= ROUNDS_MAX || is_cut_short || !parked.missed.is_empty();
+        let may_line_up = parked.times_in_line < TIMES_MAX && !cx.stopping;
         match need {
+            _ if needs_turn && may_line_up && records.is_empty() && parked.missed.is_empty() => {
+                (parked.is_in_line, parked.times_in_line) = (true, parked.times_in_line + 1);
+                cx.line.join(
+                    Party::Group(parked.group),
+                    Caller::Pop(pop),
+                    parked.block.take(),
+                    now.mono_us,
+                );
+                self.parked.insert(pop, parked);
+            }
             Some(need) if records.is_empty() && parked.max_records > 0 && !must_answer => {
                 self.read_for_pop(cx, pop, parked, need, out);
             }
@@ -309,7 +323,10 @@ fn pop_filter<M: Memory>(cx: &mut Context<M>, request: &Pop<'_>) -> Result<Optio
     match request.sql() {
         None if tags.is_empty() => Ok(None),
         None => Ok(Some(Filter::Tags(tags))),
-        Some(text) if tags.is_empty() => Ok(Some(Filter::Sql(cx.programs.get(text)?))),
+        Some(text) if tags.is_empty() => {
+            let sql = cx.programs.get(text)?;
+            cx.bind(Filter::Sql(sql)).map(Some)
+        }
         Some(_) => {
             let text = "a filter is by tags or by an expression, not both";
             Err(refuse(Status::BadRequest, text))

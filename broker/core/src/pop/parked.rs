@@ -59,6 +59,9 @@ pub(crate) struct Parked<B> {
     /// Only the record that is needed is read, because a longer read failed.
     pub(crate) alone: bool,
     pub(crate) rounds: u32,
+    /// It waits for a turn to call functions, and how often it has since it last waited for messages.
+    pub(super) is_in_line: bool,
+    pub(super) times_in_line: u8,
     /// No client waits for it: the shard uses it to move messages to the dead letters.
     pub(super) is_burial: bool,
 }
@@ -174,7 +177,7 @@ impl<B: Block> Poppers<B> {
         mut parked: Parked<M::Block>,
     ) {
         self.due.insert((parked.due_us, pop));
-        parked.rounds = 0;
+        (parked.rounds, parked.times_in_line) = (0, 0);
         parked.alone = false;
         (parked.block, parked.first) = (None, None);
         let now_ms = cx.state.pops.now_ms(cx.now);
@@ -219,7 +222,20 @@ impl<B: Block> Poppers<B> {
         }
     }
 
-    /// Serves a waiting pop, unless it waits for the disk.
+    /// Continues a pop that has its turn to call functions, or has waited for too long.
+    pub(crate) fn leave_line<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut Context<M>,
+        pop: u64,
+        block: Option<(u64, Rc<B>)>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(mut parked) = self.parked.remove(&pop) else { return };
+        (parked.is_in_line, parked.block) = (false, block);
+        self.serve(cx, pop, parked, out);
+    }
+
+    /// Serves a waiting pop, unless it waits for the disk or for a turn.
     pub(crate) fn serve_parked<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
@@ -227,7 +243,9 @@ impl<B: Block> Poppers<B> {
         out: &mut Outbox<M::Block>,
     ) {
         match self.parked.remove(&pop) {
-            Some(parked) if parked.reading.is_some() => _ = self.parked.insert(pop, parked),
+            Some(parked) if parked.reading.is_some() || parked.is_in_line => {
+                _ = self.parked.insert(pop, parked)
+            }
             Some(parked) => self.serve(cx, pop, parked, out),
             None => {}
         }

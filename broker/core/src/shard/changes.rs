@@ -38,7 +38,10 @@ impl<M: Memory> Shard<M> {
             Change::Settings(settings) if self.changes.home.is_some() => {
                 out.actions.push(Action::Settings(Arc::clone(settings)));
             }
-            Change::Settings(_) | Change::DeletedElsewhere { .. } | Change::User { .. } => {}
+            Change::Settings(_)
+            | Change::DeletedElsewhere { .. }
+            | Change::Function { .. }
+            | Change::User { .. } => {}
         }
         self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
@@ -59,6 +62,7 @@ impl<M: Memory> Shard<M> {
                 | Change::DeletedElsewhere { .. }
                 | Change::Drained(_)
                 | Change::Settings(_)
+                | Change::Function { .. }
                 | Change::User { .. } => {}
             }
         }

@@ -6,6 +6,7 @@
 
 mod altered;
 mod answers;
+mod calls;
 mod changes;
 mod client_list;
 mod figures;
@@ -25,6 +26,7 @@ use crate::config::ShardConfig;
 use crate::context::Context;
 use crate::context::role::Role;
 use crate::fetch::waiting::Fetches;
+use crate::functions::list_functions;
 use crate::groups::admin::{describe_group, list_groups};
 use crate::groups::begin::{begin_here, queues_ended};
 use crate::groups::commit::{commit_offsets, query_offsets, reset_offsets, search_offsets};
@@ -220,6 +222,7 @@ impl<M: Memory> Shard<M> {
             .chain(self.poppers.burials_wake(&self.cx))
             .chain(upkeep)
             .chain(lookups)
+            .chain(self.calls_wake())
             .chain(beginners)
             .chain(timers)
             .chain(self.transacting.next_wake(&self.cx))
@@ -291,13 +294,18 @@ impl<M: Memory> Shard<M> {
         if let Err(refused) = self.cx.check_caller(caller, &frame) {
             return self.cx.refuse(ReplyTo::of(connection, &frame), &refused, out);
         }
-        let is_list = matches!(
+        let needs_user = matches!(
             frame.header.opcode(),
             Some(
-                Opcode::ListTopics | Opcode::ListGroups | Opcode::ListStored | Opcode::ListProgress
+                Opcode::ListTopics
+                    | Opcode::ListGroups
+                    | Opcode::ListStored
+                    | Opcode::ListProgress
+                    | Opcode::ListFunctions
+                    | Opcode::ChangeFunction
             )
         );
-        self.cx.reader = (is_list && !caller.is_server()).then(|| caller.clone());
+        self.cx.reader = (needs_user && !caller.is_server()).then(|| caller.clone());
         match waited_us {
             0 => self.request(connection, frame, out),
             _ => self.late_request(connection, frame, waited_us, out),
@@ -441,6 +449,10 @@ impl<M: Memory> Shard<M> {
             Opcode::ChangeAccess => {
                 self.changes.change_access(&mut self.cx, asker, frame.table, out)
             }
+            Opcode::ChangeFunction => {
+                self.changes.change_function(&mut self.cx, asker, frame.table, out)
+            }
+            Opcode::ListFunctions => list_functions(&mut self.cx, asker, frame.table, out),
             Opcode::ListUsers => list_users(&mut self.cx, asker, frame.table, out),
             Opcode::FindAccessKey => find_access_key(&mut self.cx, asker, frame.table, out),
             Opcode::QueryShard => self.query_shard(asker, out),
@@ -527,6 +539,7 @@ impl<M: Memory> Shard<M> {
 
     fn tick(&mut self, out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
+        self.step_calls(out);
         self.fetches.expire(&mut self.cx, out);
         self.fetches.rescue(&mut self.cx, out);
         self.poppers.tick(&mut self.cx, out);
@@ -607,6 +620,7 @@ impl<M: Memory> Shard<M> {
         self.fetches.end_all(&mut self.cx, out);
         self.poppers.end_all(&mut self.cx, None, out);
         self.lookups.end_all(&mut self.cx, out);
+        self.end_calls(out);
         self.timers.end_all(&mut self.cx, out);
         self.transacting.end_all(&mut self.cx, out);
         self.replies.end_all(&mut self.cx, out);
@@ -665,5 +679,6 @@ fn is_read_only(opcode: Opcode) -> bool {
             | Opcode::ListProgress
             | Opcode::ListStored
             | Opcode::ListHandled
+            | Opcode::ListFunctions
     )
 }

@@ -1,5 +1,8 @@
 //! Opening a shard: replays the log, begins an epoch, and sends the other shards what they need.
 
+use crate::calls::line::Line;
+use crate::calls::runner::Runner;
+use crate::calls::share::Share;
 use crate::clients::Clients;
 use crate::config::{Figures, ShardConfig};
 use crate::context::indexes::Indexes;
@@ -48,7 +51,9 @@ use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_group};
 use ringmq_schema::record::Kind;
+use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
 
 /// Lower bound for the index cache: the pages that one fetch reads at once must fit, whatever the
 /// setting.
@@ -289,6 +294,9 @@ impl<M: Memory> Shard<M> {
             damage,
             stopped: false,
             cx: Context {
+                runner: Rc::new(RefCell::new(Runner::new(config.functions))),
+                line: Line::default(),
+                share: Share::default(),
                 now,
                 log,
                 indexes: Indexes::new(state.holes.iter().map(|hole| hole.base)),

@@ -1,6 +1,8 @@
 //! Finds requests that wait although nothing will wake them.
 
+use crate::calls::line::Caller;
 use crate::fetch::stalled::has_ready;
+use crate::fetch::turns::Turn;
 use crate::queue::Waiter;
 use crate::seam::Memory;
 use crate::shard::Shard;
@@ -20,7 +22,12 @@ impl<M: Memory> Shard<M> {
             let expected = parked.pages + u32::from(parked.reading.is_some());
             if reads_of(Waiter::Fetch(fetch)) < expected {
                 stalled.push(format!("fetch {fetch} waits for a read that nobody began"));
-            } else if parked.is_in_line() && !self.fetches.disk_turns.are_taken(parked.connection) {
+            } else if parked.turn == Turn::ForCalls && !self.cx.line.has(Caller::Fetch(fetch)) {
+                stalled
+                    .push(format!("fetch {fetch} waits to call functions, and is not in the line"));
+            } else if parked.turn == Turn::InLine
+                && !self.fetches.disk_turns.are_taken(parked.connection)
+            {
                 stalled.push(format!("fetch {fetch} waits for a turn that nobody has"));
             } else if has_ready(&self.cx, parked) {
                 stalled.push(format!("fetch {fetch} waits, and a message is ready for it"));
@@ -28,7 +35,7 @@ impl<M: Memory> Shard<M> {
         }
         let pops = self.poppers.readers().filter(|pop| reads_of(Waiter::Pop(*pop)) == 0);
         stalled.extend(pops.map(|pop| format!("pop {pop} waits for a read that nobody began")));
-        let lookups = self.lookups.stalled();
+        let lookups = self.lookups.stalled().filter(|it| !self.cx.line.has(Caller::Count(*it)));
         stalled.extend(lookups.map(|lookup| format!("look-up {lookup} waits for nothing")));
         stalled.sort_unstable();
         stalled

@@ -12,6 +12,7 @@ pub(crate) mod contents;
 pub(crate) mod delayed;
 pub(crate) mod deleted;
 pub(crate) mod flights;
+pub(crate) mod functions;
 mod lacking;
 pub(crate) mod latest;
 pub(crate) mod offsets;
@@ -248,6 +249,7 @@ impl State {
             | Change::DeletedElsewhere { .. }
             | Change::Drained(_)
             | Change::Settings(_)
+            | Change::Function { .. }
             | Change::User { .. } => {}
         }
         Ok(())

@@ -5,7 +5,8 @@
 //! is bounds checked: an intact payload that does not parse is of a newer version, never a panic.
 
 use crate::peer::{
-    Change, GroupSettings, Origin, Ownership, QueueId, RegistryChange, RetryPauses, TopicSettings,
+    Change, FunctionModule, GroupSettings, Origin, Ownership, QueueId, RegistryChange, RetryPauses,
+    TopicSettings,
 };
 use crate::reader::Reader;
 use crate::settings::SharedSettings;
@@ -64,6 +65,11 @@ const GROUP_WITH_TIME: u8 = 13;
 
 /// Tag of the settings of the replica set: `u32 0`, then what `state/settings.rs` writes.
 const SETTINGS: u8 = 20;
+
+/// Tag of a function: `u32 bytes` and the module, `u32 bytes` and the user who deployed it, the name.
+const FUNCTION: u8 = 21;
+/// Tag of a deleted function: `u32 0`, the name.
+const FUNCTION_DELETED: u8 = 22;
 
 /// Payload of a `Topic` or `Group` record.
 pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
@@ -140,6 +146,18 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             out.extend_from_slice(&u32::from(*is_group).to_le_bytes());
             out.extend_from_slice(name.as_bytes());
         }
+        Change::Function { name, module: Some(module) } => {
+            out.push(FUNCTION);
+            for bytes in [&*module.wasm, module.deployed_by.as_bytes()] {
+                out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+                out.extend_from_slice(bytes);
+            }
+            out.extend_from_slice(name.as_bytes());
+        }
+        Change::Function { name, module: None } => {
+            out.extend_from_slice(&[FUNCTION_DELETED, 0, 0, 0, 0]);
+            out.extend_from_slice(name.as_bytes());
+        }
         Change::User { name, user } => {
             out.push(10);
             out.extend_from_slice(&u32::from(user.is_some()).to_le_bytes());
@@ -208,6 +226,12 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         7 => Change::DeletedElsewhere { is_group: id != 0, name: reader.name()? },
         8 => Change::Drained(id != 0),
         SETTINGS => Change::Settings(Arc::new(SharedSettings::from_bytes(reader.0)?)),
+        FUNCTION => {
+            let (wasm, bytes) = (reader.take(id as usize)?, reader.u32()?);
+            let user = str::from_utf8(reader.take(bytes as usize)?).ok()?;
+            Change::Function { name: reader.name()?, module: Some(FunctionModule::new(wasm, user)) }
+        }
+        FUNCTION_DELETED => Change::Function { name: reader.name()?, module: None },
         // The table of a user, or the name of one that was deleted.
         10 if id != 0 => {
             let user = User::from_bytes(reader.0).ok()?;
@@ -598,6 +622,11 @@ mod tests {
                 masters: [(1, crate::settings::Retention([3, 4, 5]))].into(),
             })),
             Change::User { name: "ann".to_owned(), user: None },
+            Change::Function { name: "f".to_owned(), module: None },
+            Change::Function {
+                name: "f".to_owned(),
+                module: Some(FunctionModule::new(b"wasm", "ann")),
+            },
             Change::User { name: "ann".to_owned(), user: Some(Arc::new(ann())) },
         ];
         let known = Origin { life: 7, changed: 9, everywhere: true, own: true };

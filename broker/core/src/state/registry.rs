@@ -12,6 +12,7 @@ use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings, 
 use crate::settings::SharedSettings;
 use crate::state::accounts::Accounts;
 use crate::state::deleted::Marks;
+use crate::state::functions::Functions;
 use crate::state::records as state;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -69,6 +70,7 @@ pub(crate) struct Registry {
     /// The settings of the replica set, and the version of their last change.
     settings: Option<(u64, Arc<SharedSettings>)>,
     accounts: Accounts,
+    functions: Functions,
     /// Deletions of topics and groups. Only on the home shard.
     marks: Marks,
     /// See [`Registry::begin_restoring`].
@@ -161,6 +163,7 @@ impl Registry {
             Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
             Change::DeletedElsewhere { is_group, name } => self.mark(change, *is_group, name),
             Change::User { name, user } => self.accounts.put(change, name, user),
+            Change::Function { name, .. } => self.functions.put(name, change),
             Change::TopicDeleted { .. } | Change::GroupDeleted { .. } | Change::Drained(_) => {}
         }
     }
@@ -173,6 +176,16 @@ impl Registry {
     /// Whether a change of any user is on its way to the disk.
     pub(crate) fn has_staged_user(&self) -> bool {
         self.staged.iter().any(|staged| matches!(staged.change, Change::User { .. }))
+    }
+
+    /// Filter functions.
+    pub(crate) fn functions(&self) -> &Functions {
+        &self.functions
+    }
+
+    /// Whether a change of any function is on its way to the disk.
+    pub(crate) fn has_staged_function(&self) -> bool {
+        self.staged.iter().any(|staged| matches!(staged.change, Change::Function { .. }))
     }
 
     /// Whether the broker takes no messages and no new topics.
@@ -246,13 +259,16 @@ impl Registry {
             Group(u32),
             Mark,
             User(&'a str),
+            Function(&'a RegistryChange),
         }
         let topics = self.topics.values().map(|topic| (topic.version, Changed::Topic(topic.id)));
         let groups = self.groups.values().map(|group| (group.version, Changed::Group(group.id)));
         let marks = self.marks.after(version).take(most);
         let marks = marks.map(|change| (change.version, Changed::Mark));
         let users = self.accounts.news(version).map(|(at, name)| (at, Changed::User(name)));
-        let changed = topics.chain(groups).filter(|(changed, _)| *changed > version);
+        let functions = self.functions.changes().map(|it| (it.version, Changed::Function(it)));
+        let changed =
+            topics.chain(groups).chain(functions).filter(|(changed, _)| *changed > version);
         let mut news: Vec<_> = changed.chain(marks).chain(users).collect();
         if news.len() > most {
             news.select_nth_unstable_by_key(most, |(version, _)| *version);
@@ -263,6 +279,7 @@ impl Registry {
             Changed::Topic(id) => self.topics_after(id - 1).next(),
             Changed::Group(id) => self.groups_after(id - 1).next(),
             Changed::Mark => self.marks.after(version - 1).next(),
+            Changed::Function(change) => Some(change.clone()),
             Changed::User(name) => self.accounts.change(name),
         });
         changes.collect()
@@ -348,6 +365,7 @@ impl Registry {
             | Change::DeletedElsewhere { .. }
             | Change::Drained(_)
             | Change::Settings(_)
+            | Change::Function { .. }
             | Change::User { .. } => {}
         }
         self.staged.push_back(change);
@@ -370,7 +388,10 @@ impl Registry {
                 self.groups.get(id).is_some_and(|group| group.name == name)
             }
             Change::DeletedElsewhere { name: deleted, .. } => deleted == name,
-            Change::Drained(_) | Change::Settings(_) | Change::User { .. } => false,
+            Change::Drained(_)
+            | Change::Settings(_)
+            | Change::Function { .. }
+            | Change::User { .. } => false,
         })
     }
 
@@ -418,7 +439,10 @@ impl Registry {
     /// What every shard has, in an order that is the same on all.
     fn all(&self) -> impl Iterator<Item = RegistryChange> {
         let topics_and_groups = self.topics_after(0).chain(self.groups_after(0));
-        topics_and_groups.chain(self.of_broker()).chain(self.accounts.after(""))
+        topics_and_groups
+            .chain(self.of_broker())
+            .chain(self.accounts.after(""))
+            .chain(self.functions.changes().cloned())
     }
 
     /// Returns what a whole registry has that is missing or older here.
@@ -432,6 +456,7 @@ impl Registry {
                 Change::Group { id, .. } => self.groups.get(id).map(|group| group.version),
                 Change::Drained(_) => Some(self.drained.0),
                 Change::Settings(_) => self.settings.as_ref().map(|(version, _)| *version),
+                Change::Function { name, .. } => self.functions.change(name).map(|it| it.version),
                 Change::User { name, .. } => self.accounts.get(name).map(|account| account.version),
                 Change::TopicDeleted { .. }
                 | Change::GroupDeleted { .. }
@@ -490,6 +515,7 @@ impl Registry {
             Change::Drained(is_drained) => self.drained = (version, *is_drained),
             Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
             Change::User { name, user } => self.accounts.put(change, name, user),
+            Change::Function { name, .. } => self.functions.put(name, change),
         }
         if let Some(history) = &mut self.history {
             history.push(change.clone());

@@ -410,6 +410,7 @@ fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut
         | Change::DeletedElsewhere { .. }
         | Change::Drained(_)
         | Change::Settings(_)
+        | Change::Function { .. }
         | Change::User { .. } => Kind::Group,
     };
     cx.raise_format(change.change.format(), out);

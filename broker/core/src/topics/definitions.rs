@@ -12,11 +12,12 @@
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
 //! - a topic that was created again without knowledge of this one shortens no retention here, and
 //!   does not turn synchronous flush off;
-//! - of a user, the newest change counts, and a deletion is one.
+//! - of a user or a function, the newest change counts, and a deletion is one.
 
 use crate::config::FlushMode;
 use crate::context::Context;
-use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings};
+use crate::format::Format;
+use crate::peer::{Change, FunctionModule, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
@@ -30,6 +31,7 @@ use ringmq_schema::admin::{
     TakeDefinitionsAnswer, TakeDefinitionsAnswerArgs,
 };
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::names;
 use ringmq_schema::placement::mix;
 use std::sync::Arc;
@@ -159,6 +161,17 @@ impl Changes {
             User::from_bytes(bytes.bytes()).map_or(Taken::Nothing, |user| {
                 self.take_user(cx, &user.name.clone(), Some(Arc::new(user)), origin, out)
             })
+        } else if let Some(name) = definition.deleted_function() {
+            self.take_function(cx, name, None, origin, out)
+        } else if let Some((name, wasm)) =
+            definition.function_name().zip(definition.function_wasm())
+        {
+            let user = definition.function_deployed_by().unwrap_or_default();
+            // No broker sends this. Its record might not fit into a segment.
+            if wasm.len() > FUNCTION_BYTES_MAX || !user.is_empty() && check_name(user).is_err() {
+                return Taken::Nothing;
+            }
+            self.take_function(cx, name, Some(FunctionModule::new(wasm.bytes(), user)), origin, out)
         } else if let Some(name) = definition.deleted_topic() {
             self.take_deletion(cx, false, name, origin, out)
         } else if let Some(name) = definition.deleted_group() {
@@ -320,6 +333,35 @@ impl Changes {
         Taken::Changed
     }
 
+    /// The newest change of a function counts. This broker's limits for deploys do not apply: it would
+    /// go on filtering with an older version.
+    fn take_function<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        name: &str,
+        module: Option<Arc<FunctionModule>>,
+        origin: Origin,
+        out: &mut Outbox<M::Block>,
+    ) -> Taken {
+        let functions = cx.state.registry.functions();
+        // Two deploys can get the same stamp on different brokers. Then the hash decides.
+        let theirs = (origin.changed, module.as_ref().map(|it| it.sha256));
+        let hash = functions.module(name).map(|it| it.sha256);
+        let is_known =
+            functions.change(name).is_some_and(|ours| (ours.origin.changed, hash) >= theirs);
+        if is_known || ringmq_filter::check_function_name(name).is_err() {
+            return Taken::Nothing;
+        }
+        if cx.state.registry.has_staged_function()
+            || cx.check_format(Format::FUNCTIONS).is_err()
+            || module.as_ref().is_some_and(|it| cx.check_room(it.wasm.len()).is_err())
+        {
+            return Taken::Left;
+        }
+        self.change(cx, origin, Change::Function { name: name.to_owned(), module }, None, out);
+        Taken::Changed
+    }
+
     fn take_group<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -426,6 +468,14 @@ fn write(
         Change::User { name, user: None } => args.deleted_user = Some(fbb.create_string(name)),
         Change::User { user: Some(user), .. } => {
             args.user = Some(fbb.create_vector(&user.to_bytes()));
+        }
+        Change::Function { name, module: None } => {
+            args.deleted_function = Some(fbb.create_string(name))
+        }
+        Change::Function { name, module: Some(module) } => {
+            args.function_name = Some(fbb.create_string(name));
+            args.function_wasm = Some(fbb.create_vector(&module.wasm));
+            args.function_deployed_by = Some(fbb.create_string(&module.deployed_by));
         }
         // The registry returns deletions as `DeletedElsewhere`, and the rest concerns this broker
         // only.

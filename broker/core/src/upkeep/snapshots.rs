@@ -36,6 +36,8 @@ enum Next {
     Deletions(u64),
     /// After this version.
     Users(u64),
+    /// After this version.
+    Functions(u64),
     Offsets(Option<(u32, QueueId)>),
     /// After this group and queue.
     Ends(Option<(u32, QueueId)>),
@@ -208,7 +210,14 @@ impl Snapshots {
             Next::Users(after) => {
                 let users = cx.state.registry.accounts().since(after);
                 let (slice, last) = fill(Slice::changes(), users, Slice::add_change);
-                (slice, last.map_or(Next::Offsets(None), |last| Next::Users(last.version)))
+                let has_functions = cx.state.registry.functions().changes().next().is_some();
+                let then = if has_functions { Next::Functions(0) } else { Next::Offsets(None) };
+                (slice, last.map_or(then, |last| Next::Users(last.version)))
+            }
+            Next::Functions(after) => {
+                let all = cx.state.registry.functions().since(after).into_iter().cloned();
+                let (slice, last) = fill(Slice::changes(), all, Slice::add_change);
+                (slice, last.map_or(Next::Offsets(None), |last| Next::Functions(last.version)))
             }
             Next::Offsets(after) => {
                 let all = cx.state.offsets.after(after);

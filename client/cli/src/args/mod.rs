@@ -4,6 +4,7 @@ mod clients;
 mod context;
 mod dashboard;
 mod dlq;
+mod function;
 mod group;
 #[cfg(target_os = "linux")]
 mod log;
@@ -28,6 +29,7 @@ pub use clients::Clients;
 pub use context::ContextVerb;
 pub use dashboard::Dashboard;
 pub use dlq::{Chosen, DlqVerb, Export, Show};
+pub use function::{FunctionSource, FunctionTest, FunctionVerb, Language};
 pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
 #[cfg(target_os = "linux")]
 pub use log::{Copy, Dump, LogVerb, Truncated, TruncatedKind};
@@ -179,6 +181,9 @@ pub enum Noun {
     /// List open transactions, and commit or roll them back
     #[command(subcommand)]
     Tx(TxVerb),
+    /// Write, test and deploy filter functions: your own code in SQL filters
+    #[command(subcommand)]
+    Function(FunctionVerb),
     /// Create, change and delete users
     #[command(subcommand)]
     User(UserVerb),

@@ -21,6 +21,7 @@ mod dlq;
 mod doctor;
 mod failover;
 mod fixed;
+mod function;
 mod generate;
 mod group;
 mod interrupt;
@@ -106,6 +107,7 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
         Noun::Timer(verb) => with_client(timer::run(&verb, &global)),
         Noun::Tx(verb) => with_client(transaction::run(&verb, &global)),
         Noun::Group(verb) => with_client(group::run(&verb, &global)),
+        Noun::Function(verb) => with_client(function::run(&verb, &global)),
         Noun::User(verb) => with_client(user::run(&verb, &global)),
         Noun::Acl(verb) => with_client(user::run_acl(&verb, &global)),
     }

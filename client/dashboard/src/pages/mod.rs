@@ -9,6 +9,7 @@ mod browser;
 mod dead_letters;
 mod delayed;
 mod find;
+mod functions;
 mod group;
 pub(crate) mod groups;
 mod message;
@@ -129,7 +130,7 @@ pub(crate) struct Place {
     pub(crate) ends: bool,
 }
 
-const PLACES: [(&str, &str); 10] = [
+const PLACES: [(&str, &str); 11] = [
     ("Overview", ""),
     ("Groups", "groups"),
     ("Topics", "topics"),
@@ -138,6 +139,7 @@ const PLACES: [(&str, &str); 10] = [
     ("Brokers", "brokers"),
     ("Delayed", "delayed"),
     ("Transactions", "transactions"),
+    ("Functions", "functions"),
     ("Clients", "clients"),
     ("Access", "access"),
 ];
@@ -338,6 +340,7 @@ pub(crate) async fn show(app: &App, ask: &Ask, visitor: &Visitor) -> Result<Show
         ["transactions"] => delayed::transactions(&context).await,
         ["transactions", "open"] => transaction::show(&context).await,
         ["clients"] => delayed::clients(&context).await,
+        ["functions"] => functions::show(&context).await,
         ["access"] => access::show(&context).await,
         ["access", name] if !visitor.may_change => access::user(&context, name).await,
         ["find"] => find::show(&context).await,

@@ -43,6 +43,7 @@ fn known(group: &GroupRow) -> Known<'_> {
         away: &[],
         last_error: None,
         last_left: None,
+        functions: Vec::new(),
         now: UNIX_EPOCH + Duration::from_secs(7200),
     }
 }
@@ -137,4 +138,11 @@ fn more_arrives_than_is_finished_or_a_backlog_shrinks() {
 fn nothing_is_visible() {
     let group = late();
     assert!(said(&known(&group)).ends_with("Check the consumers' logs."));
+}
+
+#[test]
+fn a_missing_function_is_the_cause() {
+    let group = late();
+    let known = Known { functions: vec![("big_order".to_owned(), None)], ..known(&group) };
+    assert_eq!(find(&known).title, "The function big_order is not deployed");
 }

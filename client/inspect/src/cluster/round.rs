@@ -97,11 +97,12 @@ impl Looker {
             let probed: &[BrokerStatus] = if with_brokers { &roster.connected } else { &[] };
             // Without a master, both requests would wait for one.
             let has_master = !masters.is_empty();
-            let (probes, lists, clients, names) = tokio::join!(
+            let (probes, lists, clients, names, functions) = tokio::join!(
                 self.prober.probe(admin, probed, patience),
                 join_all(asking),
                 optional(has_master && sees.clients, patience, admin.clients()),
                 optional(has_master, patience, admin.groups("")),
+                optional(has_master && self.purpose != Purpose::List, patience, admin.functions()),
             );
             let cluster = roster.connected.first().map(|broker| broker.cluster.clone());
             let health = Health { roster, probes };
@@ -118,6 +119,7 @@ impl Looker {
                 health,
                 are_clients_known: clients.is_some(),
                 clients: clients.unwrap_or_default(),
+                functions,
                 is_guarded,
                 sees,
                 ..Snapshot::default()

@@ -6,7 +6,7 @@ use super::health::Health;
 use super::response::NoResponse;
 use super::rights::Sees;
 use crate::record_json::DEAD_LETTER_PREFIX;
-use ringmq::{ConnectedClient, MessageType, ShardStatus};
+use ringmq::{ConnectedClient, Function, MessageType, ShardStatus};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -35,6 +35,8 @@ pub struct Snapshot {
     pub clients: Vec<ConnectedClient>,
     /// Whether `clients` is complete: the user may see them, and all masters responded.
     pub are_clients_known: bool,
+    /// Filter functions. `None`: a master did not respond, or none was asked.
+    pub functions: Option<Vec<Function>>,
     /// Dead letters by group, also of groups that were deleted.
     pub letters: BTreeMap<String, DeadLetters>,
     /// Dead letters of the groups that exist.

@@ -7,6 +7,7 @@
 //! - names in commands are quoted for a shell.
 
 mod brokers;
+mod functions;
 mod groups;
 mod sets;
 
@@ -87,6 +88,10 @@ pub enum Kind {
     UnreadExpire,
     /// A group has dead letters.
     DeadLetters,
+    /// A filter function fails.
+    FunctionFaults,
+    /// A filter function is missing on some or all brokers.
+    FunctionMissing,
     /// A topic does not keep the order of its messages.
     TopicOrder,
     /// Access control would reject somebody.
@@ -111,6 +116,8 @@ impl Kind {
             Kind::Certificate => "RingmqCertificateExpires",
             Kind::GroupLag => "RingmqGroupLate",
             Kind::DeadLetters => "RingmqDeadLetters",
+            Kind::FunctionFaults => "RingmqFunctionFaults",
+            Kind::FunctionMissing => "RingmqFunctionMissing",
             _ => return None,
         })
     }
@@ -161,6 +168,7 @@ pub fn of_cluster(cluster: &Snapshot) -> Vec<Finding> {
     let mut found = of_brokers(&cluster.health);
     brokers::check_rows(cluster, &mut found);
     groups::check(cluster, &mut found);
+    functions::check(cluster, &mut found);
     found.sort_by_key(|finding| finding.urgency);
     found
 }

@@ -1,13 +1,15 @@
-//! Parses the values that are compared: properties, constants and calculations.
+//! Parses the values that are compared: properties, constants and calculations. A function call begins
+//! like a property, so it is parsed here too.
 //!
 //! Each sign and operator of a calculation counts as a term, so that the tree has a bounded depth.
 
-use super::{Parsed, Parser, Read, What, kind_of};
+use super::{Parsed, Parser, Read, What, kind_of, test};
 use crate::DEPTH_MAX;
+use crate::call::{ARGUMENTS_MAX, CALLS_MAX, check_function_name};
 use crate::error::ErrorKind;
 use crate::number::{NotANumber, Number, Operator};
 use crate::token::{Keyword, Word};
-use crate::tree::{Calculation, Value};
+use crate::tree::{Calculation, Test, Value};
 
 impl Parser<'_> {
     /// Parses a value, with the operators that bind loosest. Without an operator, it may also be a
@@ -80,7 +82,48 @@ impl Parser<'_> {
             _ => return Err(self.unexpected("a property, a constant or (")),
         };
         self.advance()?;
-        Ok(Read { what: What::Value(value), at })
+        match value {
+            Value::Name(name) if self.token.word == Word::Open => self.call(name, at),
+            value => Ok(Read { what: What::Value(value), at }),
+        }
+    }
+
+    /// Parses the arguments of a call, from its parenthesis on.
+    fn call(&mut self, name: String, at: usize) -> Parsed<Read> {
+        check_function_name(&name).map_err(|kind| self.wrong(kind, at))?;
+        self.count(at)?;
+        self.calls += 1;
+        if self.calls > CALLS_MAX {
+            return Err(self.wrong(ErrorKind::TooManyCalls, at));
+        }
+        self.advance()?;
+        let mut arguments = Vec::new();
+        while !self.take(&Word::Close)? {
+            if !arguments.is_empty() {
+                self.expect(&Word::Comma, "a comma or )")?;
+            }
+            if arguments.len() == ARGUMENTS_MAX {
+                return Err(self.wrong(ErrorKind::TooManyArguments, self.token.at));
+            }
+            arguments.push(self.argument()?);
+        }
+        Ok(test(Test::Call { name, arguments, negated: false }, at))
+    }
+
+    fn argument(&mut self) -> Parsed<Value> {
+        let at = self.token.at;
+        let is_negative = self.take(&Word::Minus)?;
+        let is_signed = is_negative || self.take(&Word::Plus)?;
+        let value = match &self.token.word {
+            Word::Number(text) => Value::Number(self.number(text, is_negative, at)?.plain()),
+            _ if is_signed => return Err(self.unexpected("a number after the sign")),
+            Word::Text(text) => Value::Text(text.clone().into_owned()),
+            Word::Keyword(Keyword::True) => Value::Truth(true),
+            Word::Keyword(Keyword::False) => Value::Truth(false),
+            _ => return Err(self.unexpected("a constant (a function reads properties itself)")),
+        };
+        self.advance()?;
+        Ok(value)
     }
 
     fn parenthesis(&mut self, at: usize) -> Parsed<Read> {

@@ -1,4 +1,5 @@
-//! A broker of one shard whose disk finishes each operation at once, so a request is a call.
+//! A broker of one shard whose disk finishes each operation at once, so a request is a call. Long
+//! polls have connections of their own.
 
 use crate::clock::Clock;
 use crate::disk::{CrashKind, Device, Disk, Fill, Op};
@@ -16,16 +17,22 @@ use std::rc::Rc;
 /// A broker that has not done what is awaited after this many ticks never will.
 const TICKS_MAX: u32 = 1000;
 const TICK_US: u64 = 1000;
+/// The connection of [`Broker::call`].
+const CALLS: u64 = 1;
 
 /// A shard with its disk and clock.
 pub(super) struct Broker {
-    config: ShardConfig,
+    pub(super) config: ShardConfig,
     /// `None` while it is offline.
     shard: Option<Shard<SimMemory>>,
     disk: Disk,
     clock: Clock,
     out: Outbox<SimBlock>,
     response: Vec<u8>,
+    /// Responses to [`Broker::send`], with their connections.
+    pub(super) responses: Vec<(u64, Vec<u8>)>,
+    /// If it is set, reads end with the next tick, and wait here.
+    pub(super) slow_reads: Option<Vec<Input<'static, SimBlock>>>,
     /// What it tells the name server of the topic.
     pub(super) announced: Option<TopicChange>,
 }
@@ -49,6 +56,8 @@ impl Broker {
             clock,
             out: Outbox::default(),
             response: Vec::new(),
+            responses: Vec::new(),
+            slow_reads: None,
             announced: None,
         }
     }
@@ -67,22 +76,49 @@ impl Broker {
 
     pub(super) fn crash(&mut self, kind: CrashKind) {
         (self.shard, self.announced) = (None, None);
+        self.slow_reads.iter_mut().for_each(Vec::clear);
         self.disk.crash(kind);
     }
 
     /// Returns the response to a request.
     pub(super) fn call(&mut self, request: &[u8]) -> Verdict<Frame<'_>> {
         self.response.clear();
-        self.feed(Input::Request { connection: 1, frame: whole(request)? })?;
-        self.feed(Input::TurnEnd)?;
+        self.send(CALLS, request)?;
         self.tick_until("does not respond", |it| !it.response.is_empty())?;
         whole(&self.response)
     }
 
+    /// Sends a request, and does not wait.
+    pub(super) fn send(&mut self, connection: u64, request: &[u8]) -> Verdict {
+        self.feed(Input::Request { connection, frame: whole(request)? })?;
+        self.feed(Input::TurnEnd)
+    }
+
+    /// Lets time pass.
+    pub(super) fn tick(&mut self, us: u64) -> Verdict {
+        self.clock.advance(self.clock.mono_us() + us);
+        let reads = self.slow_reads.as_mut().map(std::mem::take).unwrap_or_default();
+        reads.into_iter().chain([Input::Tick]).try_for_each(|input| self.feed(input))?;
+        // As a runtime would, right after a turn of functions.
+        if self
+            .shard
+            .as_ref()
+            .and_then(Shard::next_wake)
+            .is_some_and(|us| us <= self.clock.now().mono_us)
+        {
+            self.feed(Input::Tick)?;
+        }
+        self.shard.iter().flat_map(Shard::stalled).next().map_or(Ok(()), violation)
+    }
+
+    /// The fuel that the present versions of its functions have used.
+    pub(super) fn fuel(&self) -> u64 {
+        self.shard.iter().flat_map(Shard::function_usage).map(|usage| usage.fuel).sum()
+    }
+
     fn tick_until(&mut self, failure: &str, is_done: fn(&Broker) -> bool) -> Verdict {
         for _ in 0..TICKS_MAX {
-            self.clock.advance(self.clock.mono_us() + TICK_US);
-            self.feed(Input::Tick)?;
+            self.tick(TICK_US)?;
             if is_done(self) {
                 return Ok(());
             }
@@ -96,14 +132,24 @@ impl Broker {
             shard.handle(self.clock.now(), input, &mut self.out);
             for action in self.out.actions.drain(..) {
                 match action {
-                    Action::Answer { head, slices, .. } => {
-                        self.response.extend_from_slice(&self.out.heads[head]);
+                    Action::Answer { connection, head, slices } => {
+                        let mut bytes = self.out.heads[head].to_vec();
                         for slice in &self.out.slices[slices] {
-                            self.response.extend_from_slice(slice.bytes());
+                            bytes.extend_from_slice(slice.bytes());
+                        }
+                        match connection {
+                            CALLS => self.response.append(&mut bytes),
+                            _ => self.responses.push((connection, bytes)),
                         }
                     }
                     Action::Topic(change) => self.announced = Some(change),
-                    action => inputs.extend(carry_out(&mut self.disk, action)?),
+                    action => match (carry_out(&mut self.disk, action)?, &mut self.slow_reads) {
+                        (
+                            Some(read @ (Input::Read { .. } | Input::IndexRead { .. })),
+                            Some(slow),
+                        ) => slow.push(read),
+                        (input, _) => inputs.extend(input),
+                    },
                 }
             }
             self.out.clear();
@@ -112,7 +158,7 @@ impl Broker {
     }
 }
 
-fn whole(bytes: &[u8]) -> Verdict<Frame<'_>> {
+pub(super) fn whole(bytes: &[u8]) -> Verdict<Frame<'_>> {
     let frame = frame::parse(bytes, u32::MAX).ok().flatten();
     frame.ok_or_else(|| Violation(format!("{} bytes are no frame", bytes.len())))
 }

@@ -8,6 +8,7 @@
 //! - an online broker accepts the messages of a fixed topic, also while it is drained.
 
 mod broker;
+pub mod functions;
 mod topic;
 
 use crate::disk::CrashKind;

@@ -12,7 +12,7 @@ use ringmq_schema::opcode::Opcode;
 
 const NAME: &str = "orders";
 
-fn ask<T>(
+pub(super) fn ask<T>(
     broker: &mut Broker,
     opcode: Opcode,
     build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,

@@ -25,6 +25,9 @@ impl Selection {
         };
         let sql = (!sql.is_empty()).then(|| Expression::parse(sql)).transpose();
         let sql = sql.map_err(|error| format!("SQL: {error}"))?;
+        if sql.as_ref().is_some_and(|sql| !sql.calls().is_empty()) {
+            return Err("SQL: only consumers can call functions: use ringmq topic consume".into());
+        }
         Ok(Selection { tags, key: (!key.is_empty()).then(|| key.to_owned()), sql })
     }
 

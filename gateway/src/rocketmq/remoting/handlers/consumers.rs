@@ -152,10 +152,11 @@ struct ClientConfig {
     subscription_data: Subscription,
 }
 
-/// Consumers ask before they start whether their filter is valid.
-pub(super) fn check_filter(call: &Call) -> Answered {
+/// Consumers ask before they start whether their filter is valid, and its functions exist.
+pub(super) async fn check_filter(call: &Call) -> Answered {
     let config: ClientConfig = call.json()?;
-    let checked = config.subscription_data.filter().check();
+    let filter = config.subscription_data.filter();
+    let checked = call.agent().client.admin().check_filter(&filter).await;
     checked
         .map_err(|error| Refusal::new(answer::SUBSCRIPTION_PARSE_FAILED, error.to_string()))
         .map(|()| Default::default())

@@ -177,7 +177,7 @@ impl Call {
             code::CONSUMER_SEND_MSG_BACK => retry::later(self).boxed(),
             code::HEART_BEAT => ready(consumers::heartbeat(self)).boxed(),
             code::UNREGISTER_CLIENT => ready(consumers::leave(self)).boxed(),
-            code::CHECK_CLIENT_CONFIG => ready(consumers::check_filter(self)).boxed(),
+            code::CHECK_CLIENT_CONFIG => consumers::check_filter(self).boxed(),
             code::GET_CONSUMER_LIST_BY_GROUP => consumers::list(self).boxed(),
             code::LOCK_BATCH_MQ => locks::lock(self).boxed(),
             code::UNLOCK_BATCH_MQ => locks::unlock(self).boxed(),

@@ -75,7 +75,7 @@ fn connection(call: &Call, client: &ConnectedClient) -> Value {
 
 fn subscription_data(topic: &str, filter: &str) -> Value {
     // One word is a tag, although a property alone is a condition, too.
-    let is_sql = filter.contains([' ', '=', '<', '>']) && Filter::sql(filter).check().is_ok();
+    let is_sql = filter.contains([' ', '=', '<', '>', '(']) && Filter::sql(filter).check().is_ok();
     let tags: Vec<&str> = match filter {
         "*" => Vec::new(),
         _ if is_sql => Vec::new(),

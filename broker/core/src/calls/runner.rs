@@ -1,0 +1,199 @@
+//! The functions that a shard has loaded, their instances and their counters.
+
+use crate::config::FunctionConfig;
+use crate::peer::{FunctionModule, QueueId};
+use ringmq_filter::Call;
+use ringmq_function::{Body, Fault, FaultKind, Function, Input, Invalid, Message};
+use ringmq_schema::message;
+use ringmq_schema::record::RecordHeader;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Translating a byte of a module counts as this much fuel.
+const FUEL_PER_MODULE_BYTE: u64 = 32;
+/// Copying or zeroing this many bytes counts as 1 fuel. Each decompressed byte counts as 1.
+const COPIED_BYTES_PER_FUEL: u64 = 8;
+
+/// What a function has done on a shard, since its deploy or the start of the broker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FunctionUsage {
+    /// Name of the function.
+    pub name: String,
+    /// All calls.
+    pub calls: u64,
+    /// Calls that returned TRUE.
+    pub matches: u64,
+    /// Calls without a result, for each of [`FaultKind::ALL`].
+    pub faults: [u64; FaultKind::ALL.len()],
+    /// Fuel that the calls used.
+    pub fuel: u64,
+    /// The last call without a result.
+    pub last_fault: Option<LastFault>,
+}
+
+/// A call without a result, and its message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LastFault {
+    /// What went wrong.
+    pub reason: String,
+    /// When, in `Now::mono_us`.
+    pub at_us: u64,
+    /// Name of the topic, if it still exists.
+    pub topic: Option<String>,
+    /// The queue of the message.
+    pub queue: QueueId,
+    /// Its offset.
+    pub offset: u64,
+}
+
+/// A turn in progress.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Turn {
+    /// Of the shard's functions. An expression that was bound to others may not call them.
+    pub(crate) digest: u64,
+    pub(crate) now_us: u64,
+    /// Work of filters so far.
+    pub(crate) work: u32,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    module: Arc<FunctionModule>,
+    /// Another broker, or another release, may have accepted a module that this one refuses.
+    function: Result<Function, Invalid>,
+    /// The number of the call that used it last.
+    used: u64,
+    usage: FunctionUsage,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Runner {
+    pub(crate) turn: Option<Turn>,
+    config: FunctionConfig,
+    loaded: BTreeMap<String, Loaded>,
+    input: Input,
+    calls: u64,
+}
+
+impl Runner {
+    pub(crate) fn new(config: FunctionConfig) -> Runner {
+        Runner { config, ..Runner::default() }
+    }
+
+    /// Frees the functions that were replaced or deleted. It precedes each turn.
+    pub(crate) fn keep<'a>(&mut self, current: impl Fn(&str) -> Option<&'a Arc<FunctionModule>>) {
+        self.loaded
+            .retain(|name, it| current(name).is_some_and(|now| now.sha256 == it.module.sha256));
+    }
+
+    /// The counters of this version of a function.
+    pub(crate) fn usage(&self, name: &str, module: &FunctionModule) -> FunctionUsage {
+        let loaded = self.loaded.get(name).filter(|it| it.module.sha256 == module.sha256);
+        let usage = loaded.map(|it| it.usage.clone()).unwrap_or_default();
+        FunctionUsage { name: name.to_owned(), ..usage }
+    }
+
+    /// Calls a function for a message. Returns the result, and the cost in fuel with all preparation.
+    pub(crate) fn call(
+        &mut self,
+        (call, module): (&Call, &Arc<FunctionModule>),
+        (header, message): (&RecordHeader, message::Message<'_>),
+    ) -> (Result<Option<bool>, FaultKind>, u64) {
+        let mut cost = 0;
+        let loaded = match self.loaded.get_mut(&call.name) {
+            Some(loaded) => loaded,
+            None => {
+                cost += module.wasm.len() as u64 * FUEL_PER_MODULE_BYTE;
+                let function = Function::new(&module.wasm, self.config.call);
+                let (module, usage) = (Arc::clone(module), FunctionUsage::default());
+                self.loaded.entry(call.name.clone()).or_insert(Loaded {
+                    module,
+                    function,
+                    used: 0,
+                    usage,
+                })
+            }
+        };
+        let (usage, mut has_new_instance) = (&mut loaded.usage, false);
+        let function = loaded.function.as_mut();
+        let function = function.map_err(|why| Fault::new(FaultKind::Engine, why.to_string()));
+        let result = function.and_then(|function| {
+            let body_bytes = function.reads_body().then_some(self.config.call.body_bytes);
+            write_input(&mut self.input, call, (header, message), body_bytes, &mut cost)?;
+            has_new_instance = !function.has_instance();
+            let outcome = function.call(&self.input);
+            let copied = self.input.bytes().len() + outcome.new_memory_bytes;
+            cost += outcome.fuel + copied as u64 / COPIED_BYTES_PER_FUEL;
+            usage.fuel += outcome.fuel;
+            outcome.result
+        });
+        self.calls += 1;
+        loaded.used = self.calls;
+        usage.calls += 1;
+        usage.matches += u64::from(result == Ok(Some(true)));
+        let result = result.map_err(|Fault { kind, reason }| {
+            usage.faults[kind as usize] += 1;
+            let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
+            let (at_us, offset) = (self.turn.map_or(0, |turn| turn.now_us), header.offset.get());
+            usage.last_fault = Some(LastFault { reason, at_us, topic: None, queue, offset });
+            kind
+        });
+        if has_new_instance {
+            self.evict_instance();
+        }
+        (result, cost)
+    }
+
+    /// Drops the least recently used instance if there are too many.
+    fn evict_instance(&mut self) {
+        let all =
+            self.loaded.values_mut().filter_map(|it| Some((it.used, it.function.as_mut().ok()?)));
+        let instances: Vec<_> = all.filter(|(_, function)| function.has_instance()).collect();
+        if instances.len() > self.config.instances
+            && let Some((_, oldest)) = instances.into_iter().min_by_key(|(used, _)| *used)
+        {
+            oldest.drop_instance();
+        }
+    }
+}
+
+/// `body_bytes` is the longest body that the function sees; `None`: it reads no bodies.
+fn write_input(
+    input: &mut Input,
+    call: &Call,
+    (header, message): (&RecordHeader, message::Message<'_>),
+    body_bytes: Option<usize>,
+    cost: &mut u64,
+) -> Result<(), Fault> {
+    let stored = message.body().map(|body| body.bytes()).unwrap_or_default();
+    let unpacked =
+        body_bytes.map(|max| (ringmq_compression::unpack(header.flags.get(), stored, max), max));
+    let body = match &unpacked {
+        None => Body::Unread,
+        Some((Ok(None), max)) => Body::within(stored, *max),
+        Some((Ok(Some(body)), _)) => {
+            *cost += body.len() as u64;
+            Body::Whole(body)
+        }
+        Some((Err(ringmq_compression::Error::TooLong { bytes, .. }), _)) => Body::TooLong(*bytes),
+        Some((Err(error), max)) => {
+            *cost += *max as u64;
+            return Err(Fault::new(
+                FaultKind::Message,
+                format!("the message is unreadable: {error}"),
+            ));
+        }
+    };
+    let message = Message {
+        born_ms: header.born_ms.get(),
+        store_ms: header.store_ms.get(),
+        attempts: header.attempts.get().into(),
+        tag: message.tag(),
+        keys: message.keys().into_iter().flatten(),
+        group: message.group(),
+        properties: message.properties().into_iter().flatten().map(|it| (it.key(), it.value())),
+        body,
+    };
+    input.write(&call.arguments, message)
+}

@@ -1,0 +1,54 @@
+//! Binds expressions to the functions that the shard has.
+
+use crate::calls::runner::FunctionUsage;
+use crate::context::Context;
+use crate::filter::Filter;
+use crate::request::{Refuse, refuse};
+use crate::seam::Memory;
+use ringmq_schema::error::Status;
+use std::rc::Rc;
+
+impl<M: Memory> Context<M> {
+    /// A filter with the current versions of its functions, or the name of one that cannot be called.
+    pub(crate) fn bound(&self, filter: Filter) -> Result<Filter, String> {
+        let sql = match &filter {
+            Filter::Sql(sql) if !sql.calls().is_empty() => sql,
+            _ => return Ok(filter),
+        };
+        let functions = self.state.registry.functions();
+        let modules = sql.calls().iter().map(|call| {
+            let module = functions.module(&call.name).filter(|_| self.config.functions.is_enabled);
+            module.cloned().ok_or_else(|| call.name.clone())
+        });
+        let modules = modules.collect::<Result<_, _>>()?;
+        Ok(Filter::Sql(Rc::new(sql.bind(modules, functions.digest(), Rc::clone(&self.runner)))))
+    }
+
+    /// The same for a consumer, which waits for a missing function. `BadFilter` would end it.
+    pub(crate) fn bind(&mut self, filter: Filter) -> Result<Filter, Refuse> {
+        self.bound(filter).map_err(|name| {
+            self.figures.function_missing += 1;
+            let broker = &self.config.broker;
+            let text = match self.config.functions.is_enabled {
+                true => {
+                    format!("{broker} has no function {name}: `ringmq function deploy` adds it")
+                }
+                false => format!("{broker} cannot call {name}: it has functions = \"off\""),
+            };
+            Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) }
+        })
+    }
+
+    /// The counters of each function, sorted by name.
+    pub(crate) fn function_usage(&self) -> Vec<FunctionUsage> {
+        let (registry, runner) = (&self.state.registry, self.runner.borrow());
+        let all = registry.functions().modules().map(|(name, module)| {
+            let mut usage = runner.usage(name, module);
+            if let Some(fault) = &mut usage.last_fault {
+                fault.topic = registry.topic(fault.queue.topic).map(|it| it.settings.name.clone());
+            }
+            usage
+        });
+        all.collect()
+    }
+}

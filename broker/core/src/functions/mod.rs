@@ -1,0 +1,141 @@
+//! Requests that deploy, delete and list filter functions. `calls/` runs them.
+//!
+//! Invariant: a module is stored only after it was validated, and only if every slave can read it.
+
+use crate::context::Context;
+use crate::format::Format;
+use crate::peer::{Change, FunctionModule, Origin};
+use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
+use crate::seam::{Memory, Outbox};
+use crate::topics::changes::Changes;
+use ringmq_access::Resource;
+use ringmq_function::Function;
+use ringmq_schema::error::Status;
+use ringmq_schema::function as wire;
+use std::sync::Arc;
+
+impl Changes {
+    pub(crate) fn change_function<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<wire::ChangeFunction<'_>>(table)?;
+        let name = request.name();
+        ringmq_filter::check_function_name(name)
+            .map_err(|error| refuse(Status::BadName, error.to_string()))?;
+        self.check_home_for_relief(cx)?;
+        cx.check_format(Format::FUNCTIONS)?;
+        let registry = &cx.state.registry;
+        let known = registry.functions().change(name);
+        // After the response, every shard must filter with this version.
+        let is_spreading =
+            known.zip(self.home.as_ref()).is_some_and(|(it, home)| !home.all_have(it.version));
+        if registry.has_staged_function() || is_spreading {
+            let text = "a function is being changed at this moment";
+            return Err(Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) });
+        }
+        let known = known.map_or(0, |known| known.origin.changed);
+        if request.change() > 0 && request.change() == known {
+            // Another broker has told of this change already.
+            cx.done(asker, out);
+            return Ok(());
+        }
+        let module = match (request.wasm(), request.deletes()) {
+            (Some(wasm), false) => {
+                check_module(cx, name, wasm.bytes())?;
+                let user = cx.reader.as_ref().map_or("", |caller| &*caller.user);
+                Some(FunctionModule::new(wasm.bytes(), user))
+            }
+            // Also of an unknown name: this broker may be about to get the function from another.
+            (None, true) => None,
+            _ => return Err(refuse(Status::BadRequest, "give either a module or `deletes`")),
+        };
+        if request.dry_run() {
+            cx.done(asker, out);
+            return Ok(());
+        }
+        let changed = cx.stamp(request.change(), known);
+        let origin = Origin { life: 0, changed, everywhere: true, own: false };
+        let change = Change::Function { name: name.to_owned(), module };
+        self.change(cx, origin, change, Some(asker), out);
+        Ok(())
+    }
+}
+
+fn check_module<M: Memory>(cx: &Context<M>, name: &str, wasm: &[u8]) -> Handled {
+    let (config, functions) = (&cx.config.functions, cx.state.registry.functions());
+    if !config.is_enabled {
+        return Err(refuse(Status::BadRequest, "functions are disabled (functions = \"off\")"));
+    }
+    let others = functions.modules().filter(|(other, _)| *other != name);
+    let (count, total) =
+        others.fold((1, wasm.len()), |(count, bytes), (_, it)| (count + 1, bytes + it.wasm.len()));
+    for (found, max, what, setting) in [
+        (wasm.len(), config.module_bytes, "bytes in the module", "max_function_bytes"),
+        (count, config.count, "functions", "max_functions"),
+        (total, config.total_bytes, "bytes in all modules", "max_function_total_bytes"),
+    ] {
+        if found > max {
+            let text = format!("{found} {what}; at most {max} are allowed ({setting})");
+            return Err(refuse(Status::BadRequest, text));
+        }
+    }
+    cx.check_writing()?;
+    cx.check_room(wasm.len())?;
+    let checked = Function::checked(wasm, config.call);
+    checked
+        .map(drop)
+        .map_err(|why| refuse(Status::BadRequest, format!("the module is refused: {why}")))
+}
+
+pub(crate) fn list_functions<M: Memory>(
+    cx: &mut Context<M>,
+    asker: ReplyTo,
+    table: &[u8],
+    out: &mut Outbox<M::Block>,
+) -> Handled {
+    let request = read::<wire::ListFunctions<'_>>(table)?;
+    let (functions, now_us) = (cx.state.registry.functions(), cx.now.mono_us);
+    let wasm = request.wasm_of().and_then(|name| functions.module(name)).cloned();
+    let mut rows = Vec::new();
+    for ((name, module), mut usage) in functions.modules().zip(cx.function_usage()) {
+        if let Some(fault) = &mut usage.last_fault {
+            fault.topic.take_if(|topic| !cx.shows(Resource::of_topic(topic)));
+        }
+        let changed = functions.change(name).map_or(0, |change| change.origin.changed);
+        rows.push((usage, Arc::clone(module), changed));
+    }
+    let (disabled, saturated) = (!cx.config.functions.is_enabled, cx.share.is_saturated(now_us));
+    cx.answer(asker, out, |fbb| {
+        let mut list = Vec::new();
+        for (usage, module, changed) in &rows {
+            let fault = usage.last_fault.as_ref();
+            let place = fault.filter(|it| it.topic.is_some());
+            let args = wire::FunctionArgs {
+                name: Some(fbb.create_string(&usage.name)),
+                sha256: Some(fbb.create_vector(&module.sha256)),
+                bytes: module.wasm.len() as u32,
+                deployed_by: Some(fbb.create_string(&module.deployed_by)),
+                changed: *changed,
+                calls: usage.calls,
+                matches: usage.matches,
+                faults: usage.faults.iter().sum(),
+                fuel: usage.fuel,
+                fault: fault.map(|it| fbb.create_string(&it.reason)),
+                fault_age_ms: fault.map_or(0, |it| now_us.saturating_sub(it.at_us) / 1000),
+                fault_topic: place.and_then(|it| Some(fbb.create_string(it.topic.as_ref()?))),
+                fault_queue: place.map_or(0, |it| it.queue.queue),
+                fault_offset: place.map_or(0, |it| it.offset),
+            };
+            list.push(wire::Function::create(fbb, &args));
+        }
+        let functions = Some(fbb.create_vector(&list));
+        let wasm = wasm.map(|module| fbb.create_vector(&module.wasm));
+        let args = wire::ListFunctionsAnswerArgs { functions, wasm, disabled, saturated };
+        wire::ListFunctionsAnswer::create(fbb, &args)
+    });
+    Ok(())
+}

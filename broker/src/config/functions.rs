@@ -1,0 +1,70 @@
+//! The settings of filter functions, as shards take them.
+
+use super::{Access, BrokerConfig, ConfigError};
+use ringmq_core::{CallLimits, FunctionConfig};
+use ringmq_schema::limits::{BODY_BYTES_MAX, FUNCTION_BYTES_MAX};
+
+/// For each shard, if there is enough memory.
+const INSTANCES: u16 = 16;
+/// The calls of one expression must not evict each other.
+const INSTANCES_MIN: u16 = 3;
+
+impl BrokerConfig {
+    pub(super) fn check_functions(&self) -> Result<(), ConfigError> {
+        let (module_max, body_max) = (FUNCTION_BYTES_MAX as u64, BODY_BYTES_MAX as u64);
+        for (key, value, range, reason) in [
+            ("max_function_bytes", self.max_function_bytes.0, 1..=module_max, "1 B to 768 KiB"),
+            ("function_memory", self.function_memory.0, 64 << 10..=256 << 20, "64 KiB to 256 MiB"),
+            ("function_body_bytes", self.function_body_bytes.0, 0..=body_max, "at most 4 MiB"),
+            ("function_fuel", self.function_fuel.into(), 1..=100_000_000, "1 to 100000000"),
+            ("function_share", self.function_share.into(), 1..=90, "1 to 90"),
+        ] {
+            if !range.contains(&value) {
+                return Err(ConfigError::Refused { key, reason: reason.to_owned() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Instances of all shards may take an eighth of this memory.
+    pub(super) fn fit_functions(&mut self, memory: u64, shards: u16) {
+        let fitting = memory / 8 / (u64::from(shards) * self.function_memory.0).max(1);
+        let count = fitting.clamp(INSTANCES_MIN.into(), INSTANCES.into()) as u16;
+        self.function_instances.get_or_insert(count);
+    }
+
+    pub(super) fn function_config(&self) -> FunctionConfig {
+        FunctionConfig {
+            is_enabled: self.functions == Access::On,
+            count: self.max_functions,
+            module_bytes: self.max_function_bytes.as_usize(),
+            total_bytes: self.max_function_total_bytes.as_usize(),
+            instances: self.function_instances.unwrap_or(INSTANCES).into(),
+            share_percent: self.function_share,
+            call: CallLimits {
+                memory_bytes: self.function_memory.as_usize(),
+                body_bytes: self.function_body_bytes.as_usize(),
+                fuel: self.function_fuel.into(),
+                fuel_per_byte: self.function_fuel_per_byte.into(),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `ringmq function test` runs with the engine's defaults.
+    #[test]
+    fn defaults_are_those_of_the_engine_and_instances_fit_the_memory() {
+        assert_eq!(BrokerConfig::default().function_config(), FunctionConfig::default());
+        for (mib, instances) in [(64, 3), (512, 8), (4096, 16)] {
+            let mut config = BrokerConfig::default();
+            config.fit_memory(mib << 20, 2, 2);
+            assert_eq!(config.function_config().instances, instances);
+        }
+        let all = BrokerConfig { function_share: 100, ..BrokerConfig::default() };
+        assert!(all.check_functions().unwrap_err().to_string().contains("1 to 90"));
+    }
+}

@@ -1,0 +1,6 @@
+CLANG ?= clang
+WASM_FLAGS = --target=wasm32 -O2 -ffreestanding -nostdlib -mbulk-memory -Wall -Wextra \
+	-Wl,--no-entry,--strip-all,--stack-first,-z,stack-size=65536
+
+function.wasm: $(wildcard *.c *.h) Makefile
+	$(CLANG) $(WASM_FLAGS) -o $@ $(wildcard *.c)

@@ -1,0 +1,44 @@
+//! Findings on filter functions: faults, and consumers that wait for one.
+
+use super::Urgency::{Note, Warning};
+use super::{Finding, Kind, age, count};
+use crate::cluster::Snapshot;
+use crate::functions::{callers, describe};
+use crate::thresholds::FUNCTION_FAULT_NEW;
+
+pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
+    // A broker that does not respond is a finding of its own.
+    let Some(functions) = &cluster.functions else { return };
+    let mut callers = callers(&cluster.clients);
+    for function in functions {
+        let (name, is_called) = (&function.name, callers.remove(&function.name).is_some());
+        if let Some(fault) = &function.last_fault {
+            let urgency = if fault.ago < FUNCTION_FAULT_NEW { Warning } else { Note };
+            let (faults, ago) = (count(function.faults, "fault"), age(fault.ago));
+            let text = format!(
+                "this function had {faults}, and those messages were delivered. The last, {ago} ago: {}",
+                describe(fault)
+            );
+            let advice = format!(
+                "`ringmq function test {name} --topic TOPIC --arg VALUE` repeats the calls"
+            );
+            found.push(Finding::new(Kind::FunctionFaults, urgency, name, text, advice));
+        }
+        if !function.missing_on.is_empty() {
+            let text = format!(
+                "this version of the function does not run on {}",
+                function.missing_on.join(", ")
+            );
+            let advice =
+                "check the setting `functions` there, and the versions of master and slaves";
+            let urgency = if is_called { Warning } else { Note };
+            found.push(Finding::new(Kind::FunctionMissing, urgency, name, text, advice));
+        }
+    }
+    for (name, groups) in callers {
+        let groups = Vec::from_iter(groups).join(", ");
+        let text = format!("this function is not deployed, and consumers wait for it: {groups}");
+        let advice = format!("`ringmq function deploy {name}`, or change their filter");
+        found.push(Finding::new(Kind::FunctionMissing, Warning, &name, text, advice));
+    }
+}

@@ -1,0 +1,294 @@
+//! Filter functions: WebAssembly modules that SQL92 filters call.
+
+use super::Admin;
+use super::together::{Change, is_silence, new_change};
+use super::types::BrokerStatus;
+use crate::boxed::BoxFuture;
+use crate::connection::{Answer, Request};
+use crate::error::{Error, ErrorKind, Result};
+use crate::filter::Filter;
+use crate::types::{Queue, time_of};
+use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use ringmq_schema::frame::FEATURE_FUNCTIONS;
+use ringmq_schema::function as wire;
+use ringmq_schema::limits::FUNCTION_BYTES_MAX;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::HOME_SHARD;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+const LIST: &str = "list functions";
+
+/// The newest version of a filter function. The counters are sums over the masters that are online,
+/// since the deploy or since their start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Function {
+    /// The name by which filters call it.
+    pub name: String,
+    /// SHA-256 of its module, in hexadecimal.
+    pub sha256: String,
+    /// Size of the module.
+    pub bytes: u64,
+    /// The user who deployed it, if access control was on.
+    pub deployed_by: Option<String>,
+    /// When it was deployed.
+    pub deployed_at: SystemTime,
+    /// All calls. A message can cause several.
+    pub calls: u64,
+    /// Calls that returned TRUE.
+    pub matches: u64,
+    /// Calls that failed. Their messages were delivered.
+    pub faults: u64,
+    /// Fuel that the calls used.
+    pub fuel: u64,
+    /// The last call that failed.
+    pub last_fault: Option<FunctionFault>,
+    /// Online brokers that do not run this version: they have another, none, or `functions = "off"`.
+    pub missing_on: Vec<String>,
+    /// Brokers where it runs on a shard whose `function_share` is more than half used.
+    pub throttled_on: Vec<String>,
+}
+
+/// A call of a filter function that failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FunctionFault {
+    /// What went wrong.
+    pub reason: String,
+    /// How long ago.
+    pub ago: Duration,
+    /// Queue and offset of the message, if the user may list its topic.
+    pub message: Option<(Queue, u64)>,
+}
+
+impl Admin {
+    /// Deploys a filter function, or replaces the one of this name. `wasm` is a WebAssembly module in
+    /// binary format. Only for administrators.
+    ///
+    /// When it returns, all brokers that are online filter with this version. One that is offline gets it
+    /// from them, and filters with its earlier version if it returns while it reaches none of them. A module
+    /// that one broker refuses is deployed on none.
+    pub async fn deploy_function(&self, name: &str, wasm: &[u8]) -> Result<()> {
+        let operation = "deploy function";
+        if wasm.len() > FUNCTION_BYTES_MAX {
+            let text = format!(
+                "{} bytes in the module; max_function_bytes allows 256 KiB by default, and never \
+                 more than {FUNCTION_BYTES_MAX} bytes",
+                wasm.len()
+            );
+            return Err(Error::invalid(operation, text).on(name));
+        }
+        self.change_function(operation, name, Some(wasm)).await
+    }
+
+    /// Deletes a filter function. Only for administrators. Without `force`, it fails while a connected
+    /// consumer calls the function. Such consumers wait until it is deployed again, and skip nothing.
+    pub async fn delete_function(&self, name: &str, force: bool) -> Result<()> {
+        let operation = "delete function";
+        if let Some(text) = self.unknown_function(vec![name.to_owned()]).await {
+            return Err(Error::new(ErrorKind::NotFound, operation, text).on(name));
+        }
+        let mut callers = BTreeSet::new();
+        for client in if force { Vec::new() } else { self.clients().await? } {
+            for it in client.subscriptions {
+                if Filter::sql(&it.filter).functions().iter().any(|called| called == name) {
+                    callers
+                        .insert(it.group.map_or(client.name.clone(), |it| format!("group {it}")));
+                }
+            }
+        }
+        if !callers.is_empty() {
+            let text = format!("it is in use by {}", Vec::from_iter(callers).join(", "));
+            return Err(Error::invalid(operation, text).on(name));
+        }
+        self.change_function(operation, name, None).await
+    }
+
+    /// Returns the filter functions, sorted by name.
+    pub async fn functions(&self) -> Result<Vec<Function>> {
+        self.functions_at(self.masters(LIST).await?).await
+    }
+
+    /// Returns the module of a filter function. Only for administrators.
+    pub async fn function_module(&self, name: &str) -> Result<Vec<u8>> {
+        for master in self.masters(LIST).await? {
+            if let Some(answer) = self.ask_functions(&master.broker, HOME_SHARD, Some(name)).await?
+                && let Some(wasm) = answer.read::<wire::ListFunctionsAnswer<'_>>(LIST)?.wasm()
+            {
+                return Ok(wasm.bytes().to_vec());
+            }
+        }
+        Err(Error::new(ErrorKind::NotFound, "get function", "there is no such function").on(name))
+    }
+
+    /// Like [`Filter::check`], and also fails if the filter calls a function that no broker has.
+    /// Consumers do this when they start. While a broker does not respond, every name passes.
+    pub async fn check_filter(&self, filter: &Filter) -> Result<()> {
+        filter.check()?;
+        self.check_functions(filter.functions()).await
+    }
+
+    /// Fails if it is certain that one of these functions does not exist.
+    pub(crate) async fn check_functions(&self, names: Vec<String>) -> Result<()> {
+        let unknown = self.unknown_function(names).await;
+        unknown.map_or(Ok(()), |text| Err(Error::new(ErrorKind::BadFilter, "subscribe", text)))
+    }
+
+    /// Says which of these functions no master has. `None` also if that cannot be found out.
+    fn unknown_function(&self, mut names: Vec<String>) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            names.first()?;
+            let masters = self.masters(LIST).await.ok()?;
+            let mut asking = FuturesUnordered::new();
+            for master in &masters {
+                asking.push(self.ask_functions(&master.broker, HOME_SHARD, None));
+            }
+            let mut known = BTreeSet::new();
+            while let Some(answer) = asking.next().await {
+                let Some(answer) = answer.ok()? else { continue };
+                let table = answer.read::<wire::ListFunctionsAnswer<'_>>(LIST).ok()?;
+                known
+                    .extend(table.functions().into_iter().flatten().map(|it| it.name().to_owned()));
+                names.retain(|name| !known.contains(name));
+                // The other brokers are not waited for.
+                names.first()?;
+            }
+            let known =
+                if known.is_empty() { "none".to_owned() } else { Vec::from_iter(known).join(", ") };
+            Some(format!("there is no function {}; deployed functions: {known}", names.first()?))
+        })
+    }
+
+    fn change_function<'a>(
+        &'a self,
+        operation: &'static str,
+        name: &'a str,
+        wasm: Option<&'a [u8]>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let checked = ringmq_filter::check_function_name(name);
+            checked.map_err(|error| Error::invalid(operation, error).on(name))?;
+            let older = Vec::from_iter(self.without_feature(FEATURE_FUNCTIONS).await?).join(", ");
+            if !older.is_empty() {
+                let text = format!(
+                    "functions need RingMQ 0.3.0 on all brokers and name servers, and a replica of \
+                     {older} is older: `ringmq doctor` lists the versions"
+                );
+                return Err(Error::new(ErrorKind::Unsupported, operation, text).on(name));
+            }
+            let masters = self.masters(operation).await?;
+            let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
+            let asked = Change { opcode: Opcode::ChangeFunction, operation, name, spreads: true };
+            let (change, deletes) = (new_change(), wasm.is_none());
+            let ask = |dry_run| {
+                self.ask_all(asked, &brokers, move |fbb| {
+                    let name = Some(fbb.create_string(name));
+                    let wasm = wasm.map(|wasm| fbb.create_vector(wasm));
+                    let args = wire::ChangeFunctionArgs { name, wasm, deletes, change, dry_run };
+                    wire::ChangeFunction::create(fbb, &args)
+                })
+            };
+            // What one broker accepts spreads to all, so each gets the chance to refuse first.
+            if !deletes
+                && brokers.len() > 1
+                && let Err(error) = ask(true).await
+                && !is_silence(error.kind())
+            {
+                return Err(error);
+            }
+            ask(false).await.map(drop)
+        })
+    }
+
+    /// `None`: the broker is of a release without functions.
+    async fn ask_functions(
+        &self,
+        broker: &str,
+        shard: u16,
+        wasm_of: Option<&str>,
+    ) -> Result<Option<Answer>> {
+        let request = Request::new(Opcode::ListFunctions, LIST).shard(shard);
+        let asking = self.ask(broker, request, |fbb| {
+            let wasm_of = wasm_of.map(|name| fbb.create_string(name));
+            wire::ListFunctions::create(fbb, &wire::ListFunctionsArgs { wasm_of })
+        });
+        match asking.await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+            answer => answer.map(Some).map_err(|error| error.on(broker)),
+        }
+    }
+
+    fn functions_at(&self, masters: Vec<BrokerStatus>) -> BoxFuture<'_, Result<Vec<Function>>> {
+        Box::pin(async move {
+            let (mut brokers, mut asking) = (Vec::new(), Vec::new());
+            for master in &masters {
+                for shard in 0..master.shards {
+                    brokers.push(&*master.broker);
+                    asking.push(self.ask_functions(&master.broker, shard, None));
+                }
+            }
+            let answers = try_join_all(asking).await?;
+            let mut shards = Vec::new();
+            for (broker, answer) in brokers.into_iter().zip(&answers) {
+                let table =
+                    answer.as_ref().map(|it| it.read::<wire::ListFunctionsAnswer<'_>>(LIST));
+                shards.push((broker, table.transpose()?));
+            }
+            let mut all: Vec<_> =
+                shards.iter().filter_map(|(_, table)| (*table)?.functions()).flatten().collect();
+            all.sort_by_key(wire::Function::changed);
+            let newest: BTreeMap<_, _> = all.into_iter().map(|it| (it.name(), it)).collect();
+            Ok(newest.into_values().map(|newest| sum(newest, &shards)).collect())
+        })
+    }
+}
+
+/// Adds up what the shards say of one version. Those of a broker follow each other.
+fn sum(
+    newest: wire::Function<'_>,
+    shards: &[(&str, Option<wire::ListFunctionsAnswer<'_>>)],
+) -> Function {
+    let mut sum = Function {
+        name: newest.name().to_owned(),
+        sha256: newest.sha256().iter().map(|byte| format!("{byte:02x}")).collect(),
+        bytes: newest.bytes().into(),
+        deployed_by: newest.deployed_by().filter(|user| !user.is_empty()).map(str::to_owned),
+        deployed_at: time_of((newest.changed() >> 16) as i64),
+        calls: 0,
+        matches: 0,
+        faults: 0,
+        fuel: 0,
+        last_fault: None,
+        missing_on: Vec::new(),
+        throttled_on: Vec::new(),
+    };
+    for &(broker, table) in shards {
+        let mut all =
+            table.filter(|it| !it.disabled()).and_then(|it| it.functions()).into_iter().flatten();
+        let here = all.find(|it| it.name() == newest.name());
+        let Some(here) = here.filter(|it| it.sha256().bytes() == newest.sha256().bytes()) else {
+            sum.missing_on.push(broker.to_owned());
+            continue;
+        };
+        sum.calls += here.calls();
+        sum.matches += here.matches();
+        sum.faults += here.faults();
+        sum.fuel += here.fuel();
+        if here.calls() > 0 && table.is_some_and(|it| it.saturated()) {
+            sum.throttled_on.push(broker.to_owned());
+        }
+        let fault = here.fault().map(|reason| FunctionFault {
+            reason: reason.to_owned(),
+            ago: Duration::from_millis(here.fault_age_ms()),
+            message: here
+                .fault_topic()
+                .map(|topic| (Queue::new(topic, broker, here.fault_queue()), here.fault_offset())),
+        });
+        sum.last_fault = sum.last_fault.into_iter().chain(fault).min_by_key(|fault| fault.ago);
+    }
+    sum.missing_on.dedup();
+    sum.throttled_on.dedup();
+    sum
+}

@@ -1,0 +1,107 @@
+//! The templates of `ringmq function new`, with their real compilers and the commands of the manual.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq_tests::server::binary;
+use ringmq_tests::site::Site;
+use serde_json::json;
+use std::process::Command;
+
+const PAGE: &str = include_str!("../../../docs/clients/functions.md");
+
+/// The first block in this language.
+fn block(language: &str) -> &'static str {
+    PAGE.split(&format!("```{language}\n")).nth(1).unwrap().split("```").next().unwrap()
+}
+
+fn shell(site: &Site, script: &str) -> String {
+    let path = format!(
+        "{}:{}",
+        binary("ringmq").parent().unwrap().display(),
+        std::env::var("PATH").unwrap()
+    );
+    let mut bash = Command::new("bash");
+    bash.args(["-ec", script]).current_dir(site.folder()).env_remove("CARGO_TARGET_DIR");
+    let output = bash.env("PATH", path).env("NAMESRV_ADDR", site.namesrv()).output().unwrap();
+    let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+    assert!(output.status.success(), "{script}\n{out}{err}");
+    out
+}
+
+/// Bodies that a careless search for a field gets wrong, or needs too much fuel for.
+fn hard_samples() -> String {
+    let items = vec![json!({"amount": 1}); 4000];
+    let long = format!(r#"{{"items": {}, "amount": 100}}"#, json!(items));
+    let dense = |item| format!(r#"{{"v":[{}],"amount":100}}"#, vec![item; 10_000].join(","));
+    let all = [
+        (" {\n \"amount\" :\t1.5e2 ,\r\n\"b\": 1}", true),
+        (r#"{"a": "amount", "b": 500}"#, false),
+        (r#"{"a": "long enough, \"amount\": 500, \\", "amount": 5}"#, false),
+        (r#"{"a": "größer als } ] \\", "amounts": 1, "amount": 500}"#, true),
+        (r#"{"amount": -500}"#, false),
+        (r#"{"amount": 999E-1}"#, false),
+        (r#"{"amount": null}"#, false),
+        (r#"[{"amount": 500}]"#, false),
+        (r#"{"a": "cut off \"#, false),
+        ("", false),
+        (&long, true),
+        (&dense("1"), true),
+        (&dense("{}"), true),
+        (&dense(r#""a""#), true),
+        ("\u{feff}{\"amount\": 500}", true),
+    ];
+    let line = |(body, expect)| {
+        let sample = json!({"args": [100], "keys": ["k"], "properties": {"p": 1}, "body": body, "expect": expect});
+        format!("{sample}\n")
+    };
+    all.map(line).concat()
+}
+
+/// Follows the page. Then `source` gets the page's example in `block_language` as its filter.
+fn follow(language: &str, lint: &str, (source, block_language): (&str, &str)) {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    site.run(async |_| ());
+    let commands =
+        block("sh").replace("new big_order", &format!("new big_order --language {language}"));
+    let printed = shell(&site, &commands);
+    let messages: Vec<&str> = printed.lines().filter(|line| line.starts_with('{')).collect();
+    assert_eq!(messages, [r#"{"item": "bicycle", "amount": 700}"#], "{printed}");
+    let project = folder.path().join("big_order");
+    std::fs::write(project.join("samples.jsonl"), hard_samples()).unwrap();
+    shell(&site, &format!("cd big_order; ringmq function test big_order; {lint}"));
+
+    let (text, example) =
+        (std::fs::read_to_string(project.join(source)).unwrap(), block(block_language));
+    let (head, _) = text.split_once(example.lines().next().unwrap()).unwrap();
+    std::fs::write(project.join(source), head.to_owned() + example).unwrap();
+    let line = |(region, expect)| {
+        let body = json!({"id": 1, "to": {"region": region}});
+        json!({"properties": {"a": "region", "region": "eu"}, "body": body, "expect": expect})
+            .to_string()
+    };
+    std::fs::write(
+        project.join("samples.jsonl"),
+        [("eu", true), ("us", false)].map(line).join("\n"),
+    )
+    .unwrap();
+    shell(&site, "ringmq function test big_order");
+}
+
+#[test]
+fn the_rust_template_works_as_the_page_says() {
+    follow(
+        "rust",
+        "cargo clippy --target wasm32-unknown-unknown -- -D warnings",
+        ("src/lib.rs", "rust"),
+    );
+}
+
+#[test]
+fn the_c_template_works_as_the_page_says() {
+    follow("c", "make --always-make CLANG='clang -Werror -Wpedantic'", ("function.c", "c"));
+}
+
+#[test]
+fn the_assemblyscript_template_works_as_the_page_says() {
+    follow("assemblyscript", "npm run build -- --pedantic --noEmit", ("function.ts", "ts"));
+}
