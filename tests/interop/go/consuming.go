@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	rocketmq "github.com/apache/rocketmq-client-go/v2"
@@ -69,6 +70,27 @@ func filter() error {
 	}
 	return errors.Join(tagged.expect("late 2", "paid 1", "paid 3"), selected.expect("paid 1", "paid 3"),
 		stop(byTag, bySql, sending))
+}
+
+// function lets the broker read bodies, also those that the client compresses.
+func function() error {
+	sending, err := newProducer("function")
+	if err != nil {
+		return err
+	}
+	small, large := strings.Repeat("x", 99), strings.Repeat("y", 20479)
+	for _, body := range []string{small + "b", large + "b", small + "a", large + "a"} {
+		if _, err := sending.SendSync(context.Background(), message("function", body)); err != nil {
+			return err
+		}
+	}
+	var selected received
+	call := consumer.MessageSelector{Type: consumer.SQL92, Expression: "ends_in('a')"}
+	reading, err := push("function", call, into(&selected))
+	if err != nil {
+		return err
+	}
+	return errors.Join(selected.expect(small+"a", large+"a"), stop(reading, sending))
 }
 
 // soon asks for the next attempt after a second.

@@ -18,6 +18,7 @@ var scenarios = []struct {
 }{
 	{"produce", produce}, {"batch", batch}, {"ordered", ordered}, {"delayed", delayed},
 	{"transaction", transaction}, {"filter", filter}, {"retry", retry}, {"dead-letter", deadLetter},
+	{"function", function},
 	{"pull", pull}, {"request", request}, {"restart", restart},
 }
 

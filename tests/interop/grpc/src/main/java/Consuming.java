@@ -39,6 +39,24 @@ final class Consuming {
         Rig.same(1, first.getDeliveryAttempt());
     }
 
+    /** A function on the broker reads small and large bodies. */
+    static void function(Rig rig) throws Exception {
+        Producer producer = rig.producer(null);
+        String small = "x".repeat(99), large = "y".repeat(20479);
+        for (String body : List.of(small + "b", large + "b", small + "a", large + "a")) {
+            producer.send(rig.message(body).build());
+        }
+        SimpleConsumer consumer = rig.simple(new FilterExpression("ends_in('a')", FilterExpressionType.SQL92));
+        Map<String, Integer> attempts = new ConcurrentHashMap<>();
+        while (attempts.size() < 2) {
+            for (MessageView message : consumer.receive(16, Duration.ofSeconds(30))) {
+                attempts.put(Rig.body(message), message.getDeliveryAttempt());
+                consumer.ack(message);
+            }
+        }
+        Rig.same(Map.of(small + "a", 1, large + "a", 1), attempts);
+    }
+
     /** Single messages, with an expression. One is wanted again, and comes with its next attempt. */
     static void simple(Rig rig) throws Exception {
         Producer producer = rig.producer(null);

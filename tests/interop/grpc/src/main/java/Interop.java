@@ -22,6 +22,7 @@ public class Interop {
     static {
         ALL.put("push", Consuming::push);
         ALL.put("simple", Consuming::simple);
+        ALL.put("function", Consuming::function);
         ALL.put("simple-tag", Consuming::simpleTag);
         ALL.put("fifo", Consuming::fifo);
         ALL.put("dead-letter", Consuming::deadLetter);

@@ -131,6 +131,34 @@ final class Consuming {
         }
     }
 
+    /** A function on the broker reads bodies, also those that the client compresses. */
+    static void function(String namesrv) throws Exception {
+        DefaultMQProducer producer = Rig.producer(namesrv, "function");
+        String small = "x".repeat(99), large = "y".repeat(20479);
+        for (String body : List.of(small + "b", large + "b", small + "a", large + "a")) {
+            producer.send(Rig.message("function", "any", body));
+        }
+        List<MessageExt> received = Rig.list();
+        DefaultMQPushConsumer consumer = Rig.consumer(namesrv, "function");
+        consumer.subscribe("function", MessageSelector.bySql("ends_in('a')"));
+        consumer.registerMessageListener(Rig.into(received));
+        consumer.start();
+        Rig.eventually("2 messages", () -> Rig.bodies(received).size() >= 2);
+        Rig.same(List.of(small + "a", large + "a"), Rig.bodies(received));
+        consumer.shutdown();
+        producer.shutdown();
+        DefaultMQPushConsumer wrong = Rig.consumer(namesrv, "function-wrong");
+        wrong.subscribe("function", MessageSelector.bySql("begins_with('a')"));
+        wrong.registerMessageListener(Rig.into(Rig.list()));
+        try {
+            wrong.start();
+            throw new AssertionError("an unknown function was accepted");
+        } catch (MQClientException refused) {
+            Rig.same(true, refused.getMessage().contains("there is no function begins_with"));
+            wrong.shutdown();
+        }
+    }
+
     private static void filtered(String namesrv, String name, MessageSelector selector, List<String> wanted) throws Exception {
         DefaultMQProducer producer = Rig.producer(namesrv, name);
         send(producer, name, 0, 20);

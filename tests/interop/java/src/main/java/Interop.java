@@ -31,6 +31,7 @@ public class Interop {
         ALL.put("pop", Consuming::pop);
         ALL.put("tags", Consuming::tags);
         ALL.put("sql", Consuming::sql);
+        ALL.put("function", Consuming::function);
         ALL.put("lite-pull", Consuming::litePull);
         ALL.put("pull", Consuming::pull);
         ALL.put("retry", Consuming::retry);
