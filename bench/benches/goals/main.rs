@@ -36,6 +36,7 @@ mod subjects {
     mod devices;
     mod filter;
     mod fleet;
+    mod functions;
     mod idle;
     mod latency;
     mod load;
@@ -88,6 +89,8 @@ mod subjects {
         Memory(memory::Options),
         /// Messages that one CPU examines for a filter
         Filter(filter::Options),
+        /// Messages that one CPU examines with a filter function, and sends beside endless loops
+        Functions(functions::Options),
         /// Delayed messages: how late they are, and their memory
         Timers(timers::Options),
         /// From due to received, push and pop, against producing and a round trip
@@ -147,6 +150,7 @@ mod subjects {
                 Subject::Beside(options) => beside::run(place, options),
                 Subject::Queues(options) => queues::run(place, options),
                 Subject::Restart(options) => restart::run(place, options),
+                Subject::Functions(options) => functions::run(place, options),
                 Subject::Lookup(options) => lookup::run(place, options),
                 Subject::Memory(options) => memory::run(options),
                 Subject::Filter(options) => filter::run(options),

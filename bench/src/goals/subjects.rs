@@ -25,7 +25,7 @@ const DISK: &str = "the disk is the limit";
 const UNKNOWN: &str = "the cause has not been profiled";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 33] = [
+pub const SUBJECTS: [Subject; 34] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
@@ -52,6 +52,7 @@ pub const SUBJECTS: [Subject; 33] = [
         ..subject("memory", "Memory of a shard with 100 million messages")
     },
     subject("filter", "Messages that one CPU examines for a filter"),
+    subject("functions", "Filter functions"),
     subject("timers", "Delayed messages"),
     Subject { options: &["--loops", "16"], ..subject("latency", "From due to received") },
     Subject { why_missed: UNKNOWN, ..subject("throughput", "Consuming stored messages") },
