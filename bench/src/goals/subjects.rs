@@ -52,7 +52,10 @@ pub const SUBJECTS: [Subject; 34] = [
         ..subject("memory", "Memory of a shard with 100 million messages")
     },
     subject("filter", "Messages that one CPU examines for a filter"),
-    subject("functions", "Filter functions"),
+    Subject {
+        why_missed: "an interpreter runs them, and counts their fuel",
+        ..subject("functions", "Filter functions")
+    },
     subject("timers", "Delayed messages"),
     Subject { options: &["--loops", "16"], ..subject("latency", "From due to received") },
     Subject { why_missed: UNKNOWN, ..subject("throughput", "Consuming stored messages") },
