@@ -1,5 +1,6 @@
-//! Binds expressions to the functions that the shard has.
+//! Binds expressions to the functions that the shard has, and says who may wait to call them.
 
+use crate::calls::line::TIMES_MAX;
 use crate::calls::runner::FunctionUsage;
 use crate::context::Context;
 use crate::filter::Filter;
@@ -37,6 +38,11 @@ impl<M: Memory> Context<M> {
             };
             Refuse { retry_after_ms: 500, ..refuse(Status::NotReady, text) }
         })
+    }
+
+    /// Whether a fetch or pop that has been in the line this often may wait for another turn.
+    pub(crate) fn may_line_up(&self, times_in_line: u8) -> bool {
+        times_in_line < TIMES_MAX && !self.stopping
     }
 
     /// The counters of each function, sorted by name.

@@ -1,6 +1,6 @@
 //! Serves a fetch: plan, read what the plan needs, answer.
 
-use crate::calls::line::{Caller, Party, TIMES_MAX};
+use crate::calls::line::{Caller, Party};
 use crate::context::Context;
 use crate::context::pages::{join, read_pages};
 use crate::context::records::{Found, find_record};
@@ -164,7 +164,7 @@ impl Fetches {
         let (slices, faults) = (out.slices.len(), self.faults.len());
         let queues = &mut self.faults;
         let gathered = gather(cx, parked, first, &Source::Tail, slices, queues, out);
-        if gathered.needs_turn && may_line_up(cx, parked) {
+        if gathered.needs_turn && cx.may_line_up(parked.times_in_line) {
             out.slices.truncate(slices);
             return Tried::NeedsTurn;
         }
@@ -205,7 +205,7 @@ impl Fetches {
         find_faults(cx, parked, 0..parked.queues.len(), &mut self.faults);
         let slices = out.slices.len();
         let gathered = gather(cx, parked, first, source, slices, &mut self.faults, out);
-        if gathered.needs_turn && may_line_up(cx, parked) {
+        if gathered.needs_turn && cx.may_line_up(parked.times_in_line) {
             out.slices.truncate(slices);
             return Tried::NeedsTurn;
         }
@@ -296,10 +296,6 @@ impl Fetches {
         };
         self.serve(cx, fetch, parked, next, out);
     }
-}
-
-fn may_line_up<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {
-    parked.times_in_line < TIMES_MAX && !cx.stopping
 }
 
 pub(super) fn is_due<M: Memory>(cx: &Context<M>, parked: &Parked) -> bool {

@@ -25,7 +25,7 @@ mod missed;
 pub(crate) mod parked;
 pub(crate) mod receipts;
 
-use crate::calls::line::{Caller, Party, TIMES_MAX};
+use crate::calls::line::{Caller, Party};
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
 use crate::context::pages::read_pages;
@@ -213,7 +213,7 @@ impl<B: Block> Poppers<B> {
         let is_over = parked.due_us <= now.mono_us || cx.stopping;
         // Missed messages are reported at once.
         let must_answer = parked.rounds >= ROUNDS_MAX || is_cut_short || !parked.missed.is_empty();
-        let may_line_up = parked.times_in_line < TIMES_MAX && !cx.stopping;
+        let may_line_up = cx.may_line_up(parked.times_in_line);
         match need {
             _ if needs_turn && may_line_up && records.is_empty() && parked.missed.is_empty() => {
                 (parked.is_in_line, parked.times_in_line) = (true, parked.times_in_line + 1);
