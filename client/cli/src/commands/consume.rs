@@ -179,6 +179,7 @@ impl Printer<'_> {
     }
 
     async fn copy(&mut self) -> Result<(), Failure> {
+        let commits_skipped = self.args.group.is_some() && filter(self.args) != Filter::all();
         let mut positions = Vec::new();
         while self.has_more() && (self.args.follow || !self.ends.are_reached(&self.consumer)) {
             let records = match self.consumer.poll(POLL).await {
@@ -191,7 +192,7 @@ impl Printer<'_> {
             let is_idle = records.is_empty();
             self.print(records).await?;
             // Messages that the filter skips move the positions too.
-            if is_idle && self.args.group.is_some() && filter(self.args) != Filter::all() {
+            if is_idle && commits_skipped {
                 let before = std::mem::replace(&mut positions, self.consumer.positions());
                 self.uncommitted = self.uncommitted.or((before != positions).then(Instant::now));
             }
