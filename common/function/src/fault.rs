@@ -41,7 +41,7 @@ impl FaultKind {
     }
 }
 
-/// See the module.
+/// A call that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Fault {

@@ -13,7 +13,7 @@ const TABLE_ELEMENTS_MAX: usize = 10_000;
 const TABLES_MAX: usize = 4;
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// See the module.
+/// A store with its limits, and the exports that a call needs.
 #[derive(Debug)]
 pub(crate) struct Instance {
     store: Store<StoreLimits>,

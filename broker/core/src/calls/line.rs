@@ -42,7 +42,7 @@ pub(crate) struct Queued<B> {
     party: Party,
 }
 
-/// See the module.
+/// The waiting requests of one shard.
 #[derive(Debug)]
 pub(crate) struct Line<B> {
     /// By ticket, so the oldest comes first.

@@ -66,7 +66,7 @@ struct Loaded {
     usage: FunctionUsage,
 }
 
-/// See the module.
+/// Loads a function on its first call, and keeps it until it is replaced or deleted.
 #[derive(Debug, Default)]
 pub(crate) struct Runner {
     pub(crate) turn: Option<Turn>,

@@ -10,7 +10,7 @@ const WORK_PER_US: u64 = 1_000;
 const US_PER_WORK_MAX: u64 = 4;
 const SECOND_US: u64 = 1_000_000;
 
-/// See the module.
+/// Keeps the turns of one shard within `function_share`.
 #[derive(Debug, Default)]
 pub(crate) struct Share {
     /// When the turn began whose time is not known yet, and its work.

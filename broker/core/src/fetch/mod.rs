@@ -7,7 +7,7 @@
 //! - each answer begins with another queue, so that a busy queue starves no other;
 //! - what is wrong with a queue is reported beside the records of the others, wherever these come
 //!   from (promise: isolation);
-//! - a fetch waits only for a read that is under way, for a turn to call functions, or because nothing
+//! - a fetch waits only for a read that is in flight, for a turn to call functions, or because nothing
 //!   is ready for it (promise: live). `stalled` checks this in every test, and while the shard serves.
 
 pub(crate) mod answer;

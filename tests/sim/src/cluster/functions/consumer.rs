@@ -23,7 +23,7 @@ pub(super) enum Kind {
     },
 }
 
-/// See the module.
+/// Fetches or pops with one filter.
 pub(super) struct Consumer {
     kind: Kind,
     selector: Selector,

@@ -44,7 +44,7 @@ struct Sent {
     deploy: usize,
 }
 
-/// See the module.
+/// The messages and deploys of one broker, in order.
 pub(super) struct Journal {
     queues: [Vec<Sent>; QUEUES as usize],
     versions: Vec<Version>,
