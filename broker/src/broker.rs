@@ -177,6 +177,7 @@ impl Broker {
             instance,
             shards,
             data: data.log_id(0),
+            peers_file: Some(data.peers_path()),
             own: (!follows).then(|| reached_from_here(address)),
             namesrv: config.name_servers().to_vec(),
             endpoint: config.endpoint()?,

@@ -166,6 +166,11 @@ impl DataDir {
         self.path.join("truncated")
     }
 
+    /// Returns the file with the names of the other brokers.
+    pub(crate) fn peers_path(&self) -> PathBuf {
+        self.path.join("peers")
+    }
+
     /// Returns a file that is never empty.
     pub(crate) fn probe_path(&self) -> PathBuf {
         self.path.join("probe")
@@ -241,18 +246,22 @@ fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity>
     Ok(identity)
 }
 
-/// Writes `ringmq.toml` so that a crash leaves the old one or the new one.
 fn store(path: &Path, identity: &Identity) -> anyhow::Result<()> {
     let text = toml::to_string(identity).context("cannot write the broker's identity as TOML")?;
-    let (new, file) = (path.join("ringmq.toml.new"), path.join(IDENTITY));
-    let write = || -> std::io::Result<()> {
+    replace_file(&path.join(IDENTITY), &text)
+}
+
+/// Writes a file durably, so that a crash leaves the old one or the new one.
+pub(crate) fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
+    let new = file.with_added_extension("new");
+    let write = || {
         let mut out = File::create(&new)?;
         out.write_all(text.as_bytes())?;
         out.sync_all()?;
-        fs::rename(&new, &file)
+        fs::rename(&new, file)
     };
     write().with_context(|| format!("cannot write {}", file.display()))?;
-    sync_directory(path)
+    sync_directory(file.parent().unwrap_or(Path::new(".")))
 }
 
 /// Changes the one digit of the format in place, which needs no free space and cannot be torn.

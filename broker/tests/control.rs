@@ -22,6 +22,7 @@ fn name_server(listen: &str) -> NameServerHandle {
 fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlConfig {
     ControlConfig {
         own: None,
+        peers_file: None,
         data: 1,
         cluster: "test".to_owned(),
         broker: broker.to_owned(),

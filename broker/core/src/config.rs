@@ -116,6 +116,8 @@ impl Default for Replication {
 pub struct FunctionConfig {
     /// Without it, deploys are refused, and consumers wait as for a missing function.
     pub is_enabled: bool,
+    /// Without it, functions are called although the broker may have missed a deploy.
+    pub needs_confirmation: bool,
     /// Most functions.
     pub count: usize,
     /// Largest module.
@@ -134,6 +136,7 @@ impl Default for FunctionConfig {
     fn default() -> FunctionConfig {
         FunctionConfig {
             is_enabled: true,
+            needs_confirmation: true,
             count: 64,
             module_bytes: 256 << 10,
             total_bytes: 4 << 20,
@@ -348,6 +351,7 @@ impl ShardConfig {
         self.pop_in_flight = new.pop_in_flight;
         self.pop_unwanted = new.pop_unwanted;
         self.functions.is_enabled = new.functions.is_enabled;
+        self.functions.needs_confirmation = new.functions.needs_confirmation;
         self.functions.share_percent = new.functions.share_percent;
         self.topics = new.topics;
         self.queues = new.queues;

@@ -290,6 +290,8 @@ pub enum Input<'a, B> {
     DiskHasRoom(bool),
     /// Comes regularly, because the tail cache shrinks only then. Until the first, it does not grow.
     SpareMemory(SpareMemory),
+    /// For a master: whether it has missed no deploy of a function. Until then, it calls none.
+    FunctionsConfirmed(bool),
     /// New settings. Those that `ShardConfig::take_over` names count from here on.
     Settings(Box<ShardConfig>),
     /// For the home shard of a master: change the settings of the replica set.

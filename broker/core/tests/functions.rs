@@ -26,6 +26,7 @@ fn open(change: impl FnOnce(&mut FunctionConfig)) -> (Desk, u32) {
     (config.functions.call.fuel, config.functions.call.fuel_per_byte) = (500, 0);
     change(&mut config.functions);
     let mut desk = Desk::open(config, Files::default());
+    desk.handle(Input::FunctionsConfirmed(true));
     let topic = desk.create_topic("orders", 1);
     assert!(desk.formats.is_empty());
     assert_eq!(deploy(&mut desk, "f", &module(false, 0)).status, Status::Ok);

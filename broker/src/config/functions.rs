@@ -33,9 +33,10 @@ impl BrokerConfig {
         self.function_instances.get_or_insert(count);
     }
 
-    pub(super) fn function_config(&self) -> FunctionConfig {
+    pub(crate) fn function_config(&self) -> FunctionConfig {
         FunctionConfig {
             is_enabled: self.functions == Access::On,
+            needs_confirmation: self.confirm_functions == Access::On,
             count: self.max_functions,
             module_bytes: self.max_function_bytes.as_usize(),
             total_bytes: self.max_function_total_bytes.as_usize(),

@@ -13,13 +13,11 @@
 
 use super::overrides::{InForce, LIVE, Own};
 use super::{BrokerConfig, KEYS, Layers, Source};
-use crate::directory::sync_directory;
-use anyhow::Context as _;
+use crate::data_dir::replace_file;
 use ringmq_core::ShardConfig;
 use ringmq_core::settings::SharedSettings;
 use ringmq_service::settings::{ConfigError, Key, nearest};
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -329,15 +327,7 @@ fn write(file: &Path, in_force: &InForce) -> anyhow::Result<()> {
         settings.to_bytes().iter().for_each(|byte| text.push_str(&format!("{byte:02x}")));
         text.push('\n');
     }
-    let new = file.with_extension("toml.new");
-    let write = || {
-        let mut out = File::create(&new)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&new, file)
-    };
-    write().with_context(|| format!("cannot write {}", file.display()))?;
-    sync_directory(file.parent().unwrap_or(Path::new(".")))
+    replace_file(file, &text)
 }
 
 #[cfg(test)]

@@ -368,6 +368,9 @@ settings! {
     /// Whether filter functions run. `off`: deploys are rejected, and consumers whose filters call a
     /// function wait.
     functions: Access = Access::On;
+    /// Whether a broker that may have missed a deploy calls functions only after it has reached the
+    /// other brokers. `off`: it calls the versions that it has, which can skip messages.
+    confirm_functions: Access = Access::On;
     /// Maximum number of filter functions.
     max_functions: usize = 64;
     /// Maximum size of a filter function's module, up to 768 KiB.

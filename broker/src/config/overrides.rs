@@ -40,6 +40,7 @@ pub(crate) const LIVE: &[&str] = &[
     "max_members",
     "create_groups",
     "functions",
+    "confirm_functions",
     "function_share",
 ];
 

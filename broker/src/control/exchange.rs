@@ -8,9 +8,13 @@
 //! Invariants:
 //! - a broker that starts asks all others before it registers at a name server, within [`SETTLE`].
 //!   So clients find no topic there that was deleted meanwhile;
-//! - a broker that does not answer only delays this task, for the time of one request.
+//! - a broker that does not answer only delays this task, for the time of one request;
+//! - the lease for functions is granted when no function is left of all other brokers, or of one that has
+//!   the lease itself. The latter counts only while a name server responds: brokers that are cut off
+//!   together would confirm each other.
 
 use super::peer::Peer;
+use super::roster::{Has, Roster};
 use super::{ControlConfig, Shared, until_stopped};
 use anyhow::Context;
 use ringmq_schema::admin::{
@@ -41,6 +45,8 @@ pub(super) struct Known {
     pub(super) address: String,
     /// A different number at every start.
     pub(super) instance: u64,
+    /// It is a connected master. Of the others, only the name counts.
+    pub(super) is_master: bool,
 }
 
 /// What another broker was asked for already.
@@ -51,10 +57,25 @@ struct Asked {
     after: u64,
     /// When to ask for everything again, because a part was left.
     again: Option<Instant>,
+    /// That part has a function.
+    lacks_functions: bool,
+    /// When it was last asked, if no function was left then.
+    whole: Option<Instant>,
+}
+
+/// What the home shard has not taken over.
+#[derive(Debug, Default)]
+struct Left {
+    definitions: bool,
+    functions: bool,
 }
 
 struct Exchange {
     config: ControlConfig,
+    shared: Arc<Shared>,
+    roster: Roster,
+    /// The log says that consumers wait.
+    has_warned: bool,
     own: Option<Peer>,
     asked: BTreeMap<String, Asked>,
 }
@@ -64,35 +85,33 @@ struct Exchange {
 pub(super) async fn run(
     config: ControlConfig,
     shared: Arc<Shared>,
+    roster: Roster,
     mut peers: watch::Receiver<Option<Vec<Known>>>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let work = async {
-        if config.own.is_some() && !config.is_alone() {
-            while !shared.is_ready() {
-                sleep(STEP).await;
-            }
-            // An error means that the links have ended, and everything with them.
-            let _ = peers.wait_for(Option::is_some).await;
-            let mut exchange = Exchange { config, own: None, asked: BTreeMap::new() };
-            let all = async {
-                // The clone matters: a borrow that lasts while this task waits would lock the list,
-                // and the links could not change it.
-                let known = peers.borrow().clone().unwrap_or_default();
-                for peer in known {
-                    exchange.ask(&peer).await;
-                }
-            };
-            if timeout(SETTLE, all).await.is_err() {
-                tracing::warn!(
-                    "not all brokers reported their changes within {SETTLE:?}; the broker registers now and keeps asking"
-                );
-            }
-            shared.settle();
-            exchange.go_on(&peers).await;
-        } else {
+        if config.is_alone() {
+            shared.lease.grant_for_ever();
+            return shared.settle();
+        }
+        if config.own.is_none() {
             shared.settle();
         }
+        while !shared.is_ready() {
+            sleep(STEP).await;
+        }
+        // An error means that the links have ended, and everything with them.
+        let _ = peers.wait_for(Option::is_some).await;
+        let (own, asked) = (None, BTreeMap::new());
+        let mut exchange = Exchange { config, shared, roster, has_warned: false, own, asked };
+        let known = exchange.list(&peers).await;
+        if timeout(SETTLE, exchange.ask_all(&known)).await.is_err() {
+            tracing::warn!(
+                "not all brokers reported their changes within {SETTLE:?}; the broker registers now and keeps asking"
+            );
+        }
+        exchange.shared.settle();
+        exchange.go_on(&peers).await;
     };
     tokio::select! {
         () = work => until_stopped(&mut stopped.clone()).await,
@@ -101,18 +120,64 @@ pub(super) async fn run(
 }
 
 impl Exchange {
+    /// Returns the brokers to ask, sorted by name. A slave asks none, and only keeps their names for its
+    /// promotion.
+    async fn list(&mut self, peers: &watch::Receiver<Option<Vec<Known>>>) -> Vec<Known> {
+        // The clone matters: a borrow that lasts while this task waits would lock the list, and the
+        // links could not change it.
+        let mut known = peers.borrow().clone().unwrap_or_default();
+        let is_slave = self.config.own.is_none();
+        let all_deploys = is_slave || self.shared.lease.is_valid();
+        let has = Has { functions: self.shared.has_functions(), all_deploys };
+        self.roster.update(known.iter().map(|peer| peer.broker.clone()).collect(), has).await;
+        known.retain(|peer| peer.is_master && !is_slave);
+        self.asked.retain(|name, _| known.iter().any(|peer| peer.broker == *name));
+        known
+    }
+
     async fn go_on(&mut self, peers: &watch::Receiver<Option<Vec<Known>>>) {
         let mut last = String::new();
         loop {
-            sleep(PAUSE).await;
-            let peers = peers.borrow().clone().unwrap_or_default();
-            self.asked.retain(|name, _| peers.iter().any(|peer| peer.broker == *name));
-            // They are sorted by name and asked in turn.
-            let next = peers.iter().find(|peer| peer.broker > last).or(peers.first());
-            if let Some(peer) = next {
+            let has_registered = timeout(PAUSE, self.shared.lease.registered.notified()).await;
+            let (known, lease) = (self.list(peers).await, &self.shared.lease);
+            let is_in_doubt = has_registered.is_ok() || !lease.is_valid() || !lease.is_heard();
+            if is_in_doubt {
+                self.ask_all(&known).await;
+            } else if let Some(peer) = known.iter().find(|it| it.broker > last).or(known.first()) {
                 last.clone_from(&peer.broker);
                 self.ask(peer).await;
             }
+            self.report_waiting();
+        }
+    }
+
+    async fn ask_all(&mut self, known: &[Known]) {
+        let begun = Instant::now();
+        for peer in known {
+            self.ask(peer).await;
+        }
+        if self.unreached(begun).is_empty() {
+            self.shared.lease.grant(begun.into_std());
+        }
+    }
+
+    /// The brokers of which this one has not taken over all functions since then.
+    fn unreached(&self, since: Instant) -> Vec<&str> {
+        let is_whole = |name: &str| self.asked.get(name).is_some_and(|it| it.whole >= Some(since));
+        self.roster.names().iter().map(String::as_str).filter(|name| !is_whole(name)).collect()
+    }
+
+    fn report_waiting(&mut self) {
+        let is_master = self.config.own.is_some();
+        let waits = is_master && self.shared.has_functions() && !self.shared.lease.is_valid();
+        match (std::mem::replace(&mut self.has_warned, waits), waits) {
+            (false, true) => tracing::warn!(
+                unreached = self.unreached(Instant::now() - PAUSE).join(","),
+                "this broker may have missed a deploy, so consumers that call functions wait until it \
+                 reaches the other brokers (confirm_functions)"
+            ),
+            (true, false) => tracing::info!("functions are called again"),
+            _ => {}
         }
     }
 
@@ -122,16 +187,27 @@ impl Exchange {
             asked = Asked { instance: peer.instance, ..Asked::default() };
         }
         if asked.again.is_some_and(|again| again <= Instant::now()) {
-            (asked.after, asked.again) = (0, None);
+            (asked.after, asked.again, asked.lacks_functions) = (0, None, false);
         }
-        if let Err(error) = self.take_news(peer, &mut asked).await {
-            tracing::debug!("topics and groups of broker {}: {error:#}", peer.broker);
-            asked.connection = None;
+        let begun = Instant::now();
+        match self.take_news(peer, &mut asked).await {
+            Ok(is_confirmed) if !asked.lacks_functions => {
+                asked.whole = Some(begun);
+                if is_confirmed && self.shared.lease.is_heard() {
+                    self.shared.lease.grant(begun.into_std());
+                }
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::debug!("topics and groups of broker {}: {error:#}", peer.broker);
+                asked.connection = None;
+            }
         }
         self.asked.insert(peer.broker.clone(), asked);
     }
 
-    async fn take_news(&mut self, peer: &Known, asked: &mut Asked) -> anyhow::Result<()> {
+    /// Returns whether the other broker has missed no deploy.
+    async fn take_news(&mut self, peer: &Known, asked: &mut Asked) -> anyhow::Result<bool> {
         let connection = match &mut asked.connection {
             Some(connection) => connection,
             none => {
@@ -152,20 +228,21 @@ impl Exchange {
                 if given.is_err() {
                     self.own = None;
                 }
-                if given.context("taking them over")? > 0 {
+                let left = given.context("taking them over")?;
+                if left.definitions {
                     asked.again.get_or_insert(Instant::now() + AGAIN);
                 }
+                asked.lacks_functions |= left.functions;
             }
             asked.after = table.version();
             if !table.more() {
-                return Ok(());
+                return Ok(table.functions_confirmed());
             }
         }
     }
 
-    /// Gives definitions to the home shard until nothing changes any more. Returns how many were
-    /// left.
-    async fn give(&mut self, page: &[u8]) -> anyhow::Result<u32> {
+    /// Gives definitions to the home shard until nothing changes any more.
+    async fn give(&mut self, page: &[u8]) -> anyhow::Result<Left> {
         let own = match &mut self.own {
             Some(own) => own,
             none => {
@@ -174,12 +251,12 @@ impl Exchange {
                 none.insert(Peer::connect_as(dial, &address, advertise, broker).await?)
             }
         };
-        let mut left = 0;
+        let mut left = Left::default();
         for _ in 0..STEPS {
             let answer = own.forward(Opcode::TakeDefinitions, page).await?;
             let answer = frame::read_table::<TakeDefinitionsAnswer<'_>>(&answer)?;
-            left = answer.left();
-            if answer.changed() == 0 && left == 0 {
+            left = Left { definitions: answer.left() > 0, functions: answer.functions_left() };
+            if answer.changed() == 0 && !left.definitions {
                 break;
             }
             sleep(STEP).await;

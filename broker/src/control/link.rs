@@ -190,7 +190,7 @@ impl Links {
 
     /// A broker is present if any name server says so.
     fn peers(&self, server: usize, mut peers: Vec<Known>) {
-        let master = peers.iter().find(|peer| peer.broker == self.config.broker);
+        let master = peers.iter().find(|peer| peer.is_master && peer.broker == self.config.broker);
         if !self.shared.is_governed() {
             self.shared.set_master(master.map(|master| master.address.as_str()));
         }
@@ -202,8 +202,9 @@ impl Links {
         peers.retain(|peer| peer.broker != self.config.broker);
         let mut view = self.view();
         view.peers.insert(server, peers);
-        let by_name = view.peers.values().flatten().map(|peer| (&peer.broker, peer));
-        let all: BTreeMap<_, _> = by_name.collect();
+        let mut all: Vec<_> = view.peers.values().flatten().collect();
+        all.sort_by_key(|peer| peer.is_master);
+        let all: BTreeMap<_, _> = all.into_iter().map(|peer| (&peer.broker, peer)).collect();
         let all: Vec<Known> = all.into_values().cloned().collect();
         self.peers.send_if_modified(|known| {
             let is_news = known.as_ref() != Some(&all);
@@ -350,14 +351,19 @@ impl Link<'_> {
                     }
                 }
                 Received::Accepted => {
+                    self.links.shared.lease.hear();
                     if !std::mem::replace(self.accepted, true) {
+                        self.links.shared.lease.registered.notify_one();
                         self.links.shared.linked(1);
                         self.target.name.registered.fetch_add(1, Ordering::Relaxed);
                         tracing::info!("registered at name server {}", self.target.shown);
                     }
                 }
                 Received::Routes(routes) => self.links.routes(self.server, routes),
-                Received::Brokers(brokers) => self.links.peers(self.server, brokers),
+                Received::Brokers(brokers) => {
+                    self.links.shared.lease.hear();
+                    self.links.peers(self.server, brokers);
+                }
             }
             input.advance(length);
         }

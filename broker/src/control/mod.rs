@@ -10,11 +10,13 @@ mod elected;
 mod elections;
 mod exchange;
 mod http;
+mod lease;
 mod link;
 mod lookup;
 mod members;
 mod metrics;
 mod peer;
+mod roster;
 mod routes;
 mod scrape;
 mod session;
@@ -33,7 +35,9 @@ use ringmq_addresses::Endpoint;
 use ringmq_core::config::Elected;
 use ringmq_core::elect::Me;
 use ringmq_service::tls::Dial;
+use roster::Roster;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -69,6 +73,8 @@ pub struct ControlConfig {
     /// Where this broker reaches itself. `None`: topics and groups are not compared with other
     /// brokers.
     pub own: Option<SocketAddr>,
+    /// Where a broker with functions keeps the names of the others.
+    pub peers_file: Option<PathBuf>,
     /// host:port of each name server. Without any, and without an endpoint, the broker is alone.
     pub namesrv: Vec<String>,
     /// A web server that answers with the name servers, if none are set.
@@ -96,6 +102,7 @@ impl ControlConfig {
     fn sample() -> ControlConfig {
         ControlConfig {
             own: None,
+            peers_file: None,
             data: 1,
             cluster: "c".to_owned(),
             broker: "b".to_owned(),
@@ -130,6 +137,7 @@ pub struct Control {
 impl Control {
     /// Binds the port of metrics and health, then works on its own thread.
     pub fn start(config: ControlConfig, shared: Arc<Shared>) -> anyhow::Result<Control> {
+        let roster = Roster::open(config.peers_file.clone())?;
         let listener = config.http_listen.map(http::bind).transpose()?;
         let http_address = listener
             .as_ref()
@@ -147,7 +155,7 @@ impl Control {
         let thread = std::thread::Builder::new()
             .name("ringmq-control".to_owned())
             .spawn(move || {
-                runtime.block_on(run(config, shared, listener, stopped));
+                runtime.block_on(run(config, shared, roster, listener, stopped));
                 // A name look-up may hang for longer than this.
                 runtime.shutdown_timeout(Duration::from_millis(100));
                 // Nothing may be waiting any more.
@@ -180,12 +188,13 @@ impl Control {
 async fn run(
     config: ControlConfig,
     shared: Arc<Shared>,
+    roster: Roster,
     listener: Option<std::net::TcpListener>,
     stopped: watch::Receiver<bool>,
 ) {
     let (peers, news) = watch::channel(None);
     let links = lookup::run(config.clone(), shared.clone(), peers, stopped.clone());
-    let exchange = exchange::run(config.clone(), shared.clone(), news, stopped.clone());
+    let exchange = exchange::run(config.clone(), shared.clone(), roster, news, stopped.clone());
     let (dial, mut ends) = (config.dial.clone(), stopped.clone());
     let certificates = async move {
         tokio::select! {

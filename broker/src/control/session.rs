@@ -256,12 +256,14 @@ impl Session {
             Opcode::QueryCluster => {
                 let answer = frame::read_large_table::<QueryClusterAnswer>(frame.table)
                     .map_err(unreadable)?;
-                let masters =
-                    answer.brokers().into_iter().flatten().filter(|broker| broker.broker_id() == 0);
-                let known = masters.map(|broker| Known {
+                let connected = answer.brokers().into_iter().flatten().map(|it| (it, true));
+                let all =
+                    connected.chain(answer.away().into_iter().flatten().map(|it| (it, false)));
+                let known = all.map(|(broker, is_connected)| Known {
                     broker: broker.broker().to_owned(),
                     address: broker.address().to_owned(),
                     instance: broker.instance(),
+                    is_master: is_connected && broker.broker_id() == 0,
                 });
                 Ok(Received::Brokers(known.collect()))
             }

@@ -6,6 +6,7 @@
 //! `elected` has what concerns a controller.
 
 use super::elected::Elections;
+use super::lease::Lease;
 use hdrhistogram::Histogram;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
 use ringmq_core::{Figures, FunctionUsage, GroupLag};
@@ -92,6 +93,7 @@ pub struct Shared {
     /// A name server has another master under this broker's name.
     rival: AtomicBool,
     pub(super) elections: Elections,
+    pub(crate) lease: Lease,
 }
 
 impl Shared {
@@ -114,6 +116,7 @@ impl Shared {
             master: Mutex::default(),
             rival: AtomicBool::new(false),
             elections: Elections::new(shards),
+            lease: Lease::default(),
         }
     }
 
@@ -168,6 +171,10 @@ impl Shared {
         if let Ok(mut slot) = shard.published.try_lock() {
             slot.functions = functions;
         }
+    }
+
+    pub(super) fn has_functions(&self) -> bool {
+        self.shards.first().is_some_and(|home| !lock(&home.published).functions.is_empty())
     }
 
     /// A topic was made, changed or deleted, which the name servers must learn.

@@ -22,12 +22,18 @@ const SECOND_US: u64 = 1_000_000;
 pub(crate) async fn run(executor: Rc<Executor>) {
     let (mut next_second, mut next_minute) = (0, 0);
     let mut stop_seen = None;
-    let mut had_room = true;
+    let (mut had_room, mut was_confirmed) = (true, false);
     let mut faults_logged_us = None;
     while !executor.has_finished() {
         let now = executor.state.now();
         let is_second = now.mono_us >= next_second;
+        // Functions are called only in ticks, so a broker that was frozen learns of it in time.
+        let is_confirmed = executor.state.control.lease.is_valid();
+        let is_news = std::mem::replace(&mut was_confirmed, is_confirmed) != is_confirmed;
         for (at, slot) in executor.slots.iter().enumerate() {
+            if is_news || is_second {
+                executor.drive(at, now, Input::FunctionsConfirmed(is_confirmed));
+            }
             let due = slot.shard.borrow().next_wake();
             if is_second || due.is_some_and(|due| due <= now.mono_us) {
                 executor.drive(at, now, Input::Tick);
@@ -123,6 +129,9 @@ fn look(executor: &Rc<Executor>) {
 
 fn each_second(executor: &Rc<Executor>) {
     executor.state.turns(executor.id);
+    if !executor.settings().function_config().needs_confirmation {
+        executor.state.control.lease.grant(std::time::Instant::now());
+    }
     let available = executor.state.available_memory.load(Ordering::Relaxed);
     let spare = executor.state.config.spare_memory(available, executor.state.shards());
     for at in 0..executor.slots.len() {

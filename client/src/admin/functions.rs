@@ -4,7 +4,7 @@ use super::Admin;
 use super::together::{Change, is_silence, new_change};
 use super::types::BrokerStatus;
 use crate::boxed::BoxFuture;
-use crate::connection::{Answer, Request};
+use crate::connection::{Answer, Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::types::{Queue, time_of};
@@ -45,7 +45,8 @@ pub struct Function {
     pub fuel: u64,
     /// The last call that failed.
     pub last_fault: Option<FunctionFault>,
-    /// Online brokers that do not run this version: they have another, none, or `functions = "off"`.
+    /// Online brokers that do not run this version: they have another or none, may have missed a deploy, or
+    /// have `functions = "off"`.
     pub missing_on: Vec<String>,
     /// Brokers where it runs on a shard whose `function_share` is more than half used.
     pub throttled_on: Vec<String>,
@@ -67,9 +68,9 @@ impl Admin {
     /// Deploys a filter function, or replaces the one of this name. `wasm` is a WebAssembly module in
     /// binary format. Only for administrators.
     ///
-    /// When it returns, all brokers that are online filter with this version. One that is offline gets it
-    /// from them, and filters with its earlier version if it returns while it reaches none of them. A module
-    /// that one broker refuses is deployed on none.
+    /// When it returns, all brokers that are online filter with this version. One that is offline calls no
+    /// function until it has got this version from them. A module that one broker refuses is deployed on
+    /// none.
     pub async fn deploy_function(&self, name: &str, wasm: &[u8]) -> Result<()> {
         let operation = "deploy function";
         if wasm.len() > FUNCTION_BYTES_MAX {
@@ -182,23 +183,32 @@ impl Admin {
             let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
             let asked = Change { opcode: Opcode::ChangeFunction, operation, name, spreads: true };
             let (change, deletes) = (new_change(), wasm.is_none());
-            let ask = |dry_run| {
-                self.ask_all(asked, &brokers, move |fbb| {
+            let build = |dry_run| {
+                move |fbb: &mut Tables| {
                     let name = Some(fbb.create_string(name));
                     let wasm = wasm.map(|wasm| fbb.create_vector(wasm));
                     let args = wire::ChangeFunctionArgs { name, wasm, deletes, change, dry_run };
                     wire::ChangeFunction::create(fbb, &args)
-                })
+                }
             };
             // What one broker accepts spreads to all, so each gets the chance to refuse first.
             if !deletes
                 && brokers.len() > 1
-                && let Err(error) = ask(true).await
+                && let Err(error) = self.ask_all(asked, &brokers, build(true)).await
                 && !is_silence(error.kind())
             {
                 return Err(error);
             }
-            ask(false).await.map(drop)
+            self.ask_all(asked, &brokers, build(false)).await?;
+            // A broker that has registered meanwhile may have asked the others too early.
+            let later = self.masters(operation).await?;
+            let later = later.iter().filter(|it| {
+                !masters
+                    .iter()
+                    .any(|known| known.instance == it.instance && known.broker == it.broker)
+            });
+            let later: Vec<&str> = later.map(|master| &*master.broker).collect();
+            self.ask_all(asked, &later, build(false)).await.map(drop)
         })
     }
 

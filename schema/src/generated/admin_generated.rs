@@ -3810,6 +3810,7 @@ impl<'a> Definitions<'a> {
   pub const VT_DEFINITIONS: ::flatbuffers::VOffsetT = 4;
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 6;
   pub const VT_MORE: ::flatbuffers::VOffsetT = 8;
+  pub const VT_FUNCTIONS_CONFIRMED: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3823,6 +3824,7 @@ impl<'a> Definitions<'a> {
     let mut builder = DefinitionsBuilder::new(_fbb);
     builder.add_version(args.version);
     if let Some(x) = args.definitions { builder.add_definitions(x); }
+    builder.add_functions_confirmed(args.functions_confirmed);
     builder.add_more(args.more);
     builder.finish()
   }
@@ -3851,6 +3853,14 @@ impl<'a> Definitions<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Definitions::VT_MORE, Some(false)).unwrap()}
   }
+  /// This broker has missed no deploy of a function.
+  #[inline]
+  pub fn functions_confirmed(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Definitions::VT_FUNCTIONS_CONFIRMED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definitions<'_> {
@@ -3862,6 +3872,7 @@ impl ::flatbuffers::Verifiable for Definitions<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Definition>>>>("definitions", Self::VT_DEFINITIONS, false)?
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<bool>("more", Self::VT_MORE, false)?
+     .visit_field::<bool>("functions_confirmed", Self::VT_FUNCTIONS_CONFIRMED, false)?
      .finish();
     Ok(())
   }
@@ -3870,6 +3881,7 @@ pub struct DefinitionsArgs<'a> {
     pub definitions: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Definition<'a>>>>>,
     pub version: u64,
     pub more: bool,
+    pub functions_confirmed: bool,
 }
 impl<'a> Default for DefinitionsArgs<'a> {
   #[inline]
@@ -3878,6 +3890,7 @@ impl<'a> Default for DefinitionsArgs<'a> {
       definitions: None,
       version: 0,
       more: false,
+      functions_confirmed: false,
     }
   }
 }
@@ -3900,6 +3913,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionsBuilder<'a, 'b, A>
     self.fbb_.push_slot::<bool>(Definitions::VT_MORE, more, false);
   }
   #[inline]
+  pub fn add_functions_confirmed(&mut self, functions_confirmed: bool) {
+    self.fbb_.push_slot::<bool>(Definitions::VT_FUNCTIONS_CONFIRMED, functions_confirmed, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionsBuilder {
@@ -3920,6 +3937,7 @@ impl ::core::fmt::Debug for Definitions<'_> {
       ds.field("definitions", &self.definitions());
       ds.field("version", &self.version());
       ds.field("more", &self.more());
+      ds.field("functions_confirmed", &self.functions_confirmed());
       ds.finish()
   }
 }
@@ -3941,6 +3959,7 @@ impl<'a> ::flatbuffers::Follow<'a> for TakeDefinitionsAnswer<'a> {
 impl<'a> TakeDefinitionsAnswer<'a> {
   pub const VT_CHANGED: ::flatbuffers::VOffsetT = 4;
   pub const VT_LEFT: ::flatbuffers::VOffsetT = 6;
+  pub const VT_FUNCTIONS_LEFT: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3954,6 +3973,7 @@ impl<'a> TakeDefinitionsAnswer<'a> {
     let mut builder = TakeDefinitionsAnswerBuilder::new(_fbb);
     builder.add_left(args.left);
     builder.add_changed(args.changed);
+    builder.add_functions_left(args.functions_left);
     builder.finish()
   }
 
@@ -3974,6 +3994,14 @@ impl<'a> TakeDefinitionsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(TakeDefinitionsAnswer::VT_LEFT, Some(0)).unwrap()}
   }
+  /// Some shard does not have one of the functions yet.
+  #[inline]
+  pub fn functions_left(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(TakeDefinitionsAnswer::VT_FUNCTIONS_LEFT, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TakeDefinitionsAnswer<'_> {
@@ -3984,6 +4012,7 @@ impl ::flatbuffers::Verifiable for TakeDefinitionsAnswer<'_> {
     v.visit_table(pos)?
      .visit_field::<u32>("changed", Self::VT_CHANGED, false)?
      .visit_field::<u32>("left", Self::VT_LEFT, false)?
+     .visit_field::<bool>("functions_left", Self::VT_FUNCTIONS_LEFT, false)?
      .finish();
     Ok(())
   }
@@ -3991,6 +4020,7 @@ impl ::flatbuffers::Verifiable for TakeDefinitionsAnswer<'_> {
 pub struct TakeDefinitionsAnswerArgs {
     pub changed: u32,
     pub left: u32,
+    pub functions_left: bool,
 }
 impl<'a> Default for TakeDefinitionsAnswerArgs {
   #[inline]
@@ -3998,6 +4028,7 @@ impl<'a> Default for TakeDefinitionsAnswerArgs {
     TakeDefinitionsAnswerArgs {
       changed: 0,
       left: 0,
+      functions_left: false,
     }
   }
 }
@@ -4014,6 +4045,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TakeDefinitionsAnswerBuilder<
   #[inline]
   pub fn add_left(&mut self, left: u32) {
     self.fbb_.push_slot::<u32>(TakeDefinitionsAnswer::VT_LEFT, left, 0);
+  }
+  #[inline]
+  pub fn add_functions_left(&mut self, functions_left: bool) {
+    self.fbb_.push_slot::<bool>(TakeDefinitionsAnswer::VT_FUNCTIONS_LEFT, functions_left, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TakeDefinitionsAnswerBuilder<'a, 'b, A> {
@@ -4035,6 +4070,7 @@ impl ::core::fmt::Debug for TakeDefinitionsAnswer<'_> {
     let mut ds = f.debug_struct("TakeDefinitionsAnswer");
       ds.field("changed", &self.changed());
       ds.field("left", &self.left());
+      ds.field("functions_left", &self.functions_left());
       ds.finish()
   }
 }

@@ -951,6 +951,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
   pub const VT_SENT_US: ::flatbuffers::VOffsetT = 18;
   pub const VT_FORMAT: ::flatbuffers::VOffsetT = 20;
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 22;
+  pub const VT_FUNCTIONS_FROM: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -962,6 +963,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
     args: &'args ReplicateFetchAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ReplicateFetchAnswer<'bldr>> {
     let mut builder = ReplicateFetchAnswerBuilder::new(_fbb);
+    builder.add_functions_from(args.functions_from);
     builder.add_sent_us(args.sent_us);
     builder.add_watermark(args.watermark);
     builder.add_end(args.end);
@@ -1056,6 +1058,15 @@ impl<'a> ReplicateFetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(ReplicateFetchAnswer::VT_SETTINGS, None)}
   }
+  /// The slave calls functions for its readers only when it has the log up to here. The greatest value
+  /// while the master may have missed a deploy.
+  #[inline]
+  pub fn functions_from(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ReplicateFetchAnswer::VT_FUNCTIONS_FROM, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
@@ -1074,6 +1085,7 @@ impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
      .visit_field::<u64>("sent_us", Self::VT_SENT_US, false)?
      .visit_field::<u32>("format", Self::VT_FORMAT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("settings", Self::VT_SETTINGS, false)?
+     .visit_field::<u64>("functions_from", Self::VT_FUNCTIONS_FROM, false)?
      .finish();
     Ok(())
   }
@@ -1089,6 +1101,7 @@ pub struct ReplicateFetchAnswerArgs<'a> {
     pub sent_us: u64,
     pub format: u32,
     pub settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub functions_from: u64,
 }
 impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
   #[inline]
@@ -1104,6 +1117,7 @@ impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
       sent_us: 0,
       format: 0,
       settings: None,
+      functions_from: 0,
     }
   }
 }
@@ -1154,6 +1168,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchAnswerBuilder<'
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ReplicateFetchAnswer::VT_SETTINGS, settings);
   }
   #[inline]
+  pub fn add_functions_from(&mut self, functions_from: u64) {
+    self.fbb_.push_slot::<u64>(ReplicateFetchAnswer::VT_FUNCTIONS_FROM, functions_from, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateFetchAnswerBuilder {
@@ -1181,6 +1199,7 @@ impl ::core::fmt::Debug for ReplicateFetchAnswer<'_> {
       ds.field("sent_us", &self.sent_us());
       ds.field("format", &self.format());
       ds.field("settings", &self.settings());
+      ds.field("functions_from", &self.functions_from());
       ds.finish()
   }
 }

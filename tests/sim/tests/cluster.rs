@@ -43,11 +43,9 @@ fn functions_skip_nothing_through_deploys_faults_and_crashes() {
 
 #[test]
 fn planted_bugs_of_functions_are_caught() {
-    for bug in [functions::Bug::FaultIsNoMatch, functions::Bug::MarksSurviveDeploy] {
-        let found = (1..=10).find_map(|seed| functions::run(seed, Some(bug)).err());
-        assert!(
-            found.as_ref().is_some_and(|it| it.0.starts_with("wrongly skipped")),
-            "{bug:?}: {found:?}"
-        );
+    use functions::Bug;
+    for bug in [Bug::FaultIsNoMatch, Bug::MarksSurviveDeploy, Bug::StartsConfirmed] {
+        let mut found = (1..=40).filter_map(|seed| functions::run(seed, Some(bug)).err());
+        assert!(found.any(|it| it.0.starts_with("wrongly skipped")), "{bug:?} is not caught");
     }
 }

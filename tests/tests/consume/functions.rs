@@ -2,11 +2,13 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{
-    Client, Compression, ConsumeFrom, ErrorKind, Filter, GroupLag, Message, PullConsumer, TopicSpec,
+    Client, Compression, ConsumeFrom, ErrorKind, Filter, GroupLag, Message, PullConsumer, Queue,
+    TopicSpec,
 };
 use ringmq_tests::cli::{json, ringmq};
 use ringmq_tests::modules::{module, text};
 use ringmq_tests::replica_set::{ReplicaSet, Server};
+use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{Process, binary};
 use ringmq_tests::site::{Site, send_all};
 use ringmq_tests::wait::{eventually, eventually_ok, until, until_ok};
@@ -167,14 +169,10 @@ fn offline_and_new_brokers_get_the_newest_version_and_one_refusal_stops_a_deploy
         send(&client, "aaaabbbb").await;
     });
     site.kill(1);
-    let path = folder.path().join("f.wat");
-    std::fs::write(&path, text(true)).unwrap();
     site.run(async |client| {
         until("it is offline", async || client.admin().brokers_away().await.unwrap().len() == 1)
             .await
     });
-    let asked = ringmq(&site.namesrv(), &format!("function deploy f {}", path.display()));
-    assert!(asked.code == Some(2) && asked.err.contains("while broker-b is offline"), "{asked:?}");
     let largest = module(true, 261_500);
     site.run(async |client| {
         client.admin().deploy_function("f", &largest).await.unwrap();
@@ -192,6 +190,88 @@ fn offline_and_new_brokers_get_the_newest_version_and_one_refusal_stops_a_deploy
         assert_eq!(admin.function_module("f").await.unwrap(), largest);
         expect_pulled("bbbb", &mut subscribe(&client, "billing").await).await;
     });
+}
+
+/// Sends to broker-b, whatever the routes say of the other.
+async fn send_to_b(client: &Client, bodies: &str) {
+    let producer = client.producer("shop").build().await.unwrap();
+    for body in bodies.chars() {
+        let message =
+            Message::new("orders", body.to_string()).queue(Queue::new("orders", "broker-b", 0));
+        let _ = until_ok("it is sent", async || producer.send(message.clone()).await).await;
+    }
+}
+
+/// Broker-b misses a deploy, and returns when the only broker that has it is gone.
+fn miss_a_deploy(site: &mut Site, leave: fn(&mut Site), come_back: fn(&mut Site)) {
+    site.run(async |client| begin(&client).await);
+    eventually("it knows the other", || site.options[1].data_dir.join("peers").exists());
+    eventually("it keeps its name", || {
+        std::fs::read(site.options[1].data_dir.join("peers")).unwrap() == b"broker-a\n"
+    });
+    leave(site);
+    site.run(async |client| {
+        until("it is offline", async || client.admin().brokers_away().await.unwrap().len() == 1)
+            .await;
+        client.admin().deploy_function("f", &module(true, 0)).await.unwrap();
+    });
+    site.kill(0);
+    come_back(site);
+}
+
+async fn expect_waiting(site: &Site, client: &Client) -> PullConsumer {
+    send_to_b(client, "abab").await;
+    let mut pull = subscribe(client, "billing").await;
+    until("it asks in vain", async || {
+        assert!(pull.poll(MOMENT).await.unwrap().is_empty(), "the old version is called");
+        site.running(1).metric("ringmq_function_missing_total") >= 2.0
+    })
+    .await;
+    eventually("it names the other", || site.running(1).log().contains("unreached=\"broker-a\""));
+    pull
+}
+
+fn waits_for_the_missed_deploy(leave: fn(&mut Site), come_back: fn(&mut Site)) {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = Site::of(folder.path(), &BROKERS, &[]);
+    miss_a_deploy(&mut site, leave, come_back);
+    let runtime = Runtime::new();
+    let client = runtime.block_on(site.connect());
+    let mut pull = runtime.block_on(expect_waiting(&site, &client));
+    doctor_finds(&site.namesrv(), "confirm_functions");
+    site.start(0);
+    runtime.block_on(expect_pulled("bb", &mut pull));
+}
+
+/// promise: at-least-once
+#[test]
+fn a_broker_that_missed_a_deploy_waits_although_the_name_servers_forgot_the_others() {
+    waits_for_the_missed_deploy(
+        |site| site.kill(1),
+        |site| {
+            site.restart_name_servers();
+            site.start(1);
+        },
+    );
+}
+
+/// promise: at-least-once
+#[test]
+fn a_broker_that_was_frozen_during_a_deploy_waits() {
+    waits_for_the_missed_deploy(|site| site.running(1).freeze(), |site| site.running(1).thaw());
+}
+
+#[test]
+fn an_operator_can_accept_the_version_that_a_broker_has() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = Site::of(folder.path(), &BROKERS, &[]);
+    miss_a_deploy(&mut site, |site| site.kill(1), |site| site.start(1));
+    let runtime = Runtime::new();
+    let client = runtime.block_on(site.connect());
+    let mut pull = runtime.block_on(expect_waiting(&site, &client));
+    let set = ringmq(&site.namesrv(), "config set broker-b confirm_functions=off");
+    assert_eq!(set.code, Some(0), "{set:?}");
+    runtime.block_on(expect_pulled("aa", &mut pull));
 }
 
 #[test]

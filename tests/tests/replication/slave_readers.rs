@@ -112,6 +112,35 @@ fn a_slave_runs_the_functions_of_its_master() {
     });
 }
 
+/// promise: at-least-once
+#[test]
+fn the_slave_of_a_master_that_may_have_missed_a_deploy_calls_no_function() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "sync_master");
+    Runtime::new().block_on(async {
+        let client = set.connect().await;
+        client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
+        in_sync(&client).await;
+        client.admin().deploy_function("ends_in", &module(false, 0)).await.unwrap();
+        set.stop(0);
+        std::fs::write(set.options[0].data_dir.join("peers"), "offline\n").unwrap();
+        set.start(0);
+        in_sync(&client).await;
+        send(&client, 0..100).await;
+        let consumer = client.pull_consumer("g").subscribe(TOPIC, Filter::sql("ends_in(7)"));
+        let mut consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
+        for broker in [0, 1] {
+            until("it asks in vain", async || {
+                assert!(consumer.poll(Duration::from_millis(100)).await.unwrap().is_empty());
+                set.running(broker).metric("ringmq_function_missing_total") > 0.0
+            })
+            .await;
+            assert_eq!(set.running(broker).metric("ringmq_function_calls_total"), 0.0);
+            set.kill(broker);
+        }
+    });
+}
+
 async fn eventually_commits(consumer: &mut PullConsumer) {
     until_ok("the commit", async || consumer.commit().await).await;
 }

@@ -1,15 +1,38 @@
 //! Binds expressions to the functions that the shard has, and says who may wait to call them.
+//!
+//! Invariant: a shard that may have missed a deploy calls nothing, because an older version could skip
+//! messages that the newest one matches.
 
 use crate::calls::line::TIMES_MAX;
 use crate::calls::runner::FunctionUsage;
 use crate::context::Context;
 use crate::filter::Filter;
+use crate::position::LogPosition;
 use crate::request::{Refuse, refuse};
 use crate::seam::Memory;
 use ringmq_schema::error::Status;
 use std::rc::Rc;
 
 impl<M: Memory> Context<M> {
+    /// Takes what the runtime of a master has found out from the other brokers.
+    pub(crate) fn confirm_functions(&mut self, is_confirmed: bool) {
+        self.functions_from = match is_confirmed {
+            true => self.functions_from.min(self.log.written_to()),
+            false => LogPosition::MAX,
+        };
+    }
+
+    /// Whether the shard has missed no deploy.
+    pub(crate) fn has_confirmed_functions(&self) -> bool {
+        self.functions_from.0 <= self.log.appended()
+    }
+
+    /// Whether the functions that it has are called.
+    pub(crate) fn calls_functions(&self) -> bool {
+        let config = &self.config.functions;
+        config.is_enabled && (self.has_confirmed_functions() || !config.needs_confirmation)
+    }
+
     /// A filter with the current versions of its functions, or the name of one that cannot be called.
     pub(crate) fn bound(&self, filter: Filter) -> Result<Filter, String> {
         let sql = match &filter {
@@ -18,7 +41,7 @@ impl<M: Memory> Context<M> {
         };
         let functions = self.state.registry.functions();
         let modules = sql.calls().iter().map(|call| {
-            let module = functions.module(&call.name).filter(|_| self.config.functions.is_enabled);
+            let module = functions.module(&call.name).filter(|_| self.calls_functions());
             module.cloned().ok_or_else(|| call.name.clone())
         });
         let modules = modules.collect::<Result<_, _>>()?;
@@ -31,6 +54,10 @@ impl<M: Memory> Context<M> {
             self.figures.function_missing += 1;
             let broker = &self.config.broker;
             let text = match self.config.functions.is_enabled {
+                true if self.state.registry.functions().module(&name).is_some() => format!(
+                    "{broker} may have missed a deploy of {name}, and calls it when it has reached \
+                     the other brokers (confirm_functions)"
+                ),
                 true => {
                     format!("{broker} has no function {name}: `ringmq function deploy` adds it")
                 }

@@ -67,6 +67,8 @@ pub(crate) struct Context<M: Memory> {
     /// Requests that wait for a turn to call functions, and when the next turn is.
     pub(crate) line: Line<M::Block>,
     pub(crate) share: Share,
+    /// From here on, the log lacks no deploy. The greatest position while that is not known.
+    pub(crate) functions_from: LogPosition,
     pub(crate) delays: DelayClock,
     /// Steps that wait for the log to reach a position.
     pub(crate) waiting: Waiting,

@@ -215,6 +215,7 @@ impl<M: Memory> Follower<M> {
             | Input::Routes(_)
             | Input::ChangeSettings(_)
             | Input::InSync(_)
+            | Input::FunctionsConfirmed(_)
             | Input::TurnEnd => {}
             Input::Tick => {
                 self.step(out);

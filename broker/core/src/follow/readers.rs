@@ -657,6 +657,11 @@ impl<M: Memory> Readers<M> {
         shard.end_held_reads(out);
     }
 
+    /// The master's log lacks no deploy from here on.
+    pub(crate) fn call_functions_from(&mut self, position: LogPosition) {
+        self.shard.cx.functions_from = position;
+    }
+
     /// Lets readers call functions. Only in a tick, so that the master's acknowledgements do not wait.
     pub(crate) fn step_calls(&mut self, out: &mut Outbox<M::Block>) {
         self.shard.step_calls(out);

@@ -193,6 +193,7 @@ impl<M: Memory> Follower<M> {
         let answer = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
         self.hear_news(&answer, out)?;
+        self.readers.call_functions_from(LogPosition(answer.functions_from()));
         self.take(&answer, frame.run, out)?;
         // A new master does not know it yet.
         let (end, watermark) =

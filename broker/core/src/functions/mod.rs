@@ -4,7 +4,7 @@
 
 use crate::context::Context;
 use crate::format::Format;
-use crate::peer::{Change, FunctionModule, Origin};
+use crate::peer::{Change, FunctionModule, Origin, RegistryChange};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::topics::changes::Changes;
@@ -15,6 +15,11 @@ use ringmq_schema::function as wire;
 use std::sync::Arc;
 
 impl Changes {
+    /// Whether some shard does not have this change yet.
+    pub(crate) fn is_spreading(&self, change: Option<&RegistryChange>) -> bool {
+        change.zip(self.home.as_ref()).is_some_and(|(it, home)| !home.all_have(it.version))
+    }
+
     pub(crate) fn change_function<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -31,9 +36,7 @@ impl Changes {
         let registry = &cx.state.registry;
         let known = registry.functions().change(name);
         // After the response, every shard must filter with this version.
-        let is_spreading =
-            known.zip(self.home.as_ref()).is_some_and(|(it, home)| !home.all_have(it.version));
-        if registry.has_staged_function() || is_spreading {
+        if registry.has_staged_function() || self.is_spreading(known) {
             let text = "a function is being changed at this moment";
             return Err(Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) });
         }
@@ -108,7 +111,7 @@ pub(crate) fn list_functions<M: Memory>(
         let changed = functions.change(name).map_or(0, |change| change.origin.changed);
         rows.push((usage, Arc::clone(module), changed));
     }
-    let (disabled, saturated) = (!cx.config.functions.is_enabled, cx.share.is_saturated(now_us));
+    let (disabled, saturated) = (!cx.calls_functions(), cx.share.is_saturated(now_us));
     cx.answer(asker, out, |fbb| {
         let mut list = Vec::new();
         for (usage, module, changed) in &rows {

@@ -83,6 +83,7 @@ impl Slave {
             sent_us: cx.now.mono_us,
             format: self.format_to_tell(cx),
             settings: None,
+            functions_from: cx.functions_from.0,
         };
         let settings = self.settings_to_tell(cx);
         let run = part.slices.iter().map(|slice| slice.range.len()).sum();

@@ -30,7 +30,7 @@ impl<M: Memory> Shard<M> {
         self.cx.runner.borrow_mut().keep(|name| functions.module(name));
         if !self.cx.line.is_empty() && self.cx.share.allows_turn(now_us) {
             let turn = Turn { digest: functions.digest(), now_us, work: 0 };
-            self.cx.runner.borrow_mut().turn = config.is_enabled.then_some(turn);
+            self.cx.runner.borrow_mut().turn = self.cx.calls_functions().then_some(turn);
             let mut work = 0;
             for _ in 0..TURN_REQUESTS_MAX {
                 let Some(queued) = self.cx.line.next() else { break };

@@ -147,6 +147,7 @@ impl<M: Memory> Shard<M> {
             Input::Routes(routes) => self.routes_changed(routes, out),
             Input::DiskHasRoom(room) => self.cx.disk_has_room = room,
             Input::SpareMemory(spare) => self.cx.log.fit_tail(spare, now),
+            Input::FunctionsConfirmed(is_confirmed) => self.cx.confirm_functions(is_confirmed),
             Input::CanTransfer(can) => self.cx.can_transfer = can,
             Input::Settings(new) => {
                 self.cx.config.take_over(&new);

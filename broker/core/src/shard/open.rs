@@ -297,6 +297,7 @@ impl<M: Memory> Shard<M> {
                 runner: Rc::new(RefCell::new(Runner::new(config.functions))),
                 line: Line::default(),
                 share: Share::default(),
+                functions_from: LogPosition::MAX,
                 now,
                 log,
                 indexes: Indexes::new(state.holes.iter().map(|hole| hole.base)),

@@ -111,10 +111,14 @@ impl Changes {
         news.truncate(fits.count().max(1));
         let more = news.len() == PAGE || news.len() < found;
         let version = news.last().filter(|_| more).map_or(last, |change| change.version);
+        let functions_confirmed = cx.has_confirmed_functions();
         cx.answer(asker, out, |fbb| {
             let list: Vec<_> = news.iter().map(|change| write(fbb, change)).collect();
             let definitions = Some(fbb.create_vector(&list));
-            Definitions::create(fbb, &DefinitionsArgs { definitions, version, more })
+            Definitions::create(
+                fbb,
+                &DefinitionsArgs { definitions, version, more, functions_confirmed },
+            )
         });
         Ok(())
     }
@@ -128,16 +132,22 @@ impl Changes {
     ) -> Handled {
         let request = read::<Definitions<'_>>(table)?;
         self.check_home_for_relief(cx)?;
-        let (mut changed, mut left) = (0, 0);
+        let (mut changed, mut left, mut functions_left) = (0, 0, false);
         for definition in request.definitions().into_iter().flatten() {
-            match self.take_definition(cx, &definition, out) {
+            let taken = self.take_definition(cx, &definition, out);
+            let function = definition.function_name().or(definition.deleted_function());
+            functions_left |= function.is_some() && taken != Taken::Nothing;
+            match taken {
                 Taken::Nothing => {}
                 Taken::Changed => changed += 1,
                 Taken::Left => left += 1,
             }
         }
         cx.answer(asker, out, |fbb| {
-            TakeDefinitionsAnswer::create(fbb, &TakeDefinitionsAnswerArgs { changed, left })
+            TakeDefinitionsAnswer::create(
+                fbb,
+                &TakeDefinitionsAnswerArgs { changed, left, functions_left },
+            )
         });
         Ok(())
     }
@@ -349,6 +359,10 @@ impl Changes {
         let hash = functions.module(name).map(|it| it.sha256);
         let is_known =
             functions.change(name).is_some_and(|ours| (ours.origin.changed, hash) >= theirs);
+        // The broker is confirmed when nothing is left, and then every shard calls what it has.
+        if is_known && self.is_spreading(functions.change(name)) {
+            return Taken::Left;
+        }
         if is_known || ringmq_filter::check_function_name(name).is_err() {
             return Taken::Nothing;
         }

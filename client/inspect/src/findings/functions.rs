@@ -29,8 +29,9 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
                 "this version of the function does not run on {}",
                 function.missing_on.join(", ")
             );
-            let advice =
-                "check the setting `functions` there, and the versions of master and slaves";
+            let advice = "start the brokers that are offline: one that may have missed a deploy waits \
+                          for them (confirm_functions). Otherwise check the setting `functions`, and \
+                          the versions of master and slaves";
             let urgency = if is_called { Warning } else { Note };
             found.push(Finding::new(Kind::FunctionMissing, urgency, name, text, advice));
         }

@@ -111,6 +111,11 @@ impl Broker {
         self.shard.iter().flat_map(Shard::stalled).next().map_or(Ok(()), violation)
     }
 
+    /// Tells the shard whether it has missed no deploy.
+    pub(super) fn confirm(&mut self, is_confirmed: bool) -> Verdict {
+        self.feed(Input::FunctionsConfirmed(is_confirmed))
+    }
+
     /// The fuel that the present versions of its functions have used.
     pub(super) fn fuel(&self) -> u64 {
         self.shard.iter().flat_map(Shard::function_usage).map(|usage| usage.fuel).sum()

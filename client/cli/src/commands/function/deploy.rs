@@ -62,14 +62,6 @@ pub(super) async fn run(source: &FunctionSource, global: &Global) -> Result<(), 
         confirm::at_terminal(&effect, global.yes)?;
     }
     let away = Away::anywhere(&admin).await?;
-    if !away.names().is_empty() && admin.function_module(name).await.is_ok() {
-        let effect = format!(
-            "replaces {name} while {} is offline; a broker that returns and reaches no other one skips \
-             messages by the old version",
-            away.names().join(", ")
-        );
-        confirm::destructive(&effect, global.yes)?;
-    }
     admin.deploy_function(name, &wasm).await?;
     away.warn("other brokers pass the function on later");
     if global.output == Form::Json {

@@ -4,7 +4,7 @@
 //! The judge holds that:
 //! - nothing is skipped that every version since its sending matches, or on which the function fails;
 //! - nothing is delivered that none of these versions matches;
-//! - a broker that was offline filters with the newest version;
+//! - a broker that was offline filters with the newest version, or waits while it reaches no other;
 //! - messages that were kept for other filters are examined again after a deploy;
 //! - producers are served throughout, and every consumer reaches the end.
 
@@ -38,6 +38,8 @@ pub enum Bug {
     FaultIsNoMatch,
     /// After a deploy, a pop does not get what an earlier version has kept for other filters.
     MarksSurviveDeploy,
+    /// A broker that starts and reaches no other calls the version that it has.
+    StartsConfirmed,
 }
 
 /// What a clean run did.
@@ -55,6 +57,7 @@ struct Site {
     words: Words,
     topic: u32,
     journal: Journal,
+    is_confirmed: bool,
     consumers: Vec<Consumer>,
 }
 
@@ -71,6 +74,7 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Verdict<Summary> {
     let mut random = Random::new(seed);
     let sites = [Site::new("a", &mut random)?, Site::new("b", &mut random)?];
     let mut world = World { random, bug, sites, version: Version::Missing, changes: 0 };
+    world.exchange()?;
     let mut summary = Summary::default();
     for _ in 0..STEPS {
         world.step()?;
@@ -90,17 +94,17 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Verdict<Summary> {
 impl World {
     fn step(&mut self) -> Verdict {
         let at = self.random.index(2);
-        let may_crash = self.sites[1 - at].broker.is_online();
+        let is_any_online = self.sites.iter().any(|site| site.broker.is_online());
         let (site, random) = (&mut self.sites[at], &mut self.random);
         match random.below(100) {
-            0..6 => {
+            0..6 if is_any_online => {
                 let version = *random.pick(&[Version::Plain, Version::Inverse]);
                 let version = if random.once_in(6) { Version::Missing } else { version };
                 self.deploy(version)?;
             }
             6..14 => self.start(at)?,
             _ if !site.broker.is_online() => {}
-            14..17 if may_crash => {
+            14..17 => {
                 site.broker.crash(*random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]));
                 site.consumers.iter_mut().for_each(Consumer::disconnect);
             }
@@ -114,17 +118,33 @@ impl World {
         self.sites.iter_mut().try_for_each(|site| site.hear(self.bug))
     }
 
-    /// Starts a broker unless it is online. It takes over the definitions of the other, and the reverse.
+    /// Starts a broker unless it is online.
     fn start(&mut self, at: usize) -> Verdict {
-        if self.sites[at].broker.is_online() {
+        let site = &mut self.sites[at];
+        if site.broker.is_online() {
             return Ok(());
         }
-        self.sites[at].broker.start()?;
-        for (from, to) in [(at, 1 - at), (1 - at, at)] {
-            let definitions = topic::definitions(&mut self.sites[from].broker)?;
-            topic::take(&mut self.sites[to].broker, &definitions)?;
+        site.broker.start()?;
+        site.is_confirmed = self.bug == Some(Bug::StartsConfirmed);
+        if site.is_confirmed {
+            site.broker.confirm(true)?;
         }
-        self.sites[at].journal.deployed(self.version);
+        site.deployed(self.version);
+        if self.sites[1 - at].broker.is_online() { self.exchange() } else { Ok(()) }
+    }
+
+    /// Each broker takes over the definitions of the other, and so has missed no deploy.
+    fn exchange(&mut self) -> Verdict {
+        for (from, to) in [(0, 1), (1, 0)] {
+            let definitions = topic::definitions(&mut self.sites[from].broker)?;
+            let site = &mut self.sites[to];
+            topic::take(&mut site.broker, &definitions)?;
+            site.hear(self.bug)?;
+            if !std::mem::replace(&mut site.is_confirmed, true) {
+                site.deployed(self.version);
+                site.broker.confirm(true)?;
+            }
+        }
         Ok(())
     }
 
@@ -142,7 +162,7 @@ impl World {
         (self.version, self.changes) = (version, self.changes + 1);
         let (deletes, change) = (version == Version::Missing, self.changes);
         for site in self.sites.iter_mut().filter(|site| site.broker.is_online()) {
-            site.journal.deployed(version);
+            site.deployed(version);
             topic::ask(&mut site.broker, Opcode::ChangeFunction, |fbb| {
                 let name = Some(fbb.create_string("f"));
                 let wasm = (!deletes).then(|| fbb.create_vector(&wasm));
@@ -177,7 +197,12 @@ impl Site {
             consumers
                 .push(Consumer::new(Kind::Pop { group, keeps }, *random.pick(&Selector::ALL[1..])));
         }
-        Ok(Site { broker, words, topic, journal: Journal::new(), consumers })
+        Ok(Site { broker, words, topic, journal: Journal::new(), is_confirmed: false, consumers })
+    }
+
+    /// The newest version in the cluster, which is as good as missing until the broker is confirmed.
+    fn deployed(&mut self, version: Version) {
+        self.journal.deployed(if self.is_confirmed { version } else { Version::Missing });
     }
 
     fn produce(&mut self, random: &mut Random) -> Verdict {
