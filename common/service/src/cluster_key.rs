@@ -21,9 +21,11 @@ pub fn read(path: &Path) -> Result<String, String> {
         let file = std::fs::File::open(path)?;
         #[cfg(unix)]
         {
-            use std::os::unix::fs::PermissionsExt as _;
-            let mode = file.metadata()?.permissions().mode();
-            if mode & 0o077 != 0 {
+            use std::os::unix::fs::MetadataExt as _;
+            let found = file.metadata()?;
+            // Only by its group can root give a key to a server, as Kubernetes does with `fsGroup`.
+            let forbidden = if found.uid() == 0 && found.gid() != 0 { 0o037 } else { 0o077 };
+            if found.mode() & forbidden != 0 {
                 let why = format!("others may read it: `chmod 600 {shown}`");
                 return Err(io::Error::other(why));
             }
