@@ -27,7 +27,6 @@ mod machine;
 mod net;
 mod preflight;
 pub mod program;
-mod quotas;
 mod signal;
 mod sys;
 mod visitor;

@@ -1,9 +1,9 @@
 //! What is known of the other side of a connection: plain data, which the executor fills in.
 
-use crate::quotas::{Seat, Usage};
 use ringmq_access::Caller;
 use ringmq_access::acting::Actors;
 use ringmq_access::guard::Login;
+use ringmq_access::quotas::{Seat, Usage};
 use ringmq_access::scram::Keys;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};

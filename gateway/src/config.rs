@@ -50,6 +50,14 @@ pub struct Config {
     pub tls_certificate: String,
     /// File with its private key.
     pub tls_key: String,
+    /// Refuse plain text on every port.
+    pub tls_required: bool,
+    /// File with the CAs of which clients must show a certificate. Empty: they need none.
+    pub tls_client_ca: String,
+    /// Clients may also come without one.
+    pub tls_client_optional: bool,
+    /// The name in a client's certificate is that of its user.
+    pub certificate_users: bool,
     /// Address at which clients reach the gateway. `None`: the one that they connected to.
     pub advertise: Option<IpAddr>,
     /// Listen beyond loopback, although clients need no password.
@@ -190,6 +198,10 @@ impl Default for Config {
             http_listen: None,
             tls_certificate: String::new(),
             tls_key: String::new(),
+            tls_required: false,
+            tls_client_ca: String::new(),
+            tls_client_optional: false,
+            certificate_users: false,
             advertise: None,
             insecure: false,
             register: true,
@@ -307,10 +319,17 @@ keys! {
     tls_certificate: String, "PEM file with the certificate presented to TLS clients; if not set, \
                               the gateway generates a self-signed certificate";
     tls_key: String, "PEM file with the private key for the server certificate";
+    tls_required: bool, "Reject plain text on every port, and serve metrics over HTTPS if tls_certificate \
+                         is set. Name servers then do not forward RocketMQ clients to this gateway";
+    tls_client_ca: String, "PEM file with CA certificates. Enables mutual TLS: clients must present a \
+                            certificate signed by one of them; needs tls_required or tls_client_optional";
+    tls_client_optional: bool, "With tls_client_ca, also accept clients without a certificate";
+    certificate_users: Switch, "With on, a client without credentials is the user named in its \
+                                certificate; needs tls_client_ca and access = on";
     advertise: Option<IpAddr>, "IP address advertised to clients; if not set, the address that the \
                                 client connected to";
-    insecure: bool, "Allow listening on a non-loopback address, even though clients may connect \
-                     without authentication or TLS";
+    insecure: bool, "Allow listening on a non-loopback address without access = on, tls_required, \
+                     tls_certificate and TLS to the cluster";
     register: bool, "Register with the name servers, so that they forward RocketMQ clients to this \
                      gateway";
     connections_max: usize, "Maximum number of connections";
@@ -411,6 +430,37 @@ impl Config {
         key.map_err(|why| anyhow::anyhow!("cluster_key_file: {why}"))
     }
 
+    /// Refuses guards that would have no effect, and to listen beyond loopback without all of them.
+    pub(crate) fn check_exposure(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.tls_client_ca.is_empty() || self.tls_required || self.tls_client_optional,
+            "clients without TLS would need no certificate of tls_client_ca: set tls_required, or \
+             tls_client_optional"
+        );
+        anyhow::ensure!(
+            !self.certificate_users || self.access && !self.tls_client_ca.is_empty(),
+            "certificate_users has no effect without tls_client_ca and access = on"
+        );
+        if self.insecure || self.listen.ip().is_loopback() {
+            return Ok(());
+        }
+        let guards = [
+            (self.access, "access = on"),
+            (self.tls_required, "tls_required"),
+            (!self.tls_certificate.is_empty(), "tls_cert and tls_key"),
+            (self.cluster_tls()?.is_some(), "cluster_tls_ca"),
+        ];
+        let missing: Vec<_> = guards.iter().filter(|(is_set, _)| !is_set).map(|it| it.1).collect();
+        anyhow::ensure!(
+            missing.is_empty(),
+            "anyone on the network could use {}, or read what clients send: set {}. Or listen on \
+             127.0.0.1, or add --insecure if the network is trusted",
+            self.listen,
+            missing.join(", ")
+        );
+        Ok(())
+    }
+
     /// How connections to the cluster are encrypted, if they are.
     pub(crate) fn cluster_tls(&self) -> ringmq::Result<Option<Tls>> {
         let file = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
@@ -425,6 +475,7 @@ impl Config {
 impl Settings for Config {
     const KEYS: &'static [Key<Config>] = KEYS;
     const PREFIX: &'static str = "RINGMQ_GATEWAY_";
+    const SYNONYMS: &'static [(&'static str, &'static str)] = &[("tls_cert", "tls_certificate")];
 }
 
 /// How a value is written.
@@ -597,6 +648,7 @@ impl Setting for Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringmq_service::settings::{Layers, Source};
 
     #[test]
     fn every_setting_reads_back_as_it_is_shown() {
@@ -617,5 +669,40 @@ mod tests {
         assert!(set("frame_bytes_max", "4 GiB").contains("511 MiB"));
         assert!(set("frame_bytes_max", "0 B").contains("1 byte"));
         assert!(!set("advertise", "gateway").is_empty() && !set("listen", "127.0.0.1").is_empty());
+    }
+
+    #[test]
+    fn beyond_loopback_every_guard_is_needed_and_the_missing_one_is_named() {
+        let guards = [
+            ("access", "on"),
+            ("tls_required", "true"),
+            ("tls_cert", "server.pem"),
+            ("cluster_tls_ca", "system"),
+        ];
+        for missing in 0..=guards.len() {
+            let mut layers = Layers::<Config>::default();
+            let given = guards.iter().enumerate().filter(|(at, _)| *at != missing).map(|it| it.1);
+            for (name, value) in given.chain(&[("listen", "0.0.0.0:10920")]) {
+                layers.put(name, (*value).to_owned(), Source::Program).unwrap();
+            }
+            let config = layers.resolve().unwrap();
+            match (config.check_exposure(), guards.get(missing)) {
+                (Err(error), Some((name, _))) => {
+                    assert!(error.to_string().contains(&format!("set {name}")), "{error}")
+                }
+                (checked, guard) => {
+                    assert!(checked.is_ok() && guard.is_none(), "{checked:?} {guard:?}")
+                }
+            }
+            assert!(Config { insecure: true, ..config }.check_exposure().is_ok());
+        }
+    }
+
+    #[test]
+    fn the_variables_of_a_kubernetes_service_are_no_settings() {
+        let mut layers = Layers::<Config>::default();
+        let variable = ("RINGMQ_GATEWAY_MQTT_PORT".to_owned(), "tcp://10.0.0.7:1883".to_owned());
+        layers.environment([variable].into_iter()).unwrap();
+        assert_eq!(layers.resolve().unwrap(), Config::default());
     }
 }

@@ -130,11 +130,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
     Box::pin(async move {
         let listen = config.listen;
-        ensure!(
-            listen.ip().is_loopback() || config.insecure,
-            "anyone on the network could read what clients send to {listen}, and use it if access is \
-         off: listen on 127.0.0.1, or add --insecure if the network is trusted"
-        );
+        config.check_exposure()?;
         ensure!(
             config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
             "mqtt_checkpoint_interval is at least {CHECKPOINT_MIN:?}"
@@ -198,7 +194,15 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             tasks.spawn(mqtt::watch_gateways(Arc::clone(&protocols.mqtt)));
             tasks.spawn(mqtt::look_after(Arc::clone(&protocols.mqtt)));
         }
-        if base.config.register {
+        if base.config.access {
+            let base = Arc::clone(&base);
+            tasks.spawn(async move { base.accounts.follow(&base.admin).await });
+        }
+        if let Some(tls) = base.tls.given().cloned() {
+            tasks.spawn(async move { tls.follow().await });
+        }
+        // Name servers pass on what clients send to them, which is plain text.
+        if base.config.register && !base.config.tls_required {
             let base = Arc::clone(&base);
             tasks.spawn(async move {
                 tokio::select! {
@@ -211,12 +215,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         if let Some((listener, _)) = http {
             let (checked, is_ready) = watch::channel(readiness::without_master());
             tasks.spawn(readiness::keep(base.admin.clone(), checked));
-            tasks.spawn(metrics::serve(
-                listener,
-                Arc::clone(&base.figures),
-                base.stopping.subscribe(),
-                is_ready,
-            ));
+            tasks.spawn(metrics::serve(listener, Arc::clone(&base), is_ready));
         }
         Ok(Running {
             address,
@@ -314,14 +313,11 @@ async fn finish_transactions(amqp: &Arc<Amqp>) {
     }
 }
 
-async fn look_after(Protocols { base, rocketmq, mqtt, amqp }: Protocols) {
+async fn look_after(Protocols { base, rocketmq, amqp, .. }: Protocols) {
     loop {
         tokio::time::sleep(LOOK).await;
         base.agents.expire(base.config.client_expiry).await;
         rocketmq.look_after().await;
-        if let Err(error) = mqtt::recheck(&mqtt).await {
-            tracing::debug!(%error, "the permissions of MQTT clients could not be refreshed");
-        }
         if base.config.amqp_port.is_some() {
             finish_transactions(&amqp).await;
         }

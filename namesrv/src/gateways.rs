@@ -99,7 +99,10 @@ impl Gateways {
     pub(crate) fn is_any(&self) -> bool {
         let is_any = !self.live().is_empty();
         if !is_any && !self.missed.swap(true, Relaxed) {
-            tracing::warn!("a RocketMQ client is refused: start ringmq-gateway to serve them");
+            tracing::warn!(
+                "a RocketMQ client is refused: start ringmq-gateway to serve them, or give them \
+                 the address of a gateway that has tls_required"
+            );
         }
         is_any
     }

@@ -197,6 +197,8 @@ pub struct Amqp {
     deliveries: u32,
     /// Messages that came while it waited for something else.
     early: VecDeque<Frame>,
+    /// It has a user, who may lose its access.
+    may_close: bool,
 }
 
 /// What a frame is, its fields, and what follows them.
@@ -205,7 +207,32 @@ type Frame = (u64, Value, Vec<u8>);
 impl Amqp {
     /// Connects with this client id.
     pub fn connect(address: SocketAddr, container: &str) -> Amqp {
-        let mut amqp = Amqp::greet(address, b"AMQP\0\x01\0\0");
+        Amqp::greet(address, b"AMQP\0\x01\0\0").open(container)
+    }
+
+    /// The same as a user. `None`: it is not let in.
+    pub fn login(address: SocketAddr, user: &str, password: &str) -> Option<Amqp> {
+        let (mut amqp, code) = Amqp::authenticate(address, user, password);
+        (code == Uint(0)).then_some(())?;
+        amqp.stream.write_all(b"AMQP\0\x01\0\0").expect("the gateway reads");
+        amqp.stream.read_exact(&mut [0; 8]).expect("the gateway answers");
+        Some(Amqp { may_close: true, ..amqp.open(user) })
+    }
+
+    /// Waits for a message. Returns false if the gateway closes the connection instead.
+    pub fn gets_message(&mut self) -> bool {
+        self.early.pop_front().is_some()
+            || loop {
+                match self.next().expect("a message, or a reason").0 {
+                    0x14 => break true,
+                    0x18 => break false,
+                    _ => {}
+                }
+            }
+    }
+
+    fn open(self, container: &str) -> Amqp {
+        let mut amqp = self;
         amqp.say(list(0x10, &[text(container)]), &[]);
         amqp.say(list(0x11, &[Null, Uint(0), Uint(5_000), Uint(5_000)]), &[]);
         amqp.hear(0x10);
@@ -215,10 +242,15 @@ impl Amqp {
 
     /// Sends a name and a password. Returns the code of the outcome.
     pub fn sasl(address: SocketAddr, user: &str, password: &str) -> Value {
+        Amqp::authenticate(address, user, password).1
+    }
+
+    fn authenticate(address: SocketAddr, user: &str, password: &str) -> (Amqp, Value) {
         let mut amqp = Amqp::greet(address, b"AMQP\x03\x01\0\0");
         let response = Bytes(format!("\0{user}\0{password}").into());
         amqp.say_as(1, list(0x41, &[symbol("PLAIN"), response]), &[]);
-        amqp.hear(0x44).0.field(0).clone()
+        let code = amqp.hear(0x44).0.field(0).clone();
+        (amqp, code)
     }
 
     fn greet(address: SocketAddr, header: &[u8; 8]) -> Amqp {
@@ -226,7 +258,7 @@ impl Amqp {
         stream.set_read_timeout(Some(PATIENCE)).expect("a time above 0");
         stream.write_all(header).expect("the gateway reads");
         stream.read_exact(&mut [0; 8]).expect("the gateway answers");
-        Amqp { stream, handles: 0, deliveries: 0, early: VecDeque::new() }
+        Amqp { stream, handles: 0, deliveries: 0, early: VecDeque::new(), may_close: false }
     }
 
     fn say(&mut self, what: Value, payload: &[u8]) {
@@ -268,7 +300,10 @@ impl Amqp {
     fn try_hear(&mut self, wanted: u64) -> Option<(Value, Vec<u8>)> {
         loop {
             let (kind, fields, rest) = self.next()?;
-            assert!(kind != 0x18 || wanted == 0x18, "the gateway closed: {fields:?}");
+            assert!(
+                kind != 0x18 || wanted == 0x18 || self.may_close,
+                "the gateway closed: {fields:?}"
+            );
             if kind == wanted {
                 return Some((fields, rest));
             }
@@ -511,7 +546,8 @@ impl Amqp {
     ) -> Option<Amqp> {
         let stream = TcpStream::connect_timeout(&address, limit).ok()?;
         stream.set_read_timeout(Some(limit)).and_then(|()| stream.set_nodelay(true)).ok()?;
-        let mut amqp = Amqp { stream, handles: 1, deliveries: 0, early: VecDeque::new() };
+        let mut amqp =
+            Amqp { stream, handles: 1, deliveries: 0, early: VecDeque::new(), may_close: false };
         amqp.exchange_headers(b"AMQP\x03\x01\0\0")?;
         let response = Bytes(format!("\0{user}\0{password}").into());
         amqp.say_as(1, list(0x41, &[symbol("PLAIN"), response]), &[]);

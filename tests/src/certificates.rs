@@ -1,9 +1,12 @@
 //! Certificates as `ringmq generate certificates` makes them, and servers that use them.
 #![allow(clippy::missing_panics_doc)] // Panicking is how a test says that a promise is broken.
 
-use crate::server::{BrokerOptions, Process, binary};
+use crate::server::{BrokerOptions, PATIENCE, Process, binary};
 use ringmq::{Client, ErrorKind, Tls};
-use std::net::SocketAddr;
+use ringmq_tls::files::{self, Identity};
+use ringmq_tls::{BlockingStream, Connector, Session};
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -55,6 +58,37 @@ impl Certificates {
     /// What a client with a certificate knows.
     pub fn known(&self) -> Tls {
         self.trusted().client_certificate(self.path("client.pem"), self.path("client.key"))
+    }
+
+    /// A connection that trusts them, and shows the certificate of a client if there is one.
+    pub fn stream(
+        &self,
+        address: SocketAddr,
+        client: Option<&Certificates>,
+    ) -> io::Result<BlockingStream> {
+        let socket = TcpStream::connect(address)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        BlockingStream::new(socket, Some(self.session(address, client)))
+    }
+
+    /// The session for such a connection.
+    pub fn session(&self, address: SocketAddr, client: Option<&Certificates>) -> Session {
+        let roots = files::authorities(&self.path("ca.pem")).expect("an authority");
+        let read =
+            |of: &Certificates| Identity::read(&of.path("client.pem"), &of.path("client.key"));
+        let connector = Connector::new(roots, client.map(read).transpose().expect("a certificate"));
+        connector.expect("it can be trusted").session(&address.to_string()).expect("a session")
+    }
+
+    /// What a server responds to a request for its metrics over HTTPS.
+    pub fn metrics(&self, server: &Process) -> String {
+        let address = server.value("http").parse().expect("an address");
+        let mut stream = self.stream(address, None).expect("it serves HTTPS");
+        let request = b"GET /metrics HTTP/1.1\r\nHost: tests\r\nConnection: close\r\n\r\n";
+        stream.write_all(request).and_then(|()| stream.flush()).expect("it reads");
+        let mut text = String::new();
+        stream.read_to_string(&mut text).expect("it responds");
+        text
     }
 
     /// A name server on a port of its own.

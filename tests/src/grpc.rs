@@ -123,6 +123,8 @@ pub struct Grpc {
     runtime: Runtime,
     sender: SendRequest<Once>,
     client: &'static str,
+    /// Further headers of each request.
+    pub headers: Vec<(&'static str, String)>,
 }
 
 impl Grpc {
@@ -141,7 +143,7 @@ impl Grpc {
             tokio::spawn(connection);
             Some(sender)
         })?;
-        Some(Grpc { runtime, sender, client })
+        Some(Grpc { runtime, sender, client, headers: Vec::new() })
     }
 
     fn request(&self, method: &str, request: &Fields) -> hyper::Request<Once> {
@@ -152,6 +154,8 @@ impl Grpc {
         ));
         let request = request.header("content-type", "application/grpc");
         let request = request.header("te", "trailers").header("x-mq-client-id", self.client);
+        let request =
+            self.headers.iter().fold(request, |all, (name, value)| all.header(*name, value));
         request.body(Once(Some(data.into()))).expect("a request")
     }
 

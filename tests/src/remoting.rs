@@ -4,7 +4,7 @@
 
 use crate::certificates::Certificates;
 use crate::server::{PATIENCE, Process};
-use ringmq_tls::{BlockingStream, Connector, Session, files};
+use ringmq_tls::{BlockingStream, Session};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -68,9 +68,12 @@ impl Remoting {
 
     /// Connects with TLS, and trusts these certificates.
     pub fn encrypted(address: SocketAddr, trusted: &Certificates) -> Remoting {
-        let roots = files::authorities(&trusted.path("ca.pem")).expect("an authority");
-        let connector = Connector::new(roots, None).expect("it can be trusted");
-        Remoting::begin(address, Some(connector.session(&address.to_string()).expect("a session")))
+        Remoting::begin(address, Some(trusted.session(address, None)))
+    }
+
+    /// The same with the client certificate of these.
+    pub fn certified(address: SocketAddr, own: &Certificates) -> Remoting {
+        Remoting::begin(address, Some(own.session(address, Some(own))))
     }
 
     fn begin(address: SocketAddr, session: Option<Session>) -> Remoting {

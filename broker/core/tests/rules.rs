@@ -1,6 +1,7 @@
 //! What users may do follows from their present rules, whatever was asked before.
 
 use crate::desk::{Desk, Files, Random, config};
+use crate::pop::{Asked, group};
 use ringmq_access::{
     Action, Actions, Caller, Decisions, Names, Quotas, Rule, Subject, User, gate, scram::Keys,
 };
@@ -59,6 +60,36 @@ fn change(desk: &mut Desk, user: &User, creates: bool) {
         ChangeAccess::create(fbb, &ChangeAccessArgs { user, creates, ..Default::default() })
     });
     assert_eq!(answer.status, Status::Ok);
+}
+
+#[test]
+fn long_polls_end_when_a_user_loses_a_right_and_not_when_it_gains_one() {
+    let mut desk = Desk::open(config(), Files::default());
+    let (topic, group) = (desk.create_topic("a", 1), group(&mut desk, "g"));
+    let mut random = Random(1);
+    change(&mut desk, &random_user(&mut random, "ann"), true);
+    let mut bob = User { rules: Vec::new(), ..random_user(&mut random, "bob") };
+    change(&mut desk, &bob, true);
+    let (subject, actions) = (Subject::Topic("a".to_owned(), false), Actions::ALL);
+    let allow = Rule { denies: false, subject, actions, sources: Vec::new() };
+    let deny = Rule { denies: true, ..allow.clone() };
+    let mut polls = Vec::new();
+    for (rules, ends) in [
+        (vec![allow.clone()], false),
+        (vec![allow.clone(), deny], true),
+        (vec![allow], false),
+        (vec![], true),
+    ] {
+        if polls.is_empty() {
+            polls.push(desk.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 20_000));
+            polls.push(Asked { wait_ms: 20_000, ..Asked::new(group, topic) }.send(&mut desk));
+        }
+        bob.rules = rules;
+        change(&mut desk, &bob, false);
+        desk.advance(1);
+        polls.retain(|poll| desk.take(*poll).is_none());
+        assert_eq!(polls.len(), if ends { 0 } else { 2 }, "{:?}", bob.rules);
+    }
 }
 
 /// A request to send to a topic, or to read some topics.

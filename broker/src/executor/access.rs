@@ -210,7 +210,7 @@ impl Executor {
         quotas: Quotas,
     ) -> Result<(), Refusal> {
         let state = &self.state;
-        let seat = state.usages.seat(user, quotas).map_err(|text| {
+        let seat = state.usages.seat(user, quotas, "broker").map_err(|text| {
             state.control.over_quota.fetch_add(1, Ordering::Relaxed);
             (Status::TooManyConnections, text, FULL_RETRY_AFTER_MS)
         })?;

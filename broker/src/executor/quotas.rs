@@ -8,8 +8,8 @@
 use super::access::Refusal;
 use super::executor::Executor;
 use crate::net::connection::Connection;
-use crate::quotas::Usage;
 use ringmq_access::SERVER;
+use ringmq_access::quotas::Usage;
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{ANY_SHARD, FLAG_ONE_WAY, FrameHeader};

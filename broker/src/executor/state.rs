@@ -14,7 +14,7 @@ use crate::disk::beside::Beside;
 use crate::disk::removal::Removals;
 use crate::disk::room::Room;
 use crate::net::transfer::Transfers;
-use crate::quotas::Usages;
+use ringmq_access::quotas::Usages;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 

@@ -43,6 +43,7 @@ pub use types::{
     MessageType, OwnedQueue, Permission, QueueLag, QueueStats, ResetTo, RunningMessage,
     ShardStatus, SlaveStatus, TopicDescription, TopicSpec,
 };
+pub use users::ChangedUsers;
 
 use crate::client::Client;
 use crate::connection::{Actor, Answer, Request, Tables};

@@ -5,32 +5,61 @@ use super::together::{Change, new_change};
 use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_access::exchange::Credentials;
 use ringmq_access::scram::Keys;
 use ringmq_access::signing::Sealer;
 use ringmq_schema::access as wire;
+use ringmq_schema::admin;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::opcode::Opcode;
+use std::time::Duration;
+
+/// The next broker is asked for the users too after this time: revoking access must not wait for one
+/// that is frozen.
+const NEXT_BROKER: Duration = Duration::from_millis(500);
+
+/// A page of changes.
+#[derive(Debug)]
+pub struct ChangedUsers {
+    /// Names, each with its user unless that was deleted.
+    pub users: Vec<(String, Option<ringmq_access::User>)>,
+    /// The next page is after this version.
+    pub version: u64,
+    /// The next page is there already.
+    pub has_more: bool,
+}
 
 impl Admin {
     /// Returns the users whose names start with `prefix`, sorted. Only for administrators.
     pub async fn users(&self, prefix: &str) -> Result<Vec<User>> {
         let operation = "list users";
-        let mut users = Vec::new();
-        // All brokers have the same users. One that was away asks the others before it registers.
-        for broker in self.masters(operation).await?.into_iter().take(1) {
-            let request = Request::new(Opcode::ListUsers, operation);
-            let answer = self.ask(&broker.broker, request, |fbb| {
+        let (mut masters, mut asking) =
+            (self.masters(operation).await?.into_iter(), FuturesUnordered::new());
+        let ask = |broker: String| async move {
+            let answer = self.ask(&broker, Request::new(Opcode::ListUsers, operation), |fbb| {
                 let prefix = Some(fbb.create_string(prefix));
                 wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix })
             });
-            let answer = answer.await.map_err(|error| error.on(broker.broker))?;
-            let table = answer.read::<wire::ListUsersAnswer<'_>>(operation)?;
-            for user in table.users().into_iter().flatten() {
-                // Answers have no keys, and none are needed here.
-                let user = ringmq_access::User::read(&user, Some(&Keys::of_nobody(&[], "")));
-                users.push(User::read(user.map_err(|error| Error::protocol(operation, error))?));
+            answer.await.map_err(|error| error.on(broker.as_str()))
+        };
+        // All brokers have the same users. One that was away asks the others before it registers.
+        let answer = loop {
+            asking.extend(masters.next().map(|master| ask(master.broker)));
+            match tokio::time::timeout(NEXT_BROKER, asking.next()).await {
+                Ok(Some(Err(error)))
+                    if error.is_retryable() && masters.len() + asking.len() > 0 => {}
+                Ok(answer) => break answer.unwrap_or_else(|| Err(Error::closed(operation)))?,
+                Err(_) => {}
             }
+        };
+        let mut users = Vec::new();
+        for user in
+            answer.read::<wire::ListUsersAnswer<'_>>(operation)?.users().into_iter().flatten()
+        {
+            // Answers have no keys, and none are needed here.
+            let user = ringmq_access::User::read(&user, Some(&Keys::of_nobody(&[], "")));
+            users.push(User::read(user.map_err(|error| Error::protocol(operation, error))?));
         }
         Ok(users)
     }
@@ -185,6 +214,28 @@ impl Admin {
         }
         let text = "the name servers know no broker";
         Err(failed.unwrap_or_else(|| Error::new(ErrorKind::Unreachable, operation, text)))
+    }
+
+    /// The users that have changed on a broker after a version of its definitions. Only for servers.
+    pub(crate) async fn changed_users(&self, broker: &str, after: u64) -> Result<ChangedUsers> {
+        let operation = "follow users";
+        let request = Request::new(Opcode::QueryDefinitions, operation);
+        let answer = self.ask(broker, request, |fbb| {
+            admin::QueryDefinitions::create(fbb, &admin::QueryDefinitionsArgs { after })
+        });
+        let answer = answer.await.map_err(|error| error.on(broker))?;
+        let page = answer.read::<admin::Definitions<'_>>(operation)?;
+        let mut users = Vec::new();
+        for definition in page.definitions().into_iter().flatten() {
+            if let Some(name) = definition.deleted_user() {
+                users.push((name.to_owned(), None));
+            } else if let Some(bytes) = definition.user() {
+                let user = ringmq_access::User::from_bytes(bytes.bytes());
+                let user = user.map_err(|error| Error::protocol(operation, error))?;
+                users.push((user.name.clone(), Some(user)));
+            }
+        }
+        Ok(ChangedUsers { users, version: page.version(), has_more: page.more() })
     }
 
     async fn change_user(

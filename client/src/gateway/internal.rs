@@ -2,6 +2,7 @@
 //!
 //! This is internal to RingMQ and may change in any release.
 
+use crate::admin::ChangedUsers;
 use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
 use crate::fence::Fence;
@@ -45,6 +46,15 @@ pub fn binds_by(consumer: SimpleConsumerBuilder, property: &'static str) -> Simp
 /// brokers, so an empty result means that none was stored.
 pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received>> {
     consumer.drain(max).await
+}
+
+/// The users that have changed on a broker after a version of its definitions, with their keys.
+pub fn changed_users<'a>(
+    admin: &'a Admin,
+    broker: &'a str,
+    after: u64,
+) -> BoxFuture<'a, Result<ChangedUsers>> {
+    Box::pin(admin.changed_users(broker, after))
 }
 
 /// Verifies a record that was read from a broker's file.

@@ -24,6 +24,8 @@ pub use crate::registration::{ClientInfo, RegisteredClient};
 
 // The rest is for RingMQ's own gateway, and may change in any release.
 #[doc(hidden)]
+pub use crate::admin::ChangedUsers;
+#[doc(hidden)]
 pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
 #[doc(hidden)]
 pub use crate::fence::Fence;
@@ -31,6 +33,7 @@ pub use crate::fence::Fence;
 pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
 pub use internal::{
-    any_type, binds_by, checks, clock_ahead_ms, drain, end_transaction, fenced, known_queues,
-    lenient, ordered_topics, ping, placed_by, raise, routed_topic_id, stored_record, topic_id,
+    any_type, binds_by, changed_users, checks, clock_ahead_ms, drain, end_transaction, fenced,
+    known_queues, lenient, ordered_topics, ping, placed_by, raise, routed_topic_id, stored_record,
+    topic_id,
 };

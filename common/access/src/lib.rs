@@ -11,6 +11,7 @@
 //! - [`acting`]: users for whom a server acts on a connection;
 //! - [`exchange`]: an authentication as a client sends it;
 //! - [`signing`]: access keys, with which clients of RocketMQ sign requests;
+//! - [`quotas`]: what a user takes of a server;
 //! - [`guard`]: an authentication as a server takes it, and its limit on failures.
 //!
 //! Brokers, name servers and clients use the same code, so they cannot disagree.
@@ -21,8 +22,8 @@
 //! (`users/caller.rs`), because it knows the names behind the ids, and it caches the decision until
 //! the user changes. Name servers learn users from brokers. All connections of a user to a broker
 //! share the counters of its quotas (`quotas.rs`). A gateway is a server of the cluster and names
-//! the user of each request; its `senders.rs` finds that user from the signature of a RocketMQ
-//! client.
+//! the user of each request; it follows the users of a broker to know who its clients are
+//! (`base/accounts.rs`).
 
 pub mod acting;
 pub mod certificates;
@@ -30,6 +31,7 @@ pub mod decisions;
 pub mod exchange;
 pub mod gate;
 pub mod guard;
+pub mod quotas;
 pub mod rule;
 pub mod scram;
 pub mod signing;

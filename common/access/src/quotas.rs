@@ -1,4 +1,4 @@
-//! What each user takes of this broker, and how much it may.
+//! What each user takes of a broker or gateway, and how much it may.
 //!
 //! Invariants:
 //! - nothing on the way of a message takes a lock: all connections of a user share relaxed counters;
@@ -6,7 +6,7 @@
 //!   the next ones wait until it has paid for itself;
 //! - after a pause, a user may take at once what its limit allows in a second.
 
-use ringmq_access::user::Quotas;
+use crate::user::Quotas;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,10 +20,10 @@ const IDLE_MAX: usize = 1_000;
 
 /// Bytes in one direction.
 #[derive(Debug, Default)]
-pub(crate) struct Flow {
+pub struct Flow {
     /// Most bytes a second. 0: no limit.
     limit: AtomicU64,
-    /// When everything that was taken has paid for itself, in ns of the broker's clock.
+    /// When everything that was taken has paid for itself, in ns of the server's clock.
     paid_ns: AtomicU64,
 }
 
@@ -36,12 +36,12 @@ impl Flow {
     }
 
     /// Most bytes a second, if there is a limit.
-    pub(crate) fn limit(&self) -> Option<u64> {
+    pub fn limit(&self) -> Option<u64> {
         Some(self.limit.load(Relaxed)).filter(|limit| *limit > 0)
     }
 
     /// Counts bytes.
-    pub(crate) fn take(&self, bytes: usize, now_us: u64) {
+    pub fn take(&self, bytes: usize, now_us: u64) {
         let Some(limit) = self.limit() else { return };
         let price = (bytes as u64).saturating_mul(1_000_000_000) / limit;
         let pay = |paid: u64| Some(paid.max(now_us * 1000).saturating_add(price));
@@ -50,7 +50,7 @@ impl Flow {
     }
 
     /// Returns how long the next request has to wait, if it does.
-    pub(crate) fn pause_ms(&self, now_us: u64) -> Option<u32> {
+    pub fn pause_ms(&self, now_us: u64) -> Option<u32> {
         self.limit()?;
         let late = self.paid_ns.load(Relaxed).saturating_sub(now_us * 1000 + BURST_NS);
         let pause = late.div_ceil(1_000_000).min(PAUSE_MS_MAX);
@@ -60,17 +60,17 @@ impl Flow {
 
 /// What one user takes.
 #[derive(Debug, Default)]
-pub(crate) struct Usage {
+pub struct Usage {
     connections: AtomicU32,
     /// Requests with messages.
-    pub(crate) sent: Flow,
+    pub sent: Flow,
     /// Answers with messages.
-    pub(crate) received: Flow,
+    pub received: Flow,
 }
 
 impl Usage {
     /// Takes over limits, which may have changed.
-    pub(crate) fn set(&self, quotas: Quotas) {
+    pub fn set(&self, quotas: Quotas) {
         self.sent.set(quotas.bytes_in);
         self.received.set(quotas.bytes_out);
     }
@@ -78,11 +78,11 @@ impl Usage {
 
 /// A connection of a user, which counts for as long as this exists.
 #[derive(Debug)]
-pub(crate) struct Seat(Arc<Usage>);
+pub struct Seat(Arc<Usage>);
 
 impl Seat {
     /// What the user takes.
-    pub(crate) fn usage(&self) -> Arc<Usage> {
+    pub fn usage(&self) -> Arc<Usage> {
         Arc::clone(&self.0)
     }
 }
@@ -95,11 +95,11 @@ impl Drop for Seat {
 
 /// The users that have, or had, connections.
 #[derive(Debug, Default)]
-pub(crate) struct Usages(Mutex<BTreeMap<Arc<str>, Arc<Usage>>>);
+pub struct Usages(Mutex<BTreeMap<Arc<str>, Arc<Usage>>>);
 
 impl Usages {
     /// How much a user with these limits takes.
-    pub(crate) fn of(&self, user: &Arc<str>, quotas: Quotas) -> Arc<Usage> {
+    pub fn of(&self, user: &Arc<str>, quotas: Quotas) -> Arc<Usage> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= IDLE_MAX && !all.contains_key(user) {
             all.retain(|_, usage| Arc::strong_count(usage) > 1);
@@ -109,14 +109,14 @@ impl Usages {
         usage
     }
 
-    /// Counts one more connection of a user, or says why it may not have one.
-    pub(crate) fn seat(&self, user: &Arc<str>, quotas: Quotas) -> Result<Seat, String> {
+    /// Counts one more connection of a user, or says why it may not have one to this kind of server.
+    pub fn seat(&self, user: &Arc<str>, quotas: Quotas, server: &str) -> Result<Seat, String> {
         let usage = self.of(user, quotas);
         let before = usage.connections.fetch_add(1, Relaxed);
         let seat = Seat(usage);
         if quotas.connections > 0 && before >= quotas.connections {
             return Err(format!(
-                "user {user} has {before} connections to this broker; that is its limit. An administrator can raise \
+                "user {user} has {before} connections to this {server}; that is its limit. An administrator can raise \
                  it: `ringmq user alter {user} --max-connections {}`",
                 u64::from(quotas.connections) * 2
             ));
@@ -165,13 +165,16 @@ mod tests {
     fn connections_are_counted_while_they_are_open() {
         let (usages, user) = (Usages::default(), Arc::from("ann"));
         let quotas = Quotas { connections: 2, ..Quotas::default() };
-        let first = usages.seat(&user, quotas).unwrap();
-        let _second = usages.seat(&user, quotas).unwrap();
-        let refused = usages.seat(&user, quotas).unwrap_err();
+        let first = usages.seat(&user, quotas, "broker").unwrap();
+        let _second = usages.seat(&user, quotas, "broker").unwrap();
+        let refused = usages.seat(&user, quotas, "broker").unwrap_err();
         assert!(refused.contains("has 2 connections") && refused.contains("--max-connections 4"));
-        assert!(usages.seat(&Arc::from("bob"), quotas).is_ok(), "each user has its own");
+        assert!(usages.seat(&Arc::from("bob"), quotas, "broker").is_ok(), "each user has its own");
         drop(first);
-        assert!(usages.seat(&user, quotas).is_ok());
-        assert!(usages.seat(&user, Quotas::default()).is_ok(), "there is no limit any more");
+        assert!(usages.seat(&user, quotas, "broker").is_ok());
+        assert!(
+            usages.seat(&user, Quotas::default(), "broker").is_ok(),
+            "there is no limit any more"
+        );
     }
 }

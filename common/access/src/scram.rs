@@ -84,6 +84,13 @@ impl Keys {
         Keys { salt, iterations: ITERATIONS, stored, server: sign(&salted, b"Server Key") }
     }
 
+    /// Whether these are the keys of a password. This takes some ms.
+    pub fn are_of(&self, password: &str) -> bool {
+        let salted = Salted::new(password, &self.salt, self.iterations).0;
+        // The time of the comparison tells of a hash, which a client cannot choose.
+        sha256(&sign(&salted, b"Client Key")) == self.stored
+    }
+
     /// Makes keys that no password has. They are always the same for a name, as those of a user.
     pub fn of_nobody(secret: &[u8], name: &str) -> Keys {
         let salt = sign(secret, name.as_bytes())[..SALT_BYTES].to_vec();

@@ -92,6 +92,16 @@ impl User {
         self.is_administrator || rule::allows(&self.rules, action, resource, from)
     }
 
+    /// Whether the user may be denied something that it was allowed as `earlier`.
+    pub fn has_less_than(&self, earlier: &User) -> bool {
+        let mut added = self.rules.iter().filter(|rule| !earlier.rules.contains(rule));
+        let mut removed = earlier.rules.iter().filter(|rule| !self.rules.contains(rule));
+        !self.is_administrator
+            && (earlier.is_administrator
+                || added.any(|rule| rule.denies)
+                || removed.any(|rule| !rule.denies))
+    }
+
     /// Checks names and limits.
     pub fn check(&self) -> Result<(), BadUser> {
         check_name(&self.name)?;

@@ -54,6 +54,9 @@ pub trait Config: Default + 'static {
     /// does.
     const ALIASES: &'static [(&'static str, &'static str)] = &[];
 
+    /// Second names of keys, each with its key.
+    const SYNONYMS: &'static [(&'static str, &'static str)] = &[];
+
     /// Refuses values that are out of bounds or contradict each other.
     fn check(&self) -> Result<(), ConfigError> {
         Ok(())
@@ -216,8 +219,8 @@ impl<C: Config> Layers<C> {
             if C::RESERVED.contains(&name.as_str()) {
                 continue;
             }
-            // Kubernetes makes such a variable for a Service that has the server's name.
-            if key == "PORT" && value.contains("://") {
+            // Kubernetes makes such a variable for a Service whose name begins like the server's.
+            if (key == "PORT" || key.ends_with("_PORT")) && value.contains("://") {
                 self.unknown.push(name);
                 continue;
             }
@@ -250,7 +253,9 @@ impl<C: Config> Layers<C> {
     /// Takes one value; it wins over those that came before.
     pub fn put(&mut self, name: &str, value: String, source: Source) -> Result<(), ConfigError> {
         let wanted = name.replace('-', "_");
-        let Some(key) = C::KEYS.iter().find(|key| key.name == wanted) else {
+        let synonym = C::SYNONYMS.iter().find(|(synonym, _)| *synonym == wanted);
+        let meant = synonym.map_or(&*wanted, |(_, key)| key);
+        let Some(key) = C::KEYS.iter().find(|key| key.name == meant) else {
             let suggestion = nearest::<C>(&wanted);
             return Err(ConfigError::Unknown { at: source, key: name.to_owned(), suggestion });
         };
@@ -322,8 +327,10 @@ pub fn arguments<C: Config>() -> impl Iterator<Item = clap::Arg> {
     C::KEYS.iter().map(move |key| {
         let shown = (key.show)(&defaults);
         let shown = if shown.is_empty() { "none" } else { &shown };
+        let synonyms = C::SYNONYMS.iter().filter(|(_, of)| *of == key.name);
         let argument = clap::Arg::new(key.name)
             .long(key.flag())
+            .visible_aliases(synonyms.map(|(synonym, _)| synonym.replace('_', "-")))
             .value_name("VALUE")
             .help(format!("{} [default: {shown}]", key.about.trim()));
         if matches!(shown, "true" | "false") {

@@ -49,8 +49,17 @@ struct Paths {
     client_ca: Option<PathBuf>,
     client_optional: bool,
     ca: Option<PathBuf>,
-    /// Users of browsers can accept certificates that RingMQ's clients refuse.
-    is_for_browsers: bool,
+    audience: Audience,
+}
+
+/// Who connects to a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Audience {
+    RingMq,
+    /// Their users can accept certificates that RingMQ's clients refuse.
+    Browsers,
+    /// Clients of other protocols. Some know only TLS 1.2, and some accept any certificate.
+    Foreign,
 }
 
 /// See the module.
@@ -86,15 +95,20 @@ fn at(key: &'static str) -> impl Fn(BadFile) -> ConfigError {
 impl Tls {
     /// Reads the files. Returns `None` if the settings name no certificate.
     pub fn load(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
-        Tls::load_for(files, false)
+        Tls::load_for(files, Audience::RingMq)
     }
 
     /// The same for a web server, whose certificate may be that of a CA, or name no host.
     pub fn load_for_browsers(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
-        Tls::load_for(files, true)
+        Tls::load_for(files, Audience::Browsers)
     }
 
-    fn load_for(files: TlsFiles, is_for_browsers: bool) -> Result<Option<Arc<Tls>>, ConfigError> {
+    /// The same for a gateway, whose certificate may also have expired.
+    pub fn load_for_gateway(files: TlsFiles) -> Result<Option<Arc<Tls>>, ConfigError> {
+        Tls::load_for(files, Audience::Foreign)
+    }
+
+    fn load_for(files: TlsFiles, audience: Audience) -> Result<Option<Arc<Tls>>, ConfigError> {
         let (cert, key) = match (files.cert, files.key) {
             (Some(cert), Some(key)) => (cert, key),
             (Some(_), None) => return Err(refused("tls_key", "it belongs to tls_cert: set both")),
@@ -111,8 +125,8 @@ impl Tls {
             (None, None) => return Ok(None),
         };
         let TlsFiles { client_ca, client_optional, ca, .. } = files;
-        let paths = Paths { cert, key, client_ca, client_optional, ca, is_for_browsers };
-        let loaded = RwLock::new(paths.read()?);
+        let paths = Paths { cert, key, client_ca, client_optional, ca, audience };
+        let loaded = RwLock::new(paths.read(true)?);
         Ok(Some(Arc::new(Tls { paths, loaded })))
     }
 
@@ -156,7 +170,7 @@ impl Tls {
     }
 
     fn read_again(&self) {
-        match self.paths.read() {
+        match self.paths.read(false) {
             Ok(loaded) => {
                 tracing::info!(expires = loaded.expiry, "the certificate was read again");
                 *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
@@ -181,7 +195,7 @@ impl Paths {
         all.into_iter().flatten().map(stamp).collect()
     }
 
-    fn read(&self) -> Result<Loaded, ConfigError> {
+    fn read(&self, is_first: bool) -> Result<Loaded, ConfigError> {
         // Before the files are read: a change in between is then found later.
         let stamps = self.stamps();
         let identity = Identity::read(&self.cert, &self.key).map_err(|bad| {
@@ -190,8 +204,14 @@ impl Paths {
         let (_, own) = X509Certificate::from_der(&identity.certificates[0]).map_err(|error| {
             refused("tls_cert", format!("{}: no certificate: {error}", self.cert.display()))
         })?;
-        let expiry = check_times(&self.cert, &own)?;
-        if !self.is_for_browsers {
+        let expiry = own.validity().not_after.timestamp();
+        match check_times(&self.cert, &own) {
+            Err(expired) if self.audience == Audience::Foreign && is_first => {
+                tracing::warn!("{expired}");
+            }
+            checked => checked?,
+        }
+        if self.audience == Audience::RingMq {
             check_purpose(&self.cert, &own)?;
         }
         warn_of_readers(&self.key);
@@ -214,7 +234,10 @@ impl Paths {
                 files::trust(&self.cert, last).map_err(at("tls_cert"))?
             }
         };
-        let (server, http) = (server_config(&identity, clients)?, server_config(&identity, None)?);
+        let versions =
+            if self.audience == Audience::Foreign { rustls::ALL_VERSIONS } else { VERSIONS };
+        let server = server_config(&identity, versions, clients)?;
+        let http = server_config(&identity, VERSIONS, None)?;
         let connector = Connector::new(authorities, Some(identity));
         let connector = connector.map_err(|error| refused("tls_cert", error))?;
         Ok(Loaded { server, http, connector, expiry, stamps })
@@ -223,10 +246,11 @@ impl Paths {
 
 fn server_config(
     identity: &Identity,
+    versions: &[&'static rustls::SupportedProtocolVersion],
     clients: Option<Arc<dyn rustls::server::danger::ClientCertVerifier>>,
 ) -> Result<Arc<ServerConfig>, ConfigError> {
     let Identity { certificates, key } = identity.clone();
-    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(VERSIONS);
+    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions);
     let builder = builder.map_err(|error| refused("tls_cert", error))?;
     let builder = match clients {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
@@ -252,8 +276,8 @@ fn check_purpose(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), C
     Err(refused("tls_cert", format!("{}: the certificate {fault}", path.display())))
 }
 
-/// Refuses an expired certificate, which every client would refuse. Returns when it expires.
-fn check_times(path: &Path, parsed: &X509Certificate<'_>) -> Result<i64, ConfigError> {
+/// Refuses an expired certificate, which every client would refuse.
+fn check_times(path: &Path, parsed: &X509Certificate<'_>) -> Result<(), ConfigError> {
     let shown = path.display();
     let (begins, expiry) =
         (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
@@ -272,7 +296,7 @@ fn check_times(path: &Path, parsed: &X509Certificate<'_>) -> Result<i64, ConfigE
     if expiry - now < SOON_S {
         tracing::warn!("{shown}: the certificate expires on {until}: renew it soon");
     }
-    Ok(expiry)
+    Ok(())
 }
 
 /// A key that others can read is used nevertheless: secrets that are mounted into containers often

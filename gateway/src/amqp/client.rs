@@ -12,7 +12,9 @@ use super::session::{Answer, Incoming};
 use super::state::Claim;
 use super::transactions::{self, Transactions};
 use crate::base::listing::Listed;
-use crate::base::socket::{self, SMALL_BYTES, read, write};
+use crate::base::login::Login;
+use crate::base::socket::{self, SMALL_BYTES, Visitor, read, write};
+use crate::base::tls;
 use crate::base::users::Identity;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -21,7 +23,6 @@ use futures_util::stream::FuturesUnordered;
 use ringmq::{Delivery, Transaction};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -34,15 +35,15 @@ const FED_MAX: usize = 64;
 
 /// Serves a connection until it ends. `needs_tls`: its port takes no others.
 pub(crate) async fn serve(amqp: Arc<Amqp>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
-    let (address, limit) = (stream.peer_addr()?.ip(), amqp.config.amqp_connect_timeout);
-    let opened = socket::open(&amqp.tls, (stream, needs_tls), limit).await?;
-    let Some(stream) = opened else { return Ok(()) };
-    run(amqp, address, stream).await
+    let limit = amqp.config.amqp_connect_timeout;
+    let opened = socket::open((&amqp.tls, tls::ANY), (stream, needs_tls), limit).await?;
+    let Some((stream, visitor)) = opened else { return Ok(()) };
+    run(amqp, visitor, stream).await
 }
 
 /// An answer of the cluster.
 enum Answered {
-    Admitted(Result<Identity, Refusal>),
+    Admitted(Result<(Identity, Option<Box<Login>>), Refusal>),
     Attached(LinkId, Result<(Terminals, Resource), Refusal>),
     Detached(LinkId, Result<(), Refusal>),
     Stored(LinkId, Incoming, Result<State, Refusal>),
@@ -62,6 +63,7 @@ enum Event {
     Taken(LinkId, Incoming, Result<Delivery, Refusal>),
     Fed(Fed),
     Stopping,
+    UserChanged,
     Beat,
     Late,
 }
@@ -77,7 +79,9 @@ enum Destination {
 /// See the module.
 struct Client {
     amqp: Arc<Amqp>,
-    address: IpAddr,
+    visitor: Visitor,
+    /// With access control.
+    login: Option<Box<Login>>,
     peer: Peer,
     identity: Option<Identity>,
     owner: Option<Owner>,
@@ -98,14 +102,15 @@ struct Client {
     stopping: watch::Receiver<bool>,
 }
 
-async fn run(amqp: Arc<Amqp>, address: IpAddr, stream: socket::Stream) -> io::Result<()> {
+async fn run(amqp: Arc<Amqp>, visitor: Visitor, stream: socket::Stream) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (out, fed) = mpsc::channel(FED_MAX);
     let mut client = Client {
-        peer: Peer::new(Limits::of(&amqp.config)),
+        peer: Peer::new(Limits::of(&amqp.config)).certified(visitor.certified.is_some()),
         stopping: amqp.stopping(),
         amqp,
-        address,
+        visitor,
+        login: None,
         identity: None,
         owner: None,
         claim: None,
@@ -142,7 +147,7 @@ impl Client {
         let (mut heard, mut taken, mut said) = (Instant::now(), Instant::now(), Instant::now());
         loop {
             self.go_on(&mut input);
-            let Client { amqp, peer, answers, taking, fed, stopping, .. } = self;
+            let Client { amqp, peer, answers, taking, fed, stopping, login, .. } = self;
             let (config, is_over) = (&amqp.config, peer.is_over());
             let has_output = !peer.output().is_empty() || !is_flushed;
             if is_over && !has_output {
@@ -159,6 +164,7 @@ impl Client {
             let sleep = |until: Instant| tokio::time::sleep_until(until.into());
             let late: OptionFuture<_> = patience.map(sleep).into();
             let beat: OptionFuture<_> = peer.beat().map(|every| sleep(said + every)).into();
+            let changed: OptionFuture<_> = login.as_mut().map(|login| login.changed()).into();
             let takes = peer.has_room() && !is_over;
             let event = tokio::select! {
                 read = read(reader, &mut input, room), if reads => Event::Read(read),
@@ -169,6 +175,7 @@ impl Client {
                 }
                 Some(fed) = fed.recv(), if takes => Event::Fed(fed),
                 true = stops(stopping), if !is_over => Event::Stopping,
+                Some(()) = changed, if !is_over => Event::UserChanged,
                 Some(()) = beat => Event::Beat,
                 Some(()) = late => Event::Late,
             };
@@ -200,6 +207,7 @@ impl Client {
                     let text = "the gateway is shutting down";
                     self.peer.end(Refusal::new(Condition::Forced, text));
                 }
+                Event::UserChanged => self.recheck(),
                 Event::Beat => {
                     said = Instant::now();
                     self.peer.say_alive();
@@ -213,6 +221,17 @@ impl Client {
                     self.peer.end(Refusal::new(Condition::ResourceLimit, text));
                 }
             }
+        }
+    }
+
+    /// Ends the connection if its user may not have it, or one of its consumers, any more.
+    fn recheck(&mut self) {
+        let Some(login) = &self.login else { return };
+        let checked = login.user().map_err(str::to_owned).and_then(|user| {
+            self.links.values().try_for_each(|link| link.check(&user, self.visitor.address))
+        });
+        if let Err(why) = checked {
+            self.peer.end(Refusal::new(Condition::Unauthorized, why));
         }
     }
 
@@ -237,7 +256,7 @@ impl Client {
         let amqp = Arc::clone(&self.amqp);
         match asked {
             Asked::Admit(credentials) => {
-                let admitting = admit(amqp, self.address, credentials);
+                let admitting = admit(amqp, self.visitor.clone(), credentials);
                 self.answers.push(admitting.map(Answered::Admitted).boxed());
             }
             Asked::Open(open) => {
@@ -248,10 +267,10 @@ impl Client {
                 };
                 if claimed.is_ok() {
                     let protocol = ("amqp", "1.0");
-                    self.listed = amqp.listing.add(&open.container, self.address, protocol);
+                    self.listed = amqp.listing.add(&open.container, self.visitor.address, protocol);
                 }
                 let (container, temporaries) = (open.container.into(), Arc::default());
-                let sender = format!("{}/{}", identity.user, self.address).into();
+                let sender = format!("{}/{}", identity.user, self.visitor.address).into();
                 self.owner = Some(Owner { identity, container, sender, temporaries });
                 self.peer.opened(claimed.map(|claim| self.claim = claim));
             }
@@ -422,7 +441,7 @@ impl Client {
             }
             Err(refusal) => {
                 let refusal = links::not_stored(refusal, &incoming);
-                tracing::info!(address = %self.address, %refusal, "a message of an AMQP client is refused");
+                tracing::info!(address = %self.visitor.address, %refusal, "a message of an AMQP client is refused");
                 figures.amqp_refused.fetch_add(1, Relaxed);
                 if let Some(transaction) = &incoming.transaction {
                     self.transactions.spoil(transaction, refusal.clone());
@@ -450,7 +469,8 @@ impl Client {
     fn answered(&mut self, answered: Answered) {
         match answered {
             Answered::Admitted(admitted) => {
-                let admitted = admitted.map(|identity| self.identity = Some(identity));
+                let admitted = admitted
+                    .map(|(identity, login)| (self.identity, self.login) = (Some(identity), login));
                 self.peer.admitted(admitted);
             }
             Answered::Attached(id, Ok((terminals, resource))) => {
@@ -463,7 +483,7 @@ impl Client {
                 }
             }
             Answered::Attached(id, Err(refusal)) => {
-                tracing::info!(address = %self.address, %refusal, "a link of an AMQP client is refused");
+                tracing::info!(address = %self.visitor.address, %refusal, "a link of an AMQP client is refused");
                 self.peer.attached(id, Err(refusal));
             }
             Answered::Detached(id, done) => {
@@ -488,6 +508,7 @@ impl Client {
 
     /// Stores what the client sent before it left, and lets others have what it did not settle.
     async fn leave(mut self) {
+        self.login = None;
         let links = std::mem::take(&mut self.links);
         links.into_values().for_each(|resource| drop(tokio::spawn(resource.end(false))));
         loop {
@@ -520,13 +541,13 @@ async fn stops(stopping: &mut watch::Receiver<bool>) -> bool {
 
 async fn admit(
     amqp: Arc<Amqp>,
-    address: IpAddr,
+    visitor: Visitor,
     credentials: Option<(String, Bytes)>,
-) -> Result<Identity, Refusal> {
+) -> Result<(Identity, Option<Box<Login>>), Refusal> {
     let (user, password) = match &credentials {
         Some((user, password)) => (Some(&**user), Some(&**password)),
         None => (None, None),
     };
-    let admitted = amqp.passwords.admit(&amqp, address, user, password).await;
+    let admitted = amqp.passwords.admit(&amqp, &visitor, user, password).await;
     Ok(admitted?)
 }

@@ -20,7 +20,9 @@ use crate::base::invisible::INVISIBLE;
 use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumerBuilder};
+use ringmq_access::{Action, Resource as Guarded, User};
 use ringmq_schema::names::DEAD_LETTER_PREFIX;
+use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -84,6 +86,21 @@ impl Resource {
         let Resource::Outlet(outlet) = self else { return info };
         let Some((group, topic, filter)) = &outlet.shown else { return info };
         info.subscribe(group, topic, filter)
+    }
+
+    /// Checks that the user may still consume what the link does. Brokers judge each request, but a link
+    /// that they refuse would stay silent.
+    pub(super) fn check(&self, user: &User, from: IpAddr) -> Result<(), String> {
+        let Resource::Outlet(outlet) = self else { return Ok(()) };
+        let Some((group, topic, _)) = &outlet.shown else { return Ok(()) };
+        let group = (!group.is_empty()).then_some(Guarded::Group(group));
+        let mut needed = [Guarded::of_topic(topic)].into_iter().chain(group);
+        match needed.find(|resource| !user.may(Action::Subscribe, *resource, from)) {
+            Some(denied) => {
+                Err(format!("user {} may not subscribe to {denied} any more", user.name))
+            }
+            None => Ok(()),
+        }
     }
 
     /// The client takes more messages, or fewer.

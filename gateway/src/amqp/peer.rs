@@ -159,6 +159,8 @@ enum Stage {
 /// See the module.
 pub(crate) struct Peer {
     stage: Stage,
+    /// The certificate of the client stands for a user.
+    is_certified: bool,
     common: Common,
     sessions: BTreeMap<u16, Session>,
     /// The client must hear something in this time.
@@ -180,7 +182,19 @@ impl Peer {
             waiting_bytes: 0,
             sent: 0,
         };
-        Peer { stage: Stage::Start, common, sessions: BTreeMap::new(), beat: None, ended: None }
+        Peer {
+            stage: Stage::Start,
+            is_certified: false,
+            common,
+            sessions: BTreeMap::new(),
+            beat: None,
+            ended: None,
+        }
+    }
+
+    /// The same for a client whose certificate stands for a user, or does not.
+    pub(crate) fn certified(self, is_certified: bool) -> Peer {
+        Peer { is_certified, ..self }
     }
 
     /// Bytes for the client.
@@ -266,7 +280,9 @@ impl Peer {
         match (header, self.stage) {
             (SASL, Stage::Start) => {
                 self.common.output.extend_from_slice(&SASL);
-                let known = ["PLAIN", "ANONYMOUS"].into_iter().map(Symbol::from).collect();
+                let external = self.is_certified.then_some("EXTERNAL");
+                let known = external.into_iter().chain(["PLAIN", "ANONYMOUS"]);
+                let known = known.map(Symbol::from).collect();
                 let mechanisms = SaslMechanisms { sasl_server_mechanisms: known };
                 frame::put(&mut self.common.output, 1, 0, &mechanisms, &[]);
                 self.stage = Stage::Sasl;
@@ -296,6 +312,7 @@ impl Peer {
         let response = init.initial_response.unwrap_or_default();
         let credentials = match init.mechanism.as_str() {
             "ANONYMOUS" => None,
+            "EXTERNAL" if self.is_certified => None,
             "PLAIN" => {
                 // A name to act for, which is not supported, then name and password.
                 let mut parts = response.splitn(3, |byte| *byte == 0).skip(1);

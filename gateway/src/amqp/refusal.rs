@@ -103,8 +103,8 @@ impl From<Error> for Refusal {
 impl From<Rejected> for Refusal {
     fn from(rejected: Rejected) -> Refusal {
         let is_final = match &rejected {
-            Rejected::Anonymous | Rejected::Wrong => true,
-            Rejected::Throttled => false,
+            Rejected::Anonymous | Rejected::Wrong | Rejected::NoUser(_) => true,
+            Rejected::Throttled | Rejected::OverQuota(_) | Rejected::Unavailable(_) => false,
             Rejected::Cluster(error) => {
                 matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::NotFound)
             }

@@ -1,9 +1,10 @@
 //! What all protocols share: the client of the cluster, and the signal to stop.
 
+use super::accounts::Accounts;
 use super::listing::Listing;
 use super::metrics::Figures;
 use super::passwords::Passwords;
-use super::tls;
+use super::tls::Acceptor;
 use super::users::{Agent, Agents};
 use crate::config::Config;
 use anyhow::Context;
@@ -13,7 +14,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
 
 /// Pause before name servers are tried again.
 const CONNECT_PAUSE: Duration = Duration::from_millis(500);
@@ -31,7 +31,8 @@ pub(crate) struct Base {
     pub(crate) own: Arc<Agent>,
     pub(crate) agents: Agents,
     pub(crate) passwords: Passwords,
-    pub(crate) tls: TlsAcceptor,
+    pub(crate) accounts: Accounts,
+    pub(crate) tls: Acceptor,
     pub(crate) listing: Listing,
     pub(crate) figures: Arc<Figures>,
     /// The gateway takes no new clients.
@@ -43,7 +44,7 @@ pub(crate) struct Base {
 impl Base {
     /// Connects to the cluster.
     pub(crate) async fn connect(config: Config) -> anyhow::Result<Arc<Base>> {
-        let cluster_tls = config.cluster_tls()?;
+        let (tls, cluster_tls) = (Acceptor::new(&config)?, config.cluster_tls()?);
         let connector = cluster_tls.as_ref().map(Tls::connector).transpose()?;
         let key = config.cluster_key()?;
         let client = connect(&config.namesrv, cluster_tls, key.as_deref());
@@ -54,7 +55,8 @@ impl Base {
             own,
             agents: Agents::default(),
             passwords: Passwords::new()?,
-            tls: tls::acceptor(&config)?,
+            accounts: Accounts::new(key.as_deref()),
+            tls,
             listing: Listing::new(client.clone(), config.listed_max),
             figures: Arc::default(),
             stopping: watch::Sender::new(false),

@@ -1,5 +1,6 @@
 //! Figures of a gateway, and the listener for metrics and health checks.
 
+use super::Base;
 use super::readiness::Readiness;
 use super::stalls::Stalls;
 use axum::Router;
@@ -49,6 +50,8 @@ pub(crate) struct Figures {
     pub(crate) amqp_refused: AtomicU64,
     /// Messages sent to AMQP clients.
     pub(crate) amqp_out: AtomicU64,
+    /// When the certificate expires, in seconds since 1970.
+    certificate_expiry: AtomicU64,
     pub(crate) stalls: Stalls,
 }
 
@@ -101,6 +104,12 @@ pub const METRICS: &[Metric] = &[
             let all = [("remoting", remoting), ("grpc", grpc), ("mqtt", mqtt), ("amqp", amqp)];
             all.map(|(protocol, count)| (Some(protocol), count.load(Relaxed))).to_vec()
         },
+    },
+    Metric {
+        name: "ringmq_certificate_expiry_seconds",
+        help: "Expiry time of tls_certificate as a Unix timestamp; 0 if there is none.",
+        is_counter: false,
+        values: |figures| vec![(None, figures.certificate_expiry.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_longest_stall_microseconds",
@@ -208,10 +217,12 @@ fn scrape(figures: &Arc<Figures>) -> String {
 /// Serves `/metrics`, `/healthz` and `/readyz` until the task is ended.
 pub(crate) async fn serve(
     listener: TcpListener,
-    figures: Arc<Figures>,
-    stopping: watch::Receiver<bool>,
+    base: Arc<Base>,
     readiness: watch::Receiver<Readiness>,
 ) {
+    let (figures, stopping) = (Arc::clone(&base.figures), base.stopping.subscribe());
+    let certificate = base.tls.given().cloned();
+    let listener = Bounded::new(listener, certificate.clone().filter(|_| base.config.tls_required));
     let ready = async move || {
         let stops = *stopping.borrow();
         let readiness = if stops { Err("stopping".to_owned()) } else { readiness.borrow().clone() };
@@ -220,13 +231,16 @@ pub(crate) async fn serve(
             Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
         }
     };
-    let metrics =
-        async move |headers: HeaderMap| ringmq_service::respond(&headers, scrape(&figures));
+    let metrics = async move |headers: HeaderMap| {
+        let expiry = certificate.as_ref().map_or(0, |tls| tls.expiry());
+        figures.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
+        ringmq_service::respond(&headers, scrape(&figures))
+    };
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(ready));
-    if let Err(error) = axum::serve(Bounded::new(listener, None), router).await {
+    if let Err(error) = axum::serve(listener, router).await {
         tracing::error!(%error, "metrics and health are no longer served");
     }
 }

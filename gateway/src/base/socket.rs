@@ -1,15 +1,15 @@
 //! Reading and writing on connections of clients that are silent most of the time.
 
-use super::tls;
+use super::tls::{Acceptor, Protocols};
+use crate::config::Config;
 use bytes::BytesMut;
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 
 /// Bytes that are read before what is in them is looked at.
 pub(crate) const INPUT_BYTES: usize = 64 << 10;
@@ -28,6 +28,21 @@ pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
+/// What is known of a client before it says anything.
+#[derive(Debug, Clone)]
+pub(crate) struct Visitor {
+    pub(crate) address: IpAddr,
+    /// The user for whom its certificate stands.
+    pub(crate) certified: Option<Box<str>>,
+}
+
+impl Visitor {
+    /// Its user if it sends no credentials.
+    pub(crate) fn user<'a>(&'a self, config: &'a Config) -> Option<&'a str> {
+        self.certified.as_deref().or(Some(&*config.anonymous_user)).filter(|user| !user.is_empty())
+    }
+}
+
 /// Listens for clients.
 pub(crate) fn listen(at: SocketAddr) -> io::Result<TcpListener> {
     let socket = if at.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -45,13 +60,14 @@ pub(crate) async fn within<T>(
     timeout(limit, done).await.unwrap_or_else(|_| Err(silent()))
 }
 
-/// Waits for the first byte of a client, and does the TLS handshake if that begins one or the port
-/// `needs_tls`. `None`: the client has left.
+/// Waits for the first byte of a client, and does the TLS handshake if that begins one. `needs_tls`: the
+/// port takes nothing else. `None`: the client has left.
 pub(crate) async fn open(
-    acceptor: &TlsAcceptor,
+    (acceptor, protocols): (&Acceptor, Protocols),
     (stream, needs_tls): (TcpStream, bool),
     limit: Duration,
-) -> io::Result<Option<Stream>> {
+) -> io::Result<Option<(Stream, Visitor)>> {
+    let address = stream.peer_addr()?.ip();
     stream.set_nodelay(true)?;
     let keep_alive = TcpKeepalive::new().with_time(TCP_KEEP_ALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&keep_alive)?;
@@ -59,10 +75,12 @@ pub(crate) async fn open(
     if within(limit, stream.peek(&mut first)).await? == 0 {
         return Ok(None);
     }
-    Ok(Some(match first[0] == tls::FIRST || needs_tls {
-        true => Box::new(within(limit, acceptor.accept(stream)).await?),
-        false => Box::new(stream),
-    }))
+    if !acceptor.is_encrypted(first[0], needs_tls)? {
+        return Ok(Some((Box::new(stream), Visitor { address, certified: None })));
+    }
+    // Boxed, so that open connections have no room for it.
+    let (stream, certified) = within(limit, Box::pin(acceptor.accept(stream, protocols))).await?;
+    Ok(Some((Box::new(stream), Visitor { address, certified })))
 }
 
 /// Reads some bytes. A buffer that became large does not stay so: most clients are silent most of the time.

@@ -9,14 +9,16 @@ use super::packet::{Connect, Reason, Refusal};
 use super::sessions::{Opened, Sessions, longest, unique};
 use super::wire::Welcome;
 use crate::base::listing::Listed;
+use crate::base::login::Login;
+use crate::base::socket::Visitor;
 use crate::base::users::Identity;
-use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
 /// A client that was let in.
 pub(crate) struct Admitted {
     pub(crate) identity: Identity,
+    pub(crate) login: Option<Box<Login>>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) presence: Arc<Presence>,
     pub(crate) listed: Option<Box<Listed>>,
@@ -49,11 +51,12 @@ impl Drop for Guest {
 /// Finds out who a client is, and what it is called. An earlier connection with the same id ends.
 pub(crate) async fn admit(
     mqtt: Arc<Mqtt>,
-    address: IpAddr,
+    visitor: Visitor,
     mut connect: Box<Connect>,
 ) -> Result<Admitted, Refusal> {
     let (user, password) = (connect.user.as_deref(), connect.password.as_deref());
-    let identity = mqtt.passwords.admit(&mqtt, address, user, password).await?;
+    let (identity, login) = mqtt.passwords.admit(&mqtt, &visitor, user, password).await?;
+    let address = visitor.address;
     let assigned = match &*connect.client {
         "" => Some(format!("ringmq-{}", unique()?)),
         _ => None,
@@ -83,5 +86,5 @@ pub(crate) async fn admit(
     let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };
     opened.serve();
     guest.is_served = true;
-    Ok(Admitted { identity, mailbox, presence, listed, opened, welcome })
+    Ok(Admitted { identity, login, mailbox, presence, listed, opened, welcome })
 }

@@ -16,8 +16,10 @@ use super::shared;
 use super::websocket;
 use super::wire::{Outgoing, TooLarge};
 use crate::base::listing::Listed;
-use crate::base::socket::{self, INPUT_BYTES, SMALL_BYTES, read, write};
+use crate::base::login::Login;
+use crate::base::socket::{self, INPUT_BYTES, SMALL_BYTES, Visitor, read, write};
 use crate::base::time::now_ms;
+use crate::base::tls;
 use crate::base::users::Identity;
 use bytes::BytesMut;
 use futures_util::StreamExt;
@@ -26,7 +28,6 @@ use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use ringmq::ErrorKind;
 use std::cell::Cell;
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -45,9 +46,9 @@ const LONG_PAUSE: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it ends. `needs_tls`: its port takes no others.
 pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -> io::Result<()> {
-    let (address, limit) = (stream.peer_addr()?.ip(), mqtt.config.mqtt_connect_timeout);
-    let opened = socket::open(&mqtt.acceptor, (stream, needs_tls), limit).await?;
-    let Some(mut stream) = opened else { return Ok(()) };
+    let limit = mqtt.config.mqtt_connect_timeout;
+    let opened = socket::open((&mqtt.tls, tls::MQTT), (stream, needs_tls), limit).await?;
+    let Some((mut stream, visitor)) = opened else { return Ok(()) };
     let mut input = BytesMut::new();
     match socket::within(limit, stream.read_u8()).await? {
         // Boxed, so that other connections have no room for it.
@@ -56,7 +57,7 @@ pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -
         }
         first => input.extend([first]),
     }
-    run(mqtt, address, (stream, input)).await
+    run(mqtt, visitor, (stream, input)).await
 }
 
 /// What became of a record of the session, and the step that waits for it.
@@ -82,13 +83,16 @@ enum Event {
     /// Messages for the client, or the end of its connection.
     Came,
     CaughtUp,
+    UserChanged,
     Late,
 }
 
 /// See the module.
 struct Client {
     mqtt: Arc<Mqtt>,
-    address: IpAddr,
+    visitor: Visitor,
+    /// With access control.
+    login: Option<Box<Login>>,
     session: Session,
     /// What is decided at the moment. The next packet is read afterwards.
     asking: Option<BoxFuture<'static, Answered>>,
@@ -106,14 +110,15 @@ struct Client {
 
 async fn run(
     mqtt: Arc<Mqtt>,
-    address: IpAddr,
+    visitor: Visitor,
     (stream, input): (socket::Stream, BytesMut),
 ) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let limits = Limits::of(&mqtt.config);
     let mut client = Client {
         mqtt,
-        address,
+        visitor,
+        login: None,
         session: Session::new(limits),
         asking: None,
         storing: FuturesUnordered::new(),
@@ -177,11 +182,13 @@ impl Client {
             if let Some(refusal) = ended {
                 self.session.end(refusal);
             }
-            self.go_on();
+            let pause = self.go_on();
             if is_deaf {
                 self.session.output().clear();
             }
-            let Client { mqtt, session, asking, storing, noting, catching_up, joined, .. } = self;
+            let Client {
+                mqtt, session, asking, storing, noting, catching_up, joined, login, ..
+            } = self;
             let (config, is_over) = (&mqtt.config, session.is_over());
             let has_output = !is_deaf && (!session.output().is_empty() || !is_flushed);
             // What the client sent before it left counts. One that gave up waiting is not let in any more: it
@@ -199,8 +206,12 @@ impl Client {
                 (false, true) => session.keep_alive().map(|time| heard + time),
                 (false, false) => Some(heard + config.mqtt_connect_timeout),
             };
+            // One timer serves both, which keeps idle connections small.
+            let resumes = pause.map(|pause| Instant::now() + pause);
+            let until = patience.into_iter().chain(resumes).min();
             let late: OptionFuture<_> =
-                patience.map(|until| tokio::time::sleep_until(until.into())).into();
+                until.map(|until| tokio::time::sleep_until(until.into())).into();
+            let changed: OptionFuture<_> = login.as_mut().map(|login| login.changed()).into();
             let came: OptionFuture<_> =
                 joined.as_ref().map(|(_, mailbox)| mailbox.came.notified()).into();
             let event = tokio::select! {
@@ -211,7 +222,8 @@ impl Client {
                 Some((step, noted)) = noting.next() => Event::Noted(step, noted),
                 Some(()) = OptionFuture::from(catching_up.as_mut()) => Event::CaughtUp,
                 Some(()) = came => Event::Came,
-                Some(()) = late => Event::Late,
+                Some(()) = changed, if !is_over => Event::UserChanged,
+                Some(()) = late => if until == patience { Event::Late } else { Event::Came },
                 else => return Ok(()),
             };
             if !has_output {
@@ -253,6 +265,7 @@ impl Client {
                 }
                 Event::CaughtUp => self.catching_up = None,
                 Event::Came => {}
+                Event::UserChanged => self.recheck(),
                 Event::Late if has_output => {
                     let text = "the client is not reading its responses";
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
@@ -276,10 +289,19 @@ impl Client {
         }
     }
 
-    /// Does everything else that needs no waiting.
-    fn go_on(&mut self) {
-        self.send();
-        let Some((_, mailbox)) = &self.joined else { return };
+    /// Ends the connection if its user may not have it any more.
+    fn recheck(&mut self) {
+        if let (Some(login), Some((_, mailbox))) = (&self.login, &self.joined)
+            && let Err(refusal) = permissions::recheck(&self.mqtt, login, mailbox)
+        {
+            self.session.end(refusal);
+        }
+    }
+
+    /// Does everything else that needs no waiting. Returns how long messages wait for the user's quota.
+    fn go_on(&mut self) -> Option<Duration> {
+        let pause = self.send();
+        let (_, mailbox) = self.joined.as_ref()?;
         if self.catching_up.is_none()
             && let Some((queue, offset)) = mailbox.behind()
         {
@@ -293,16 +315,22 @@ impl Client {
             };
             self.catching_up = Some(reading.boxed());
         }
+        pause
     }
 
-    /// Sends messages that wait, as far as the client takes them.
-    fn send(&mut self) {
-        let Client { mqtt, session, joined, keeper, .. } = self;
-        let Some((_, mailbox)) = joined else { return };
+    /// Sends messages that wait, as far as the client takes them and its user's quota allows.
+    fn send(&mut self) -> Option<Duration> {
+        let Client { mqtt, session, joined, keeper, login, .. } = self;
+        let (_, mailbox) = joined.as_ref()?;
+        let pause = Cell::new(None);
         let figures = &mqtt.figures;
         let (must_save, mut is_noted) = (Cell::new(false), false);
         while session.has_room() {
             let is_free = |waiting: &Waiting| {
+                pause.set(login.as_ref().and_then(|login| login.pause()));
+                if pause.get().is_some() {
+                    return false;
+                }
                 let Some(id) = waiting.packet_id() else { return true };
                 must_save.set(keeper.as_ref().is_some_and(|keeper| keeper.is_taken(id)));
                 !must_save.get() && !session.uses(id)
@@ -337,6 +365,7 @@ impl Client {
                 numbers: &waiting.numbers,
                 retain: waiting.retain,
             };
+            login.iter().for_each(|login| login.charge(delivery.name.len() + delivery.body.len()));
             match session.send(&outgoing, &mut waiting.done) {
                 Ok(()) => drop(figures.mqtt_out.fetch_add(1, Relaxed)),
                 Err(TooLarge) => shared::left_out(waiting.done, figures),
@@ -345,6 +374,7 @@ impl Client {
         if mailbox.take_changed() || is_noted || must_save.get() && self.noting.is_empty() {
             self.save(None);
         }
+        pause.get()
     }
 
     /// Makes the session durable. Then the client hears of this step.
@@ -359,7 +389,7 @@ impl Client {
         let mqtt = Arc::clone(&self.mqtt);
         match asked {
             Asked::Admit(connect) => {
-                let admitting = admit(mqtt, self.address, connect);
+                let admitting = admit(mqtt, self.visitor.clone(), connect);
                 let admitting =
                     admitting.map(|admitted| Answered::Admitted(admitted.map(Box::new)));
                 self.asking = Some(admitting.boxed());
@@ -414,8 +444,9 @@ impl Client {
     fn answered(&mut self, answered: Answered) {
         match answered {
             Answered::Admitted(Ok(admitted)) => {
-                let Admitted { identity, mailbox, presence, listed, opened, welcome } = *admitted;
-                self.joined = Some((identity, mailbox));
+                let Admitted { identity, login, mailbox, presence, listed, opened, welcome } =
+                    *admitted;
+                (self.joined, self.login) = (Some((identity, mailbox)), login);
                 (self.keeper, self.presence, self.listed) = (opened.keeper, Some(presence), listed);
                 self.list();
                 self.session.admitted(Ok((&welcome, opened.numbers)));
@@ -429,6 +460,8 @@ impl Client {
             Answered::Subscribed(results) => {
                 self.list();
                 self.session.subscribed(&results);
+                // The user may have changed after the filters were checked.
+                self.recheck();
             }
             Answered::Unsubscribed(had, Ok(())) => self.session.unsubscribed(&had),
             Answered::Unsubscribed(_, Err(refusal)) => self.session.end(refusal),
@@ -447,7 +480,7 @@ impl Client {
         match &stored {
             Ok(()) => figures.mqtt_in.fetch_add(1, Relaxed),
             Err(refusal) => {
-                tracing::info!(address = %self.address, %refusal, "a message of an MQTT client is refused");
+                tracing::info!(address = %self.visitor.address, %refusal, "a message of an MQTT client is refused");
                 figures.mqtt_refused.fetch_add(1, Relaxed)
             }
         };
@@ -466,6 +499,7 @@ impl Client {
     async fn leave(mut self) {
         // Nobody would finish them, and they hold locks of the session.
         (self.asking, self.catching_up, self.noting) = Default::default();
+        self.login = None;
         let Some((identity, mailbox)) = self.joined.take() else { return };
         let (mqtt, keeper) = (Arc::clone(&self.mqtt), self.keeper.clone());
         if let Some(keeper) = &keeper {

@@ -56,6 +56,5 @@ mod wire;
 pub(crate) use client_ids::watch_gateways;
 pub(crate) use connection::serve;
 pub(crate) use conversation::{Conversation, converse_over_websocket};
-pub(crate) use permissions::recheck;
 pub(crate) use sessions::look_after;
 pub(crate) use state::Mqtt;

@@ -38,10 +38,11 @@ pub(crate) struct Refusal {
 impl From<Rejected> for Refusal {
     fn from(rejected: Rejected) -> Refusal {
         let reason = match rejected {
-            Rejected::Anonymous => Reason::NotAuthorized,
+            Rejected::Anonymous | Rejected::NoUser(_) => Reason::NotAuthorized,
+            Rejected::OverQuota(_) => Reason::QuotaExceeded,
             Rejected::Wrong => Reason::BadPassword,
             Rejected::Throttled => Reason::Busy,
-            Rejected::Cluster(_) => Reason::Unavailable,
+            Rejected::Cluster(_) | Rejected::Unavailable(_) => Reason::Unavailable,
         };
         Refusal::new(reason, rejected.to_string())
     }

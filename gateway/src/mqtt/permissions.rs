@@ -5,19 +5,54 @@ use super::mailbox::Mailbox;
 use super::names;
 use super::packet::{Reason, Refusal};
 use super::shared;
+use crate::base::login::Login;
 use crate::base::users::Identity;
-use ringmq::access::User;
+use ringmq_access::{Action, Resource, User};
 use std::net::IpAddr;
-use std::sync::Arc;
 
-/// Returns a topic that the user may not read, of those that a filter leads to.
-fn forbidden(mqtt: &Mqtt, user: &User, filter: &str, from: IpAddr) -> Option<Arc<str>> {
-    let topics = mqtt.rules.topics(shared::plain(filter));
-    topics.into_iter().find(|topic| !user.may_read(topic, from))
+fn require(
+    user: &User,
+    action: Action,
+    resource: Resource<'_>,
+    from: IpAddr,
+) -> Result<(), Refusal> {
+    if user.may(action, resource, from) {
+        return Ok(());
+    }
+    let (name, right) = (&user.name, action.name());
+    let verb = match (action, resource) {
+        (Action::Publish, _) => "write to",
+        (_, Resource::Group(_)) => "consume as",
+        _ => "read",
+    };
+    let text = format!(
+        "user {name} may not {verb} {resource}: `ringmq acl create {name} --allow {right} --{resource}`"
+    );
+    Err(Refusal::new(Reason::NotAuthorized, text))
 }
 
-async fn find(mqtt: &Mqtt, name: &str) -> ringmq::Result<Option<User>> {
-    Ok(mqtt.admin.users(name).await?.into_iter().find(|user| user.name == name))
+fn may_subscribe(mqtt: &Mqtt, user: &User, filter: &str, from: IpAddr) -> Result<(), Refusal> {
+    if let Some((name, plain)) = shared::parts(filter) {
+        require(user, Action::Subscribe, Resource::Group(&shared::group(name, plain)), from)?;
+    }
+    let topics = mqtt.rules.topics(shared::plain(filter));
+    topics.iter().try_for_each(|it| require(user, Action::Subscribe, Resource::of_topic(it), from))
+}
+
+/// Judges the user of a client. Only the newest rules refuse it: a session loses what it may not subscribe to.
+async fn check(
+    mqtt: &Mqtt,
+    identity: &Identity,
+    judge: impl Fn(&User) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    let deleted = || Refusal::new(Reason::NotAuthorized, "the user was deleted");
+    let judged = || judge(&*mqtt.accounts.user(&identity.user).ok_or_else(deleted)?);
+    if identity.user.is_empty() || judged().is_ok() {
+        return Ok(());
+    }
+    let refreshed = Box::pin(mqtt.accounts.refresh()).await;
+    refreshed.map_err(|error| Refusal::new(Reason::Unspecified, error.to_string()))?;
+    judged()
 }
 
 /// Checks that a client may subscribe with a filter.
@@ -30,32 +65,7 @@ pub(crate) async fn check_filter(
         let text = format!("{filter} would get nothing: there are no topics that begin with $");
         return Err(Refusal::new(Reason::NotAuthorized, text));
     }
-    if identity.user.is_empty() {
-        return Ok(());
-    }
-    let user = find(mqtt, &identity.user).await;
-    let user = user.map_err(|error| Refusal::new(Reason::Unspecified, error.to_string()))?;
-    if let (Some(user), Some((name, plain))) = (&user, shared::parts(filter)) {
-        let group = shared::group(name, plain);
-        if !user.may_consume(&group, identity.address) {
-            let name = &user.name;
-            let text = format!(
-                "user {name} may not consume as group {group}: \
-                 `ringmq acl create {name} --allow subscribe --group {group}`"
-            );
-            return Err(Refusal::new(Reason::NotAuthorized, text));
-        }
-    }
-    let topic = match &user {
-        Some(user) => forbidden(mqtt, user, filter, identity.address),
-        None => Some("".into()),
-    };
-    let Some(topic) = topic else { return Ok(()) };
-    let name = &identity.user;
-    let text = format!(
-        "user {name} may not read topic {topic}: `ringmq acl create {name} --allow subscribe --topic {topic}`"
-    );
-    Err(Refusal::new(Reason::NotAuthorized, text))
+    check(mqtt, identity, |user| may_subscribe(mqtt, user, filter, identity.address)).await
 }
 
 /// Checks that a client may publish messages with this name, before the gateway itself writes one for it.
@@ -65,35 +75,12 @@ pub(crate) async fn check_name(
     name: &str,
 ) -> Result<(), Refusal> {
     let Some(place) = mqtt.rules.place(name) else { return Ok(()) };
-    if identity.user.is_empty() {
-        return Ok(());
-    }
-    let user = find(mqtt, &identity.user).await;
-    let user = user.map_err(|error| Refusal::new(Reason::Unspecified, error.to_string()))?;
-    if user.is_some_and(|user| user.may_write(place.topic, identity.address)) {
-        return Ok(());
-    }
-    let (name, topic) = (&identity.user, place.topic);
-    let text = format!(
-        "user {name} may not write to topic {topic}: `ringmq acl create {name} --allow publish --topic {topic}`"
-    );
-    Err(Refusal::new(Reason::NotAuthorized, text))
+    let topic = Resource::of_topic(place.topic);
+    check(mqtt, identity, |user| require(user, Action::Publish, topic, identity.address)).await
 }
 
-/// Ends the connections of users that were deleted, or may not read any more what they subscribed to.
-pub(crate) async fn recheck(mqtt: &Mqtt) -> ringmq::Result<()> {
-    for name in mqtt.users().into_iter().filter(|name| !name.is_empty()) {
-        let user = find(mqtt, &name).await?;
-        let may_stay = |mailbox: &Mailbox| {
-            let Some(user) = &user else { return false };
-            let is_fine =
-                |filter: &String| forbidden(mqtt, user, filter, mailbox.address).is_none();
-            mailbox.filters().iter().all(is_fine)
-        };
-        mqtt.end_if(|of, mailbox| {
-            let text = "the user's permissions have changed";
-            (*of == *name && !may_stay(mailbox)).then(|| Refusal::new(Reason::NotAuthorized, text))
-        });
-    }
-    Ok(())
+/// Checks that a client may stay connected, with what it has subscribed to.
+pub(crate) fn recheck(mqtt: &Mqtt, login: &Login, mailbox: &Mailbox) -> Result<(), Refusal> {
+    let user = login.user().map_err(|why| Refusal::new(Reason::NotAuthorized, why))?;
+    mailbox.filters().iter().try_for_each(|it| may_subscribe(mqtt, &user, it, mailbox.address))
 }

@@ -41,7 +41,6 @@ type Readers = HashMap<Arc<str>, (Arc<Reader>, usize)>;
 /// See the module.
 pub(crate) struct Mqtt {
     base: Arc<Base>,
-    pub(crate) acceptor: tokio_rustls::TlsAcceptor,
     pub(crate) rules: Rules,
     pub(crate) retained: Store,
     pub(crate) sessions: Sessions,
@@ -85,7 +84,6 @@ impl Mqtt {
         let rules = Rules::read(&config.mqtt_topics);
         let id = unique().map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
         Ok(Mqtt {
-            acceptor: crate::base::tls::for_mqtt(&base.tls),
             rules: rules.map_err(|error| anyhow::anyhow!("mqtt_topics: {error}"))?,
             retained: Store::default(),
             sessions: Sessions::new(id.clone()),
@@ -144,15 +142,6 @@ impl Mqtt {
         }
     }
 
-    /// Ends the connections of clients for which there is a reason.
-    pub(crate) fn end_if(&self, reason: impl Fn(&str, &Mailbox) -> Option<Refusal>) {
-        for ((user, _), mailbox) in &*self.clients() {
-            if let Some(refusal) = reason(user, mailbox) {
-                mailbox.end(refusal);
-            }
-        }
-    }
-
     /// Ends all connections within `spread`, so that their clients do not all connect elsewhere at once. Then
     /// waits until the clients know.
     pub(crate) async fn close(&self, spread: Duration, limit: Duration) {
@@ -166,7 +155,7 @@ impl Mqtt {
             }
             step.iter().for_each(|mailbox| mailbox.end(refusal.clone()));
         }
-        self.end_if(|_, _| Some(refusal.clone()));
+        self.clients().values().for_each(|mailbox| mailbox.end(refusal.clone()));
         let begun = Instant::now();
         let is_done = || {
             let has_left = self.clients().is_empty();
@@ -175,14 +164,6 @@ impl Mqtt {
         while !is_done() && begun.elapsed() < limit {
             tokio::time::sleep(CLOSING_STEP).await;
         }
-    }
-
-    /// Users with connected clients.
-    pub(crate) fn users(&self) -> Vec<Arc<str>> {
-        let mut users: Vec<_> = self.clients().keys().map(|(user, _)| Arc::clone(user)).collect();
-        users.sort();
-        users.dedup();
-        users
     }
 
     /// Where a subscription begins that its client asked for at this moment. Its readers must run until it is

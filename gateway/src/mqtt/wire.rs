@@ -279,9 +279,10 @@ impl Wire {
         } else {
             let code = match refusal.reason {
                 Reason::BadClientId => ConnectReturnCode::IdentifierRejected,
-                Reason::Busy | Reason::Unavailable | Reason::ShuttingDown => {
-                    ConnectReturnCode::ServerUnavailable
-                }
+                Reason::Busy
+                | Reason::Unavailable
+                | Reason::ShuttingDown
+                | Reason::QuotaExceeded => ConnectReturnCode::ServerUnavailable,
                 Reason::BadPassword => ConnectReturnCode::BadUserNameOrPassword,
                 _ => ConnectReturnCode::NotAuthorized,
             };

@@ -8,7 +8,6 @@ use super::remoting::locks::Locks;
 use super::remoting::resets::Resets;
 use super::remoting::samples::Samples;
 use super::sharing::{self, Sharing};
-use super::signatures::Senders;
 use super::transactions::Transactions;
 use crate::base::Base;
 use crate::base::kv_config::Pairs;
@@ -23,7 +22,6 @@ use tokio::task::JoinSet;
 /// The caches of a gateway for RocketMQ's clients.
 pub(crate) struct RocketMq {
     base: Arc<Base>,
-    pub(super) senders: Senders,
     pub(super) clients: Clients,
     pub(super) sharing: Sharing,
     pub(super) locks: Locks,
@@ -59,7 +57,6 @@ impl RocketMq {
     ) -> anyhow::Result<Arc<RocketMq>> {
         let config = &base.config;
         let rocketmq = Arc::new(RocketMq {
-            senders: Senders::default(),
             clients: Clients::new(base.client.clone(), config.client_expiry, config.clients_max),
             sharing: Sharing::default(),
             locks: Locks::new(config.lock_time, config.locks_max),
@@ -95,7 +92,6 @@ impl RocketMq {
         self.clients.expire().await;
         self.locks.expire();
         self.samples.expire();
-        self.senders.expire();
         self.forget_queues();
         self.receivers.expire(self.config.client_expiry);
         if let Err(error) = self.pairs.refresh(&self.admin).await {

@@ -94,7 +94,7 @@ fn has_producer(rocketmq: &RocketMq, group: &str) -> bool {
 /// A client that may be asked for a transaction of this group and topic.
 async fn resolver(rocketmq: &RocketMq, group: &str, topic: &str) -> Option<Line> {
     for (line, sender) in rocketmq.clients.producers(group) {
-        let sender = rocketmq.senders.renewed(rocketmq, &sender).await;
+        let sender = sender.renewed(rocketmq);
         if sender.is_some_and(|sender| sender.may_resolve(group, Some(topic))) {
             return Some(line);
         }

@@ -4,5 +4,5 @@ mod audit;
 mod certified;
 mod quotas;
 mod secret_files;
-mod tls;
+pub(crate) mod tls;
 pub(crate) mod users;

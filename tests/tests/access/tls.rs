@@ -8,7 +8,7 @@ use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv};
 use ringmq_tests::site::{read_topic, send_all, wait_for_brokers};
 use ringmq_tests::wait::{eventually, eventually_ok, until};
-use ringmq_tls::{BlockingStream, Connector, Session, files};
+use ringmq_tls::BlockingStream;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -28,26 +28,7 @@ async fn bodies(client: &Client, topic: &str) -> Vec<Vec<u8>> {
     all
 }
 
-/// A session of a client that trusts these certificates.
-fn session(made: &Certificates, address: SocketAddr) -> Session {
-    let roots = files::authorities(&made.path("ca.pem")).unwrap();
-    Connector::new(roots, None).unwrap().session(&address.to_string()).unwrap()
-}
-
-/// A scrape by https.
-fn metrics(made: &Certificates, broker: &Process) -> String {
-    let address: SocketAddr = broker.value("http").parse().unwrap();
-    let session = session(made, address);
-    let mut stream =
-        BlockingStream::new(TcpStream::connect(address).unwrap(), Some(session)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: tests\r\nConnection: close\r\n\r\n").unwrap();
-    stream.flush().unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
-    text
-}
-
-fn metric(text: &str, name: &str) -> f64 {
+pub(crate) fn metric(text: &str, name: &str) -> f64 {
     let line = text.lines().find(|line| line.starts_with(name));
     line.and_then(|line| line.rsplit(' ').next()).unwrap().parse().unwrap()
 }
@@ -82,7 +63,7 @@ fn messages_of_all_sizes_pass_on_both_runtimes() {
             assert!(bodies(&client, "orders").await == sent, "every message, as it was sent");
             client.shutdown(CLOSING).await.unwrap();
         });
-        let text = metrics(&made, &broker);
+        let text = made.metrics(&broker);
         assert_eq!(
             metric(&text, "ringmq_transfer_bytes_total"),
             0.0,
@@ -238,7 +219,7 @@ fn a_changed_certificate_is_used_without_a_restart() {
     let broker = broker.start();
     let accepts = |made: &Certificates, address: SocketAddr| {
         let socket = TcpStream::connect(address).unwrap();
-        BlockingStream::new(socket, Some(session(made, address))).is_ok()
+        BlockingStream::new(socket, Some(made.session(address, None))).is_ok()
     };
     // A damaged file changes nothing, for longer than files are looked at.
     let old = std::fs::read(made.path("server.pem")).unwrap();
@@ -269,7 +250,7 @@ fn half_a_handshake_and_hostile_bytes_disturb_nobody() {
     options.namesrv = vec![names.address()];
     let broker = made.broker(options.with("--handshake-timeout", "1 s"), false).start();
     let mut hello = Vec::new();
-    session(&made, broker.address()).send(&mut hello).unwrap();
+    made.session(broker.address(), None).send(&mut hello).unwrap();
     let half = |address: SocketAddr| {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(&hello[..hello.len() / 2]).unwrap();

@@ -15,12 +15,15 @@ mod mqtt_order;
 mod mqtt_outages;
 mod mqtt_retained;
 mod mqtt_sessions;
+mod quotas;
 mod readiness;
 mod remoting;
 mod remoting_faults;
 mod reused_offsets;
+mod revocation;
 mod signatures;
 mod stateless;
+mod tls;
 mod tool_settings;
 
 use ringmq_tests::site::Site;

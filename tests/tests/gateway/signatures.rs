@@ -23,7 +23,13 @@ const NO_PERMISSION: i64 = 16;
 pub(super) type Key = (String, String);
 
 /// Signs a request as RocketMQ's clients do, and sends it.
-fn signed(to: &mut Remoting, key: &Key, code: i64, fields: &[(&str, &str)], body: &[u8]) -> Answer {
+pub(super) fn signed(
+    to: &mut Remoting,
+    key: &Key,
+    code: i64,
+    fields: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
     with_signature(key, fields, body, |fields| to.call(code, fields, body))
 }
 
@@ -58,7 +64,7 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 /// Sends a message to queue 0 of a topic.
-fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
+pub(super) fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
     let fields = [
         ("a", "p"),
         ("b", topic),
@@ -76,7 +82,7 @@ fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
     signed(to, key, SEND, &fields, b"hello")
 }
 
-fn guarded_gateway(cluster: &Guarded, more: &[&str]) -> Process {
+pub(super) fn guarded_gateway(cluster: &Guarded, more: &[&str]) -> Process {
     let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
     gateway(
         &cluster.site.namesrv(),

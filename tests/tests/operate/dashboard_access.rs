@@ -8,19 +8,19 @@ use ringmq_tests::server::{Process, binary};
 use ringmq_tests::wait::eventually;
 use std::process::Command;
 
-fn start(cluster: &Guarded, more: &[&str]) -> Process {
+pub(crate) fn start(cluster: &Guarded, more: &[&str]) -> Process {
     let mut command = Command::new(binary("ringmq"));
     command.env_remove("RINGMQ_USER").args(["--namesrv", &cluster.site.namesrv()]);
     command.args(["dashboard", "--port=0"]).args(more);
     Process::try_run("dashboard", command).unwrap()
 }
 
-fn get(dashboard: &Process, path: &str, cookie: &str) -> (u16, String, String) {
+pub(crate) fn get(dashboard: &Process, path: &str, cookie: &str) -> (u16, String, String) {
     ask(dashboard, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nCookie: {cookie}"))
 }
 
 /// Signs in, and returns the cookie.
-fn sign_in(dashboard: &Process, user: &str) -> String {
+pub(crate) fn sign_in(dashboard: &Process, user: &str) -> String {
     let (_, _, form) = get(dashboard, "/sign-in", "");
     let values = [("token", &*token(&form)), ("user", user), ("password", &*password(user))];
     let (status, head, body) = post(dashboard, "/sign-in?back=groups", "", &values);

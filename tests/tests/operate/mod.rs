@@ -3,7 +3,7 @@
 mod clients;
 mod containers;
 mod dashboard;
-mod dashboard_access;
+pub(crate) mod dashboard_access;
 mod dashboard_changes;
 mod dashboard_messages;
 mod dashboard_sizes;

@@ -664,6 +664,7 @@ impl<M: Memory> Readers<M> {
 
     /// Lets readers call functions. Only in a tick, so that the master's acknowledgements do not wait.
     pub(crate) fn step_calls(&mut self, out: &mut Outbox<M::Block>) {
+        self.shard.end_revoked_polls(out);
         self.shard.step_calls(out);
     }
 

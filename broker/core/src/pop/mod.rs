@@ -106,7 +106,7 @@ impl<B: Block> Poppers<B> {
         let (group, topic) = (request.group(), request.topic());
         cx.check_group(group)?;
         if request.end_waiting() {
-            self.hurry(cx, asker.connection, group, out);
+            self.hurry(cx, Some((asker.connection, group)), out);
         }
         cx.check_writing()?;
         // Fetches have a limit of their own, so that push consumers keep nobody from popping.

@@ -251,20 +251,18 @@ impl<B: Block> Poppers<B> {
         }
     }
 
-    /// Ends the wait of a connection's pops for a group. Those that wait for the disk are answered
-    /// after their read.
-    pub(super) fn hurry<M: Memory<Block = B>>(
+    /// Ends the wait of a connection's pops for a group, or of all. Those that wait for the disk are
+    /// answered after their read.
+    pub(crate) fn hurry<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        connection: ConnectionId,
-        group: u32,
+        only: Option<(ConnectionId, u32)>,
         out: &mut Outbox<M::Block>,
     ) {
         let is_meant = |parked: &Parked<B>| {
-            !parked.is_burial && parked.asker.connection == connection && parked.group == group
+            !parked.is_burial && only.is_none_or(|it| it == (parked.asker.connection, parked.group))
         };
-        let meant = self.parked.iter().filter(|(_, parked)| is_meant(parked));
-        for pop in meant.map(|(pop, _)| *pop).collect::<Vec<_>>() {
+        for pop in self.sorted_pops(is_meant) {
             if let Some(parked) = self.parked.get_mut(&pop) {
                 self.due.remove(&(parked.due_us, pop));
                 parked.due_us = cx.now.mono_us;

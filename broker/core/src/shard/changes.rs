@@ -46,6 +46,15 @@ impl<M: Memory> Shard<M> {
         self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
 
+    /// Ends long polls after a user has lost a right. They were authorized when they came, and are judged
+    /// anew when their clients repeat them.
+    pub(crate) fn end_revoked_polls(&mut self, out: &mut Outbox<M::Block>) {
+        if self.cx.state.registry.take_revoked() {
+            self.fetches.end_all(&mut self.cx, out);
+            self.poppers.hurry(&mut self.cx, None, out);
+        }
+    }
+
     /// Missing topics and groups from the home shard are durable here: they take effect, and the
     /// home shard is notified.
     pub(super) fn restore_registry(&mut self, whole: &WholeRegistry, out: &mut Outbox<M::Block>) {

@@ -540,6 +540,7 @@ impl<M: Memory> Shard<M> {
 
     fn tick(&mut self, out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
+        self.end_revoked_polls(out);
         self.step_calls(out);
         self.fetches.expire(&mut self.cx, out);
         self.fetches.rescue(&mut self.cx, out);

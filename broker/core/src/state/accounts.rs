@@ -39,9 +39,16 @@ pub(crate) struct Accounts {
     all: BTreeMap<String, Account>,
     /// Names of users by their access keys.
     keyed: BTreeMap<String, String>,
+    /// A user has lost a right, and requests that wait may depend on it.
+    has_revoked: bool,
 }
 
 impl Accounts {
+    /// Whether a user has lost a right since the last call.
+    pub(crate) fn take_revoked(&mut self) -> bool {
+        std::mem::take(&mut self.has_revoked)
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<&Account> {
         self.all.get(name)
     }
@@ -60,6 +67,9 @@ impl Accounts {
     pub(crate) fn put(&mut self, change: &RegistryChange, name: &str, user: &Option<Arc<User>>) {
         if self.all.get(name).is_some_and(|account| account.version > change.version) {
             return;
+        }
+        if let Some(earlier) = self.all.get(name).and_then(|account| account.user.as_ref()) {
+            self.has_revoked |= user.as_ref().is_none_or(|user| user.has_less_than(earlier));
         }
         let RegistryChange { version, origin, .. } = *change;
         let known = Decisions::new(user.as_ref().map_or(&[], |user| &user.rules));

@@ -173,6 +173,11 @@ impl Registry {
         &self.accounts
     }
 
+    /// See [`Accounts::take_revoked`].
+    pub(crate) fn take_revoked(&mut self) -> bool {
+        self.accounts.take_revoked()
+    }
+
     /// Whether a change of any user is on its way to the disk.
     pub(crate) fn has_staged_user(&self) -> bool {
         self.staged.iter().any(|staged| matches!(staged.change, Change::User { .. }))

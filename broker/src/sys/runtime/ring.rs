@@ -5,8 +5,7 @@
 //! set its timers, and a message needs two rounds: when it arrives and when it was written. With 7
 //! µs for a system call that was a fifth of the time of one durable message (`goals one`: 1.27 of
 //! disk and loopback, 1.07 with this ring). This ring enters the kernel once with everything that
-//! arrived together, and finds finished operations without it. glommio still runs tasks and timers,
-//! and makes, opens and closes files.
+//! arrived together, and finds finished operations without it. glommio still runs tasks and timers.
 //!
 //! Falling asleep and waking through glommio takes some ten system calls, at least 100 µs. That was
 //! most of an executor's work for a consumer that catches up. So an executor with nothing to do

@@ -3,8 +3,9 @@
 use super::incoming::{Incoming, Place};
 use super::service::Service;
 use super::wire::messaging_service_server::MessagingServiceServer;
-use crate::base::socket;
+use crate::base::{socket, tls};
 use crate::rocketmq::RocketMq;
+use crate::rocketmq::signatures::Senders;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -29,10 +30,18 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMq>, stream: TcpStream) -> io::Res
         .advertise
         .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
-    let Some(stream) = socket::open(&rocketmq.tls, (stream, false), idle).await? else {
+    let Some((stream, visitor)) =
+        socket::open((&rocketmq.tls, tls::ANY), (stream, false), idle).await?
+    else {
         return Ok(());
     };
-    let service = Service { rocketmq: Arc::clone(&rocketmq), peer, host, waiting: Arc::default() };
+    let service = Service {
+        rocketmq: Arc::clone(&rocketmq),
+        senders: Senders::new(visitor),
+        peer,
+        host,
+        waiting: Arc::default(),
+    };
     http(&rocketmq, stream, service).await
 }
 

@@ -84,7 +84,10 @@ pub(super) async fn messages(
     request: ReceiveMessageRequest,
 ) -> Answer {
     let received = match &call {
-        Ok(call) => receive(call, request).await,
+        Ok(call) => {
+            let receiving = call.sender.unless_revoked(&call.rocketmq, receive(call, request));
+            receiving.await.unwrap_or_else(|revoked| Err(revoked.into()))
+        }
         Err(refusal) => Err(refusal.clone()),
     };
     match received {

@@ -7,7 +7,7 @@ use super::{held, receive, routes, send, settings};
 use crate::base::users::Agent;
 use crate::rocketmq::RocketMq;
 use crate::rocketmq::codec::signature::Signed;
-use crate::rocketmq::signatures::{Sender, Unknown};
+use crate::rocketmq::signatures::{Sender, Senders, Unknown};
 use futures_util::stream::BoxStream;
 use ringmq::GroupAccess;
 use std::net::{IpAddr, SocketAddr};
@@ -20,6 +20,7 @@ use tonic::{Request, Response};
 /// One connection.
 pub(super) struct Service {
     pub(super) rocketmq: Arc<RocketMq>,
+    pub(super) senders: Senders,
     /// The client's address.
     pub(super) peer: SocketAddr,
     /// Where the client reached the gateway.
@@ -67,15 +68,10 @@ impl Service {
         let text = |name| metadata.get(name).and_then(|value| value.to_str().ok());
         let owned = |name| text(name).unwrap_or_default().to_owned();
         let signed = signed(text("authorization"), text("x-mq-date-time").unwrap_or_default());
-        let sender = self.rocketmq.senders.find(&self.rocketmq, self.peer.ip(), signed).await;
-        let sender = sender.map_err(|error| {
-            tracing::info!(peer = %self.peer, %error, "a request is refused");
-            let code = match &error {
-                Unknown::Cluster(error) if error.is_retryable() => Code::TooManyRequests,
-                _ => Code::Unauthorized,
-            };
-            Refusal::new(code, error.to_string())
-        })?;
+        let sender = self.senders.find(&self.rocketmq, signed).await;
+        let sender = sender.inspect_err(
+            |error| tracing::info!(peer = %self.peer, %error, "a request is refused"),
+        )?;
         Ok(Call {
             sender,
             rocketmq: Arc::clone(&self.rocketmq),
@@ -87,6 +83,13 @@ impl Service {
             version: owned("x-mq-client-version"),
             limit: text("grpc-timeout").and_then(limit),
         })
+    }
+}
+
+impl From<Unknown> for Refusal {
+    fn from(error: Unknown) -> Refusal {
+        let code = if error.is_temporary() { Code::TooManyRequests } else { Code::Unauthorized };
+        Refusal::new(code, error.to_string())
     }
 }
 

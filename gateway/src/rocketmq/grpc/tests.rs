@@ -6,7 +6,7 @@ use super::message::{duration, name, read, time};
 use super::refusal::Refusal;
 use super::service::limit;
 use super::wire::{Code, Encoding, Message, MessageType, Resource, SystemProperties};
-use crate::base::tls::acceptor;
+use crate::base::tls::Acceptor;
 use crate::config::Config;
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
@@ -252,11 +252,11 @@ fn a_gateway_has_the_certificate_that_is_set_or_makes_one() {
     let key = write("key.pem", pem("PRIVATE KEY", &made.signing_key.serialize_der()));
     let with = |certificate: &str, key: &str| {
         let (tls_certificate, tls_key) = (certificate.to_owned(), key.to_owned());
-        let set = acceptor(&Config { tls_certificate, tls_key, ..Config::default() });
+        let set = Acceptor::new(&Config { tls_certificate, tls_key, ..Config::default() });
         set.map(drop).map_err(|error| format!("{error:#}"))
     };
     assert_eq!((with("", ""), with(&certificate, &key)), (Ok(()), Ok(())));
-    assert!(with(&certificate, "").unwrap_err().contains("belong together"));
+    assert!(with(&certificate, "").unwrap_err().contains("set both"));
     assert!(with(&certificate, "no such file").unwrap_err().contains("no such file"));
     assert!(with(&key, &key).unwrap_err().contains("no certificate"));
     let other = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();

@@ -8,6 +8,7 @@
 //! - one-way requests beyond `requests_max` wait unread, since nobody would see them refused;
 //! - polls end with their connection. What a client sent before it left is still stored.
 
+use crate::base::socket::Visitor;
 use crate::base::socket::within;
 use crate::base::stalls::LARGE_BYTES;
 use crate::base::tls;
@@ -23,7 +24,7 @@ use crate::rocketmq::remoting::handlers::{Answer, Call, is_poll, is_route, is_sh
 use crate::rocketmq::remoting::order::{Order, Turn};
 use crate::rocketmq::remoting::proxy_protocol;
 use crate::rocketmq::remoting::sends::Sends;
-use crate::rocketmq::signatures::{Sender, Unknown};
+use crate::rocketmq::signatures::{Sender, Senders, Unknown};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use std::collections::HashMap;
@@ -54,6 +55,9 @@ const SLOW_PAUSE: Duration = Duration::from_millis(20);
 /// A frame: what is before its body, and the body.
 type Sent = [Bytes; 2];
 
+/// Both directions of a connection, with or without TLS.
+type Halves = (Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>);
+
 /// The sending half of a connection, and whom it connects.
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -73,6 +77,7 @@ pub(crate) struct Link {
     /// Who waits for answers of the client, by the number of the request.
     asked: Mutex<HashMap<i32, oneshot::Sender<Frame>>>,
     consuming: Mutex<Consuming>,
+    senders: Senders,
 }
 
 impl Link {
@@ -178,6 +183,19 @@ pub(crate) async fn serve(
         }
     }
     let host = rocketmq.config.advertise.unwrap_or(host);
+    if input.is_empty() && within(idle, stream.read_buf(&mut input)).await? == 0 {
+        return Ok(());
+    }
+    let (reader, writer) = stream.into_split();
+    let (halves, certified): (Halves, _) = if rocketmq.tls.is_encrypted(input[0], false)? {
+        // What was read already belongs to the encrypted bytes.
+        let whole = sockets::join(Cursor::new(input.split().freeze()).chain(reader), writer);
+        let (stream, certified) = within(idle, rocketmq.tls.accept(whole, tls::ANY)).await?;
+        let (reader, writer) = sockets::split(stream);
+        ((Box::new(reader), Box::new(writer)), certified)
+    } else {
+        ((Box::new(reader), Box::new(writer)), None)
+    };
     let (out, frames) = mpsc::unbounded_channel();
     let (waiting, running, opaque, asked) = Default::default();
     let consuming =
@@ -193,20 +211,9 @@ pub(crate) async fn serve(
         opaque,
         asked,
         consuming,
+        senders: Senders::new(Visitor { address: peer.ip(), certified }),
     });
-    if input.is_empty() && within(idle, stream.read_buf(&mut input)).await? == 0 {
-        return Ok(());
-    }
-    let is_encrypted = input.first() == Some(&tls::FIRST);
-    let (reader, writer) = stream.into_split();
-    let served = if is_encrypted {
-        // What was read already belongs to the encrypted bytes.
-        let whole = sockets::join(Cursor::new(input.freeze()).chain(reader), writer);
-        let (reader, writer) = sockets::split(within(idle, rocketmq.tls.accept(whole)).await?);
-        both(&rocketmq, &link, (Box::new(reader), Box::new(writer)), BytesMut::new(), frames).await
-    } else {
-        both(&rocketmq, &link, (Box::new(reader), Box::new(writer)), input, frames).await
-    };
+    let served = both(&rocketmq, &link, halves, input, frames).await;
     rocketmq.clients.disconnected(&Line::Remoting(link));
     served
 }
@@ -215,7 +222,7 @@ pub(crate) async fn serve(
 async fn both(
     rocketmq: &Arc<RocketMq>,
     link: &Arc<Link>,
-    (reader, writer): (Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>),
+    (reader, writer): Halves,
     input: BytesMut,
     frames: mpsc::UnboundedReceiver<Sent>,
 ) -> io::Result<()> {
@@ -332,16 +339,15 @@ async fn sender_of(
         return Ok(Sender::own(rocketmq));
     }
     let signed = signature::of(header, body);
-    let finding = Box::pin(rocketmq.senders.find(rocketmq, link.peer.ip(), signed));
+    let finding = Box::pin(link.senders.find(rocketmq, signed));
     let found = rocketmq.figures.stalls.aside(body.len() > LARGE_BYTES, finding).await;
-    found.map_err(|error| {
-        tracing::info!(peer = %link.peer, %error, "a request is refused");
-        let code = match &error {
-            Unknown::Cluster(error) if error.is_retryable() => answer::SYSTEM_BUSY,
-            _ => answer::NO_PERMISSION,
-        };
-        Refusal::new(code, error.to_string())
-    })
+    found.map_err(|error| refused(link, &error))
+}
+
+fn refused(link: &Link, error: &Unknown) -> Refusal {
+    tracing::info!(peer = %link.peer, %error, "a request is refused");
+    let code = if error.is_temporary() { answer::SYSTEM_BUSY } else { answer::NO_PERMISSION };
+    Refusal::new(code, error.to_string())
 }
 
 /// Answers a request. What only some requests need is in boxes: this is copied for each task.
@@ -367,6 +373,11 @@ async fn answer_one(
             Call { rocketmq, sender, link, header, body, arrived }
         };
         match found {
+            Ok(sender) if rocketmq.config.access && is_poll(code) => {
+                let polling = async { call(sender.clone()).answer().await };
+                let polled = Box::pin(sender.unless_revoked(rocketmq, polling)).await;
+                polled.unwrap_or_else(|error| refused(&link, &error).into())
+            }
             Ok(sender) => call(sender).answer().await,
             // Name servers of RocketMQ ask nobody who he is. With a route, the client learns from a
             // broker why it is refused; without one, it only says that there is none.

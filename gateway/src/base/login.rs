@@ -1,0 +1,68 @@
+//! A connection that has logged in as a user, and counts against its quotas.
+//!
+//! Invariant: it is revoked when the user is deleted, or gets another password than it came with.
+
+use super::accounts::{Accounts, Changes};
+use ringmq_access::User;
+use ringmq_access::quotas::{Seat, Usage};
+use ringmq_access::scram::Keys;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+/// See the module.
+pub(crate) struct Login {
+    changes: Changes,
+    /// Of the password that it came with, if it did.
+    keys: Option<Keys>,
+    usage: Arc<Usage>,
+    _seat: Seat,
+}
+
+impl Login {
+    /// The error says that the user has too many connections.
+    pub(crate) fn new(
+        accounts: &Accounts,
+        user: &User,
+        has_password: bool,
+    ) -> Result<Login, String> {
+        let seat = accounts.usages.seat(&user.name.as_str().into(), user.quotas, "gateway")?;
+        let mut changes = accounts.changes(&user.name);
+        // The user may have changed since it was looked up.
+        changes.mark_changed();
+        let keys = has_password.then(|| user.keys.clone());
+        Ok(Login { changes, keys, usage: seat.usage(), _seat: seat })
+    }
+
+    /// Waits until the user has changed. Returns at once after its deletion.
+    pub(crate) async fn changed(&mut self) {
+        // An error means that it is deleted.
+        let _ = self.changes.changed().await;
+    }
+
+    /// The user as it is, or why the connection has to end.
+    pub(crate) fn user(&self) -> Result<Arc<User>, &'static str> {
+        let user = self.changes.borrow().clone().ok_or("the user was deleted")?;
+        match &self.keys {
+            Some(keys) if *keys != user.keys => Err("the user has another password"),
+            _ => Ok(user),
+        }
+    }
+
+    /// Counts bytes that the gateway has read for the client, and no broker has counted for its user.
+    pub(crate) fn charge(&self, bytes: usize) {
+        if self.usage.received.limit().is_some() {
+            self.usage.received.take(bytes, now_us());
+        }
+    }
+
+    /// How long further messages have to wait, if the user is over its quota.
+    pub(crate) fn pause(&self) -> Option<Duration> {
+        self.usage.received.limit()?;
+        self.usage.received.pause_ms(now_us()).map(|ms| Duration::from_millis(ms.into()))
+    }
+}
+
+fn now_us() -> u64 {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed().as_micros() as u64
+}
