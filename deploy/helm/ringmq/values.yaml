@@ -1,14 +1,51 @@
+# The defaults are a cluster for trying things out: no replication, TLS or authentication.
+# values-production.yaml has all three. docs/operating/containers.md is the manual.
+
 # The image that `docker build -t ringmq .` makes.
 image: ringmq
 imagePullPolicy: IfNotPresent
+imagePullSecrets: []
 
+# The DNS domain of the Kubernetes cluster. Servers advertise names that end with it.
+clusterDomain: cluster.local
+
+security:
+  # TLS, authentication and ACLs on every server. It needs the three Secrets.
+  enabled: false
+  # With the keys tls.crt, tls.key and ca.crt.
+  tlsSecret: ""
+  # With the key cluster.key, from `ringmq generate cluster-key`.
+  clusterKeySecret: ""
+  # With the keys username and password. A Job creates this administrator if the cluster has no user.
+  adminSecret: ""
+
+antiAffinity:
+  # The node label whose values the pods of one kind are spread over.
+  topologyKey: kubernetes.io/hostname
+  # Whether replicas of one set, and name servers with the controller, stay pending rather than share a value.
+  # For all other pods, spreading is a preference.
+  required: true
+
+# nameServers, brokers, gateway and dashboard also take tolerations, nodeSelector, affinity, priorityClassName and
+# podAnnotations.
 nameServers:
   replicas: 2
   resources:
     requests: { cpu: 100m, memory: 64Mi }
+  # More settings, as environment variables: RINGMQ_NAMESRV_EXPIRY: 20s
+  environment: {}
 
+controller:
+  # Runs the controller in the name servers, of which it needs three or five. Each gets a volume.
+  enabled: false
+  # The controller number of each name server. Empty: 1, 2, 3. One that has lost its volume needs a new number.
+  numbers: []
+  storage: 1Gi
+  storageClass: ""
+
+# Apart from replicas and drainOnStop, these values also apply to the brokers of replica sets.
 brokers:
-  # Each has its own messages. One more gets every topic by itself; drain one before you remove it.
+  # The number of brokers without replication. Each has its own messages. Drain one before you remove it.
   replicas: 2
   storage: 20Gi
   # Empty: the cluster's default.
@@ -16,7 +53,69 @@ brokers:
   resources:
     requests: { cpu: "1", memory: 1Gi }
     limits: { memory: 2Gi }
-  # More settings of ringmq-broker, as variables of the environment: RINGMQ_RETENTION: 24h
+  # More settings, as environment variables: RINGMQ_RETENTION: 24h
   environment: {}
+  # Time for a broker to read its log. After it, Kubernetes restarts the broker.
+  startSeconds: 900
   # Time for a broker to finish its work. After it, Kubernetes kills the broker, which loses nothing.
   stopSeconds: 60
+  # Drains a broker while it restarts. That can reorder message groups of topics that are not fixed.
+  drainOnStop: true
+  seccompProfile: { type: RuntimeDefault }
+
+replicaSets:
+  # The broker name of each replica set, such as [broker-a, broker-b]. They need the controller.
+  names: []
+  # Brokers in each replica set.
+  replicas: 3
+  # Or async_master.
+  role: sync_master
+
+gateway:
+  # For RocketMQ, MQTT and JMS clients.
+  replicas: 0
+  resources:
+    requests: { cpu: 500m, memory: 512Mi }
+  # More settings, as environment variables: RINGMQ_GATEWAY_MQTT_TOPICS: "#=mqtt;orders/#=orders"
+  environment: {}
+  # RocketMQ remoting ports of the Service: one for each broker name that the cluster has ever had.
+  brokerPorts: 8
+  # A certificate for clients in place of that in security.tlsSecret, with the keys tls.crt and tls.key.
+  tlsSecret: ""
+  # Turns on mutual TLS. With the key ca.crt, which signed the clients' certificates.
+  clientCaSecret: ""
+  service: { type: ClusterIP, annotations: {} }
+
+dashboard:
+  enabled: false
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+  # Allows changes.
+  writable: false
+  # Host names under which browsers reach it, besides localhost and those of its Service.
+  hosts: []
+  # More flags of `ringmq dashboard`.
+  flags: []
+  # A certificate for browsers in place of that in security.tlsSecret, with the keys tls.crt and tls.key.
+  tlsSecret: ""
+  service: { type: ClusterIP, annotations: {} }
+
+networkPolicy:
+  # Admits only the release's own pods and the peers below, each a list as in `from` of a NetworkPolicy.
+  enabled: false
+  # To name servers, brokers and gateways. The default is every pod of the release's namespace.
+  clients: [{ podSelector: {} }]
+  # To gateways only.
+  gatewayClients: []
+  dashboardUsers: []
+  # To metrics and health checks.
+  monitoring: []
+
+serviceMonitor:
+  # Needs the Prometheus Operator.
+  enabled: false
+  interval: 15s
+  # Labels by which Prometheus selects it.
+  labels: {}
+  # How Prometheus verifies the certificate in gateway.tlsSecret, as in `tlsConfig` of a ServiceMonitor.
+  gatewayTlsConfig: {}

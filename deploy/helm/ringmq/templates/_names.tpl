@@ -1,10 +1,66 @@
-{{- define "ringmq.names" -}}
-{{- $release := .Release.Name -}}
-{{- range $i := until (int .Values.nameServers.replicas) }}{{ if $i }};{{ end }}{{ $release }}-names-{{ $i }}.{{ $release }}-names:9876{{ end -}}
+{{- /*
+Names and addresses.
+
+Invariants, which `helm upgrade` from chart 0.1.0 needs:
+- the objects RELEASE-names and RELEASE-brokers keep their names, selectors and claim templates;
+- with `--reuse-values`, only the values of that chart exist. So templates read every other value as
+  `(.Values.section).key`, and repeat its default.
+*/ -}}
+
+{{- /* What follows the name of a Service in its fully qualified name. */ -}}
+{{- define "ringmq.domain" -}}
+{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain | default "cluster.local" }}
 {{- end -}}
 
-{{- define "ringmq.security" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: { drop: [ALL] }
+{{- /* The address of one name server. Takes the root and an ordinal. */ -}}
+{{- define "ringmq.nameServer" -}}
+{{- $root := first . -}}
+{{ $root.Release.Name }}-names-{{ last . }}.{{ $root.Release.Name }}-names.{{ include "ringmq.domain" $root }}:9876
+{{- end -}}
+
+{{- define "ringmq.names" -}}
+{{- range $i := until (int .Values.nameServers.replicas) }}{{ if $i }};{{ end }}{{ include "ringmq.nameServer" (list $ $i) }}{{ end -}}
+{{- end -}}
+
+{{- /* The controller number of each name server, separated by spaces. */ -}}
+{{- define "ringmq.controllerNumbers" -}}
+{{- range $i, $number := (.Values.controller).numbers | default (untilStep 1 (int (add1 .Values.nameServers.replicas)) 1) -}}
+{{ if $i }} {{ end }}{{ int64 $number }}
+{{- end -}}
+{{- end -}}
+
+{{- define "ringmq.peers" -}}
+{{- range $i, $number := splitList " " (include "ringmq.controllerNumbers" .) -}}
+{{ if $i }},{{ end }}{{ $number }}={{ include "ringmq.nameServer" (list $ $i) }}
+{{- end -}}
+{{- end -}}
+
+{{- /* Takes the root and a component. Selectors use `app`. */ -}}
+{{- define "ringmq.labels" -}}
+{{- $release := (first .).Release.Name -}}
+app: {{ $release }}-{{ last . }}
+app.kubernetes.io/name: ringmq
+app.kubernetes.io/instance: {{ $release | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end -}}
+
+{{- /* The gateway's ports for clients, as a map from name to number. */ -}}
+{{- define "ringmq.gatewayPorts" -}}
+namesrv: 10920
+grpc: 8081
+{{- if (.Values.security).enabled }}
+mqtts: 8883
+amqps: 5671
+{{- else }}
+mqtt: 1883
+amqp: 5672
+{{- end }}
+{{- range $i := until (int ((.Values.gateway).brokerPorts | default 8)) }}
+broker-{{ $i }}: {{ add 10921 (mul 4 $i) }}
+{{- end }}
+{{- end -}}
+
+{{- /* A value as a quoted string. Helm reads numbers as floats, and `quote` alone would write 1e+10. */ -}}
+{{- define "ringmq.text" -}}
+{{- if kindIs "float64" . }}{{ toJson . | quote }}{{ else if kindIs "invalid" . }}""{{ else }}{{ quote . }}{{ end -}}
 {{- end -}}

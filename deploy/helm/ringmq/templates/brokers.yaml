@@ -1,81 +1,75 @@
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ .Release.Name }}-brokers
-spec:
-  clusterIP: None
-  # Clients are told the names of brokers before these count as ready.
-  publishNotReadyAddresses: true
-  selector: { app: {{ .Release.Name }}-brokers }
-  ports:
-    - { name: broker, port: 10911 }
-    - { name: http, port: 5557 }
+{{- /* Brokers without replication. */ -}}
+{{- $name := printf "%s-brokers" .Release.Name }}
+{{- $brokers := .Values.brokers }}
+{{ include "ringmq.brokerService" (list . "brokers") }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}-brokers
+  name: {{ $name }}
+  labels: {{- include "ringmq.labels" (list . "brokers") | nindent 4 }}
 spec:
-  serviceName: {{ .Release.Name }}-brokers
-  replicas: {{ .Values.brokers.replicas }}
+  serviceName: {{ $name }}
+  replicas: {{ int $brokers.replicas }}
   # A disk that is full must not keep others from starting.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: { app: {{ .Release.Name }}-brokers }
+    matchLabels: { app: {{ $name }} }
   template:
     metadata:
-      labels: { app: {{ .Release.Name }}-brokers }
-      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "5557" }
+      labels: {{- include "ringmq.labels" (list . "brokers") | nindent 8 }}
+      annotations: {{- include "ringmq.annotations" (list . $brokers) | nindent 8 }}
     spec:
-      # The disk belongs to this group.
-      securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: { type: RuntimeDefault } }
+      {{- include "ringmq.pod" (dict "root" . "values" $brokers "spread" (dict "app" $name)) | nindent 6 }}
       # The time to drain, and to stop.
-      terminationGracePeriodSeconds: {{ add .Values.brokers.stopSeconds 15 }}
+      terminationGracePeriodSeconds: {{ add $brokers.stopSeconds 15 }}
       containers:
         - name: broker
-          image: {{ .Values.image | quote }}
-          imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [ringmq-broker, --data-dir, /data/broker, --listen, 0.0.0.0, --http-listen, "0.0.0.0:5557", --insecure]
+          command: [{{ include "ringmq.brokerCommand" . }}]
           env:
             - { name: RINGMQ_BROKER, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: RINGMQ_ADVERTISE, value: "$(RINGMQ_BROKER).{{ .Release.Name }}-brokers:10911" }
-            - { name: NAMESRV_ADDR, value: {{ include "ringmq.names" . | quote }} }
-            {{- range $name, $value := .Values.brokers.environment }}
-            - { name: {{ $name }}, value: {{ $value | quote }} }
-            {{- end }}
-          ports:
-            - { name: broker, containerPort: 10911 }
-            - { name: http, containerPort: 5557 }
+            {{- $variables := include "ringmq.clientVariables" . | fromYaml }}
+            {{- $_ := set $variables "RINGMQ_ADVERTISE" (printf "$(RINGMQ_BROKER).%s.%s:10911" $name (include "ringmq.domain" .)) }}
+            {{- include "ringmq.environment" (list $variables $brokers.environment) | trim | nindent 12 }}
+          # A drain outlasts a restart, so postStart ends the one of preStop. While the file /data/no-hook-drain exists,
+          # any drain is an operator's, and stays. Chart 0.1.0 drains its pods and leaves no such file.
           lifecycle:
-            # Producers leave the broker before it stops. It stays drained until somebody says otherwise, so the
-            # next start does.
+            {{- if dig "drainOnStop" true $brokers }}
             preStop:
-              exec: { command: [sh, -c, 'ringmq --timeout 5s cluster drain "$RINGMQ_BROKER"; sleep 2'] }
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    # A broker that is drained, or whose state is unknown, is left as it is.
+                    ringmq -q --timeout 2s cluster status -o json | tr -d ' ' | grep -oE '"(broker|state)":"[^"]*"' |
+                      tr -d '\n' | grep -qF "\"broker\":\"$RINGMQ_BROKER\"\"state\":\"ok\"" || exit 0
+                    rm -f /data/no-hook-drain && sync /data && ringmq -q --timeout 5s cluster drain "$RINGMQ_BROKER"
+                    # Producers learn the new routes.
+                    sleep 2
+            {{- end }}
+            # Like the startup probe, it has Kubernetes restart a broker that has not started in time.
             postStart:
-              exec: { command: [sh, -c, 'for i in $(seq 60); do ringmq -q --timeout 5s cluster undrain "$RINGMQ_BROKER" && exit; sleep 1; done; exit 0'] }
-          # It reads its log first.
-          startupProbe: { httpGet: { path: /healthz, port: http }, periodSeconds: 2, failureThreshold: 450 }
-          livenessProbe: { httpGet: { path: /healthz, port: http } }
-          readinessProbe: { httpGet: { path: /readyz, port: http }, periodSeconds: 2 }
-          resources: {{ toYaml .Values.brokers.resources | nindent 12 }}
-          securityContext: {{ include "ringmq.security" . | nindent 12 }}
-          volumeMounts:
-            - { name: data, mountPath: /data }
-  volumeClaimTemplates:
-    - metadata: { name: data }
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.brokers.storageClass }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources: { requests: { storage: {{ .Values.brokers.storage }} } }
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    test -e /data/no-hook-drain && exit 0
+                    for attempt in `seq {{ include "ringmq.startSeconds" . }}`; do
+                      if ringmq -q --timeout 5s cluster undrain "$RINGMQ_BROKER"; then
+                        # A full disk must not keep the broker from serving.
+                        touch /data/no-hook-drain && sync /data
+                        exit 0
+                      fi
+                      sleep 1
+                    done
+                    exit 1
+          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, periodSeconds: 2, timeoutSeconds: 2 }
+          {{- include "ringmq.brokerContainer" . | nindent 10 }}
+      {{- if (.Values.security).enabled }}
+      volumes: {{- include "ringmq.serverVolumes" . | nindent 8 }}
+      {{- end }}
+  volumeClaimTemplates: {{- include "ringmq.claim" $brokers | nindent 4 }}
 ---
-# One broker at a time may be away for the upkeep of nodes.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: {{ .Release.Name }}-brokers
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: { app: {{ .Release.Name }}-brokers }
+{{ include "ringmq.disruptionBudget" (list $name (dict "app" $name)) }}

@@ -1,12 +1,17 @@
-# Name servers keep nothing on disk, and do not know each other.
+{{- /* Name servers. Without the controller they keep nothing on disk, and do not know each other. */ -}}
+{{- $name := printf "%s-names" .Release.Name }}
+{{- $names := .Values.nameServers }}
+{{- $hasController := (.Values.controller).enabled }}
+{{- $isSecured := (.Values.security).enabled }}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-names
+  name: {{ $name }}
+  labels: {{- include "ringmq.labels" (list . "names") | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: { app: {{ .Release.Name }}-names }
+  selector: { app: {{ $name }} }
   ports:
     - { name: namesrv, port: 9876 }
     - { name: http, port: 5557 }
@@ -14,36 +19,63 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}-names
+  name: {{ $name }}
+  labels: {{- include "ringmq.labels" (list . "names") | nindent 4 }}
 spec:
-  serviceName: {{ .Release.Name }}-names
-  replicas: {{ .Values.nameServers.replicas }}
+  serviceName: {{ $name }}
+  replicas: {{ int $names.replicas }}
+  {{- if $hasController }}
+  # A pod whose node is lost must not keep the others from forming a quorum.
+  podManagementPolicy: Parallel
+  {{- end }}
+  # A name server is ready at once. Brokers need this time to find its new address and register.
+  minReadySeconds: 10
   selector:
-    matchLabels: { app: {{ .Release.Name }}-names }
+    matchLabels: { app: {{ $name }} }
   template:
     metadata:
-      labels: { app: {{ .Release.Name }}-names }
-      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "5557" }
+      labels: {{- include "ringmq.labels" (list . "names") | nindent 8 }}
+      annotations: {{- include "ringmq.annotations" (list . $names) | nindent 8 }}
     spec:
-      securityContext: { runAsNonRoot: true, runAsUser: 10001, seccompProfile: { type: RuntimeDefault } }
+      {{- include "ringmq.pod" (dict "root" . "values" $names "spread" (dict "app" $name) "mustSpread" $hasController) | nindent 6 }}
       containers:
         - name: namesrv
-          image: {{ .Values.image | quote }}
-          imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [ringmq-namesrv, --listen, "0.0.0.0:9876", --http-listen, "0.0.0.0:5557", --insecure]
+          {{- include "ringmq.container" (list . $names) | nindent 10 }}
+          {{- $command := printf `ringmq-namesrv, --listen, "0.0.0.0:9876", --http-listen, "0.0.0.0:5557", %s` (include "ringmq.securityFlags" .) }}
+          {{- if $hasController }}
+          command:
+            - sh
+            - -c
+            - |
+              number=`echo {{ include "ringmq.controllerNumbers" . }} | cut -d' ' -f$((${POD_NAME##*-} + 1))`
+              exec "$@" --controller "$number"
+            - sh
+          args: [{{ $command }}, --data-dir, /data/controller, --peers, {{ include "ringmq.peers" . | quote }}]
+          {{- else }}
+          command: [{{ $command }}]
+          {{- end }}
+          env:
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            {{- include "ringmq.environment" (list (include "ringmq.clientVariables" . | fromYaml) $names.environment) | trim | nindent 12 }}
           ports:
             - { name: namesrv, containerPort: 9876 }
             - { name: http, containerPort: 5557 }
-          livenessProbe: { httpGet: { path: /healthz, port: http } }
-          readinessProbe: { httpGet: { path: /readyz, port: http }, periodSeconds: 2 }
-          resources: {{ toYaml .Values.nameServers.resources | nindent 12 }}
-          securityContext: {{ include "ringmq.security" . | nindent 12 }}
+          livenessProbe: { {{ include "ringmq.httpGet" (list . "/healthz") }}, timeoutSeconds: 5 }
+          readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, periodSeconds: 2, timeoutSeconds: 2 }
+          {{- if or $hasController $isSecured }}
+          volumeMounts:
+            {{- if $hasController }}
+            - { name: data, mountPath: /data }
+            {{- end }}
+            {{- if $isSecured }}
+            {{- include "ringmq.secretMounts" (list "tls" "cluster-key") | trim | nindent 12 }}
+            {{- end }}
+          {{- end }}
+      {{- if $isSecured }}
+      volumes: {{- include "ringmq.serverVolumes" . | nindent 8 }}
+      {{- end }}
+  {{- if $hasController }}
+  volumeClaimTemplates: {{- include "ringmq.claim" .Values.controller | nindent 4 }}
+  {{- end }}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: {{ .Release.Name }}-names
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: { app: {{ .Release.Name }}-names }
+{{ include "ringmq.disruptionBudget" (list $name (dict "app" $name)) }}
