@@ -1,11 +1,11 @@
-# A cluster to try things on: two name servers, two broker sets of two brokers each, Prometheus with the
-# alerts, and Grafana with the dashboard. Everybody who reaches the network of these containers can use it.
+# A cluster to try things on: two name servers, two replica sets of two brokers each, a gateway, the web
+# dashboard, Prometheus with the alerts, and Grafana. Everybody who reaches the network of these containers can use it.
 #
 #   docker compose -f deploy/compose.yaml up --build --wait
 #   docker compose -f deploy/compose.yaml run --rm cli topic create demo
 #   docker compose -f deploy/compose.yaml run --rm cli doctor
 #
-# Grafana: http://localhost:3000, Prometheus: http://localhost:9090
+# Dashboard: http://localhost:8082, Grafana: http://localhost:3000, Prometheus: http://localhost:9090
 
 name: ringmq
 
@@ -46,6 +46,19 @@ services:
     environment: { RINGMQ_BROKER: b, RINGMQ_BROKER_ID: 1, RINGMQ_ROLE: slave }
     volumes: ["b-1:/data"]
 
+  gateway:
+    <<: *ringmq
+    depends_on: [names-1, names-2]
+    stop_grace_period: 1m
+    command: [ringmq-gateway, --listen, "0.0.0.0:10920", --http-listen, "0.0.0.0:5557", --insecure, --namesrv, "names-1:9876;names-2:9876"]
+    # MQTT and AMQP. RocketMQ clients are sent to the container's own address, so they run on this network.
+    ports: ["127.0.0.1:1883:1883", "127.0.0.1:5672:5672"]
+  dashboard:
+    <<: *ringmq
+    depends_on: [names-1, names-2]
+    command: [ringmq, dashboard, --listen, 0.0.0.0, --insecure, --namesrv, "names-1:9876;names-2:9876"]
+    ports: ["127.0.0.1:8082:8082"]
+
   cli:
     <<: *ringmq
     restart: "no"
@@ -85,7 +98,7 @@ configs:
         - job_name: ringmq
           scrape_interval: 10s
           static_configs:
-            - targets: [names-1:5557, names-2:5557, a-0:5557, a-1:5557, b-0:5557, b-1:5557]
+            - targets: [names-1:5557, names-2:5557, a-0:5557, a-1:5557, b-0:5557, b-1:5557, gateway:5557]
   datasource:
     content: |
       apiVersion: 1

@@ -21,12 +21,18 @@ fn run(program: &str, package: &str, args: &[&str]) -> String {
 #[test]
 fn systemd_takes_the_units() {
     let folder = tempfile::tempdir().unwrap();
-    for server in ["broker", "namesrv"] {
+    let units = [
+        ("broker", "ringmq-broker"),
+        ("namesrv", "ringmq-namesrv"),
+        ("gateway", "ringmq-gateway"),
+        ("dashboard", "ringmq"),
+    ];
+    for (server, program) in units {
         let unit = run(binary("ringmq").to_str().unwrap(), "", &["generate", "systemd", server]);
-        let installed = format!("/usr/bin/ringmq-{server}");
+        let installed = format!("/usr/bin/{program}");
         assert!(unit.contains(&format!("ExecStart={installed} ")), "{unit}");
         // It looks for the program.
-        let there = binary(&format!("ringmq-{server}")).display().to_string();
+        let there = binary(program).display().to_string();
         let file = folder.path().join(format!("ringmq-{server}.service"));
         std::fs::write(&file, unit.replace(&installed, &there)).unwrap();
         run("systemd-analyze", "systemd", &["verify", "--man=no", file.to_str().unwrap()]);
@@ -42,8 +48,9 @@ cp "$2" "$1/root/ringmq.deb"
 chroot "$1/root" sh -ec '
   dpkg -i /ringmq.deb
   getent passwd ringmq
-  for server in broker namesrv; do ringmq-$server --config /etc/ringmq/$server.toml --print-config; done
-  test -e /usr/lib/systemd/system/ringmq-broker.service
+  for server in broker namesrv gateway; do ringmq-$server --config /etc/ringmq/$server.toml --print-config; done
+  for server in broker namesrv gateway dashboard; do test -e /usr/lib/systemd/system/ringmq-$server.service; done
+  test -e /etc/ringmq/dashboard.env
   dpkg -P ringmq
   test ! -e /usr/bin/ringmq && test ! -e /etc/ringmq'
 "#;
@@ -72,9 +79,9 @@ fn commands(text: &str) -> Vec<Vec<String>> {
 }
 
 /// Servers that do not know their flags would restart for ever.
-fn check_commands(text: &str) {
+fn check_commands(text: &str, count: usize) {
     let commands = commands(text);
-    assert_eq!(commands.len(), 2, "{commands:?}");
+    assert_eq!(commands.len(), count, "{commands:?}");
     for words in commands {
         let (server, args) = words.split_first().unwrap();
         let check = Command::new(binary(&format!("ringmq-{server}")))
@@ -88,7 +95,7 @@ fn check_commands(text: &str) {
 
 #[test]
 fn the_servers_of_the_compose_file_know_their_flags() {
-    check_commands(&std::fs::read_to_string(deploy("compose.yaml")).unwrap());
+    check_commands(&std::fs::read_to_string(deploy("compose.yaml")).unwrap(), 3);
 }
 
 #[test]
@@ -96,9 +103,10 @@ fn kubernetes_takes_what_the_chart_makes() {
     let chart = deploy("helm/ringmq").display().to_string();
     let settings = "brokers.environment.RINGMQ_RETENTION=24h,brokers.storageClass=fast";
     let package = "kubernetes-helm (conda-forge)";
-    let made = run("helm", package, &["template", "mq", &chart, "--set", settings]);
-    assert!(made.contains("mq-names-0.mq-names:9876;mq-names-1.mq-names:9876"), "{made}");
-    check_commands(&made);
+    let made = run("helm", package, &["template", "mq", &chart, "-n", "shop", "--set", settings]);
+    let name = |ordinal: u32| format!("mq-names-{ordinal}.mq-names.shop.svc.cluster.local:9876");
+    assert!(made.contains(&format!("{};{}", name(0), name(1))), "{made}");
+    check_commands(&made, 2);
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), made).unwrap();
     let path = file.path().to_str().unwrap();

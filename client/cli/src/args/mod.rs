@@ -342,7 +342,7 @@ pub enum GenerateVerb {
     /// Print a systemd unit for a server
     Systemd {
         /// The server
-        server: Server,
+        server: SystemdUnit,
     },
     /// Print a settings file for a server, with every setting, its meaning and its default
     #[cfg(target_os = "linux")]
@@ -358,13 +358,29 @@ pub enum GenerateVerb {
     },
 }
 
-/// A server that runs as a process of its own.
+/// A server that has a settings file.
+#[cfg(target_os = "linux")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Server {
     /// ringmq-broker
     Broker,
     /// ringmq-namesrv
     Namesrv,
+    /// ringmq-gateway
+    Gateway,
+}
+
+/// A server that has a systemd unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum SystemdUnit {
+    /// ringmq-broker
+    Broker,
+    /// ringmq-namesrv
+    Namesrv,
+    /// ringmq-gateway
+    Gateway,
+    /// ringmq dashboard
+    Dashboard,
 }
 
 /// `generate certificates`.

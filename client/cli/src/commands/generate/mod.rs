@@ -8,7 +8,7 @@ mod settings;
 use clap::CommandFactory as _;
 
 use super::certificates;
-use crate::args::{Arguments, GenerateVerb, Server};
+use crate::args::{Arguments, GenerateVerb, SystemdUnit};
 use crate::failure::Failure;
 use crate::output;
 
@@ -31,16 +31,20 @@ pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
         }
         GenerateVerb::PrometheusRules => output::print(include_str!("../../../assets/alerts.yml")),
         GenerateVerb::GrafanaDashboard => output::print(&format!("{:#}\n", dashboard::json())),
-        GenerateVerb::Systemd { server: Server::Broker } => {
-            output::print(include_str!("../../../assets/systemd/ringmq-broker.service"))
-        }
-        GenerateVerb::Systemd { server: Server::Namesrv } => {
-            output::print(include_str!("../../../assets/systemd/ringmq-namesrv.service"))
-        }
+        GenerateVerb::Systemd { server } => output::print(unit_file(*server)),
         #[cfg(target_os = "linux")]
         GenerateVerb::Config { server } => output::print(&settings::file(*server)),
         GenerateVerb::Man { dir: None } => output::print(&man::page()?),
         GenerateVerb::Man { dir: Some(dir) } => man::pages(dir),
+    }
+}
+
+fn unit_file(unit: SystemdUnit) -> &'static str {
+    match unit {
+        SystemdUnit::Broker => include_str!("../../../assets/systemd/ringmq-broker.service"),
+        SystemdUnit::Namesrv => include_str!("../../../assets/systemd/ringmq-namesrv.service"),
+        SystemdUnit::Gateway => include_str!("../../../assets/systemd/ringmq-gateway.service"),
+        SystemdUnit::Dashboard => include_str!("../../../assets/systemd/ringmq-dashboard.service"),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Settings files with every setting, its meaning and its default.
 
 use ringmq_broker::BrokerConfig;
+use ringmq_gateway::Config as GatewayConfig;
 use ringmq_namesrv::NamesrvConfig;
 use ringmq_service::settings::Config;
 
@@ -11,6 +12,7 @@ pub(super) fn file(server: Server) -> String {
     match server {
         Server::Broker => of::<BrokerConfig>("ringmq-broker"),
         Server::Namesrv => of::<NamesrvConfig>("ringmq-namesrv"),
+        Server::Gateway => of::<GatewayConfig>("ringmq-gateway"),
     }
 }
 
@@ -45,6 +47,7 @@ mod tests {
         for (server, keys) in [
             (Server::Broker, BrokerConfig::KEYS.len()),
             (Server::Namesrv, NamesrvConfig::KEYS.len()),
+            (Server::Gateway, GatewayConfig::KEYS.len()),
         ] {
             let text = file(server);
             let is_setting = |line: &&str| line.starts_with('#') && !line.starts_with("# ");
@@ -58,6 +61,10 @@ mod tests {
                     Server::Broker => {
                         let layers = read::<BrokerConfig>(&text);
                         assert_eq!(layers.resolve().unwrap(), BrokerConfig::default());
+                    }
+                    Server::Gateway => {
+                        let layers = read::<GatewayConfig>(&text);
+                        assert_eq!(layers.resolve().unwrap(), GatewayConfig::default());
                     }
                     Server::Namesrv => {
                         let config = read::<NamesrvConfig>(&text).resolve().unwrap();
