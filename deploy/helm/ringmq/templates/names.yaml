@@ -43,14 +43,15 @@ spec:
           {{- include "ringmq.container" (list . $names) | nindent 10 }}
           {{- $command := printf `ringmq-namesrv, --listen, "0.0.0.0:9876", --http-listen, "0.0.0.0:5557", %s` (include "ringmq.securityFlags" .) }}
           {{- if $hasController }}
+          # A directory belongs to the number that first used it, and a new volume is started with the old number first.
           command:
             - sh
             - -c
             - |
               number=`echo {{ include "ringmq.controllerNumbers" . }} | cut -d' ' -f$((${POD_NAME##*-} + 1))`
-              exec "$@" --controller "$number"
+              exec "$@" --controller "$number" --data-dir "/data/controller-$number"
             - sh
-          args: [{{ $command }}, --data-dir, /data/controller, --peers, {{ include "ringmq.peers" . | quote }}]
+          args: [{{ $command }}, --peers, {{ include "ringmq.peers" . | quote }}]
           {{- else }}
           command: [{{ $command }}]
           {{- end }}
