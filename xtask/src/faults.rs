@@ -20,6 +20,7 @@ const TOOLS: &[(&str, &str)] = &[
     ("clang", "clang"),
     ("wasm-ld", "lld"),
     ("npm", "npm"),
+    ("mosquitto_sub", "mosquitto-clients"),
 ];
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {

@@ -9,6 +9,7 @@ mod disk_faults;
 mod disk_watermark;
 mod dockerfile;
 mod hosts;
+mod kubernetes;
 mod manual;
 mod packages;
 mod partitions;

@@ -1,0 +1,32 @@
+//! The Helm chart, with its pods run as processes. `tests/kubernetes` has the runner and the scenarios.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq_tests::server::binary;
+use std::process::Command;
+
+fn run(test: &str) {
+    let programs = ["ringmq", "ringmq-broker", "ringmq-namesrv", "ringmq-gateway"].map(binary);
+    let output = Command::new("python3")
+        .args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/run.py")])
+        .arg(programs[0].parent().unwrap())
+        .arg(test)
+        .output()
+        .unwrap();
+    let said = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&said));
+}
+
+#[test]
+fn the_chart_takes_released_values_and_rejects_contradictory_ones() {
+    run("manifests");
+}
+
+#[test]
+fn every_pod_of_the_secured_chart_restarts_and_nothing_acknowledged_is_lost() {
+    run("secured");
+}
+
+#[test]
+fn an_upgrade_from_the_released_chart_keeps_messages_and_leaves_no_broker_drained() {
+    run("upgrade");
+}
