@@ -1,6 +1,7 @@
 //! Finds a field in JSON with little fuel. It neither validates the text nor decodes escapes.
 //!
-//! Each round of a loop costs the fuel of its whole body, so the loops are small and nothing is inlined.
+//! Each round of a loop costs the fuel of its whole body, so the loops are small, and no loop is
+//! inlined into another.
 
 /// How each byte changes the nesting.
 static NESTING: [i8; 256] = {
@@ -56,7 +57,33 @@ fn value_end(text: &[u8], mut at: usize) -> usize {
 
 /// The position after the quote that ends a string.
 #[inline(never)]
-fn string_end(text: &[u8], mut at: usize) -> usize {
+fn string_end(text: &[u8], at: usize) -> usize {
+    match next_quote(text, at) {
+        Some(quote) if text[quote - 1] != b'\\' => quote + 1,
+        _ => escaped_end(text, at),
+    }
+}
+
+/// The position of the next quote. It tests 8 bytes at a time, so it can miss one in the last 7.
+#[inline(always)]
+fn next_quote(text: &[u8], mut at: usize) -> Option<usize> {
+    const ONES: u64 = u64::MAX / 255;
+    let last = text.len().checked_sub(8)?;
+    while at <= last {
+        // Quotes become zeros, and the first zero is the first byte that gains its high bit.
+        let word = u64::from_le_bytes(*text[at..].first_chunk()?) ^ (ONES * b'"' as u64);
+        let found = word.wrapping_sub(ONES) & !word & (ONES << 7);
+        if found != 0 {
+            return Some(at + found.trailing_zeros() as usize / 8);
+        }
+        at += 8;
+    }
+    None
+}
+
+/// The same as [`string_end`], byte by byte.
+#[inline(never)]
+fn escaped_end(text: &[u8], mut at: usize) -> usize {
     while let Some(&byte) = text.get(at) {
         if byte == b'"' {
             break;

@@ -96,22 +96,28 @@ impl<'a> Message<'a> {
 
     #[inline(always)]
     fn list(&self, index: usize) -> List<'a> {
-        let rest = &self.0[u32::from_le_bytes(self.fixed(0)) as usize..];
-        let mut list = List { left: 0, rest };
-        for _ in 0..index + 1 {
-            list.by_ref().for_each(drop);
-            list.left = list.number();
+        let mut rest = &self.0[u32::from_le_bytes(self.fixed(0)) as usize..];
+        for _ in 0..index {
+            for _ in 0..take_number(&mut rest) {
+                take_item(&mut rest);
+            }
         }
-        list
+        List { left: take_number(&mut rest), rest }
     }
 }
 
-impl List<'_> {
-    fn number(&mut self) -> u32 {
-        let (number, rest) = self.rest.split_first_chunk().expect("the broker writes every list");
-        self.rest = rest;
-        u32::from_le_bytes(*number)
-    }
+#[inline(always)]
+fn take_number(rest: &mut &[u8]) -> u32 {
+    let number;
+    (number, *rest) = rest.split_first_chunk().expect("the broker writes every list");
+    u32::from_le_bytes(*number)
+}
+
+#[inline(always)]
+fn take_item<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
+    let (bytes, item) = (take_number(rest) as usize, *rest);
+    *rest = &item[bytes..];
+    &item[..bytes]
 }
 
 impl<'a> Iterator for List<'a> {
@@ -119,9 +125,6 @@ impl<'a> Iterator for List<'a> {
 
     fn next(&mut self) -> Option<&'a [u8]> {
         self.left = self.left.checked_sub(1)?;
-        let bytes = self.number() as usize;
-        let (item, rest) = self.rest.split_at(bytes);
-        self.rest = rest;
-        Some(item)
+        Some(take_item(&mut self.rest))
     }
 }
