@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
+/// Pause after a denial. The right may return, and each denial is a line in the audit log.
+const DENIED_PAUSE: Duration = Duration::from_secs(1);
 /// How long a poll waits at the broker.
 const POLL: Duration = Duration::from_secs(15);
 /// With this many waiting polls at a shard, new ones are short, so that their queues soon share a
@@ -80,7 +82,8 @@ fn take(reader: &Reader, broker: &Arc<str>, shard: u16, plan: &Plan, answer: Res
         }
         Err(error) => {
             reader.feed.unask(plan);
-            if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::BadFilter) {
+            if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::BadFilter | ErrorKind::Denied)
+            {
                 tracing::error!(%error, %broker, shard, "the broker permanently refuses a fetch");
                 reader.feed.refuse(error);
             } else {
@@ -99,7 +102,8 @@ async fn poll(
 ) -> (Plan, Result<Answer>) {
     let answer = ask(reader, broker, shard, &plan, wait).await;
     if let Err(error) = &answer {
-        tokio::time::sleep(error.retry_after().unwrap_or(PAUSE).max(PAUSE)).await;
+        let least = if error.kind() == ErrorKind::Denied { DENIED_PAUSE } else { PAUSE };
+        tokio::time::sleep(error.retry_after().unwrap_or(least).max(least)).await;
     }
     (plan, answer)
 }
