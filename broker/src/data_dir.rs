@@ -14,7 +14,7 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`Format`]).
 
-use crate::directory::sync_directory;
+use crate::directory::{replace_file, sync_directory};
 use crate::disk::file_check::{is_gone, leads_to};
 use anyhow::{Context, bail};
 use ringmq_core::{DiskError, Format};
@@ -249,19 +249,6 @@ fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity>
 fn store(path: &Path, identity: &Identity) -> anyhow::Result<()> {
     let text = toml::to_string(identity).context("cannot write the broker's identity as TOML")?;
     replace_file(&path.join(IDENTITY), &text)
-}
-
-/// Writes a file durably, so that a crash leaves the old one or the new one.
-pub(crate) fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
-    let new = file.with_added_extension("new");
-    let write = || {
-        let mut out = File::create(&new)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&new, file)
-    };
-    write().with_context(|| format!("cannot write {}", file.display()))?;
-    sync_directory(file.parent().unwrap_or(Path::new(".")))
 }
 
 /// Changes the one digit of the format in place, which needs no free space and cannot be torn.

@@ -13,7 +13,7 @@
 
 use super::overrides::{InForce, LIVE, Own};
 use super::{BrokerConfig, KEYS, Layers, Source};
-use crate::data_dir::replace_file;
+use crate::directory::replace_file;
 use ringmq_core::ShardConfig;
 use ringmq_core::settings::SharedSettings;
 use ringmq_service::settings::{ConfigError, Key, nearest};

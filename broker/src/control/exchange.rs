@@ -15,6 +15,7 @@
 
 use super::peer::Peer;
 use super::roster::{Has, Roster};
+use super::shared::lock;
 use super::{ControlConfig, Shared, until_stopped};
 use anyhow::Context;
 use ringmq_schema::admin::{
@@ -24,6 +25,7 @@ use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -127,7 +129,8 @@ impl Exchange {
         // links could not change it.
         let mut known = peers.borrow().clone().unwrap_or_default();
         let is_slave = self.config.own.is_none();
-        let all_deploys = is_slave || self.shared.lease.is_valid();
+        let all_deploys = is_slave || !self.is_held();
+        self.roster.forget(&std::mem::take(&mut *lock(&self.shared.forgotten)));
         let has = Has { functions: self.shared.has_functions(), all_deploys };
         self.roster.update(known.iter().map(|peer| peer.broker.clone()).collect(), has).await;
         known.retain(|peer| peer.is_master && !is_slave);
@@ -138,16 +141,19 @@ impl Exchange {
     async fn go_on(&mut self, peers: &watch::Receiver<Option<Vec<Known>>>) {
         let mut last = String::new();
         loop {
-            let has_registered = timeout(PAUSE, self.shared.lease.registered.notified()).await;
+            let doubted = timeout(PAUSE, self.shared.lease.doubted.notified()).await;
             let (known, lease) = (self.list(peers).await, &self.shared.lease);
-            let is_in_doubt = has_registered.is_ok() || !lease.is_valid() || !lease.is_heard();
+            let is_in_doubt = doubted.is_ok() || !lease.is_valid() || !lease.is_heard();
+            let begun = Instant::now();
             if is_in_doubt {
                 self.ask_all(&known).await;
             } else if let Some(peer) = known.iter().find(|it| it.broker > last).or(known.first()) {
                 last.clone_from(&peer.broker);
                 self.ask(peer).await;
             }
-            self.report_waiting();
+            if is_in_doubt || self.has_warned {
+                self.report_waiting(begun);
+            }
         }
     }
 
@@ -167,12 +173,17 @@ impl Exchange {
         self.roster.names().iter().map(String::as_str).filter(|name| !is_whole(name)).collect()
     }
 
-    fn report_waiting(&mut self) {
+    /// Whether functions are not called.
+    fn is_held(&self) -> bool {
+        !self.shared.lease.is_valid() && !self.shared.lease.is_waived.load(Ordering::Relaxed)
+    }
+
+    fn report_waiting(&mut self, asked: Instant) {
         let is_master = self.config.own.is_some();
-        let waits = is_master && self.shared.has_functions() && !self.shared.lease.is_valid();
+        let waits = is_master && self.shared.has_functions() && self.is_held();
         match (std::mem::replace(&mut self.has_warned, waits), waits) {
             (false, true) => tracing::warn!(
-                unreached = self.unreached(Instant::now() - PAUSE).join(","),
+                unreached = self.unreached(asked).join(","),
                 "this broker may have missed a deploy, so consumers that call functions wait until it \
                  reaches the other brokers (confirm_functions)"
             ),

@@ -3,11 +3,12 @@
 //! A deploy goes to every broker that a name server lists. So the lease is granted when the broker has
 //! taken over what the others have (`exchange`), and lasts while a name server keeps responding.
 //!
-//! Invariant: a name server only extends a lease that is valid. After a start, a pause or a partition,
-//! the other brokers must be asked again.
+//! Invariant: a name server only extends a lease that is valid. After a start, a pause, a partition or the
+//! loss of the last name server, the other brokers must be asked again.
 
 use super::shared::lock;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -40,8 +41,10 @@ impl Times {
 #[derive(Debug, Default)]
 pub(crate) struct Lease {
     times: Mutex<Times>,
-    /// A name server lists the broker anew. Deploys just before did not know of it.
-    pub(super) registered: Notify,
+    /// A name server has begun or ceased to list the broker, so a deploy may not know of it.
+    pub(super) doubted: Notify,
+    /// The operator lets functions be called without the lease.
+    pub(crate) is_waived: AtomicBool,
 }
 
 impl Lease {
@@ -50,9 +53,16 @@ impl Lease {
     }
 
     /// The broker has every deploy from before this time.
-    pub(crate) fn grant(&self, asked: Instant) {
+    pub(super) fn grant(&self, asked: Instant) {
         let mut times = lock(&self.times);
         times.until = times.until.max(Some(asked + TERM));
+    }
+
+    /// No name server lists the broker any more.
+    pub(super) fn revoke(&self) {
+        let mut times = lock(&self.times);
+        (times.until, times.heard) = (None, None);
+        self.doubted.notify_one();
     }
 
     /// For a broker that never has peers.

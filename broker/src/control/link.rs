@@ -14,6 +14,7 @@ use super::elections::{Asks, is_answered_by_controller};
 use super::exchange::Known;
 use super::routes::Routes;
 use super::session::{Received, Session};
+use super::shared::lock;
 use super::topics::Topics;
 use super::users::Users;
 use super::{ControlConfig, Shared, until_stopped};
@@ -22,7 +23,7 @@ use bytes::{Buf, BytesMut};
 use ringmq_core::elect::{Candidate, Wish};
 use ringmq_schema::{frame, limits};
 use ringmq_tls::Stream;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -54,6 +55,8 @@ struct View {
     users: Users,
     /// By link: the other brokers that its name server knows.
     peers: BTreeMap<usize, Vec<Known>>,
+    /// The links whose list is from their present connection.
+    listing: BTreeSet<usize>,
     /// By the name server's instance: the link that registers there.
     holders: BTreeMap<u64, usize>,
 }
@@ -169,6 +172,7 @@ impl Links {
     fn lost(&self, server: usize) {
         let mut view = self.view();
         view.routes.lost(server);
+        view.listing.remove(&server);
         view.holders.retain(|_, holder| *holder != server);
     }
 
@@ -201,6 +205,12 @@ impl Links {
         self.shared.set_rival(leads && master.is_some_and(is_rival));
         peers.retain(|peer| peer.broker != self.config.broker);
         let mut view = self.view();
+        // A name server that has not restarted drops a broker only when it is retired or forgotten.
+        if !view.listing.insert(server) {
+            let earlier = view.peers.get(&server).into_iter().flatten().map(|it| &it.broker);
+            let gone = earlier.filter(|name| peers.iter().all(|peer| peer.broker != **name));
+            lock(&self.shared.forgotten).extend(gone.cloned());
+        }
         view.peers.insert(server, peers);
         let mut all: Vec<_> = view.peers.values().flatten().collect();
         all.sort_by_key(|peer| peer.is_master);
@@ -244,6 +254,9 @@ pub(super) async fn keep(
         links.lost(server);
         if accepted {
             links.shared.linked(-1);
+            if links.shared.link_count() == 0 {
+                links.shared.lease.revoke();
+            }
             registered.fetch_sub(1, Ordering::Relaxed);
             (pause, tries) = (PAUSE_MIN, 0);
         }
@@ -353,7 +366,7 @@ impl Link<'_> {
                 Received::Accepted => {
                     self.links.shared.lease.hear();
                     if !std::mem::replace(self.accepted, true) {
-                        self.links.shared.lease.registered.notify_one();
+                        self.links.shared.lease.doubted.notify_one();
                         self.links.shared.linked(1);
                         self.target.name.registered.fetch_add(1, Ordering::Relaxed);
                         tracing::info!("registered at name server {}", self.target.shown);

@@ -3,7 +3,7 @@
 //! A name server that has just started does not know who is offline. So a broker with functions keeps
 //! the names in a file, one on each line.
 
-use crate::data_dir::replace_file;
+use crate::directory::replace_file;
 use anyhow::Context;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -38,6 +38,11 @@ impl Roster {
 
     pub(super) fn names(&self) -> &BTreeSet<String> {
         &self.names
+    }
+
+    /// These brokers do not return, unless another name server still lists them.
+    pub(super) fn forget(&mut self, names: &BTreeSet<String>) {
+        self.names.retain(|name| !names.contains(name));
     }
 
     /// Takes the list of the name servers. Others are dropped only if the broker needs nothing of them.

@@ -10,7 +10,7 @@ use super::lease::Lease;
 use hdrhistogram::Histogram;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
 use ringmq_core::{Figures, FunctionUsage, GroupLag};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -94,6 +94,8 @@ pub struct Shared {
     rival: AtomicBool,
     pub(super) elections: Elections,
     pub(crate) lease: Lease,
+    /// Brokers that a name server has dropped for good, until the exchange takes them.
+    pub(super) forgotten: Mutex<BTreeSet<String>>,
 }
 
 impl Shared {
@@ -117,6 +119,7 @@ impl Shared {
             rival: AtomicBool::new(false),
             elections: Elections::new(shards),
             lease: Lease::default(),
+            forgotten: Mutex::default(),
         }
     }
 

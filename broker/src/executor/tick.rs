@@ -129,9 +129,8 @@ fn look(executor: &Rc<Executor>) {
 
 fn each_second(executor: &Rc<Executor>) {
     executor.state.turns(executor.id);
-    if !executor.settings().function_config().needs_confirmation {
-        executor.state.control.lease.grant(std::time::Instant::now());
-    }
+    let is_waived = !executor.settings().function_config().needs_confirmation;
+    executor.state.control.lease.is_waived.store(is_waived, Ordering::Relaxed);
     let available = executor.state.available_memory.load(Ordering::Relaxed);
     let spare = executor.state.config.spare_memory(available, executor.state.shards());
     for at in 0..executor.slots.len() {

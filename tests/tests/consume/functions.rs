@@ -210,9 +210,12 @@ fn miss_a_deploy(site: &mut Site, leave: fn(&mut Site), come_back: fn(&mut Site)
         std::fs::read(site.options[1].data_dir.join("peers")).unwrap() == b"broker-a\n"
     });
     leave(site);
-    site.run(async |client| {
-        until("it is offline", async || client.admin().brokers_away().await.unwrap().len() == 1)
-            .await;
+    Runtime::new().block_on(async {
+        let client = site.connect().await;
+        until("it is offline", async || {
+            client.admin().brokers().await.is_ok_and(|it| it.len() == 1)
+        })
+        .await;
         client.admin().deploy_function("f", &module(true, 0)).await.unwrap();
     });
     site.kill(0);
@@ -261,6 +264,16 @@ fn a_broker_that_was_frozen_during_a_deploy_waits() {
     waits_for_the_missed_deploy(|site| site.running(1).freeze(), |site| site.running(1).thaw());
 }
 
+/// promise: at-least-once
+#[test]
+fn a_broker_that_was_frozen_briefly_while_the_name_servers_restarted_waits() {
+    let leave = |site: &mut Site| {
+        site.running(1).freeze();
+        site.restart_name_servers();
+    };
+    waits_for_the_missed_deploy(leave, |site| site.running(1).thaw());
+}
+
 #[test]
 fn an_operator_can_accept_the_version_that_a_broker_has() {
     let folder = tempfile::tempdir().unwrap();
@@ -272,6 +285,12 @@ fn an_operator_can_accept_the_version_that_a_broker_has() {
     let set = ringmq(&site.namesrv(), "config set broker-b confirm_functions=off");
     assert_eq!(set.code, Some(0), "{set:?}");
     runtime.block_on(expect_pulled("aa", &mut pull));
+    ringmq(&site.namesrv(), "config set broker-b confirm_functions=on");
+    doctor_finds(&site.namesrv(), "confirm_functions");
+    runtime.block_on(send_to_b(&client, "a"));
+    let forgotten = ringmq(&site.namesrv(), "cluster forget broker-a --yes --force");
+    assert_eq!(forgotten.code, Some(0), "{forgotten:?}");
+    runtime.block_on(expect_pulled("a", &mut pull));
 }
 
 #[test]

@@ -30,7 +30,7 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
                 function.missing_on.join(", ")
             );
             let advice = "start the brokers that are offline: one that may have missed a deploy waits \
-                          for them (confirm_functions). Otherwise check the setting `functions`, and \
+                          for them (confirm_functions), and its log names them. Otherwise check the setting `functions`, and \
                           the versions of master and slaves";
             let urgency = if is_called { Warning } else { Note };
             found.push(Finding::new(Kind::FunctionMissing, urgency, name, text, advice));
