@@ -22,8 +22,8 @@ const NEXT_BROKER: Duration = Duration::from_millis(500);
 /// A page of changes.
 #[derive(Debug)]
 pub struct ChangedUsers {
-    /// Names, each with its user unless that was deleted.
-    pub users: Vec<(String, Option<ringmq_access::User>)>,
+    /// Names, each with the stamp of its change, and its user unless that was deleted.
+    pub users: Vec<(String, u64, Option<ringmq_access::User>)>,
     /// The next page is after this version.
     pub version: u64,
     /// The next page is there already.
@@ -228,11 +228,11 @@ impl Admin {
         let mut users = Vec::new();
         for definition in page.definitions().into_iter().flatten() {
             if let Some(name) = definition.deleted_user() {
-                users.push((name.to_owned(), None));
+                users.push((name.to_owned(), definition.changed(), None));
             } else if let Some(bytes) = definition.user() {
                 let user = ringmq_access::User::from_bytes(bytes.bytes());
                 let user = user.map_err(|error| Error::protocol(operation, error))?;
-                users.push((user.name.clone(), Some(user)));
+                users.push((user.name.clone(), definition.changed(), Some(user)));
             }
         }
         Ok(ChangedUsers { users, version: page.version(), has_more: page.more() })

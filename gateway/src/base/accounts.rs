@@ -1,15 +1,16 @@
-//! The users of the cluster: a copy of what one broker has, for all protocols.
+//! The users of the cluster: a copy for all protocols, which follows one broker at a time.
 //!
 //! Invariants:
 //! - while a broker responds, the copy is at most [`PAUSE`] old, and [`ANSWER`] more when one falls silent;
 //! - nobody is refused by an old copy: a refusal waits for a new one, or says that there is none;
-//! - the copy of another broker, or of another run, replaces all of it: it may be from a backup.
+//! - the newest change of a user counts, as at brokers and name servers. So a broker that has missed a
+//!   deletion does not undo it.
 
 use ringmq::Admin;
 use ringmq_access::User;
 use ringmq_access::quotas::Usages;
 use ringmq_access::signing::{Sealer, SigningKey};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -40,6 +41,8 @@ pub(crate) struct Unavailable;
 struct Users {
     by_name: HashMap<String, watch::Sender<Option<Arc<User>>>>,
     by_access_key: HashMap<String, (Arc<User>, SigningKey)>,
+    /// Of the last change of each name, deletions too.
+    stamps: HashMap<String, u64>,
 }
 
 /// See the module.
@@ -147,32 +150,30 @@ impl Accounts {
         source: &mut Source,
         limit: Duration,
     ) -> anyhow::Result<()> {
-        let (mut changes, mut after) = (BTreeMap::new(), source.after);
         loop {
-            let page = ringmq::gateway::changed_users(admin, &source.broker.0, after);
+            let page = ringmq::gateway::changed_users(admin, &source.broker.0, source.after);
             let page = timeout(limit, page).await??;
-            changes.extend(page.users);
-            after = page.version;
+            for (name, stamp, user) in page.users {
+                self.put(name, stamp, user.map(Arc::new));
+            }
+            source.after = page.version;
             if !page.has_more {
-                break;
+                return Ok(());
             }
         }
-        if std::mem::replace(&mut source.after, after) == 0 {
-            self.users()
-                .by_name
-                .keys()
-                .for_each(|name| _ = changes.entry(name.clone()).or_default());
-        }
-        changes.into_iter().for_each(|(name, user)| self.put(name, user.map(Arc::new)));
-        Ok(())
     }
 
-    fn put(&self, name: String, user: Option<Arc<User>>) {
+    fn put(&self, name: String, stamp: u64, user: Option<Arc<User>>) {
         let earlier = self.user(&name);
+        let mut users = self.users.write().expect("nothing panics with it locked");
+        let known = users.stamps.entry(name.clone()).or_default();
+        if stamp < *known {
+            return;
+        }
+        *known = stamp;
         if earlier == user {
             return;
         }
-        let mut users = self.users.write().expect("nothing panics with it locked");
         for key in earlier.iter().flat_map(|earlier| &earlier.access_keys) {
             // Another user may have it by now.
             if users.by_access_key.get(&key.name).is_some_and(|(owner, _)| owner.name == name) {

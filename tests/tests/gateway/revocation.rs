@@ -284,3 +284,36 @@ fn a_gateway_learns_of_a_deletion_while_the_broker_that_it_asked_is_frozen() {
     cluster.run("root", &["user", "rm", "shop"]);
     assert!(matches!(client.read(), Some(Packet::V5_0Disconnect(_))));
 }
+
+#[test]
+fn a_broker_that_missed_changes_of_users_does_not_undo_them_at_a_gateway() {
+    let cluster = Guarded::start();
+    let (stale, other) = (cluster.broker("a").start(), cluster.broker("b").start());
+    cluster.first_user();
+    let lists =
+        |name: &str| cluster.run("root", &["cluster", "brokers", "-o", "json"]).1.contains(name);
+    eventually("there are two", || lists("\"a\"") && lists("\"b\""));
+    eventually("both have the user", || {
+        cluster.run("root", &["user", "rm", "old"]);
+        cluster.create_user("root", "old", &[]).0 == Some(0)
+    });
+    stale.kill();
+    eventually("it is deleted", || {
+        matches!(cluster.run("root", &["user", "rm", "old"]).0, Some(0 | 3))
+    });
+    assert_eq!(cluster.create_user("root", "new", &[]).0, Some(0));
+    let gateway = guarded_gateway(&cluster, &[]);
+    let greet = |user: &str| {
+        Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0)
+            .greet("c", Some((user, &password(user))))
+    };
+    eventually("the gateway has the changes", || greet("old") == 0x86);
+    other.kill();
+    let _stale = cluster.broker("a").start();
+    eventually("it follows the broker that is left", || {
+        let code = greet("old");
+        assert_ne!(code, 0);
+        code == 0x86
+    });
+    assert_ne!(greet("new"), 0x86);
+}
