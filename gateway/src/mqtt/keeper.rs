@@ -346,6 +346,11 @@ impl Keeper {
         self.state().once.found(id, number);
     }
 
+    /// No earlier connection has stored a message with this one of the candidates, or one before it.
+    pub(crate) fn missed(&self, id: u16, number: u64) {
+        self.state().once.missed(id, number);
+    }
+
     /// The id for a message of the client, which it sends for the first time or again.
     pub(crate) fn message_id(&self, id: u16, is_repeat: bool) -> MessageId {
         let mut state = self.state();

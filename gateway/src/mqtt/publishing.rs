@@ -23,8 +23,7 @@ use tokio::sync::oneshot;
 
 /// Pause before a broker is asked again for a message.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Look-ups in flight for a message that is sent again. Each reconnect adds about six, and a client that
-/// waits too long for them reconnects.
+/// Look-ups in flight for a message that is sent again. Each reconnect adds about six.
 const LOOK_UPS_MAX: usize = 32;
 
 /// Ends when a message is stored.
@@ -205,8 +204,8 @@ async fn is_stored(
         loop {
             match mqtt.admin.message(Some(sent.topic()), message).await {
                 // A gateway of 0.2.0 may have refused a stored message, whose packet id is used again.
-                Ok(found) => return Ok((found.body() == sent.body()).then_some(number)),
-                Err(error) if is_missing(&error) => return Ok(None),
+                Ok(found) => return Ok((number, found.body() == sent.body())),
+                Err(error) if is_missing(&error) => return Ok((number, false)),
                 // The topic is write-only, and no later connection would learn more.
                 Err(error) if error.kind() == ErrorKind::Invalid => return Err(refused(error)),
                 Err(error) if begun.elapsed() > mqtt.config.mqtt_send_timeout => {
@@ -218,9 +217,14 @@ async fn is_stored(
     };
     let mut looked_up = stream::iter(keeper.candidates(id)).map(look_up).buffered(LOOK_UPS_MAX);
     while let Some(found) = looked_up.next().await {
-        if let Some(number) = found? {
+        let (number, is_found) = found?;
+        if is_found {
             keeper.found(id, number);
             return Ok(true);
+        }
+        // Without the fence, an earlier connection may still store it.
+        if has_topic {
+            keeper.missed(id, number);
         }
     }
     raised.map(|()| false)

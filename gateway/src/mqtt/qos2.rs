@@ -10,7 +10,9 @@
 //!   lower one. So nothing else has the ids that [`Once::candidates`] returns;
 //! - a client sends again what is not finished, before it sends anything new. Until then, what came on several
 //!   earlier connections may be missing in the records;
-//! - earlier connections are fenced before a look-up, so what it does not find is never stored.
+//! - earlier connections are fenced before a look-up, so what it does not find is never stored. Later
+//!   connections do not repeat that look-up: each adds candidates, so a client that reconnects before the last
+//!   one is looked up would never get further.
 
 use ring::digest::{SHA256, digest};
 use ringmq::MessageId;
@@ -31,7 +33,7 @@ pub(crate) struct Once {
     found: u64,
     /// While the client may send messages of earlier connections again: the lowest number that they have.
     since: Option<u64>,
-    /// Packet ids whose messages were finished since then, with the lowest number of the next one.
+    /// By packet id, a higher lower bound: a message was finished since then, or look-ups found none.
     settled: BTreeMap<u16, u64>,
     /// By packet id, messages of the client: the number in their ids.
     incoming: BTreeMap<u16, u64>,
@@ -90,6 +92,14 @@ impl Once {
     /// A message that came on an earlier connection was found with this number.
     pub(crate) fn found(&mut self, id: u16, number: u64) {
         self.incoming.insert(id, number);
+    }
+
+    /// No message has this one of the candidates, nor one that comes before it.
+    pub(crate) fn missed(&mut self, id: u16, number: u64) {
+        // The recorded number comes first, and says nothing about lower ones.
+        if self.since.is_some() && self.incoming.get(&id) != Some(&number) {
+            self.settled.insert(id, number + 1);
+        }
     }
 
     /// A message of the client is finished.
@@ -172,14 +182,18 @@ mod tests {
         fn publish(&mut self, id: u16, is_repeat: bool) {
             let message = self.sending[&id].0;
             if is_repeat {
-                let candidates = self.live.candidates(id);
-                if let Some(number) =
-                    candidates.into_iter().find(|n| self.log.contains_key(&(id, *n)))
-                {
-                    assert_eq!(self.log[&(id, number)], message, "another message has the id");
-                    self.live.found(id, number);
-                    self.sending.insert(id, (message, true));
-                    return;
+                for number in self.live.candidates(id) {
+                    if let Some(found) = self.log.get(&(id, number)) {
+                        assert_eq!(*found, message, "another message has the id");
+                        self.live.found(id, number);
+                        self.sending.insert(id, (message, true));
+                        return;
+                    }
+                    self.live.missed(id, number);
+                    if self.below(40) == 0 {
+                        // The client does not wait for the other look-ups.
+                        return;
+                    }
                 }
             }
             let number = self.live.take(id, is_repeat);
@@ -258,6 +272,23 @@ mod tests {
             }
             assert!(world.copies.values().all(|copies| *copies == 1), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn a_client_that_reconnects_during_look_ups_gets_to_their_end() {
+        let mut once = Once::default();
+        // During an outage, nothing can be looked up.
+        for _ in 0..100 {
+            once = once.resume().begin();
+        }
+        let is_done = (0..100).any(|_| {
+            once = once.clone().resume().begin();
+            let candidates = once.candidates(7);
+            candidates.iter().take(20).for_each(|number| once.missed(7, *number));
+            once = once.begin();
+            candidates.len() <= 20
+        });
+        assert!(is_done, "{} look-ups are left", once.candidates(7).len());
     }
 
     #[test]
