@@ -21,6 +21,7 @@ use ringmq_core::{DiskError, Format};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -83,7 +84,10 @@ impl DataDir {
         logs: Vec<u64>,
         wanted: Option<u16>,
     ) -> anyhow::Result<DataDir> {
-        fs::create_dir_all(path)
+        // Other users of the host could read every message. A directory that exists keeps its mode.
+        let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
+        parent
+            .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o750).create(path))
             .with_context(|| format!("cannot make the data directory {}", path.display()))?;
         // glommio opens what a relative path names, but not what a later one beside it names.
         let path = &fs::canonicalize(path)
