@@ -50,7 +50,7 @@ impl Visitor {
     /// Returns who sends the requests of this connection.
     pub(crate) fn caller(&self, address: impl FnOnce() -> IpAddr) -> Arc<Caller> {
         let mut caller = self.caller.borrow_mut();
-        let nobody = || Arc::new(Caller { user: "".into(), address: address() });
+        let nobody = || Arc::new(Caller::new("".into(), address()));
         Arc::clone(caller.get_or_insert_with(nobody))
     }
 }

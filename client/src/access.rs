@@ -62,6 +62,13 @@ impl Rule {
         self
     }
 
+    /// Applies the rule to the MQTT topics that this filter matches, for MQTT clients only. `${username}`
+    /// and `${clientid}` stand for those of the client. The actions are publish and subscribe.
+    pub fn mqtt_topics(mut self, filter: &str) -> Rule {
+        self.0.subject = rules::Subject::MqttTopic(filter.to_owned());
+        self
+    }
+
     /// Restricts the rule to clients in this network, such as `10.0.0.0/8`, or in any other network
     /// that was added.
     pub fn from_network(mut self, network: &str) -> Result<Rule> {
@@ -80,19 +87,21 @@ impl Rule {
         self.0.actions.iter()
     }
 
-    /// `cluster`, `topic` or `group`.
+    /// `cluster`, `topic`, `group` or `mqtt-topic`.
     pub fn resource(&self) -> &'static str {
         match self.0.subject {
             rules::Subject::Cluster => "cluster",
             rules::Subject::Topic(..) => "topic",
             rules::Subject::Group(..) => "group",
+            rules::Subject::MqttTopic(_) => "mqtt-topic",
         }
     }
 
-    /// The name of the topic or group. `*` at the end stands for any rest.
+    /// The name of the topic or group. `*` at the end stands for any rest. For MQTT topics, their filter.
     pub fn pattern(&self) -> String {
         match &self.0.subject {
             rules::Subject::Cluster => String::new(),
+            rules::Subject::MqttTopic(filter) => filter.clone(),
             rules::Subject::Topic(name, is_prefix) | rules::Subject::Group(name, is_prefix) => {
                 format!("{name}{}", if *is_prefix { "*" } else { "" })
             }
@@ -130,6 +139,14 @@ pub struct User {
     pub max_bytes_in: Option<u64>,
     /// Most bytes of messages that it may get from each broker in a second.
     pub max_bytes_out: Option<u64>,
+    /// Most topics on each broker, of those that it may create.
+    pub max_topics: Option<u32>,
+    /// Most consumer groups on each broker, of those that it may create or consume as.
+    pub max_groups: Option<u32>,
+    /// Most bytes on each broker, in the topics that it may publish to.
+    pub max_stored_bytes: Option<u64>,
+    /// Most pending delayed messages on each broker, for the topics that it may publish to.
+    pub max_delayed: Option<u64>,
     /// Names of the access keys with which its clients of RocketMQ sign requests.
     pub access_keys: Vec<String>,
 }
@@ -139,6 +156,7 @@ impl User {
         let access_keys = user.access_keys.into_iter().map(|key| key.name).collect();
         let rules = user.rules.into_iter().map(Rule).collect();
         let rules::Quotas { connections, bytes_in, bytes_out } = user.quotas;
+        let rules::Limits { topics, groups, stored_bytes, delayed } = user.limits;
         User {
             name: user.name,
             is_administrator: user.is_administrator,
@@ -146,6 +164,10 @@ impl User {
             max_connections: Some(connections).filter(|most| *most > 0),
             max_bytes_in: Some(bytes_in).filter(|most| *most > 0),
             max_bytes_out: Some(bytes_out).filter(|most| *most > 0),
+            max_topics: Some(topics).filter(|most| *most > 0),
+            max_groups: Some(groups).filter(|most| *most > 0),
+            max_stored_bytes: Some(stored_bytes).filter(|most| *most > 0),
+            max_delayed: Some(delayed).filter(|most| *most > 0),
             access_keys,
         }
     }
@@ -249,14 +271,15 @@ pub struct UserSpec {
     pub(crate) is_administrator: bool,
     pub(crate) rules: Vec<Rule>,
     pub(crate) quotas: rules::Quotas,
+    pub(crate) limits: rules::Limits,
 }
 
 impl UserSpec {
     /// A user who may do nothing.
     pub fn new(name: impl Into<String>) -> UserSpec {
         let (name, rules) = (name.into(), Vec::new());
-        let quotas = rules::Quotas::default();
-        UserSpec { name, password: None, is_administrator: false, rules, quotas }
+        let (quotas, limits) = Default::default();
+        UserSpec { name, password: None, is_administrator: false, rules, quotas, limits }
     }
 
     /// The password. It does not leave this process: brokers get keys that are made from it. A user
@@ -300,6 +323,34 @@ impl UserSpec {
         self.quotas.bytes_out = most.into().unwrap_or(0);
         self
     }
+
+    /// Most topics on each broker. Every topic that the user may create counts, whoever created it.
+    /// `None`: no limit.
+    pub fn max_topics(mut self, most: impl Into<Option<u32>>) -> UserSpec {
+        self.limits.topics = most.into().unwrap_or(0);
+        self
+    }
+
+    /// Most consumer groups on each broker. Every group that the user may create or consume as counts.
+    /// `None`: no limit.
+    pub fn max_groups(mut self, most: impl Into<Option<u32>>) -> UserSpec {
+        self.limits.groups = most.into().unwrap_or(0);
+        self
+    }
+
+    /// Most bytes on each broker, in all topics that the user may publish to. At the limit, its sends fail
+    /// with [`ErrorKind::Busy`]. `None`: no limit.
+    pub fn max_stored_bytes(mut self, most: impl Into<Option<u64>>) -> UserSpec {
+        self.limits.stored_bytes = most.into().unwrap_or(0);
+        self
+    }
+
+    /// Most pending delayed messages on each broker, for all topics that the user may publish to. At the
+    /// limit, its delayed sends fail with [`ErrorKind::Busy`]. `None`: no limit.
+    pub fn max_delayed(mut self, most: impl Into<Option<u64>>) -> UserSpec {
+        self.limits.delayed = most.into().unwrap_or(0);
+        self
+    }
 }
 
 /// What is known of a user, to change it.
@@ -307,11 +358,15 @@ impl From<User> for UserSpec {
     fn from(user: User) -> UserSpec {
         let User { max_connections, max_bytes_in, max_bytes_out, .. } = user;
         let User { name, is_administrator, rules, .. } = user;
-        let quotas = rules::Quotas::default();
-        UserSpec { name, password: None, is_administrator, rules, quotas }
+        let (quotas, limits) = Default::default();
+        UserSpec { name, password: None, is_administrator, rules, quotas, limits }
             .max_connections(max_connections)
             .max_bytes_in(max_bytes_in)
             .max_bytes_out(max_bytes_out)
+            .max_topics(user.max_topics)
+            .max_groups(user.max_groups)
+            .max_stored_bytes(user.max_stored_bytes)
+            .max_delayed(user.max_delayed)
     }
 }
 
@@ -322,6 +377,7 @@ impl fmt::Debug for UserSpec {
             .field("is_administrator", &self.is_administrator)
             .field("rules", &self.rules)
             .field("quotas", &self.quotas)
+            .field("limits", &self.limits)
             .finish_non_exhaustive()
     }
 }

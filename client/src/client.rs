@@ -236,7 +236,10 @@ impl Client {
     /// For servers with clients of their own, such as gateways. They connect as user `$server`, with
     /// the cluster key as password; brokers refuse such requests of everybody else.
     pub fn acting_for(&self, user: impl Into<Arc<str>>, address: IpAddr) -> Client {
-        let actor = Actor { user: user.into(), address: address.to_canonical() };
+        self.acting(Actor { user: user.into(), address: address.to_canonical(), is_mqtt: false })
+    }
+
+    pub(crate) fn acting(&self, actor: Actor) -> Client {
         let owner = self.inner.owner.as_ref().unwrap_or(self);
         let pool = Arc::new(owner.inner.pool.acting_for(actor));
         let (routes, settings) = (owner.inner.routes(), owner.inner.settings.clone());

@@ -53,6 +53,7 @@ pub struct ClientInfo {
     id: String,
     language: String,
     version: String,
+    user: String,
     producer_groups: BTreeSet<String>,
     subscriptions: BTreeSet<Subscribed>,
 }
@@ -72,6 +73,13 @@ impl ClientInfo {
     /// Version of its library, or of its protocol.
     pub fn version(mut self, version: impl Into<String>) -> ClientInfo {
         self.version = version.into();
+        self
+    }
+
+    /// The user as whom it has logged in, who may then see it. This counts only from a server of the
+    /// cluster.
+    pub fn user(mut self, user: impl Into<String>) -> ClientInfo {
+        self.user = user.into();
         self
     }
 
@@ -107,7 +115,7 @@ impl ClientInfo {
         let subscriptions = self.subscriptions.iter().take(SUBSCRIPTIONS_MAX);
         let subscriptions =
             subscriptions.map(|s| s.group.len() + s.topic.len() + s.expression.len());
-        self.id.len() + groups.chain(subscriptions).sum::<usize>()
+        self.id.len() + self.user.len() + groups.chain(subscriptions).sum::<usize>()
     }
 
     fn write(&self, fbb: &mut Tables) -> WIPOffset<wire::Registration<'static>> {
@@ -131,6 +139,7 @@ impl ClientInfo {
             client: Some(fbb.create_string(&self.id)),
             language: Some(fbb.create_string(&self.language)),
             version: Some(fbb.create_string(&self.version)),
+            user: (!self.user.is_empty()).then(|| fbb.create_string(&self.user)),
             producer_groups: Some(fbb.create_vector(&groups)),
             subscriptions: Some(fbb.create_vector(&subscriptions)),
         };

@@ -161,7 +161,7 @@ impl Users {
         if let Some(user) = user {
             let keys = keys_of(&user);
             self.sessions.insert(session, Arc::clone(&user));
-            visitor.known = Some((Caller { user, address: visitor.address }, keys));
+            visitor.known = Some((Caller::new(user, visitor.address), keys));
         }
         Ok(message)
     }
@@ -175,7 +175,7 @@ impl Users {
         }
         let user: Arc<str> = user.into();
         self.sessions.insert(session, Arc::clone(&user));
-        visitor.known = Some((Caller { user, address: visitor.address }, keys));
+        visitor.known = Some((Caller::new(user, visitor.address), keys));
     }
 
     /// Checks that the sender of a request may send it.
@@ -221,7 +221,7 @@ impl Users {
             return unknown(format!("user {} was deleted or has another password", caller.user));
         };
         let known = Decisions::new(&user.rules);
-        gate::check((user, &known), caller.address, opcode, frame.table, &NoNames)
+        gate::check((user, &known), caller, opcode, frame.table, &NoNames)
             .map_err(|refused| (refused.status(), refused.to_string(), 0))
     }
 

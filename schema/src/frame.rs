@@ -51,6 +51,9 @@ pub const FEATURE_GATEWAY_STATE: u64 = 1 << 9;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker stores filter
 /// functions.
 pub const FEATURE_FUNCTIONS: u64 = 1 << 10;
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker knows `Limits`, rules
+/// for MQTT topics, and `own_keys` of a `ChangeAccess`.
+pub const FEATURE_USER_LIMITS: u64 = 1 << 11;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

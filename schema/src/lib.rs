@@ -33,6 +33,7 @@ pub mod placement;
 pub mod record;
 pub mod stored_id;
 pub mod tables;
+pub mod trace;
 
 /// Generated from `fbs/*.fbs` by `cargo xtask codegen`.
 #[allow(

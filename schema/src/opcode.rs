@@ -98,7 +98,7 @@ opcodes! {
     /// `ListClients` → `ListClientsAnswer`: lists connections, clients and members of groups.
     ListClients = 7, List, Shard, true;
     // access.fbs
-    /// `ListUsers` → `ListUsersAnswer`. Only for administrators.
+    /// `ListUsers` → `ListUsersAnswer`. Only for administrators, except with `own`.
     ListUsers = 8, List, Home, true;
     /// `FindAccessKey` → `FindAccessKeyAnswer`: the user with an access key, for servers.
     FindAccessKey = 9, Peer, Home, true;
@@ -187,7 +187,8 @@ opcodes! {
     /// `ChangeConfig` → `ChangeConfigAnswer`: changes settings of the running broker.
     ChangeConfig = 51, Update, Connection, true;
     // access.fbs
-    /// `ChangeAccess` → empty: creates, changes or deletes a user. Only for administrators.
+    /// `ChangeAccess` → empty: creates, changes or deletes a user. Only for administrators, except
+    /// with `own_keys`.
     ChangeAccess = 52, Update, Home, true;
     // timer.fbs
     /// `ListTimers` → `ListTimersAnswer`.

@@ -249,6 +249,9 @@ impl Mqtt {
                     self.send(release.build().expect("a packet"));
                 }
                 Packet::V5_0Pubrec(ack) => {
+                    if let Some(code @ 0x80..) = ack.reason_code().map(|code| code as u8) {
+                        return Some(code);
+                    }
                     let release = v5_0::Pubrel::builder().packet_id(ack.packet_id());
                     self.send(release.build().expect("a packet"));
                 }

@@ -21,8 +21,10 @@ impl Format {
     pub const REMOVALS: Format = Format(3);
     /// Also filter functions.
     pub const FUNCTIONS: Format = Format(4);
+    /// Also users with limits, or with ACL rules for MQTT topics.
+    pub const USER_LIMITS: Format = Format(5);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::FUNCTIONS;
+    pub const NEWEST: Format = Format::USER_LIMITS;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {

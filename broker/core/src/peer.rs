@@ -218,6 +218,7 @@ impl Change {
         match self {
             Change::Settings(_) => Format::OF_0_3,
             Change::Function { .. } => Format::FUNCTIONS,
+            Change::User { user: Some(user), .. } if user.needs_0_3() => Format::USER_LIMITS,
             Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,
             _ => Format::FIRST,
         }
@@ -347,4 +348,13 @@ pub enum PeerMessage {
     Owned(Ownership),
     /// To all shards: these groups consume these topics, so their lag counts on every shard.
     Consumed(Arc<[(u32, u32)]>),
+    /// To all shards: what the topics of a user with limits hold on the sender.
+    Held {
+        /// Name of the user.
+        user: Arc<str>,
+        /// Stored bytes.
+        bytes: u64,
+        /// Delayed messages that wait.
+        delayed: u64,
+    },
 }

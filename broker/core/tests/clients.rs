@@ -25,6 +25,7 @@ fn register(desk: &mut Desk, clients: &[&str], group: &str, gone: &[&str]) -> An
                     Subscribed::create(fbb, &SubscribedArgs { topic, ..Default::default() });
                 let group = fbb.create_string(group);
                 let args = RegistrationArgs {
+                    user: None,
                     client: Some(fbb.create_string(client)),
                     language: Some(fbb.create_string("mqtt")),
                     version: Some(fbb.create_string("5")),

@@ -303,8 +303,15 @@ fn change_user(desk: &mut Desk, name: &str, administrator: Option<bool>, creates
             let keys = ringmq_access::scram::Keys::of_nobody(b"", name);
             let (name, rules) = (name.to_owned(), Vec::new());
             let (quotas, access_keys) = (ringmq_access::Quotas::default(), Vec::new());
-            let user =
-                ringmq_access::User { name, keys, is_administrator, rules, quotas, access_keys };
+            let user = ringmq_access::User {
+                name,
+                keys,
+                is_administrator,
+                rules,
+                quotas,
+                limits: Default::default(),
+                access_keys,
+            };
             user.write(fbb, true)
         });
         let deleted = administrator.is_none().then(|| fbb.create_string(name));
@@ -319,7 +326,7 @@ fn change_user(desk: &mut Desk, name: &str, administrator: Option<bool>, creates
 /// Names of all users; those of administrators with a star.
 fn users(desk: &mut Desk) -> Vec<String> {
     let answer = desk.call(Opcode::ListUsers, &[], |fbb| {
-        ListUsers::create(fbb, &ListUsersArgs { prefix: None })
+        ListUsers::create(fbb, &ListUsersArgs { own: false, prefix: None })
     });
     let table = read_table::<ListUsersAnswer<'_>>(&answer.table).unwrap();
     let users = table.users().unwrap();

@@ -51,6 +51,7 @@ fn random_user(random: &mut Random, name: &str) -> User {
         rules: (0..random.below(4)).map(|_| rule(random)).collect(),
         quotas: Quotas::default(),
         access_keys: Vec::new(),
+        limits: Default::default(),
     }
 }
 
@@ -145,11 +146,11 @@ fn earlier_decisions_never_outlive_a_change_of_rules_or_topics() {
         let (user, bytes) = (&users[at], request(&mut random, &numbers));
         let frame: Frame<'_> = frame::parse(&bytes, u32::MAX).unwrap().unwrap();
         let address = ["10.0.0.1", "10.0.0.2", "::1"][random.below(3) as usize].parse().unwrap();
-        let caller = Caller { user: user.name.as_str().into(), address };
+        let caller = Caller::new(user.name.as_str().into(), address);
         let found = desk.shard.check_caller(&caller, &frame);
         let opcode = frame.header.opcode().unwrap();
         let anew = (user, &Decisions::new(&user.rules));
-        let judged = gate::check(anew, address, opcode, frame.table, &topics);
+        let judged = gate::check(anew, &caller, opcode, frame.table, &topics);
         let judged = judged.map_err(|refused| (refused.status(), refused.to_string()));
         assert_eq!(found, judged, "round {round}: {user:?}");
         if found.is_ok() { allowed += 1 } else { denied += 1 }

@@ -94,7 +94,8 @@ impl Session {
         session.request(out, Opcode::Hello, |fbb| {
             let client = Some(fbb.create_string(&client));
             let version = u16::from(frame::VERSION);
-            let features = frame::FEATURE_FIXED_TOPICS | frame::FEATURE_FUNCTIONS;
+            let features =
+                frame::FEATURE_FIXED_TOPICS | frame::FEATURE_FUNCTIONS | frame::FEATURE_USER_LIMITS;
             Hello::create(fbb, &HelloArgs { version, features, client, ..HelloArgs::default() })
         });
         session

@@ -97,7 +97,7 @@ impl Executor {
             self.name_user(connection, &user);
             visitor.keys.replace(keys);
             tracing::debug!(connection = connection.id, user = &*user, "authenticated");
-            visitor.caller.replace(Some(Arc::new(Caller { user, address })));
+            visitor.caller.replace(Some(Arc::new(Caller::new(user, address))));
         }
         let mut out = self.scratch.borrow_mut();
         out.clear();
@@ -183,7 +183,7 @@ impl Executor {
         self.name_user(connection, &user);
         tracing::debug!(connection = connection.id, user = &*user, "known by its certificate");
         let address = address_of(connection);
-        visitor.caller.replace(Some(Arc::new(Caller { user, address })));
+        visitor.caller.replace(Some(Arc::new(Caller::new(user, address))));
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Names the settings that a request changes, with their old and new values, for the audit log.
 
 use crate::config::{Bytes, Value as _};
-use ringmq_access::user::Quotas;
+use ringmq_access::user::{Limits, Quotas};
 use ringmq_core::peer::{GroupSettings, RetryPauses, TopicSettings};
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::produce::Flush;
@@ -36,6 +36,19 @@ pub(super) fn of_quotas(old: Quotas, new: Quotas) -> Vec<String> {
             ("connections", unless_zero(quotas.connections.into(), |n| n.to_string(), "unlimited")),
             ("bytes in", unless_zero(quotas.bytes_in, rate, "unlimited")),
             ("bytes out", unless_zero(quotas.bytes_out, rate, "unlimited")),
+        ]
+    };
+    differences(shown(old), shown(new))
+}
+
+pub(super) fn of_limits(old: Limits, new: Limits) -> Vec<String> {
+    let shown = |limits: Limits| {
+        let count = |most| unless_zero(most, |n| n.to_string(), "unlimited");
+        [
+            ("topics", count(limits.topics.into())),
+            ("groups", count(limits.groups.into())),
+            ("stored bytes", unless_zero(limits.stored_bytes, |n| Bytes(n).show(), "unlimited")),
+            ("delayed messages", count(limits.delayed)),
         ]
     };
     differences(shown(old), shown(new))

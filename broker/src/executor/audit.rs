@@ -105,6 +105,9 @@ impl Audit {
 fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
     if opcode == Opcode::ChangeAccess {
         let change = frame::read_table::<ChangeAccess<'_>>(table).ok()?;
+        if change.own_keys().is_some() {
+            return Some(("alter", "own password".to_owned()));
+        }
         let user = change.user().map(|user| user.name());
         let user = user.or(change.keyed());
         let action = match (change.deleted(), change.creates()) {
@@ -211,6 +214,9 @@ fn changes_of_user(wire: &access::User<'_>, present: &User) -> Option<String> {
     all.extend(beside(&present.rules, &next.rules, "rule deleted"));
     if wire.quotas().is_some() {
         all.extend(altered::of_quotas(present.quotas, next.quotas));
+    }
+    if wire.limits().is_some() {
+        all.extend(altered::of_limits(present.limits, next.limits));
     }
     (!all.is_empty()).then(|| all.join("; "))
 }

@@ -22,7 +22,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::{
     self, ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_CREATE_TOPICS,
     FEATURE_END_POPS, FEATURE_FIXED_TOPICS, FEATURE_FUNCTIONS, FEATURE_GATEWAY_STATE,
-    FEATURE_KEEP_UNWANTED, Frame, FrameError, FrameHeader,
+    FEATURE_KEEP_UNWANTED, FEATURE_USER_LIMITS, Frame, FrameError, FrameHeader,
 };
 use ringmq_schema::limits;
 use ringmq_schema::opcode::{Opcode, Permission, Place};
@@ -332,7 +332,8 @@ fn features(state: &BrokerState) -> u64 {
     let checks = if state.checks_access() { FEATURE_ACCESS } else { 0 };
     let consumers =
         FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
-    FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_FIXED_TOPICS | consumers | creates | checks
+    let users = FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_USER_LIMITS;
+    users | FEATURE_FIXED_TOPICS | consumers | creates | checks
 }
 
 fn answer_hello(

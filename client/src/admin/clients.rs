@@ -114,6 +114,9 @@ impl Admin {
     /// Returns the clients that are connected to the cluster, sorted. Admin-only clients are
     /// included, dashboards are not; this client is included only if it has producers or consumers.
     /// Brokers of 0.1.0 are left out, unless there are no others.
+    ///
+    /// Without the right to list the cluster, the list has the clients of this client's user, and those
+    /// in groups that the user may see.
     pub async fn clients(&self) -> Result<Vec<ConnectedClient>> {
         self.clients_at(self.masters(LIST).await?).await
     }
@@ -230,16 +233,17 @@ fn join(broker: &str, pages: &[Answer], clients: &mut Clients) -> Result<()> {
         let text = |text: Option<&str>| text.filter(|text| !text.is_empty()).map(str::to_owned);
         client.language = text(registration.language());
         client.version = text(registration.version());
+        client.user = text(registration.user()).or(client.user.take());
+        // It has no connection of its own, or the reader may not see that.
+        if client.name.is_empty() && connection.is_none_or(|connection| connection.who != who) {
+            registration.client().clone_into(&mut client.name);
+        }
         client.connected = client.connected.max(Duration::from_millis(entry.connected_ms()));
         let groups = registration.producer_groups().into_iter().flatten();
         client.producer_groups.extend(groups.map(str::to_owned));
         let subscriptions = registration.subscriptions().into_iter().flatten();
         client.subscriptions.extend(subscriptions.map(|one| subscription(one.group(), &one)));
         if let Some(carrier) = connection.filter(|connection| connection.who != who) {
-            // It has no connection of its own, whose greeting would have a name.
-            if client.name.is_empty() {
-                registration.client().clone_into(&mut client.name);
-            }
             client.through = Some(match &carrier.who {
                 Who::Id(id) => id.clone(),
                 Who::Older(name, _) => name.clone(),

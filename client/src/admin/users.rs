@@ -12,6 +12,7 @@ use ringmq_access::signing::Sealer;
 use ringmq_schema::access as wire;
 use ringmq_schema::admin;
 use ringmq_schema::flatbuffers::WIPOffset;
+use ringmq_schema::frame::FEATURE_USER_LIMITS;
 use ringmq_schema::opcode::Opcode;
 use std::time::Duration;
 
@@ -33,17 +34,59 @@ pub struct ChangedUsers {
 impl Admin {
     /// Returns the users whose names start with `prefix`, sorted. Only for administrators.
     pub async fn users(&self, prefix: &str) -> Result<Vec<User>> {
+        self.list_users(prefix, false).await
+    }
+
+    /// Returns the user of this client, with its ACL rules and quotas. Every user may ask.
+    pub async fn own_user(&self) -> Result<User> {
+        let operation = "describe own user";
+        self.check_knows_limits(operation).await?;
+        let found = self.list_users("", true).await?.pop();
+        found.ok_or_else(|| Error::protocol(operation, "the response has no user"))
+    }
+
+    /// Changes the password of this client's user. Every user may, unless an ACL rule denies it `alter`
+    /// on the cluster.
+    ///
+    /// Connections with the old password end within two seconds. This client goes on with the new one.
+    pub async fn change_password(&self, password: &str) -> Result<()> {
+        let (operation, user) = ("change password", self.own_user().await?);
+        let keys = Keys::new(password);
+        self.asker().pool.expect_password(&user.name, password);
+        self.change_access(operation, &user.name, |fbb| {
+            let own_keys = Some(keys.write(fbb));
+            wire::ChangeAccess::create(
+                fbb,
+                &wire::ChangeAccessArgs { own_keys, ..Default::default() },
+            )
+        })
+        .await
+    }
+
+    async fn check_knows_limits(&self, operation: &'static str) -> Result<()> {
+        let older = Vec::from_iter(self.without_feature(FEATURE_USER_LIMITS).await?).join(", ");
+        if older.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "this needs RingMQ 0.3.0 on all brokers and name servers, and a replica of {older} is \
+             older: `ringmq doctor` lists the versions"
+        );
+        Err(Error::new(ErrorKind::Unsupported, operation, text))
+    }
+
+    async fn list_users(&self, prefix: &str, own: bool) -> Result<Vec<User>> {
         let operation = "list users";
         let (mut masters, mut asking) =
             (self.masters(operation).await?.into_iter(), FuturesUnordered::new());
         let ask = |broker: String| async move {
             let answer = self.ask(&broker, Request::new(Opcode::ListUsers, operation), |fbb| {
                 let prefix = Some(fbb.create_string(prefix));
-                wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix })
+                wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix, own })
             });
             answer.await.map_err(|error| error.on(broker.as_str()))
         };
-        // All brokers have the same users. One that was away asks the others before it registers.
+        // All brokers have the same users. One that was offline asks the others before it registers.
         let answer = loop {
             asking.extend(masters.next().map(|master| ask(master.broker)));
             match tokio::time::timeout(NEXT_BROKER, asking.next()).await {
@@ -251,10 +294,14 @@ impl Admin {
             is_administrator: spec.is_administrator,
             rules: spec.rules.iter().map(|rule| rule.inner().clone()).collect(),
             quotas: spec.quotas,
+            limits: spec.limits,
             // Brokers keep those that the user has.
             access_keys: Vec::new(),
         };
         user.check().map_err(|error| Error::invalid(operation, error).on(&*spec.name))?;
+        if user.needs_0_3() {
+            self.check_knows_limits(operation).await.map_err(|error| error.on(&*spec.name))?;
+        }
         if let Some(password) = &spec.password {
             // Brokers end the connections with the old one, perhaps before they answer.
             self.asker().pool.expect_password(&spec.name, password);

@@ -104,6 +104,8 @@ waiting! { Admin {
     fn has_access_control(self: &Self) -> Result<bool>;
     fn create_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn alter_user(self: &Self, spec: UserSpec) -> Result<()>;
+    fn own_user(self: &Self) -> Result<User>;
+    fn change_password(self: &Self, password: &str) -> Result<()>;
     fn delete_user(self: &Self, name: &str) -> Result<()>;
     fn deploy_function(self: &Self, name: &str, wasm: &[u8]) -> Result<()>;
     fn delete_function(self: &Self, name: &str, force: bool) -> Result<()>;

@@ -27,6 +27,8 @@ use std::time::Duration;
 pub(crate) struct Actor {
     pub(crate) user: Arc<str>,
     pub(crate) address: IpAddr,
+    /// Its messages were judged by the ACL rules for MQTT topics.
+    pub(crate) is_mqtt: bool,
 }
 
 /// See the module.
@@ -232,7 +234,7 @@ impl Socket {
             state.frames.request_head(head, opcode, FLAG_ONE_WAY, ANY_SHARD, 0, 0, |fbb| {
                 let user = Some(fbb.create_string(&actor.user));
                 let address = Some(fbb.create_string(&actor.address.to_string()));
-                ActFor::create(fbb, &ActForArgs { number, user, address })
+                ActFor::create(fbb, &ActForArgs { number, user, address, mqtt: actor.is_mqtt })
             });
         }
         Ok(number)
@@ -246,7 +248,11 @@ mod tests {
     #[test]
     fn the_user_who_was_silent_for_longest_gives_up_its_number() {
         let actor = |user: usize| {
-            Arc::new(Actor { user: user.to_string().into(), address: IpAddr::from([127, 0, 0, 1]) })
+            Arc::new(Actor {
+                user: user.to_string().into(),
+                address: IpAddr::from([127, 0, 0, 1]),
+                is_mqtt: false,
+            })
         };
         let mut numbers = Numbers::default();
         for user in 0..ACTORS_MAX {

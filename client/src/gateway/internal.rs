@@ -131,3 +131,14 @@ pub fn ping<'a>(admin: &'a Admin, broker: &'a str, limit: Duration) -> BoxFuture
         connection.call(Request::new(Opcode::Ping, "ping"), limit, build).await.map(drop)
     })
 }
+
+/// As [`Client::acting_for`](crate::Client::acting_for), for an MQTT client. Brokers store its messages if any
+/// ACL rule lets the user publish to an MQTT topic, so the caller must judge each one.
+pub fn acting_for_mqtt(
+    client: &crate::Client,
+    user: &str,
+    address: std::net::IpAddr,
+) -> crate::Client {
+    let (user, address) = (user.into(), address.to_canonical());
+    client.acting(crate::connection::Actor { user, address, is_mqtt: true })
+}

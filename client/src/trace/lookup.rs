@@ -18,7 +18,7 @@ const REPORTS_MAX: usize = 1000;
 pub struct MessageTrace {
     /// Unique id of the message.
     pub message_id: MessageId,
-    /// The message; `None` if no broker has it any more.
+    /// The message; `None` if no broker has it any more, or the user may not read it.
     pub message: Option<Record>,
     /// First the sends, then the deliveries, each in the order of their times. The clocks of
     /// clients may differ.
@@ -64,7 +64,7 @@ impl Admin {
         let topic = queues.map(|queue| &*queue.topic).find(|name| !name.starts_with(RETRY_PREFIX));
         let message = match self.message(topic, id).await {
             Ok(record) => Some(record),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => None,
             Err(error) => return Err(error.during(operation)),
         };
         Ok(MessageTrace { message_id: id, message, reports, unreadable })

@@ -4,6 +4,7 @@ use crate::message::Message;
 use crate::record::Record;
 use crate::types::{MessageId, Queue};
 use ringmq_schema::names::TRACE_TOPIC;
+use ringmq_schema::trace;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// What a client did with a traced message, and when, by the clock of this client.
@@ -79,7 +80,7 @@ impl TraceResult {
 
     /// Whether it is about a send, and not about a delivery.
     pub fn is_send(self) -> bool {
-        matches!(self, TraceResult::Stored | TraceResult::OneWay | TraceResult::NotSent)
+        trace::SEND_TAGS.contains(&self.name())
     }
 }
 
@@ -91,12 +92,12 @@ impl TraceReport {
         let texts = [
             ("client", Some(self.client.clone())),
             ("address", self.address.clone()),
-            ("queue", self.queue.as_ref().map(Queue::to_string)),
+            (trace::QUEUE, self.queue.as_ref().map(Queue::to_string)),
             ("offset", self.offset.map(|offset| offset.to_string())),
             ("attempt", Some(self.attempt.to_string())),
             ("begun_us", Some(micros(begun))),
             ("took_us", Some(micros(self.took))),
-            ("name", Some(self.name.clone())),
+            (trace::NAME, Some(self.name.clone())),
         ];
         let error = self.error.clone().unwrap_or_default();
         let message = Message::new(TRACE_TOPIC, error).key(id.to_string()).tag(self.result.name());
@@ -111,10 +112,10 @@ impl TraceReport {
         let result = RESULTS.iter().find(|(_, name)| record.tag() == Some(name))?.0;
         let error = String::from_utf8_lossy(record.body());
         Some(TraceReport {
-            name: record.property("name")?.to_owned(),
+            name: record.property(trace::NAME)?.to_owned(),
             client: record.property("client")?.to_owned(),
             address: record.property("address").map(str::to_owned),
-            queue: record.property("queue").and_then(read_queue),
+            queue: record.property(trace::QUEUE).and_then(read_queue),
             offset: number("offset"),
             attempt: u32::try_from(number("attempt")?).ok()?,
             result,

@@ -8,6 +8,7 @@ use crate::error::{ErrorKind, Result};
 use crate::message::Flush;
 use crate::producer::Producer;
 use ringmq_schema::names::TRACE_TOPIC;
+use ringmq_schema::trace::{QUEUES, RETENTION_BYTES};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,10 +25,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 /// How long brokers keep reports, until an operator changes the topic.
 const RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Each broker deletes reports beyond this many bytes.
-const RETENTION_BYTES: u64 = 1 << 30;
-/// Queues on each broker.
-const QUEUES: u32 = 4;
 
 /// What sends the reports, once there are any.
 struct Reporter {

@@ -4,7 +4,7 @@
 //! - only requests of [`crate::SERVER`] get here: servers check that before;
 //! - a number stands for a user, never for a server, and is bound by [`ACTORS_MAX`].
 
-use crate::{Caller, user};
+use crate::{Caller, Via, user};
 use ringmq_schema::connection::ActFor;
 use ringmq_schema::frame;
 use ringmq_schema::limits::ACTORS_MAX;
@@ -45,7 +45,8 @@ impl Actors {
         if self.0.len() <= at {
             self.0.resize(at + 1, None);
         }
-        self.0[at] = Some(Arc::new(Caller { user: request.user().into(), address }));
+        let via = if request.mqtt() { Via::MqttGateway } else { Via::Server };
+        self.0[at] = Some(Arc::new(Caller { user: request.user().into(), address, via }));
         Ok(())
     }
 

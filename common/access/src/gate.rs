@@ -4,21 +4,24 @@
 //! - [`touched`] names every opcode: a new one does not compile before it has its entry;
 //! - an id that nothing has needs a user who may do the same with some resource: the request itself
 //!   finds out that it is unknown, and says so;
-//! - a user without rules learns only where brokers are;
+//! - a user without rules learns only where brokers are, and an error names no topic or group that its
+//!   user neither may see nor has named;
 //! - only servers of the cluster read and write the topics of `names::SERVER_TOPICS`, whatever rules
 //!   allow. Administrators may create, change and delete these topics.
 
-use crate::SERVER;
 use crate::decisions::{Decisions, Numbered};
 use crate::rule::{self, Action, Resource};
 use crate::user::User;
+use crate::{SERVER, mqtt};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
 use ringmq_schema::frame;
-use ringmq_schema::names::is_of_servers;
+use ringmq_schema::names::{TRACE_TOPIC, is_of_servers, is_reserved};
 use ringmq_schema::opcode::{Opcode, Permission};
 use ringmq_schema::tables::read_produce;
-use ringmq_schema::{admin, consume, function, pop, retry, route, timer, transaction};
+use ringmq_schema::{
+    access, admin, consume, function, pop, retry, route, timer, trace, transaction,
+};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -29,9 +32,27 @@ pub struct Caller {
     pub user: Arc<str>,
     /// Address of the client.
     pub address: IpAddr,
+    /// Who passes its requests on.
+    pub via: Via,
+}
+
+/// Who passes the requests of a client on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Via {
+    /// Nobody.
+    Itself,
+    /// A server of the cluster.
+    Server,
+    /// A gateway that has judged them by the rules for MQTT topics.
+    MqttGateway,
 }
 
 impl Caller {
+    /// A client with a connection of its own.
+    pub fn new(user: Arc<str>, address: IpAddr) -> Caller {
+        Caller { user, address, via: Via::Itself }
+    }
+
     /// Whether this is a server of the cluster.
     pub fn is_server(&self) -> bool {
         *self.user == *SERVER
@@ -76,6 +97,10 @@ pub enum Need<'a> {
     Of(Action, Resource<'a>),
     /// A user who may do this with what has this number.
     OfNumber(Action, Numbered),
+    /// A user who may do this with the topic of a transaction.
+    OfTransaction(Action, u64),
+    /// A user who may change its password.
+    OwnPassword,
     /// An administrator.
     Administrator,
     /// A server of the cluster.
@@ -146,7 +171,7 @@ impl Refused {
 /// this user.
 pub fn check(
     (user, known): (&User, &Decisions),
-    from: IpAddr,
+    caller: &Caller,
     opcode: Opcode,
     table: &[u8],
     names: &dyn Names,
@@ -159,34 +184,91 @@ pub fn check(
     if user.is_administrator && !is_judged {
         return Ok(());
     }
+    let from = caller.address;
+    // A client that asks by number may not know the name.
+    let unnamed = |action, resource: Resource<'_>, what: String| {
+        let kind = if matches!(resource, Resource::Group(_)) { "group" } else { "topic" };
+        let advice = allow(user, opcode, action, &format!("--{kind} NAME"));
+        denied(user, (action, what), advice, from)
+    };
+    let is_hidden = |resource| !user.may(Action::Get, resource, from);
     touched(opcode, table, names, &mut |need| {
-        let Need::OfNumber(action, numbered) = need else {
-            return judge(user, from, opcode, need);
+        let (action, numbered) = match need {
+            Need::OfNumber(action, numbered) => (action, numbered),
+            Need::OfTransaction(action, number) => {
+                let Some(topic) = names.topic_of_transaction(number).map(Resource::of_topic) else {
+                    return judge(user, from, opcode, need);
+                };
+                return judge(user, from, opcode, Need::Of(action, topic)).map_err(|refused| {
+                    let what = format!("the topic of transaction {number}");
+                    if is_hidden(topic) { unnamed(action, topic, what) } else { refused }
+                });
+            }
+            need => return judge(user, from, opcode, need),
         };
         if known.allow(action, numbered, from) {
             return Ok(());
         }
-        let resource = match numbered {
-            Numbered::Topic(0) => Some(Resource::AllTopics),
-            Numbered::Topic(id) => names.topic(id).map(Resource::of_topic),
-            Numbered::Group(id) => names.group(id).map(Resource::Group),
+        let (resource, id) = match numbered {
+            Numbered::Topic(0) => (Some(Resource::AllTopics), 0),
+            Numbered::Topic(id) => (names.topic(id).map(Resource::of_topic), id),
+            Numbered::Group(id) => (names.group(id).map(Resource::Group), id),
         };
+        let is_for_mqtt = caller.via == Via::MqttGateway && action == Action::Publish;
         let Some(resource) = resource else {
-            return judge(user, from, opcode, Need::Somewhere(action));
+            let need = if is_for_mqtt { Need::User } else { Need::Somewhere(action) };
+            return judge(user, from, opcode, need);
         };
-        judge(user, from, opcode, Need::Of(action, resource))?;
+        // Not noted: the user's other clients do not have this right.
+        if is_for_mqtt
+            && !matches!(resource, Resource::Topic(topic) if is_reserved(topic))
+            && mqtt::may_store(user, resource, from)
+        {
+            return Ok(());
+        }
+        judge(user, from, opcode, Need::Of(action, resource)).map_err(|refused| {
+            // A gateway has the id from a name that its client gave.
+            if caller.via != Via::Itself || id == 0 || !is_hidden(resource) {
+                return refused;
+            }
+            let kind = if matches!(numbered, Numbered::Group(_)) { "group" } else { "topic" };
+            unnamed(action, resource, format!("the {kind} with id {id}"))
+        })?;
         known.note(action, numbered, from);
         Ok(())
     })
 }
 
+/// Checks that a user may do this from this address.
+pub fn require(
+    user: &User,
+    action: Action,
+    resource: Resource<'_>,
+    from: IpAddr,
+) -> Result<(), Refused> {
+    // Only the advice for routes depends on the opcode.
+    judge(user, from, Opcode::Ping, Need::Of(action, resource))
+}
+
+fn denied(
+    user: &User,
+    (action, resource): (Action, String),
+    advice: String,
+    from: IpAddr,
+) -> Refused {
+    let (user, action) = (user.name.as_str().into(), action.name());
+    Refused::Denied {
+        user,
+        action,
+        resource: resource.into(),
+        advice: advice.into(),
+        address: from,
+    }
+}
+
 fn judge(user: &User, from: IpAddr, opcode: Opcode, need: Need<'_>) -> Result<(), Refused> {
     let name = || user.name.clone();
-    let denied = |action: Action, resource: String, advice: String| {
-        let (user, action) = (name().into(), action.name());
-        let (resource, advice) = (resource.into(), advice.into());
-        Err(Refused::Denied { user, action, resource, advice, address: from })
-    };
+    let denied = |action, resource, advice| Err(denied(user, (action, resource), advice, from));
     match need {
         Need::User => Ok(()),
         Need::Somewhere(_) if user.is_administrator => Ok(()),
@@ -204,22 +286,35 @@ fn judge(user: &User, from: IpAddr, opcode: Opcode, need: Need<'_>) -> Result<()
         Need::Of(action, resource) if user.may(action, resource, from) => Ok(()),
         Need::Of(action, resource) => {
             let advice = match rule::denial(&user.rules, action, resource, from) {
-                Some(at) => format!(
-                    "ACL rule {} denies it. An administrator can delete that: `ringmq acl rm {} \
-                     {0}`",
-                    at + 1,
-                    user.name
-                ),
+                Some(at) => advice_on_denial(user, at),
                 None => allow(user, opcode, action, &option_of(resource)),
             };
             denied(action, resource.to_string(), advice)
         }
         // `check` has found its name.
-        Need::OfNumber(action, _) => judge(user, from, opcode, Need::Somewhere(action)),
+        Need::OfNumber(action, _) | Need::OfTransaction(action, _) => {
+            judge(user, from, opcode, Need::Somewhere(action))
+        }
+        Need::OwnPassword => {
+            match rule::denial(&user.rules, Action::Alter, Resource::Cluster, from) {
+                Some(at) if !user.is_administrator => {
+                    denied(Action::Alter, "its password".to_owned(), advice_on_denial(user, at))
+                }
+                _ => Ok(()),
+            }
+        }
         Need::Administrator if user.is_administrator => Ok(()),
         Need::Administrator => Err(Refused::OnlyAdministrators(name(), opcode.name())),
         Need::Server => Err(Refused::OnlyServers(name(), opcode.name())),
     }
+}
+
+/// What to do about the deny rule at this place.
+pub fn advice_on_denial(user: &User, at: usize) -> String {
+    let (name, number) = (&user.name, at + 1);
+    format!(
+        "ACL rule {number} denies it. An administrator can delete that: `ringmq acl rm {name} {number}`"
+    )
 }
 
 /// Whether some user may do this with a topic of `names::SERVER_TOPICS`.
@@ -264,6 +359,15 @@ where
     frame::read_table::<T>(table).map_err(|_| Refused::Unreadable(opcode.name()))
 }
 
+/// Whether this is the topic of trace reports, as clients create it.
+fn is_trace_topic(topic: &admin::Topic<'_>) -> bool {
+    topic.name() == TRACE_TOPIC
+        && [topic.read_queues(), topic.write_queues()] == [trace::QUEUES; 2]
+        && topic.retention_bytes() == trace::RETENTION_BYTES
+        && topic.layout().is_none()
+        && !topic.latest_per_key()
+}
+
 /// Names what a request needs, one after the other, until `check` refuses one.
 pub fn touched(
     opcode: Opcode,
@@ -300,10 +404,12 @@ pub fn touched(
         // What clients say of themselves, and where brokers are.
         Opcode::RegisterClients | Opcode::QueryCluster => check(Need::User),
         // The answer has only what the user may see.
-        Opcode::ListTopics | Opcode::ListGroups | Opcode::QueryTopics | Opcode::ListStored => {
-            check(Need::User)
-        }
-        Opcode::ListClients | Opcode::QueryController => check(Need::Of(List, Cluster)),
+        Opcode::ListTopics
+        | Opcode::ListGroups
+        | Opcode::QueryTopics
+        | Opcode::ListStored
+        | Opcode::ListClients => check(Need::User),
+        Opcode::QueryController => check(Need::Of(List, Cluster)),
         Opcode::QueryShard | Opcode::QueryBroker => check(Need::Of(Get, Cluster)),
         Opcode::ListProgress => {
             let request = read::<admin::ListProgress<'_>>(opcode, table)?;
@@ -317,8 +423,16 @@ pub fn touched(
             check(Need::Of(Alter, Cluster))
         }
         Opcode::ForgetBroker | Opcode::ForgetReplica => check(Need::Of(Delete, Cluster)),
-        Opcode::ChangeAccess | Opcode::ListUsers | Opcode::SealSecret => check(Need::Administrator),
-        Opcode::ChangeFunction => check(Need::Administrator),
+        // With `own_keys`, nothing else of the request counts.
+        Opcode::ChangeAccess => match read::<access::ChangeAccess<'_>>(opcode, table)?.own_keys() {
+            Some(_) => check(Need::OwnPassword),
+            None => check(Need::Administrator),
+        },
+        Opcode::ListUsers => {
+            let is_own = read::<access::ListUsers<'_>>(opcode, table)?.own();
+            check(if is_own { Need::User } else { Need::Administrator })
+        }
+        Opcode::ChangeFunction | Opcode::SealSecret => check(Need::Administrator),
         // Whoever may subscribe may call any function, but not read its code.
         Opcode::ListFunctions => {
             match read::<function::ListFunctions<'_>>(opcode, table)?.wasm_of() {
@@ -329,10 +443,7 @@ pub fn touched(
         Opcode::Produce => topic(check, Publish, read_produce(table).map_err(refuse)?.topic),
         Opcode::EndTransaction => {
             let number = read::<transaction::EndTransaction<'_>>(opcode, table)?.transaction();
-            match names.topic_of_transaction(number) {
-                Some(name) => named(check, Publish, name),
-                None => check(Need::Somewhere(Publish)),
-            }
+            check(Need::OfTransaction(Publish, number))
         }
         Opcode::CheckBack => {
             let request = read::<transaction::CheckBack<'_>>(opcode, table)?;
@@ -347,14 +458,17 @@ pub fn touched(
             let id = read::<timer::Recall<'_>>(opcode, table)?.topic();
             topic(check, Publish, id)
         }
+        // Without a transaction or topic, the answer has only what the user may see.
         Opcode::ListTransactions => {
-            let one = read::<transaction::ListTransactions<'_>>(opcode, table)?.only() != 0;
-            check(Need::Of(if one { Subscribe } else { List }, AllTopics))
+            match read::<transaction::ListTransactions<'_>>(opcode, table)?.only() {
+                0 => check(Need::User),
+                number => check(Need::OfTransaction(Subscribe, number)),
+            }
         }
-        Opcode::ListTimers => {
-            let id = read::<timer::ListTimers<'_>>(opcode, table)?.topic();
-            topic(check, Get, id)
-        }
+        Opcode::ListTimers => match read::<timer::ListTimers<'_>>(opcode, table)?.topic() {
+            0 => check(Need::User),
+            id => topic(check, Get, id),
+        },
         Opcode::Fetch => {
             let request = read::<consume::Fetch<'_>>(opcode, table)?;
             group(&mut *check, Subscribe, request.group())?;
@@ -447,13 +561,15 @@ pub fn touched(
             topic(check, Delete, read::<retry::PurgeQueue<'_>>(opcode, table)?.topic())
         }
         // These send messages themselves.
-        Opcode::GetMessage => {
-            let id = read::<consume::GetMessage<'_>>(opcode, table)?.topic();
-            topic(check, Subscribe, id)
-        }
+        Opcode::GetMessage => match read::<consume::GetMessage<'_>>(opcode, table)?.topic() {
+            // It finds only what the user may read.
+            0 => check(Need::Somewhere(Subscribe)),
+            id => topic(check, Subscribe, id),
+        },
         Opcode::FindMessages => {
             let id = read::<consume::FindMessages<'_>>(opcode, table)?.topic();
-            topic(check, Subscribe, id)
+            // All teams share this topic, and each finds only the reports about its own topics.
+            topic(check, if names.topic(id) == Some(TRACE_TOPIC) { Get } else { Subscribe }, id)
         }
         Opcode::CountMessages => {
             let id = read::<consume::CountMessages<'_>>(opcode, table)?.topic();
@@ -463,8 +579,12 @@ pub fn touched(
         Opcode::AwaitReplies => check(Need::Somewhere(Publish)),
         Opcode::Reply => check(Need::Somewhere(Subscribe)),
         Opcode::CreateTopic => {
-            let request = read::<admin::CreateTopic<'_>>(opcode, table)?;
-            named(check, Create, request.topic().name())
+            let topic = read::<admin::CreateTopic<'_>>(opcode, table)?.topic();
+            // The first client with a message trace creates its topic.
+            if is_trace_topic(&topic) && named(&mut *check, Publish, TRACE_TOPIC).is_ok() {
+                return Ok(());
+            }
+            named(check, Create, topic.name())
         }
         Opcode::AlterTopic => {
             let request = read::<admin::AlterTopic<'_>>(opcode, table)?;

@@ -3,6 +3,7 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! - [`rule`]: actions, resources and rules, and the decision about one action;
+//! - [`mqtt`]: rules for MQTT topics;
 //! - [`user`]: what servers know of a user, and how it is stored and sent;
 //! - [`gate`]: what each request touches, for every opcode;
 //! - [`certificates`]: whom a client certificate stands for;
@@ -31,6 +32,7 @@ pub mod decisions;
 pub mod exchange;
 pub mod gate;
 pub mod guard;
+pub mod mqtt;
 pub mod quotas;
 pub mod rule;
 pub mod scram;
@@ -39,10 +41,10 @@ pub mod user;
 
 pub use certificates::Certificates;
 pub use decisions::Decisions;
-pub use gate::{Caller, Names, Refused};
+pub use gate::{Caller, Names, Refused, Via};
 pub use rule::{Action, Actions, Network, Resource, Rule, Subject};
 pub use signing::AccessKey;
-pub use user::{BadUser, Quotas, User};
+pub use user::{BadUser, Limits, Quotas, User};
 
 /// The user as which servers of the cluster authenticate. Its password is the cluster key.
 pub const SERVER: &str = "$server";

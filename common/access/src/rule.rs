@@ -139,6 +139,8 @@ pub enum Subject {
     Topic(String, bool),
     /// The group of this name, or with `true` all whose names begin with it.
     Group(String, bool),
+    /// The MQTT topics that this filter matches: see [`crate::mqtt`].
+    MqttTopic(String),
 }
 
 /// See the module.
@@ -157,10 +159,15 @@ pub struct Rule {
 impl Rule {
     /// Whether the rule decides about this resource when it is asked for from this address.
     fn fits(&self, resource: Resource<'_>, from: IpAddr) -> bool {
+        self.is_about(resource) && self.is_for(from)
+    }
+
+    /// Whether the rule decides about this resource for some address.
+    pub fn is_about(&self, resource: Resource<'_>) -> bool {
         let matches = |pattern: &str, is_prefix: bool, name: &str| {
             if is_prefix { name.starts_with(pattern) } else { name == pattern }
         };
-        let is_about = match (&self.subject, resource) {
+        match (&self.subject, resource) {
             (Subject::Cluster, Resource::Cluster) => true,
             (Subject::Topic(pattern, is_prefix), Resource::Topic(name))
             | (Subject::Group(pattern, is_prefix), Resource::Group(name)) => {
@@ -171,11 +178,15 @@ impl Rule {
                 self.denies || *is_prefix && pattern.is_empty()
             }
             _ => false,
-        };
-        is_about && self.is_for(from)
+        }
     }
 
-    fn is_for(&self, from: IpAddr) -> bool {
+    /// Whether it is about MQTT topics, and so counts only for MQTT clients.
+    pub fn is_for_mqtt(&self) -> bool {
+        matches!(self.subject, Subject::MqttTopic(_))
+    }
+
+    pub(crate) fn is_for(&self, from: IpAddr) -> bool {
         self.sources.is_empty() || self.sources.iter().any(|network| network.has(from))
     }
 }
@@ -194,7 +205,7 @@ pub fn allows(rules: &[Rule], action: Action, resource: Resource<'_>, from: IpAd
 }
 
 /// The place of the first rule that denies an action.
-pub(crate) fn denial(
+pub fn denial(
     rules: &[Rule],
     action: Action,
     resource: Resource<'_>,
@@ -206,8 +217,8 @@ pub(crate) fn denial(
 
 /// Whether some rule allows the action with any resource.
 pub fn allows_somewhere(rules: &[Rule], action: Action, from: IpAddr) -> bool {
-    let allows = |rule: &&Rule| rule.actions.has(action) || action.only_looks();
-    rules.iter().filter(|rule| !rule.denies && rule.is_for(from)).any(|rule| allows(&rule))
+    let counts = |rule: &&Rule| !rule.denies && !rule.is_for_mqtt() && rule.is_for(from);
+    rules.iter().filter(counts).any(|rule| rule.actions.has(action) || action.only_looks())
 }
 
 /// A range of addresses, as in `10.0.0.0/8`, or a single one.
@@ -266,6 +277,7 @@ impl Subject {
             Subject::Cluster => (wire::Resource::Cluster, "", false),
             Subject::Topic(name, is_prefix) => (wire::Resource::Topic, name, *is_prefix),
             Subject::Group(name, is_prefix) => (wire::Resource::Group, name, *is_prefix),
+            Subject::MqttTopic(filter) => (wire::Resource::MqttTopic, filter, false),
         }
     }
 }
@@ -284,6 +296,9 @@ impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (option, name, is_prefix) = match self {
             Subject::Cluster => return f.write_str("--cluster"),
+            Subject::MqttTopic(filter) => {
+                return write!(f, "--mqtt-topic '{}'", filter.replace('\'', "'\\''"));
+            }
             Subject::Topic(name, is_prefix) => ("--topic", name, *is_prefix),
             Subject::Group(name, is_prefix) => ("--group", name, *is_prefix),
         };

@@ -97,10 +97,18 @@ impl Keys {
         Keys { salt, iterations: ITERATIONS, stored: random(), server: random() }
     }
 
-    pub(crate) fn write(
-        &self,
-        fbb: &mut FlatBufferBuilder<'static>,
-    ) -> WIPOffset<wire::Keys<'static>> {
+    /// Makes a number from the salt, which is random.
+    pub fn noise(&self) -> u8 {
+        self.salt.first().copied().unwrap_or(0)
+    }
+
+    /// Whether checking a password would take gateways much longer than usual.
+    pub fn are_costly(&self) -> bool {
+        self.iterations > 5 * ITERATIONS
+    }
+
+    /// Writes the keys into a message.
+    pub fn write(&self, fbb: &mut FlatBufferBuilder<'static>) -> WIPOffset<wire::Keys<'static>> {
         let args = wire::KeysArgs {
             salt: Some(fbb.create_vector(&self.salt)),
             iterations: self.iterations,
@@ -110,7 +118,8 @@ impl Keys {
         wire::Keys::create(fbb, &args)
     }
 
-    pub(crate) fn read(keys: &wire::Keys<'_>) -> Option<Keys> {
+    /// Reads keys. `None`: a part is missing or out of bounds.
+    pub fn read(keys: &wire::Keys<'_>) -> Option<Keys> {
         let (salt, iterations) = (keys.salt()?.bytes().to_vec(), keys.iterations());
         let is_fine = (8..=64).contains(&salt.len())
             && (ITERATIONS_MIN..=ITERATIONS_MAX).contains(&iterations);

@@ -30,7 +30,21 @@ pub struct Quotas {
     pub bytes_out: u64,
 }
 
-/// See the module.
+/// How much a user may hold on each broker. 0: without limit. Nothing records who created a topic, so
+/// whatever the user's rules cover counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Limits {
+    /// Topics that it may create.
+    pub topics: u32,
+    /// Groups that it may create or consume as.
+    pub groups: u32,
+    /// Bytes in the topics that it may publish to.
+    pub stored_bytes: u64,
+    /// Delayed messages that wait for these topics.
+    pub delayed: u64,
+}
+
+/// A user with its password, ACL rules and quotas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
     /// Its name.
@@ -43,6 +57,8 @@ pub struct User {
     pub rules: Vec<Rule>,
     /// How much it may take.
     pub quotas: Quotas,
+    /// How much it may hold.
+    pub limits: Limits,
     /// With which its clients of RocketMQ sign requests.
     pub access_keys: Vec<AccessKey>,
 }
@@ -87,6 +103,25 @@ pub fn check_name(name: &str) -> Result<(), BadUser> {
 }
 
 impl User {
+    /// A user who may do nothing.
+    pub fn new(name: impl Into<String>, keys: Keys) -> User {
+        let (rules, quotas, limits, access_keys) = Default::default();
+        User {
+            name: name.into(),
+            keys,
+            is_administrator: false,
+            rules,
+            quotas,
+            limits,
+            access_keys,
+        }
+    }
+
+    /// Whether it has limits or rules for MQTT topics, which 0.2.0 does not know.
+    pub fn needs_0_3(&self) -> bool {
+        self.limits != Limits::default() || self.rules.iter().any(Rule::is_for_mqtt)
+    }
+
     /// Whether the user may do this from this address.
     pub fn may(&self, action: Action, resource: Resource<'_>, from: IpAddr) -> bool {
         self.is_administrator || rule::allows(&self.rules, action, resource, from)
@@ -129,6 +164,14 @@ impl User {
                 Subject::Topic(name, _) => names::check_topic(name),
                 Subject::Group(name, _) => names::check_group(name),
                 Subject::Cluster => Ok(()),
+                Subject::MqttTopic(filter) => {
+                    let is_other = |it| !matches!(it, Action::Publish | Action::Subscribe);
+                    if rule.actions.iter().any(is_other) {
+                        return wrong("MQTT topics have only publish and subscribe".to_owned());
+                    }
+                    crate::mqtt::check_pattern(filter).or_else(wrong)?;
+                    Ok(())
+                }
             };
             if let Err(error) = checked {
                 return wrong(error.to_string());
@@ -168,7 +211,10 @@ impl User {
         let keys = with_keys.then(|| self.keys.write(fbb));
         let Quotas { connections, bytes_in, bytes_out } = self.quotas;
         let quotas = wire::QuotasArgs { connections, bytes_in, bytes_out };
+        let Limits { topics, groups, stored_bytes, delayed } = self.limits;
+        let limits = wire::LimitsArgs { topics, groups, stored_bytes, delayed };
         let args = wire::UserArgs {
+            limits: Some(wire::Limits::create(fbb, &limits)),
             quotas: Some(wire::Quotas::create(fbb, &quotas)),
             name: Some(fbb.create_string(&self.name)),
             keys,
@@ -201,8 +247,14 @@ impl User {
             bytes_in: quotas.bytes_in(),
             bytes_out: quotas.bytes_out(),
         });
+        let limits = user.limits().map_or_else(Limits::default, |limits| Limits {
+            topics: limits.topics(),
+            groups: limits.groups(),
+            stored_bytes: limits.stored_bytes(),
+            delayed: limits.delayed(),
+        });
         let name = name.to_owned();
-        let user = User { name, keys, is_administrator, rules, quotas, access_keys };
+        let user = User { name, keys, is_administrator, rules, quotas, limits, access_keys };
         user.check()?;
         Ok(user)
     }
@@ -236,6 +288,7 @@ fn read_rule(rule: &wire::Rule<'_>) -> Result<Rule, String> {
         wire::Resource::Cluster => Subject::Cluster,
         wire::Resource::Topic => Subject::Topic(name, rule.prefix()),
         wire::Resource::Group => Subject::Group(name, rule.prefix()),
+        wire::Resource::MqttTopic => Subject::MqttTopic(name),
         other => return Err(format!("there is no kind of resource {}", other.0)),
     };
     let sources = rule.sources().into_iter().flatten().take(SOURCES_MAX + 1);

@@ -94,7 +94,15 @@ fn a_hundred_thousand_policies_agree_with_the_model() {
         let quotas = Quotas::default();
         let rules_built: Vec<_> = rules.iter().map(built).collect();
         let (keys, access_keys) = (keys.clone(), Vec::new());
-        let user = User { name, keys, is_administrator, rules: rules_built, quotas, access_keys };
+        let user = User {
+            name,
+            keys,
+            is_administrator,
+            rules: rules_built,
+            quotas,
+            limits: Default::default(),
+            access_keys,
+        };
         for _ in 0..4 {
             let kind = random.below(4);
             let asked = (
@@ -145,12 +153,15 @@ fn users_are_read_as_they_were_written_and_damage_does_not_panic() {
     };
     let groups = Rule { subject: Subject::Group("g".to_owned(), false), ..rule.clone() };
     let cluster = Rule { subject: Subject::Cluster, sources: Vec::new(), ..rule.clone() };
+    let subject = Subject::MqttTopic("cars/${clientid}/#".to_owned());
+    let mqtt = Rule { subject, actions: Actions(3), ..rule.clone() };
     let user = User {
         name: "ann@shop".to_owned(),
         keys: Keys::new("secret"),
         is_administrator: true,
         access_keys: Vec::new(),
-        rules: vec![rule, groups, cluster],
+        rules: vec![rule, groups, cluster, mqtt],
+        limits: ringmq_access::Limits { topics: 1, groups: 2, stored_bytes: 1 << 40, delayed: 4 },
         quotas: Quotas { connections: 3, bytes_in: 1 << 40, bytes_out: 5 },
     };
     let bytes = user.to_bytes();

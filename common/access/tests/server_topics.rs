@@ -51,6 +51,7 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
         ],
         quotas: Quotas::default(),
         access_keys: Vec::new(),
+        limits: Default::default(),
     };
     let send = table(|fbb| {
         let args = ProduceArgs { topic: 1, records: 1, ..ProduceArgs::default() };
@@ -75,7 +76,13 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
             let known = Decisions::new(&user.rules);
             let check = |opcode, table: &[u8]| {
                 let from = "10.0.0.1".parse().unwrap();
-                gate::check((&user, &known), from, opcode, table, &Named(name))
+                gate::check(
+                    (&user, &known),
+                    &gate::Caller::new("ann".into(), from),
+                    opcode,
+                    table,
+                    &Named(name),
+                )
             };
             // The second time there is a decision that could be remembered.
             for _ in 0..2 {

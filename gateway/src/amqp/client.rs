@@ -13,6 +13,7 @@ use super::state::Claim;
 use super::transactions::{self, Transactions};
 use crate::base::listing::Listed;
 use crate::base::login::Login;
+use crate::base::passwords::Rejected;
 use crate::base::socket::{self, SMALL_BYTES, Visitor, read, write};
 use crate::base::tls;
 use crate::base::users::Identity;
@@ -267,7 +268,7 @@ impl Client {
                 };
                 if claimed.is_ok() {
                     let protocol = ("amqp", "1.0");
-                    self.listed = amqp.listing.add(&open.container, self.visitor.address, protocol);
+                    self.listed = amqp.listing.add(&open.container, &identity, protocol);
                 }
                 let (container, temporaries) = (open.container.into(), Arc::default());
                 let sender = format!("{}/{}", identity.user, self.visitor.address).into();
@@ -548,6 +549,10 @@ async fn admit(
         Some((user, password)) => (Some(&**user), Some(&**password)),
         None => (None, None),
     };
-    let admitted = amqp.passwords.admit(&amqp, &visitor, user, password).await;
+    let admitted = async {
+        let (user, login) = amqp.passwords.admit(&amqp, &visitor, user, password).await?;
+        Ok((Identity::of(&amqp, &user, visitor.address).await?, login))
+    };
+    let admitted: Result<_, Rejected> = admitted.await;
     Ok(admitted?)
 }

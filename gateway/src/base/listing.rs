@@ -3,9 +3,9 @@
 //! Invariant: at most `listed_max` clients are shown. Every gateway reads the list of all others, so
 //! it must not grow with the number of devices.
 
+use super::users::Identity;
 use ringmq::{Client, ClientInfo, RegisteredClient};
 use ringmq_schema::limits::CLIENT_ID_BYTES_MAX;
-use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -32,14 +32,17 @@ impl Listing {
     pub(crate) fn add(
         &self,
         id: &str,
-        address: IpAddr,
+        Identity { user, address, .. }: &Identity,
         (protocol, version): (&str, &str),
     ) -> Option<Box<Listed>> {
         let place = Arc::clone(&self.places).try_acquire_owned().ok()?;
         // Brokers know only the address of the gateway.
         let ending = format!("@{address}");
         let id = &id[..id.floor_char_boundary(CLIENT_ID_BYTES_MAX - ending.len())];
-        let info = ClientInfo::new(format!("{id}{ending}")).language(protocol).version(version);
+        let info = ClientInfo::new(format!("{id}{ending}"))
+            .language(protocol)
+            .version(version)
+            .user(&**user);
         let client = self.client.clone();
         let mut listed = Box::new(Listed { client, info, registered: None, _place: place });
         listed.show(|info| info);

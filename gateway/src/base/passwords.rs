@@ -10,7 +10,6 @@ use super::Base;
 use super::accounts::Unavailable;
 use super::login::Login;
 use super::socket::Visitor;
-use super::users::Identity;
 use ring::{hmac, rand};
 use ringmq_access::User;
 use ringmq_access::certificates::no_user;
@@ -78,17 +77,17 @@ impl Passwords {
         Ok(Passwords { key, right: Mutex::default(), failures: Mutex::default(), hashing })
     }
 
-    /// Finds out who a client is. A password takes precedence over a certificate.
+    /// Finds out the user of a client, which is empty without access control. A password takes precedence over a certificate.
     pub(crate) async fn admit(
         &self,
         base: &Base,
         visitor: &Visitor,
         user: Option<&str>,
         password: Option<&[u8]>,
-    ) -> Result<(Identity, Option<Box<Login>>), Rejected> {
+    ) -> Result<(String, Option<Box<Login>>), Rejected> {
         let (accounts, address) = (&base.accounts, visitor.address);
         if !base.config.access {
-            return Ok((Identity::of(base, "", address).await?, None));
+            return Ok((String::new(), None));
         }
         accounts.check_fresh().await?;
         let found = match (user, password, visitor.user(&base.config)) {
@@ -106,7 +105,7 @@ impl Passwords {
         };
         let login =
             Login::new(accounts, &found, password.is_some()).map_err(Rejected::OverQuota)?;
-        Ok((Identity::of(base, &found.name, address).await?, Some(Box::new(login))))
+        Ok((found.name.clone(), Some(Box::new(login))))
     }
 
     /// Fails unless this is the password of the user.

@@ -6,7 +6,7 @@
 
 use super::{Base, NAME};
 use crate::config::Config;
-use ringmq::gateway::any_type;
+use ringmq::gateway::{acting_for_mqtt, any_type};
 use ringmq::{Admin, Client, GroupAccess, Producer, ProducerBuilder, Result};
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -83,29 +83,34 @@ impl Agent {
     }
 }
 
-/// The agents of users, by name and address, and when each was last used.
+/// The agents of users, by name, address and whether they serve MQTT, and when each was last used.
 #[derive(Default)]
 pub(crate) struct Agents(tokio::sync::Mutex<ByUser>);
 
-type ByUser = HashMap<(Arc<str>, IpAddr), (Arc<Agent>, Instant)>;
+type ByUser = HashMap<(Arc<str>, IpAddr, bool), (Arc<Agent>, Instant)>;
 
 impl Agents {
     /// The agent of a user whose client is at this address.
     pub(crate) async fn get(
         &self,
         own: &Client,
-        user: &str,
-        address: IpAddr,
+        (user, address): (&str, IpAddr),
+        is_mqtt: bool,
         config: &Config,
     ) -> Result<Arc<Agent>> {
         let mut all = self.0.lock().await;
-        let key = (Arc::from(user), address);
+        let key = (Arc::from(user), address, is_mqtt);
         if let Some((agent, used)) = all.get_mut(&key) {
             *used = Instant::now();
             return Ok(Arc::clone(agent));
         }
         let name = format!("{user}@{address}");
-        let agent = Agent::new(&name, own.acting_for(user, address), config).await?;
+        let client = if is_mqtt {
+            acting_for_mqtt(own, user, address)
+        } else {
+            own.acting_for(user, address)
+        };
+        let agent = Agent::new(&name, client, config).await?;
         all.insert(key, (Arc::clone(&agent), Instant::now()));
         Ok(agent)
     }
@@ -131,8 +136,18 @@ impl Identity {
     pub(crate) async fn of(base: &Base, user: &str, address: IpAddr) -> Result<Identity> {
         let agent = match user {
             "" => Arc::clone(&base.own),
-            user => base.agents.get(&base.client, user, address, &base.config).await?,
+            user => base.agents.get(&base.client, (user, address), false, &base.config).await?,
         };
+        Ok(Identity { agent, user: user.into(), address })
+    }
+
+    /// The same for an MQTT client. Brokers trust that each of its messages has passed
+    /// `mqtt::permissions::check_name`.
+    pub(crate) async fn for_mqtt(base: &Base, user: &str, address: IpAddr) -> Result<Identity> {
+        if user.is_empty() {
+            return Identity::of(base, user, address).await;
+        }
+        let agent = base.agents.get(&base.client, (user, address), true, &base.config).await?;
         Ok(Identity { agent, user: user.into(), address })
     }
 }

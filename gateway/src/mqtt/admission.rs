@@ -10,6 +10,7 @@ use super::sessions::{Opened, Sessions, longest, unique};
 use super::wire::Welcome;
 use crate::base::listing::Listed;
 use crate::base::login::Login;
+use crate::base::passwords::Rejected;
 use crate::base::socket::Visitor;
 use crate::base::users::Identity;
 use std::sync::Arc;
@@ -55,8 +56,9 @@ pub(crate) async fn admit(
     mut connect: Box<Connect>,
 ) -> Result<Admitted, Refusal> {
     let (user, password) = (connect.user.as_deref(), connect.password.as_deref());
-    let (identity, login) = mqtt.passwords.admit(&mqtt, &visitor, user, password).await?;
+    let (user, login) = mqtt.passwords.admit(&mqtt, &visitor, user, password).await?;
     let address = visitor.address;
+    let identity = Identity::for_mqtt(&mqtt, &user, address).await.map_err(Rejected::from)?;
     let assigned = match &*connect.client {
         "" => Some(format!("ringmq-{}", unique()?)),
         _ => None,
@@ -80,7 +82,7 @@ pub(crate) async fn admit(
     let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.is_clean));
     let mut opened = opened?;
     let version = if connect.is_told { "5" } else { "3.1.1" };
-    let listed = mqtt.listing.add(client, address, ("mqtt", version));
+    let listed = mqtt.listing.add(client, identity, ("mqtt", version));
     let (identity, mailbox, presence) =
         (identity.clone(), Arc::clone(mailbox), Arc::clone(presence));
     let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };

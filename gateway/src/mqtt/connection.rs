@@ -534,7 +534,7 @@ async fn subscribe(
     for wanted in filters {
         let subscribed = async {
             let mut wanted = wanted?;
-            permissions::check_filter(&mqtt, &identity, &wanted.filter).await?;
+            permissions::check_filter(&mqtt, (&identity, mailbox.client()), &wanted.filter).await?;
             let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
             wanted.start = start;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);

@@ -4,6 +4,7 @@
 //! end for any number of them, none included.
 
 use crate::base::seek::Seek;
+pub(crate) use ringmq_access::mqtt::{check_wildcards, covers, overlap};
 use std::collections::HashMap;
 
 /// Limits of names and filters.
@@ -55,22 +56,6 @@ impl NameLimits {
 pub(crate) fn is_text(text: &str) -> bool {
     let is_none = |code: u32| (0xfdd0..=0xfdef).contains(&code) || code & 0xfffe == 0xfffe;
     !text.chars().any(|one| one.is_control() || is_none(one.into()))
-}
-
-/// Checks that wildcards are where they may be.
-pub(crate) fn check_wildcards(filter: &str) -> Result<(), String> {
-    let mut levels = filter.split('/').peekable();
-    while let Some(level) = levels.next() {
-        let is_fine = match level {
-            "#" => levels.peek().is_none(),
-            "+" => true,
-            _ => !level.contains(['+', '#']),
-        };
-        if !is_fine {
-            return Err("+ and # stand for whole levels, and # only for the last".to_owned());
-        }
-    }
-    Ok(())
 }
 
 /// Whether a filter has wildcards.
@@ -128,31 +113,6 @@ pub(crate) fn seek(filter: &str, name: &str) -> Seek {
         }
     }
     Seek::Next
-}
-
-/// Whether some name matches both filters.
-pub(crate) fn overlap(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('/'), other.split('/'));
-    loop {
-        match (one.next(), other.next()) {
-            (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
-            (Some(a), Some(b)) if a == b || a == "+" || b == "+" => {}
-            _ => return false,
-        }
-    }
-}
-
-/// Whether the first filter matches each name that the second one matches.
-pub(crate) fn covers(wide: &str, narrow: &str) -> bool {
-    let (mut wide, mut narrow) = (wide.split('/'), narrow.split('/'));
-    loop {
-        match (wide.next(), narrow.next()) {
-            (Some("#"), _) | (None, None) => return true,
-            (Some("+"), Some(level)) if level != "#" => {}
-            (Some(one), Some(level)) if one == level => {}
-            _ => return false,
-        }
-    }
 }
 
 /// Who subscribes with which filter. Each name is looked up in it, whatever the number of filters.

@@ -1,4 +1,8 @@
-//! What a user may subscribe to and publish, where the gateway reads or writes for it.
+//! What a user may subscribe to and publish.
+//!
+//! Invariants:
+//! - a rule for the MQTT topic or one for the topic that it maps to allows it, and either can deny it;
+//! - brokers do not know MQTT topics, so every message and every subscription is judged here.
 
 use super::Mqtt;
 use super::mailbox::Mailbox;
@@ -7,46 +11,69 @@ use super::packet::{Reason, Refusal};
 use super::shared;
 use crate::base::login::Login;
 use crate::base::users::Identity;
-use ringmq_access::{Action, Resource, User};
-use std::net::IpAddr;
+use ringmq_access::mqtt::{Device, Verdict};
+use ringmq_access::{Action, Refused, Resource, Rule, Subject, gate, rule};
+use std::sync::Arc;
 
+fn refusal(refused: Refused) -> Refusal {
+    Refusal::new(Reason::NotAuthorized, refused.to_string())
+}
+
+/// Judges an MQTT topic or a filter, whose messages are in these topics.
 fn require(
-    user: &User,
+    device: Device<'_>,
     action: Action,
-    resource: Resource<'_>,
-    from: IpAddr,
+    filter: &str,
+    topics: &[Arc<str>],
 ) -> Result<(), Refusal> {
-    if user.may(action, resource, from) {
-        return Ok(());
-    }
-    let (name, right) = (&user.name, action.name());
-    let verb = match (action, resource) {
-        (Action::Publish, _) => "write to",
-        (_, Resource::Group(_)) => "consume as",
-        _ => "read",
+    let Device { user, address, .. } = device;
+    let denied = |advice: String| {
+        let (user, resource) = (user.name.as_str().into(), format!("MQTT topic {filter}").into());
+        let (action, advice) = (action.name(), advice.into());
+        refusal(Refused::Denied { user, action, resource, advice, address })
     };
-    let text = format!(
-        "user {name} may not {verb} {resource}: `ringmq acl create {name} --allow {right} --{resource}`"
-    );
-    Err(Refusal::new(Reason::NotAuthorized, text))
-}
-
-fn may_subscribe(mqtt: &Mqtt, user: &User, filter: &str, from: IpAddr) -> Result<(), Refusal> {
-    if let Some((name, plain)) = shared::parts(filter) {
-        require(user, Action::Subscribe, Resource::Group(&shared::group(name, plain)), from)?;
+    let is_allowed = match device.judge(action, filter) {
+        Verdict::Denied(at) => return Err(denied(gate::advice_on_denial(user, at))),
+        verdict => verdict == Verdict::Allowed,
+    };
+    for topic in topics.iter().map(|topic| Resource::of_topic(topic)) {
+        let is_denied = || rule::denial(&user.rules, action, topic, address).is_some();
+        if is_allowed && !is_denied() || user.may(action, topic, address) {
+            continue;
+        }
+        if is_allowed || !user.rules.iter().any(Rule::is_for_mqtt) {
+            return gate::require(user, action, topic, address).map_err(refusal);
+        }
+        let (name, subject) = (&user.name, Subject::MqttTopic(filter.to_owned()));
+        let right = action.name();
+        return Err(denied(format!(
+            "An administrator can allow it: `ringmq acl create {name} --allow {right} {subject}`"
+        )));
     }
-    let topics = mqtt.rules.topics(shared::plain(filter));
-    topics.iter().try_for_each(|it| require(user, Action::Subscribe, Resource::of_topic(it), from))
+    Ok(())
 }
 
-/// Judges the user of a client. Only the newest rules refuse it: a session loses what it may not subscribe to.
+fn may_subscribe(mqtt: &Mqtt, device: Device<'_>, filter: &str) -> Result<(), Refusal> {
+    if let Some((name, plain)) = shared::parts(filter) {
+        let group = Resource::Group(&shared::group(name, plain));
+        gate::require(device.user, Action::Subscribe, group, device.address).map_err(refusal)?;
+    }
+    let filter = shared::plain(filter);
+    require(device, Action::Subscribe, filter, &mqtt.rules.topics(filter))
+}
+
+/// Judges a client. Only the newest rules refuse it: a session loses what it may not subscribe to.
 async fn check(
     mqtt: &Mqtt,
-    identity: &Identity,
-    judge: impl Fn(&User) -> Result<(), Refusal>,
+    (identity, client_id): (&Identity, &str),
+    judge: impl Fn(Device<'_>) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
-    let deleted = || Refusal::new(Reason::NotAuthorized, "the user was deleted");
-    let judged = || judge(&*mqtt.accounts.user(&identity.user).ok_or_else(deleted)?);
+    let judged = || {
+        let user = mqtt.accounts.user(&identity.user);
+        let user =
+            user.ok_or_else(|| Refusal::new(Reason::NotAuthorized, "the user was deleted"))?;
+        judge(Device { user: &user, client_id, address: identity.address })
+    };
     if identity.user.is_empty() || judged().is_ok() {
         return Ok(());
     }
@@ -58,29 +85,33 @@ async fn check(
 /// Checks that a client may subscribe with a filter.
 pub(crate) async fn check_filter(
     mqtt: &Mqtt,
-    identity: &Identity,
+    client: (&Identity, &str),
     filter: &str,
 ) -> Result<(), Refusal> {
     if names::is_reserved(shared::plain(filter)) {
         let text = format!("{filter} would get nothing: there are no topics that begin with $");
         return Err(Refusal::new(Reason::NotAuthorized, text));
     }
-    check(mqtt, identity, |user| may_subscribe(mqtt, user, filter, identity.address)).await
+    check(mqtt, client, |device| may_subscribe(mqtt, device, filter)).await
 }
 
-/// Checks that a client may publish messages with this name, before the gateway itself writes one for it.
+/// Checks that a client may publish to this MQTT topic.
 pub(crate) async fn check_name(
     mqtt: &Mqtt,
-    identity: &Identity,
+    client: (&Identity, &str),
     name: &str,
 ) -> Result<(), Refusal> {
-    let Some(place) = mqtt.rules.place(name) else { return Ok(()) };
-    let topic = Resource::of_topic(place.topic);
-    check(mqtt, identity, |user| require(user, Action::Publish, topic, identity.address)).await
+    check(mqtt, client, |device| {
+        // Without a mapping, the message is refused for that.
+        let Some(place) = mqtt.rules.place(name) else { return Ok(()) };
+        require(device, Action::Publish, name, std::slice::from_ref(place.topic))
+    })
+    .await
 }
 
 /// Checks that a client may stay connected, with what it has subscribed to.
 pub(crate) fn recheck(mqtt: &Mqtt, login: &Login, mailbox: &Mailbox) -> Result<(), Refusal> {
     let user = login.user().map_err(|why| Refusal::new(Reason::NotAuthorized, why))?;
-    mailbox.filters().iter().try_for_each(|it| may_subscribe(mqtt, &user, it, mailbox.address))
+    let device = Device { user: &user, client_id: mailbox.client(), address: mailbox.address };
+    mailbox.filters().iter().try_for_each(|filter| may_subscribe(mqtt, device, filter))
 }

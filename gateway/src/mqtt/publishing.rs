@@ -7,6 +7,7 @@ use super::Mqtt;
 use super::keeper::Keeper;
 use super::messages;
 use super::packet::{Publish, Reason, Refusal};
+use super::permissions;
 use super::retained;
 use crate::base::time::now_ms;
 use crate::base::users::Identity;
@@ -95,6 +96,9 @@ pub(crate) async fn take(
     (keeper, turn): (Option<Arc<Keeper>>, Turn),
     publish: Publish,
 ) -> Result<(Storing, Turn), Refusal> {
+    if !identity.user.is_empty() {
+        permissions::check_name(mqtt, (identity, client), &publish.name).await?;
+    }
     let (qos, is_repeat) = (publish.qos, publish.is_repeat);
     let fence = keeper.as_ref().filter(|_| qos > 0).map(|keeper| keeper.fence());
     if let Some(keeper) = keeper.as_ref().filter(|_| publish.retain && qos < 2) {
@@ -102,7 +106,7 @@ pub(crate) async fn take(
         keeper.confirm(mqtt).boxed().await.map_err(|refusal| undecided(refusal.text))?;
     }
     let once = keeper.zip(publish.id.filter(|_| qos > 1));
-    let keeping = retained::check(mqtt, identity, client, &publish).await;
+    let keeping = retained::check(mqtt, client, &publish).await;
     let mut message = message(mqtt, &identity.user, client, publish)?;
     let producer = identity.agent.patient(&mqtt.config).await.map_err(refused)?;
     if let Some((keeper, id)) = &once {

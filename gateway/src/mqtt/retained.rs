@@ -12,12 +12,10 @@ use super::mailbox::Mailbox;
 use super::messages::{self, Delivery};
 use super::names;
 use super::packet::{Publish, Reason, Refusal, Retained, Wanted};
-use super::permissions;
 use super::rules::Place;
 use super::shared::{self, Done, Feeder};
 use crate::base::compacted::{Found, Table, Value, Writing};
 use crate::base::time::now_ms;
-use crate::base::users::Identity;
 use crate::config::Config;
 use ringmq::{Message, Record, Result};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
@@ -86,7 +84,6 @@ impl Keeping {
 /// Checks whether a message may be kept. `None`: it need not be.
 pub(crate) async fn check(
     mqtt: &Mqtt,
-    identity: &Identity,
     client: &str,
     publish: &Publish,
 ) -> Result<Option<Keeping>, Refusal> {
@@ -94,7 +91,6 @@ pub(crate) async fn check(
     if !publish.retain || config.mqtt_forget_retained {
         return Ok(None);
     }
-    permissions::check_name(mqtt, identity, &publish.name).await?;
     let table = mqtt.retained.table(mqtt).await;
     let unavailable = |error| Refusal::of(Reason::Unspecified, &error);
     let table = Arc::clone(table.map_err(unavailable)?);

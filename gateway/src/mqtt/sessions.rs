@@ -413,7 +413,9 @@ async fn resume(
     let Stored { subscriptions, places, at_ms, .. } = stored;
     let mut allowed = Vec::new();
     for wanted in subscriptions {
-        match permissions::check_filter(mqtt, identity, &wanted.filter).await {
+        match permissions::check_filter(mqtt, (identity, keeper.mailbox.client()), &wanted.filter)
+            .await
+        {
             Ok(()) => allowed.push(wanted),
             Err(refusal) if refusal.reason == Reason::NotAuthorized => {
                 tracing::info!(client = keeper.mailbox.client(), %refusal, "an MQTT subscription ends");

@@ -284,6 +284,11 @@ impl Clients {
     fn register(&self, id: &str, known: &mut Known) {
         let mut info = ClientInfo::new(id).language(&known.language);
         info = info.version(&known.version);
+        // Clients of several users may have one id. Then none of them sees all that it does.
+        let mut users = known.connections.iter().map(|one| one.sender.user_name());
+        if let Some(first) = users.next().filter(|first| users.all(|other| other == *first)) {
+            info = info.user(first);
+        }
         for group in &known.said.producers {
             info = info.producer_group(group);
         }

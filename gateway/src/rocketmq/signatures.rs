@@ -16,7 +16,7 @@ use ringmq::Error;
 use ringmq::gateway::Holder;
 use ringmq_access::certificates::no_user;
 use ringmq_access::quotas::Seat;
-use ringmq_access::{Action, Resource, User};
+use ringmq_access::{Action, Refused, Resource, User, gate};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
@@ -43,6 +43,32 @@ impl Sender {
         self.user.as_ref().is_none_or(|user| user.may(action, resource, self.address))
     }
 
+    pub(crate) fn may_see(&self, topic: &str) -> bool {
+        self.may(Action::Get, Resource::of_topic(topic))
+    }
+
+    /// Empty without access control.
+    pub(crate) fn user_name(&self) -> &str {
+        self.user.as_ref().map_or("", |user| &user.name)
+    }
+
+    /// Checks that the sender may do this with a topic, before the gateway uses its own rights. Only the
+    /// newest rules deny it, and the error is the same whether the topic exists or not.
+    pub(crate) async fn require(
+        &self,
+        base: &Base,
+        action: Action,
+        topic: &str,
+    ) -> Result<(), Unknown> {
+        let resource = Resource::of_topic(topic);
+        if self.may(action, resource) {
+            return Ok(());
+        }
+        Box::pin(base.accounts.refresh()).await?;
+        let user = base.accounts.user(self.user_name()).ok_or(Unknown::Revoked)?;
+        Ok(gate::require(&user, action, resource, self.address)?)
+    }
+
     /// Whether the sender may consume for a group. Brokers check what reads messages; this is for what
     /// the gateway itself knows of groups.
     pub(crate) fn may_consume(&self, group: &str) -> bool {
@@ -57,7 +83,7 @@ impl Sender {
 
     /// As whom a client of this user locks queues, at every gateway.
     pub(crate) fn holder(&self, client: &str, group: &str) -> Holder {
-        let user = self.user.as_ref().map_or("", |user| &user.name);
+        let user = self.user_name();
         // Only the id may have any character.
         let hash = digest(&SHA256, format!("{user}\n{group}\n{client}").as_bytes());
         Holder::new(hash.as_ref().first_chunk().copied().map_or(0, u128::from_be_bytes))
@@ -116,6 +142,8 @@ pub(crate) enum Unknown {
     #[error("{0}")]
     OverQuota(String),
     #[error(transparent)]
+    Denied(#[from] Refused),
+    #[error(transparent)]
     Unavailable(#[from] Unavailable),
     #[error("the access key cannot be checked: {0}")]
     Cluster(#[from] Error),
@@ -171,7 +199,8 @@ impl Senders {
         };
         self.seat(base, &user)?;
         let address = self.visitor.address;
-        let agent = base.agents.get(&base.client, &user.name, address, &base.config).await?;
+        let agent =
+            base.agents.get(&base.client, (&user.name, address), false, &base.config).await?;
         Ok(Sender { agent, user: Some(user), access_key, address })
     }
 

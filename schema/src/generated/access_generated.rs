@@ -10,13 +10,14 @@ pub mod access {
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_RESOURCE: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_RESOURCE: u8 = 2;
+pub const ENUM_MAX_RESOURCE: u8 = 3;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_RESOURCE: [Resource; 3] = [
+pub const ENUM_VALUES_RESOURCE: [Resource; 4] = [
   Resource::Cluster,
   Resource::Topic,
   Resource::Group,
+  Resource::MqttTopic,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -27,13 +28,15 @@ impl Resource {
   pub const Cluster: Self = Self(0);
   pub const Topic: Self = Self(1);
   pub const Group: Self = Self(2);
+  pub const MqttTopic: Self = Self(3);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_MAX: u8 = 3;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Cluster,
     Self::Topic,
     Self::Group,
+    Self::MqttTopic,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -41,6 +44,7 @@ impl Resource {
       Self::Cluster => Some("Cluster"),
       Self::Topic => Some("Topic"),
       Self::Group => Some("Group"),
+      Self::MqttTopic => Some("MqttTopic"),
       _ => None,
     }
   }
@@ -153,7 +157,7 @@ impl<'a> Rule<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<Resource>(Rule::VT_RESOURCE, Some(Resource::Cluster)).unwrap()}
   }
-  /// Of the topic or group. With `prefix`: of all whose names begin with it.
+  /// Of the topic or group. With `prefix`: of all whose names begin with it. For MQTT topics, a topic filter.
   #[inline]
   pub fn name(&self) -> Option<&'a str> {
     // Safety:
@@ -561,6 +565,155 @@ impl ::core::fmt::Debug for Quotas<'_> {
       ds.finish()
   }
 }
+pub enum LimitsOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// How much a user may hold on each broker. 0: without limit.
+pub struct Limits<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Limits<'a> {
+  type Inner = Limits<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Limits<'a> {
+  pub const VT_TOPICS: ::flatbuffers::VOffsetT = 4;
+  pub const VT_GROUPS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_STORED_BYTES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_DELAYED: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Limits { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args LimitsArgs
+  ) -> ::flatbuffers::WIPOffset<Limits<'bldr>> {
+    let mut builder = LimitsBuilder::new(_fbb);
+    builder.add_delayed(args.delayed);
+    builder.add_stored_bytes(args.stored_bytes);
+    builder.add_groups(args.groups);
+    builder.add_topics(args.topics);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topics(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Limits::VT_TOPICS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn groups(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Limits::VT_GROUPS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn stored_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Limits::VT_STORED_BYTES, Some(0)).unwrap()}
+  }
+  /// Delayed messages that are not due yet.
+  #[inline]
+  pub fn delayed(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Limits::VT_DELAYED, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Limits<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topics", Self::VT_TOPICS, false)?
+     .visit_field::<u32>("groups", Self::VT_GROUPS, false)?
+     .visit_field::<u64>("stored_bytes", Self::VT_STORED_BYTES, false)?
+     .visit_field::<u64>("delayed", Self::VT_DELAYED, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct LimitsArgs {
+    pub topics: u32,
+    pub groups: u32,
+    pub stored_bytes: u64,
+    pub delayed: u64,
+}
+impl<'a> Default for LimitsArgs {
+  #[inline]
+  fn default() -> Self {
+    LimitsArgs {
+      topics: 0,
+      groups: 0,
+      stored_bytes: 0,
+      delayed: 0,
+    }
+  }
+}
+
+pub struct LimitsBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LimitsBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topics(&mut self, topics: u32) {
+    self.fbb_.push_slot::<u32>(Limits::VT_TOPICS, topics, 0);
+  }
+  #[inline]
+  pub fn add_groups(&mut self, groups: u32) {
+    self.fbb_.push_slot::<u32>(Limits::VT_GROUPS, groups, 0);
+  }
+  #[inline]
+  pub fn add_stored_bytes(&mut self, stored_bytes: u64) {
+    self.fbb_.push_slot::<u64>(Limits::VT_STORED_BYTES, stored_bytes, 0);
+  }
+  #[inline]
+  pub fn add_delayed(&mut self, delayed: u64) {
+    self.fbb_.push_slot::<u64>(Limits::VT_DELAYED, delayed, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LimitsBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    LimitsBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Limits<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Limits<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Limits");
+      ds.field("topics", &self.topics());
+      ds.field("groups", &self.groups());
+      ds.field("stored_bytes", &self.stored_bytes());
+      ds.field("delayed", &self.delayed());
+      ds.finish()
+  }
+}
 pub enum AccessKeyOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -699,6 +852,7 @@ impl<'a> User<'a> {
   pub const VT_RULES: ::flatbuffers::VOffsetT = 10;
   pub const VT_QUOTAS: ::flatbuffers::VOffsetT = 12;
   pub const VT_ACCESS_KEYS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_LIMITS: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -710,6 +864,7 @@ impl<'a> User<'a> {
     args: &'args UserArgs<'args>
   ) -> ::flatbuffers::WIPOffset<User<'bldr>> {
     let mut builder = UserBuilder::new(_fbb);
+    if let Some(x) = args.limits { builder.add_limits(x); }
     if let Some(x) = args.access_keys { builder.add_access_keys(x); }
     if let Some(x) = args.quotas { builder.add_quotas(x); }
     if let Some(x) = args.rules { builder.add_rules(x); }
@@ -766,6 +921,14 @@ impl<'a> User<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<AccessKey>>>>(User::VT_ACCESS_KEYS, None)}
   }
+  /// Absent in changes that keep them.
+  #[inline]
+  pub fn limits(&self) -> Option<Limits<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Limits>>(User::VT_LIMITS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for User<'_> {
@@ -780,6 +943,7 @@ impl ::flatbuffers::Verifiable for User<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Rule>>>>("rules", Self::VT_RULES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Quotas>>("quotas", Self::VT_QUOTAS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<AccessKey>>>>("access_keys", Self::VT_ACCESS_KEYS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Limits>>("limits", Self::VT_LIMITS, false)?
      .finish();
     Ok(())
   }
@@ -791,6 +955,7 @@ pub struct UserArgs<'a> {
     pub rules: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>>>,
     pub quotas: Option<::flatbuffers::WIPOffset<Quotas<'a>>>,
     pub access_keys: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<AccessKey<'a>>>>>,
+    pub limits: Option<::flatbuffers::WIPOffset<Limits<'a>>>,
 }
 impl<'a> Default for UserArgs<'a> {
   #[inline]
@@ -802,6 +967,7 @@ impl<'a> Default for UserArgs<'a> {
       rules: None,
       quotas: None,
       access_keys: None,
+      limits: None,
     }
   }
 }
@@ -836,6 +1002,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> UserBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(User::VT_ACCESS_KEYS, access_keys);
   }
   #[inline]
+  pub fn add_limits(&mut self, limits: ::flatbuffers::WIPOffset<Limits<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Limits>>(User::VT_LIMITS, limits);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> UserBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     UserBuilder {
@@ -860,6 +1030,7 @@ impl ::core::fmt::Debug for User<'_> {
       ds.field("rules", &self.rules());
       ds.field("quotas", &self.quotas());
       ds.field("access_keys", &self.access_keys());
+      ds.field("limits", &self.limits());
       ds.finish()
   }
 }
@@ -887,6 +1058,7 @@ impl<'a> ChangeAccess<'a> {
   pub const VT_KEYED: ::flatbuffers::VOffsetT = 12;
   pub const VT_ACCESS_KEY: ::flatbuffers::VOffsetT = 14;
   pub const VT_DROPPED_KEY: ::flatbuffers::VOffsetT = 16;
+  pub const VT_OWN_KEYS: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -899,6 +1071,7 @@ impl<'a> ChangeAccess<'a> {
   ) -> ::flatbuffers::WIPOffset<ChangeAccess<'bldr>> {
     let mut builder = ChangeAccessBuilder::new(_fbb);
     builder.add_change(args.change);
+    if let Some(x) = args.own_keys { builder.add_own_keys(x); }
     if let Some(x) = args.dropped_key { builder.add_dropped_key(x); }
     if let Some(x) = args.access_key { builder.add_access_key(x); }
     if let Some(x) = args.keyed { builder.add_keyed(x); }
@@ -962,6 +1135,14 @@ impl<'a> ChangeAccess<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ChangeAccess::VT_DROPPED_KEY, None)}
   }
+  /// Instead of all others: the sender's own new password.
+  #[inline]
+  pub fn own_keys(&self) -> Option<Keys<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Keys>>(ChangeAccess::VT_OWN_KEYS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeAccess<'_> {
@@ -977,6 +1158,7 @@ impl ::flatbuffers::Verifiable for ChangeAccess<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("keyed", Self::VT_KEYED, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<AccessKey>>("access_key", Self::VT_ACCESS_KEY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("dropped_key", Self::VT_DROPPED_KEY, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Keys>>("own_keys", Self::VT_OWN_KEYS, false)?
      .finish();
     Ok(())
   }
@@ -989,6 +1171,7 @@ pub struct ChangeAccessArgs<'a> {
     pub keyed: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub access_key: Option<::flatbuffers::WIPOffset<AccessKey<'a>>>,
     pub dropped_key: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub own_keys: Option<::flatbuffers::WIPOffset<Keys<'a>>>,
 }
 impl<'a> Default for ChangeAccessArgs<'a> {
   #[inline]
@@ -1001,6 +1184,7 @@ impl<'a> Default for ChangeAccessArgs<'a> {
       keyed: None,
       access_key: None,
       dropped_key: None,
+      own_keys: None,
     }
   }
 }
@@ -1039,6 +1223,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeAccessBuilder<'a, 'b, A
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ChangeAccess::VT_DROPPED_KEY, dropped_key);
   }
   #[inline]
+  pub fn add_own_keys(&mut self, own_keys: ::flatbuffers::WIPOffset<Keys<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Keys>>(ChangeAccess::VT_OWN_KEYS, own_keys);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeAccessBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeAccessBuilder {
@@ -1063,6 +1251,7 @@ impl ::core::fmt::Debug for ChangeAccess<'_> {
       ds.field("keyed", &self.keyed());
       ds.field("access_key", &self.access_key());
       ds.field("dropped_key", &self.dropped_key());
+      ds.field("own_keys", &self.own_keys());
       ds.finish()
   }
 }
@@ -1509,6 +1698,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ListUsers<'a> {
 
 impl<'a> ListUsers<'a> {
   pub const VT_PREFIX: ::flatbuffers::VOffsetT = 4;
+  pub const VT_OWN: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1521,6 +1711,7 @@ impl<'a> ListUsers<'a> {
   ) -> ::flatbuffers::WIPOffset<ListUsers<'bldr>> {
     let mut builder = ListUsersBuilder::new(_fbb);
     if let Some(x) = args.prefix { builder.add_prefix(x); }
+    builder.add_own(args.own);
     builder.finish()
   }
 
@@ -1532,6 +1723,14 @@ impl<'a> ListUsers<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ListUsers::VT_PREFIX, None)}
   }
+  /// Only the sender's own user.
+  #[inline]
+  pub fn own(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ListUsers::VT_OWN, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ListUsers<'_> {
@@ -1541,18 +1740,21 @@ impl ::flatbuffers::Verifiable for ListUsers<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("prefix", Self::VT_PREFIX, false)?
+     .visit_field::<bool>("own", Self::VT_OWN, false)?
      .finish();
     Ok(())
   }
 }
 pub struct ListUsersArgs<'a> {
     pub prefix: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub own: bool,
 }
 impl<'a> Default for ListUsersArgs<'a> {
   #[inline]
   fn default() -> Self {
     ListUsersArgs {
       prefix: None,
+      own: false,
     }
   }
 }
@@ -1565,6 +1767,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListUsersBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_prefix(&mut self, prefix: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListUsers::VT_PREFIX, prefix);
+  }
+  #[inline]
+  pub fn add_own(&mut self, own: bool) {
+    self.fbb_.push_slot::<bool>(ListUsers::VT_OWN, own, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListUsersBuilder<'a, 'b, A> {
@@ -1585,6 +1791,7 @@ impl ::core::fmt::Debug for ListUsers<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("ListUsers");
       ds.field("prefix", &self.prefix());
+      ds.field("own", &self.own());
       ds.finish()
   }
 }

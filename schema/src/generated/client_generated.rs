@@ -181,6 +181,7 @@ impl<'a> Registration<'a> {
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 8;
   pub const VT_PRODUCER_GROUPS: ::flatbuffers::VOffsetT = 10;
   pub const VT_SUBSCRIPTIONS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_USER: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -192,6 +193,7 @@ impl<'a> Registration<'a> {
     args: &'args RegistrationArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Registration<'bldr>> {
     let mut builder = RegistrationBuilder::new(_fbb);
+    if let Some(x) = args.user { builder.add_user(x); }
     if let Some(x) = args.subscriptions { builder.add_subscriptions(x); }
     if let Some(x) = args.producer_groups { builder.add_producer_groups(x); }
     if let Some(x) = args.version { builder.add_version(x); }
@@ -239,6 +241,14 @@ impl<'a> Registration<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Subscribed>>>>(Registration::VT_SUBSCRIPTIONS, None)}
   }
+  /// The user of a gateway's client. In a request, it counts only from a server of the cluster.
+  #[inline]
+  pub fn user(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Registration::VT_USER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Registration<'_> {
@@ -252,6 +262,7 @@ impl ::flatbuffers::Verifiable for Registration<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("version", Self::VT_VERSION, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("producer_groups", Self::VT_PRODUCER_GROUPS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Subscribed>>>>("subscriptions", Self::VT_SUBSCRIPTIONS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("user", Self::VT_USER, false)?
      .finish();
     Ok(())
   }
@@ -262,6 +273,7 @@ pub struct RegistrationArgs<'a> {
     pub version: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub producer_groups: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
     pub subscriptions: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Subscribed<'a>>>>>,
+    pub user: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for RegistrationArgs<'a> {
   #[inline]
@@ -272,6 +284,7 @@ impl<'a> Default for RegistrationArgs<'a> {
       version: None,
       producer_groups: None,
       subscriptions: None,
+      user: None,
     }
   }
 }
@@ -302,6 +315,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RegistrationBuilder<'a, 'b, A
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Registration::VT_SUBSCRIPTIONS, subscriptions);
   }
   #[inline]
+  pub fn add_user(&mut self, user: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Registration::VT_USER, user);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RegistrationBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RegistrationBuilder {
@@ -325,6 +342,7 @@ impl ::core::fmt::Debug for Registration<'_> {
       ds.field("version", &self.version());
       ds.field("producer_groups", &self.producer_groups());
       ds.field("subscriptions", &self.subscriptions());
+      ds.field("user", &self.user());
       ds.finish()
   }
 }

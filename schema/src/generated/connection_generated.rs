@@ -772,6 +772,7 @@ impl<'a> ActFor<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_USER: ::flatbuffers::VOffsetT = 6;
   pub const VT_ADDRESS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_MQTT: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -786,6 +787,7 @@ impl<'a> ActFor<'a> {
     if let Some(x) = args.address { builder.add_address(x); }
     if let Some(x) = args.user { builder.add_user(x); }
     builder.add_number(args.number);
+    builder.add_mqtt(args.mqtt);
     builder.finish()
   }
 
@@ -813,6 +815,14 @@ impl<'a> ActFor<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ActFor::VT_ADDRESS, None).unwrap()}
   }
+  /// The client uses MQTT, and the server has checked its messages against the user's rules for MQTT topics.
+  #[inline]
+  pub fn mqtt(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ActFor::VT_MQTT, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ActFor<'_> {
@@ -824,6 +834,7 @@ impl ::flatbuffers::Verifiable for ActFor<'_> {
      .visit_field::<u16>("number", Self::VT_NUMBER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("user", Self::VT_USER, true)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("address", Self::VT_ADDRESS, true)?
+     .visit_field::<bool>("mqtt", Self::VT_MQTT, false)?
      .finish();
     Ok(())
   }
@@ -832,6 +843,7 @@ pub struct ActForArgs<'a> {
     pub number: u16,
     pub user: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub address: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub mqtt: bool,
 }
 impl<'a> Default for ActForArgs<'a> {
   #[inline]
@@ -840,6 +852,7 @@ impl<'a> Default for ActForArgs<'a> {
       number: 0,
       user: None, // required field
       address: None, // required field
+      mqtt: false,
     }
   }
 }
@@ -860,6 +873,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ActForBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_address(&mut self, address: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ActFor::VT_ADDRESS, address);
+  }
+  #[inline]
+  pub fn add_mqtt(&mut self, mqtt: bool) {
+    self.fbb_.push_slot::<bool>(ActFor::VT_MQTT, mqtt, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ActForBuilder<'a, 'b, A> {
@@ -884,6 +901,7 @@ impl ::core::fmt::Debug for ActFor<'_> {
       ds.field("number", &self.number());
       ds.field("user", &self.user());
       ds.field("address", &self.address());
+      ds.field("mqtt", &self.mqtt());
       ds.finish()
   }
 }

@@ -2,7 +2,9 @@
 
 mod audit;
 mod certified;
+mod limits;
 mod quotas;
 mod secret_files;
+pub(crate) mod teams;
 pub(crate) mod tls;
 pub(crate) mod users;

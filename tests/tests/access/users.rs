@@ -39,6 +39,18 @@ impl Guarded {
         let made =
             Command::new(binary("ringmq")).args(["generate", "cluster-key"]).arg(&key).status();
         assert!(made.unwrap().success());
+        Guarded::around(folder)
+    }
+
+    /// Another cluster, with the same cluster key.
+    pub(crate) fn with_key_of(other: &Guarded) -> Guarded {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::copy(other.site.folder().join("key"), folder.path().join("key")).unwrap();
+        Guarded::around(folder)
+    }
+
+    fn around(folder: tempfile::TempDir) -> Guarded {
+        let key = folder.path().join("key");
         let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--access", "on"];
         let mut args = listen.map(str::to_owned).to_vec();
         args.push(format!("--cluster-key-file={}", key.display()));

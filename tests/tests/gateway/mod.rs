@@ -9,6 +9,7 @@ mod lost_brokers;
 mod mixed_groups;
 mod monitors;
 mod mqtt;
+mod mqtt_acls;
 mod mqtt_fencing;
 mod mqtt_gateways;
 mod mqtt_order;
@@ -23,6 +24,7 @@ mod reused_offsets;
 mod revocation;
 mod signatures;
 mod stateless;
+mod teams;
 mod tls;
 mod tool_settings;
 

@@ -25,9 +25,13 @@
 //! `log-format-4-functions` is of 0.3.0. A snapshot has the function `same` and the deletion of `gone`, and `other` was deployed
 //! after it. `orders` has the messages `a` and `b`.
 //!
+//! `log-format-5-limits` is of 0.3.0. A snapshot has the user `shop` with all four limits, and `cars` got a rule for MQTT topics
+//! after it.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq::access::{Action, Rule};
 use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, Record, TopicSpec};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary, namesrv};
@@ -242,6 +246,18 @@ fn a_directory_with_functions_opens_whole() {
         let received = billing.receive(32, PATIENCE).await.unwrap();
         assert_eq!(received.iter().map(|it| text(it)).collect::<Vec<_>>(), ["b"]);
         billing.close(PATIENCE).await.unwrap();
+    });
+}
+
+#[test]
+fn a_directory_with_limits_and_rules_for_mqtt_topics_opens_whole() {
+    opens_whole("log-format-5-limits", async |client| {
+        wait_for_topic(client, "orders").await;
+        let [cars, _, shop] = &client.admin().users("").await.unwrap()[..] else { panic!() };
+        let rule = Rule::allow([Action::Publish]).mqtt_topics("cars/${clientid}/#");
+        assert_eq!(cars.rules, [rule]);
+        let limits = (shop.max_topics, shop.max_groups, shop.max_stored_bytes, shop.max_delayed);
+        assert_eq!(limits, (Some(3), Some(4), Some(5 << 20), Some(6)));
     });
 }
 

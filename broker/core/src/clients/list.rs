@@ -1,13 +1,39 @@
 //! Connections and their registered clients as entries of a list, in the order of its pages.
+//!
+//! Invariant: without a right on the cluster, a reader sees the clients of its own user, and of other clients
+//! only what they do in groups that it may see.
 
 use super::{Clients, Hello, Registered, Subscribed};
 use crate::seam::ConnectionId;
+use ringmq_access::Resource;
 use ringmq_schema::client as wire;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use std::ops::Bound::{Excluded, Unbounded};
 
 pub(crate) type Builder = FlatBufferBuilder<'static>;
 type Tables<T> = WIPOffset<Vector<'static, ForwardsUOffset<T>>>;
+
+/// What the reader of a list may see.
+pub(crate) struct Sight<'a> {
+    /// `None`: it sees all clients.
+    pub(crate) user: Option<&'a str>,
+    pub(crate) shows: &'a dyn Fn(Resource<'_>) -> bool,
+}
+
+impl Sight<'_> {
+    fn has_all_of(&self, user: &str) -> bool {
+        self.user.is_none_or(|own| own == user)
+    }
+
+    pub(crate) fn has(&self, resource: Resource<'_>) -> bool {
+        self.user.is_none() || (self.shows)(resource)
+    }
+
+    fn has_subscription(&self, subscribed: &Subscribed) -> bool {
+        let Subscribed { group, topic, .. } = subscribed;
+        !group.is_empty() && self.has(Resource::Group(group)) && self.has(Resource::of_topic(topic))
+    }
+}
 
 /// A connection, or a client that registered on it.
 pub(crate) struct Entry<'a> {
@@ -47,6 +73,17 @@ impl<'a> Entry<'a> {
         }
     }
 
+    pub(crate) fn is_in(&self, sight: &Sight<'_>) -> bool {
+        match self.what {
+            What::Connection(hello) => sight.has_all_of(&hello.user),
+            What::Client(_, client) => {
+                sight.has_all_of(&client.user)
+                    || client.subscriptions.iter().any(|it| sight.has_subscription(it))
+                    || client.producer_groups.iter().any(|it| sight.has(Resource::Group(it)))
+            }
+        }
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         match self.what {
             What::Connection(hello) => {
@@ -60,6 +97,7 @@ impl<'a> Entry<'a> {
         &self,
         fbb: &mut Builder,
         checked: &[Box<str>],
+        sight: &Sight<'_>,
         now_us: u64,
     ) -> WIPOffset<wire::Connected<'static>> {
         let connection = self.connection;
@@ -78,7 +116,7 @@ impl<'a> Entry<'a> {
             What::Client(id, client) => wire::ConnectedArgs {
                 connection,
                 connected_ms: age_ms(client.since_us),
-                registration: Some(write_registration(fbb, id, client)),
+                registration: Some(write_registration(fbb, id, client, sight)),
                 ..wire::ConnectedArgs::default()
             },
         };
@@ -100,10 +138,15 @@ fn write_registration(
     fbb: &mut Builder,
     id: &str,
     client: &Registered,
+    sight: &Sight<'_>,
 ) -> WIPOffset<wire::Registration<'static>> {
+    let is_whole = sight.has_all_of(&client.user);
+    let mut producer_groups = client.producer_groups.clone();
+    producer_groups.retain(|group| is_whole || sight.has(Resource::Group(group)));
     let subscriptions: Vec<_> = client
         .subscriptions
         .iter()
+        .filter(|subscribed| is_whole || sight.has_subscription(subscribed))
         .map(|Subscribed { group, topic, expression, kind }| {
             write_subscribed(fbb, group, (topic, expression, *kind))
         })
@@ -112,7 +155,8 @@ fn write_registration(
         client: Some(fbb.create_string(id)),
         language: text(fbb, &client.language),
         version: text(fbb, &client.version),
-        producer_groups: texts(fbb, &client.producer_groups),
+        user: text(fbb, if is_whole { &client.user } else { "" }),
+        producer_groups: texts(fbb, &producer_groups),
         subscriptions: Some(fbb.create_vector(&subscriptions)),
     };
     wire::Registration::create(fbb, &args)

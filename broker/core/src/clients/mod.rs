@@ -75,6 +75,8 @@ struct Hello {
 struct Registered {
     language: Box<str>,
     version: Box<str>,
+    /// Empty: it is not known.
+    user: Box<str>,
     producer_groups: Vec<Box<str>>,
     subscriptions: Vec<Subscribed>,
     since_us: u64,
@@ -100,7 +102,7 @@ impl Registered {
             size_of::<Subscribed>() + group.len() + topic.len() + expression.len()
         });
         let lists = groups.chain(subscriptions).sum::<usize>();
-        id.len() + self.language.len() + self.version.len() + lists
+        id.len() + self.language.len() + self.version.len() + self.user.len() + lists
     }
 }
 
@@ -159,7 +161,11 @@ impl Clients {
         let request = read::<RegisterClients<'_>>(table)?;
         let mut new = BTreeMap::new();
         for registration in request.clients().into_iter().flatten() {
-            let (id, client) = read_registration(&registration, cx.now.mono_us)?;
+            let (id, mut client) = read_registration(&registration, cx.now.mono_us)?;
+            // Only servers say whose a client is.
+            if let Some(sender) = &cx.reader {
+                client.user = (*sender.user).into();
+            }
             new.insert(id, client);
         }
         let gone: BTreeSet<&str> = request.gone().into_iter().flatten().collect();
@@ -251,6 +257,7 @@ fn read_registration(
     let client = Registered {
         language: text(registration.language()),
         version: text(registration.version()),
+        user: text(registration.user().map(cut)),
         producer_groups: registration
             .producer_groups()
             .into_iter()

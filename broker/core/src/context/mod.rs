@@ -38,6 +38,7 @@ use crate::queue::Waiter;
 use crate::reads::Reads;
 use crate::seam::{Memory, Now};
 use crate::state::State;
+use crate::state::holdings::Holdings;
 use crate::state::sealing::Sealing;
 use ringmq_access::Caller;
 use ringmq_schema::build::FrameBuilder;
@@ -94,9 +95,10 @@ pub(crate) struct Context<M: Memory> {
     /// Base of the segment that gets a hole as soon as all members have the hole's record.
     pub(crate) next_hole: Option<u64>,
     pub(crate) role: Role,
-    /// The user who asked for a list, which shows only what this user may see. `None`: it shows all.
-    /// Also the user who deploys a function.
+    /// The sender of the current request, if its answer depends on who that is: a list has only what the
+    /// user may see, and limits apply. `None`: it may see and do everything.
     pub(crate) reader: Option<Caller>,
+    pub(crate) holdings: Holdings,
     /// Who left groups last.
     pub(crate) departures: Departures,
 }

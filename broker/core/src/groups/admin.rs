@@ -51,6 +51,7 @@ impl Changes {
                 format!("there are {most} groups, the most allowed"),
             ));
         }
+        cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
         let life = cx.new_life(true, name, 0);
         let origin = Origin { life, changed: life, everywhere: true, own: false };

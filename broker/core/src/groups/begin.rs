@@ -297,6 +297,7 @@ fn create_on_first_use<M: Memory>(
         return Err(refuse(Status::UnknownGroup, text));
     }
     cx.check_writing()?;
+    cx.check_group_limit(name)?;
     cx.ask_for_group(name, out);
     let text = "the group is being created";
     Err(Refuse { retry_after_ms: 5, ..refuse(Status::NotReady, text) })

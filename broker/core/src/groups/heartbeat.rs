@@ -120,6 +120,7 @@ impl Groups {
             return Err(refuse(Status::UnknownGroup, text));
         }
         cx.check_writing()?;
+        cx.check_group_limit(&name)?;
         if self.awaiting_group.len() >= AWAITING_GROUP_MAX {
             let text = "too many heartbeats wait for groups that are being created";
             return Err(Refuse { retry_after_ms: 200, ..refuse(Status::Busy, text) });

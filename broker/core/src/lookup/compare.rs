@@ -205,6 +205,9 @@ fn judge<M: Memory>(
     if !is_visible || find.topic != 0 && find.topic != id.topic {
         return Verdict::Other;
     }
+    if find.reader.as_ref().is_some_and(|reader| !cx.may_read(reader, &found)) {
+        return Verdict::Other;
+    }
     match &find.wanted {
         Wanted::At(_) => Verdict::Wanted,
         Wanted::Id(id) if header.message_id == *id => Verdict::Wanted,

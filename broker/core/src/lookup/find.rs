@@ -19,6 +19,7 @@ use crate::lookup::request::answer_find;
 use crate::lookup::{Arrived, Lookups};
 use crate::request::ReplyTo;
 use crate::seam::{Block, Memory, Outbox, Slice};
+use ringmq_access::Caller;
 
 /// Segments probed at the same time, a page each: 16 GiB of segments of the usual size in one round
 /// of reads.
@@ -37,6 +38,8 @@ pub(crate) struct Find<B> {
     pub(crate) wanted: Wanted,
     /// Only messages of this topic; 0: of any.
     pub(crate) topic: u32,
+    /// Only messages that this user may read.
+    pub(crate) reader: Option<Caller>,
     pub(crate) most: usize,
     pub(crate) before: u64,
     /// How many more segments may be probed.
@@ -82,6 +85,7 @@ impl<B: Block> Find<B> {
             asker,
             wanted,
             topic,
+            reader: None,
             most,
             before,
             segments,

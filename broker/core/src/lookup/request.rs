@@ -38,7 +38,7 @@ impl<B: Block> Lookups<B> {
         };
         let segments = cx.config.lookup_segments;
         let find = Find::new(asker, wanted, request.topic(), 1, request.before(), segments);
-        self.begin(cx, Job::Find(Box::new(find)), out);
+        self.begin_find(cx, find, out);
         Ok(())
     }
 
@@ -60,8 +60,18 @@ impl<B: Block> Lookups<B> {
         let most = (request.max_records() as usize).clamp(1, FIND_RECORDS_MAX);
         let segments = cx.config.lookup_segments;
         let find = Find::new(asker, wanted, request.topic(), most, request.before(), segments);
-        self.begin(cx, Job::Find(Box::new(find)), out);
+        self.begin_find(cx, find, out);
         Ok(())
+    }
+
+    fn begin_find<M: Memory<Block = B>>(
+        &mut self,
+        cx: &mut Context<M>,
+        mut find: Find<B>,
+        out: &mut Outbox<B>,
+    ) {
+        find.reader.clone_from(&cx.reader);
+        self.begin(cx, Job::Find(Box::new(find)), out);
     }
 }
 

@@ -14,6 +14,7 @@ use crate::produce::repeats::sequence_of;
 use crate::produce::types::check_type;
 use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::holdings::Held;
 use crate::timers::Timers;
 use crate::timers::set::Delays;
 use crate::transactions::Transacting;
@@ -179,6 +180,10 @@ pub(crate) fn produce<M: Memory>(
     {
         cx.acknowledge_again(asker, batch, records, (durable, delays.is_half()));
         return Ok(());
+    }
+    if cx.reader.is_some() {
+        let delayed = if is_delayed { records.into() } else { 0 };
+        cx.hold(id.topic, Held { bytes: frame.run.len() as u64, delayed })?;
     }
     if is_delayed || delays.is_half() {
         let (position, end) = hold_back(cx, held_back, frame.run, (durable, &delays), out)?;

@@ -1,13 +1,14 @@
 //! Lists connections with their registered clients, then members of groups, in pages. The client
 //! asks every shard, and joins the pages by the number of the connection.
 
-use crate::clients::list::{Builder, Entry, text, write_subscribed};
+use crate::clients::list::{Builder, Entry, Sight, text, write_subscribed};
 use crate::groups::members::{MemberState, Subscription};
 use crate::peer::{Member, member_id, member_of};
 use crate::request::{Handled, ReplyTo, push_answer, read};
 use crate::seam::{Memory, Outbox};
 use crate::shard::Shard;
 use crate::state::registry::Registry;
+use ringmq_access::{Action, Resource, rule};
 use ringmq_schema::client::{self as wire, ListClients, ListClientsAnswer, ListClientsAnswerArgs};
 use ringmq_schema::consume::MemberId;
 use ringmq_schema::flatbuffers::WIPOffset;
@@ -57,12 +58,23 @@ impl<M: Memory> Shard<M> {
         );
         let entries = (request.max() as usize).clamp(1, LIST_CLIENTS_MAX);
         let mut page = Page { entries, bytes: PAGE_BYTES_MAX, is_full: false };
-        let connected = clients.entries_after(connection, client);
+        // The answer is built while the context is in use, so its rules are taken out.
+        let reader = cx.reader.clone().filter(|_| !cx.shows(Resource::Cluster));
+        let rules = reader.as_ref().and_then(|it| cx.user_of(it)).map(|user| user.rules.clone());
+        let shows = |resource: Resource<'_>| {
+            let known = rules.as_ref().zip(reader.as_ref());
+            known.is_some_and(|(rules, it)| rule::allows(rules, Action::List, resource, it.address))
+        };
+        let sight = Sight { user: reader.as_ref().map(|it| &*it.user), shows: &shows };
+        let connected = clients.entries_after(connection, client).filter(|it| it.is_in(&sight));
         let connected: Vec<Entry<'_>> =
             connected.take_while(|entry| page.takes(entry.bytes())).collect();
         let mut members = Vec::new();
         if !page.is_full {
-            let found = groups.members_after(group, member);
+            let found = groups.members_after(group, member).filter(|(id, ..)| {
+                let name = cx.state.registry.group(*id).map_or("", |group| &group.name);
+                sight.has(Resource::Group(name))
+            });
             members.extend(found.take_while(|(.., state)| page.takes(state.listed_bytes())));
         }
         if let Some(last) = connected.last() {
@@ -80,7 +92,7 @@ impl<M: Memory> Shard<M> {
                 .iter()
                 .map(|entry| {
                     let checked = checked.get(&entry.connection).copied().unwrap_or_default();
-                    entry.write(fbb, checked, now_us)
+                    entry.write(fbb, checked, &sight, now_us)
                 })
                 .collect();
             let connected = Some(fbb.create_vector(&written));

@@ -45,6 +45,7 @@ use crate::replies::Replies;
 use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::scrub::Scrubber;
 use crate::seam::{Action, ConnectionId, DamagedRange, DiskError, Input, Memory, Now, Outbox};
+use crate::state::holdings::Held;
 use crate::timers::Timers;
 use crate::topics::admin::query_queues;
 use crate::topics::changes::{Changes, HomeState, registry_change, registry_whole};
@@ -295,17 +296,12 @@ impl<M: Memory> Shard<M> {
         if let Err(refused) = self.cx.check_caller(caller, &frame) {
             return self.cx.refuse(ReplyTo::of(connection, &frame), &refused, out);
         }
-        let needs_user = matches!(
-            frame.header.opcode(),
-            Some(
-                Opcode::ListTopics
-                    | Opcode::ListGroups
-                    | Opcode::ListStored
-                    | Opcode::ListProgress
-                    | Opcode::ListFunctions
-                    | Opcode::ChangeFunction
-            )
-        );
+        let needs_user = match frame.header.opcode() {
+            Some(Opcode::Produce) => self.cx.state.registry.accounts().is_limited(&caller.user),
+            // Other frequent requests do not pay for it either.
+            Some(Opcode::Fetch | Opcode::Pop | Opcode::Ack | Opcode::CommitOffsets) => false,
+            _ => true,
+        };
         self.cx.reader = (needs_user && !caller.is_server()).then(|| caller.clone());
         match waited_us {
             0 => self.request(connection, frame, out),
@@ -510,6 +506,9 @@ impl<M: Memory> Shard<M> {
                 self.groups.began(from, (number, group), &consumed);
             }
             PeerMessage::Consumed(pairs) => self.lags.learn(&pairs),
+            PeerMessage::Held { user, bytes, delayed } => {
+                self.cx.holdings.learn(user, from, Held { bytes, delayed });
+            }
             PeerMessage::Owned(ownership) => self.groups.owned(&mut self.cx, &ownership),
         }
     }
@@ -557,6 +556,7 @@ impl<M: Memory> Shard<M> {
         self.cx.log.retry_segment(now, out);
         self.cx.log.mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers, out);
+        self.cx.step_holdings(out);
         if self.cx.repairs.has_waits(now) {
             self.note_slaves();
         }

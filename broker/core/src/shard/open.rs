@@ -326,6 +326,7 @@ impl<M: Memory> Shard<M> {
                 next_hole: None,
                 role: Role::ALONE,
                 reader: None,
+                holdings: Default::default(),
                 departures: Departures::default(),
                 config,
             },

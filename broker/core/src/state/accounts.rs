@@ -7,7 +7,7 @@
 
 use crate::peer::{Change, Origin, RegistryChange};
 use ringmq_access::{Decisions, User};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -39,6 +39,8 @@ pub(crate) struct Accounts {
     all: BTreeMap<String, Account>,
     /// Names of users by their access keys.
     keyed: BTreeMap<String, String>,
+    /// Users with a limit on stored bytes or delayed messages.
+    limited: BTreeSet<Arc<str>>,
     /// A user has lost a right, and requests that wait may depend on it.
     has_revoked: bool,
 }
@@ -51,6 +53,17 @@ impl Accounts {
 
     pub(crate) fn get(&self, name: &str) -> Option<&Account> {
         self.all.get(name)
+    }
+
+    /// Whether the user has a limit on stored bytes or delayed messages.
+    pub(crate) fn is_limited(&self, name: &str) -> bool {
+        self.limited.contains(name)
+    }
+
+    /// The next user who has such a limit.
+    pub(crate) fn limited_after(&self, name: Option<&str>) -> Option<Arc<str>> {
+        let after = (name.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.limited.range::<str, _>(after).next().cloned()
     }
 
     /// The user with this access key.
@@ -73,6 +86,11 @@ impl Accounts {
         }
         let RegistryChange { version, origin, .. } = *change;
         let known = Decisions::new(user.as_ref().map_or(&[], |user| &user.rules));
+        self.limited.remove(name);
+        if user.as_ref().is_some_and(|user| user.limits.stored_bytes > 0 || user.limits.delayed > 0)
+        {
+            self.limited.insert(name.into());
+        }
         self.keyed.retain(|_, owner| owner != name);
         for key in user.iter().flat_map(|user| &user.access_keys) {
             self.keyed.insert(key.name.clone(), name.to_owned());

@@ -13,6 +13,7 @@ pub(crate) mod delayed;
 pub(crate) mod deleted;
 pub(crate) mod flights;
 pub(crate) mod functions;
+pub(crate) mod holdings;
 mod lacking;
 pub(crate) mod latest;
 pub(crate) mod offsets;

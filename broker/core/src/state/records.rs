@@ -562,7 +562,15 @@ mod tests {
         let quotas = ringmq_access::Quotas { connections: 1, bytes_in: 2, bytes_out: 3 };
         let key = ringmq_access::AccessKey { name: "AK".to_owned(), sealed: vec![1, 2, 3] };
         let (name, rules, access_keys) = ("ann".to_owned(), Vec::new(), vec![key]);
-        User { name, keys, is_administrator: true, rules, quotas, access_keys }
+        User {
+            name,
+            keys,
+            is_administrator: true,
+            rules,
+            quotas,
+            limits: Default::default(),
+            access_keys,
+        }
     }
 
     #[test]

@@ -381,6 +381,22 @@ impl Registry {
         self.staged.pop_front()
     }
 
+    /// Names of the topics that are being created.
+    pub(crate) fn staged_topics(&self) -> impl Iterator<Item = &str> {
+        self.staged.iter().filter_map(|staged| match &staged.change {
+            Change::Topic { id, settings } if self.topic(*id).is_none() => Some(&*settings.name),
+            _ => None,
+        })
+    }
+
+    /// Names of the groups that are being created.
+    pub(crate) fn staged_groups(&self) -> impl Iterator<Item = &str> {
+        self.staged.iter().filter_map(|staged| match &staged.change {
+            Change::Group { id, name, .. } if self.group(*id).is_none() => Some(&**name),
+            _ => None,
+        })
+    }
+
     /// Whether a change of this topic or group is on its way to the disk.
     pub(crate) fn is_staged(&self, name: &str) -> bool {
         self.staged.iter().any(|staged| match &staged.change {

@@ -6,6 +6,7 @@
 
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
+use crate::peer::QueueId;
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, Memory, Outbox};
 use crate::state::timer_key::Key;
@@ -14,6 +15,7 @@ use crate::timers::batch::Batch;
 use crate::timers::read::{Taken, Whose, take_bytes};
 use crate::timers::recall::{Search, Wanted};
 use crate::timers::sources::{Head, Pulled, Sources};
+use ringmq_access::{Caller, Resource};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::record::{HEADER_BYTES, RecordHeader};
@@ -40,6 +42,8 @@ pub(crate) enum What {
 pub(crate) struct List {
     view: Sources,
     topic: u32,
+    /// Only for topics that this user may see.
+    reader: Option<Caller>,
     most: usize,
     found: Vec<PendingTimer>,
     /// How many timers were taken, and the last one that was examined.
@@ -98,6 +102,7 @@ impl Timers {
         let list = List {
             view,
             topic: request.topic(),
+            reader: cx.reader.clone().filter(|_| !cx.shows(Resource::AllTopics)),
             most: (request.max() as usize).clamp(1, LIST_TIMERS_MAX),
             found: Vec::new(),
             pulled: 0,
@@ -220,6 +225,7 @@ impl Timers {
                 None if is_over => {}
                 None => list.unreadable += 1,
                 Some(header) if list.topic != 0 && header.topic.get() != list.topic => {}
+                Some(header) if !cx.shows_topic(list.reader.as_ref(), header.topic.get()) => {}
                 Some(header) => list.found.push(pending(key, header)),
             }
             list.last = key;
@@ -236,7 +242,15 @@ impl Timers {
     ) {
         let Some(job) = self.jobs.remove(&number) else { return };
         let What::List(list) = job.what else { return };
-        let pending = self.reported(cx);
+        let pending = match &list.reader {
+            None => self.reported(cx),
+            Some(reader) => {
+                let all = cx.state.delayed.from(QueueId { topic: 0, queue: 0 });
+                all.filter(|(queue, _)| cx.shows_topic(Some(reader), queue.topic))
+                    .map(|(_, count)| count)
+                    .sum()
+            }
+        };
         cx.answer(job.asker, out, |fbb| {
             let timers = Some(fbb.create_vector(&list.found));
             let args = ListTimersAnswerArgs {

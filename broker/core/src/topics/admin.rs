@@ -191,6 +191,7 @@ impl Changes {
             return Err(refuse(Status::NotWritable, text));
         }
         cx.check_topic_fits(&settings)?;
+        cx.check_topic_limit(&settings.name)?;
         let id = cx.state.registry.next_topic_id();
         let life = cx.new_life(false, &settings.name, stamp);
         let origin = Origin { life, changed: life, everywhere: shared, own: !shared };

@@ -339,6 +339,9 @@ impl Changes {
             return Taken::Nothing;
         }
         let change = Change::User { name: name.to_owned(), user };
+        if cx.check_format(change.format()).is_err() {
+            return Taken::Left;
+        }
         self.change(cx, origin, change, None, out);
         Taken::Changed
     }

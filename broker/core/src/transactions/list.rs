@@ -39,7 +39,9 @@ impl Transacting {
             (request.after() > 0).then(|| StoredId::from_number(request.after(), shards).position);
         let flushed = cx.log.flushed();
         let after = cx.state.transactions.open_after(last);
-        let after = after.take_while(|(first, _)| *first < flushed).take(most + 1);
+        let after = after.take_while(|(first, _)| *first < flushed);
+        let after = after.filter(|(_, half)| cx.shows_topic(cx.reader.as_ref(), half.queue.topic));
+        let after = after.take(most + 1);
         let mut found: Vec<Row> = after.map(|(first, half)| self.row(cx, first, half)).collect();
         let more = found.len() > most;
         found.truncate(most);

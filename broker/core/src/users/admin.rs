@@ -1,8 +1,10 @@
-//! Requests of administrators about users.
+//! Requests about users.
 //!
 //! Invariants:
 //! - the first user is an administrator, and the last administrator stays one;
-//! - answers to clients have no keys.
+//! - answers to clients have no keys;
+//! - a user's change of its password never outranks a later change by an administrator, not even on a broker
+//!   that has missed that one.
 
 use crate::context::Context;
 use crate::peer::{Change, Origin};
@@ -10,6 +12,7 @@ use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::accounts::{ACCOUNTS_MAX, Accounts};
 use crate::topics::changes::Changes;
+use ringmq_access::scram::Keys;
 use ringmq_access::user::read_access_key;
 use ringmq_access::{BadUser, User};
 use ringmq_schema::access::{
@@ -32,6 +35,9 @@ impl Changes {
         if cx.state.registry.has_staged_user() {
             let text = "another user is being changed at this moment";
             return Err(Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) });
+        }
+        if let Some(keys) = request.own_keys() {
+            return self.change_password(cx, asker, &keys, out);
         }
         let accounts = cx.state.registry.accounts();
         let (name, user) = match (request.deleted().or(request.keyed()), request.user()) {
@@ -61,6 +67,9 @@ impl Changes {
             if let (None, Some(present)) = (change.quotas(), &present) {
                 user.quotas = present.quotas;
             }
+            if let (None, Some(present)) = (change.limits(), &present) {
+                user.limits = present.limits;
+            }
             // Only changes of their own concern access keys.
             user.access_keys = present.iter().flat_map(|user| user.access_keys.clone()).collect();
             Ok(Arc::new(user))
@@ -86,9 +95,46 @@ impl Changes {
         let (name, known) = (name.to_owned(), account.map_or(0, |account| account.origin.changed));
         let changed = cx.stamp(request.change(), known);
         let origin = Origin { life: 0, changed, everywhere: true, own: false };
+        let change = Change::User { name, user };
+        cx.check_format(change.format())?;
+        self.change(cx, origin, change, Some(asker), out);
+        Ok(())
+    }
+
+    fn change_password<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        keys: &access::Keys<'_>,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let present = own_user(cx)?;
+        let name = present.name.clone();
+        let keys = Keys::read(keys)
+            .filter(|keys| !keys.are_costly())
+            .ok_or_else(|| bad_user(&BadUser::Keys(name.clone())))?;
+        if keys == present.keys {
+            // Another broker has told of this change already.
+            cx.done(asker, out);
+            return Ok(());
+        }
+        // The stamp follows from the last one, not from the time. The salt tells apart two passwords that
+        // were set at once on different brokers.
+        let known = cx.state.registry.accounts().get(&name).map_or(0, |it| it.origin.changed);
+        let changed = known.saturating_add(1 + u64::from(keys.noise()));
+        let origin = Origin { life: 0, changed, everywhere: true, own: false };
+        let user = Some(Arc::new(User { keys, ..present.clone() }));
         self.change(cx, origin, Change::User { name, user }, Some(asker), out);
         Ok(())
     }
+}
+
+fn own_user<M: Memory>(cx: &Context<M>) -> Result<&User, Refuse> {
+    cx.reader.as_ref().and_then(|caller| cx.user_of(caller)).ok_or_else(|| {
+        let text =
+            "this connection has no user of its own: access control is off, or it is a server's";
+        refuse(Status::BadRequest, text)
+    })
 }
 
 /// The user with one access key more, or one less.
@@ -150,9 +196,14 @@ pub(crate) fn list_users<M: Memory>(
     table: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Handled {
-    let prefix = read::<ListUsers<'_>>(table)?.prefix().unwrap_or_default();
-    let users = cx.state.registry.accounts().users().filter(|user| user.name.starts_with(prefix));
-    let users: Vec<Arc<User>> = users.cloned().collect();
+    let request = read::<ListUsers<'_>>(table)?;
+    let prefix = request.prefix().unwrap_or_default();
+    let users: Vec<Arc<User>> = if request.own() {
+        vec![Arc::new(own_user(cx)?.clone())]
+    } else {
+        let all = cx.state.registry.accounts().users();
+        all.filter(|user| user.name.starts_with(prefix)).cloned().collect()
+    };
     cx.answer(asker, out, |fbb| {
         let users: Vec<_> = users.iter().map(|user| user.write(fbb, false)).collect();
         let users = Some(fbb.create_vector(&users));

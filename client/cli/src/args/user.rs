@@ -21,8 +21,15 @@ pub enum UserVerb {
     Create(UserChange),
     /// Show a user, its limits and its ACLs
     Describe {
-        /// The user
-        name: String,
+        /// The user [default: your own]
+        name: Option<String>,
+    },
+    /// Change your own password; connections with the old one end within two seconds
+    Password {
+        /// Read the new password from the first line of this file, instead of asking for it; `-`: from
+        /// stdin
+        #[arg(long, value_name = "FILE")]
+        new_password_file: Option<PathBuf>,
     },
     /// Change a user's password or limits, or whether it is an administrator
     #[command(mut_args(super::without_default))]
@@ -89,6 +96,18 @@ pub struct UserChange {
     /// Consume quota: bytes per second from each broker, or `none` [default: none]
     #[arg(long, value_name = "SIZE", value_parser = values::byte_limit)]
     pub max_bytes_out: Option<u64>,
+    /// Maximum number of topics that the user's ACLs let it create, or `none` [default: none]
+    #[arg(long, value_name = "NUMBER", value_parser = values::count_limit)]
+    pub max_topics: Option<u32>,
+    /// Maximum number of consumer groups that its ACLs cover, or `none` [default: none]
+    #[arg(long, value_name = "NUMBER", value_parser = values::count_limit)]
+    pub max_groups: Option<u32>,
+    /// Storage quota: bytes on each broker in the topics that it may publish to, or `none` [default: none]
+    #[arg(long, value_name = "SIZE", value_parser = values::byte_limit)]
+    pub max_stored_bytes: Option<u64>,
+    /// Maximum number of pending delayed messages on each broker for these topics, or `none` [default: none]
+    #[arg(long, value_name = "NUMBER", value_parser = values::count_limit)]
+    pub max_delayed: Option<u32>,
 }
 
 /// Yes or no.
@@ -103,7 +122,7 @@ pub enum YesNo {
 /// `acl`.
 #[derive(Debug, Subcommand)]
 pub enum AclVerb {
-    /// List the ACLs of all users, or of one
+    /// List the ACLs of all users, or of one; users who are no administrator see their own
     Ls {
         /// Only this user
         user: Option<String>,
@@ -112,7 +131,8 @@ pub enum AclVerb {
     #[command(after_help = "Examples:\n  \
                       ringmq acl create shop --allow publish --topic 'orders-*'\n  \
                       ringmq acl create billing --allow subscribe --topic orders-eu\n  \
-                      ringmq acl create billing --allow subscribe --group billing --from 10.0.0.0/8\n\
+                      ringmq acl create billing --allow subscribe --group billing --from 10.0.0.0/8\n  \
+                      ringmq acl create cars --allow publish,subscribe --mqtt-topic 'cars/${clientid}/#'\n\
                       Consumers need ACLs for the topic and their group. Any permission on a topic \
                       or group also allows viewing it.")]
     Create(NewRule),
@@ -149,8 +169,12 @@ pub struct NewRule {
     /// On this consumer group; a trailing `*` matches any suffix
     #[arg(long, value_name = "NAME", conflicts_with = "topic")]
     pub group: Option<String>,
+    /// On the MQTT topics that this filter matches, for MQTT clients only; may contain ${username} and
+    /// ${clientid}
+    #[arg(long, value_name = "FILTER", conflicts_with_all = ["topic", "group"])]
+    pub mqtt_topic: Option<String>,
     /// On the cluster: its brokers, their state and their clients
-    #[arg(long, conflicts_with_all = ["topic", "group"], required_unless_present_any = ["topic", "group"])]
+    #[arg(long, conflicts_with_all = ["topic", "group", "mqtt_topic"], required_unless_present_any = ["topic", "group", "mqtt_topic"])]
     pub cluster: bool,
     /// Only from this network, as in 10.0.0.0/8; may be repeated
     #[arg(long, value_name = "NETWORK")]

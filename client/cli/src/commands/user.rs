@@ -1,13 +1,13 @@
 //! `user` and `acl`.
 
-use ringmq::access::{AccessKey, Rule, User, UserSpec};
+use ringmq::access::{AccessKey, Action, Rule, User, UserSpec};
 use ringmq::{Admin, ErrorKind};
 use serde::Serialize;
 
 use super::admin;
-use crate::args::{AclVerb, Global, KeyVerb, NewRule, UserChange, UserVerb, YesNo};
+use crate::args::{AclVerb, Global, KeyVerb, NewRule, UserChange, UserVerb, Verb, YesNo};
 use crate::confirm;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{self, Column};
 use crate::password;
 
@@ -16,18 +16,29 @@ pub(super) async fn run(verb: &UserVerb, global: &Global) -> Result<(), Failure>
     match verb {
         UserVerb::Ls { prefix } => show(&admin.users(prefix).await?, global),
         UserVerb::Describe { name } => {
-            let user = find(name, &admin).await?;
+            let user = match name {
+                Some(name) => find_or_own(name, &admin).await?,
+                None => admin.own_user().await?,
+            };
             if global.output == output::Form::Json {
+                let name = &user.name;
                 let rules = user.rules.iter().enumerate().map(|(at, rule)| row(name, at, rule));
                 let mut description = serde_json::json!(user_row(&user));
                 description["rules"] = serde_json::json!(rules.collect::<Vec<_>>());
                 return output::json("user", &description);
             }
             show(std::slice::from_ref(&user), global)?;
+            show_limits(&user, global)?;
             if !user.rules.is_empty() {
                 output::print("\n")?;
                 show_rules(&[user], global)?;
             }
+            Ok(())
+        }
+        UserVerb::Password { new_password_file } => {
+            let name = admin.own_user().await?.name;
+            admin.change_password(&password::new(&name, new_password_file.as_deref())?).await?;
+            say(global, &format!("changed the password of {name}"));
             Ok(())
         }
         UserVerb::Create(args) => create(args, &admin, global).await,
@@ -97,8 +108,13 @@ struct NewKeyRow {
 pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failure> {
     let admin = admin(global).await?;
     match verb {
-        AclVerb::Ls { user: None } => show_rules(&admin.users("").await?, global),
-        AclVerb::Ls { user: Some(user) } => show_rules(&[find(user, &admin).await?], global),
+        AclVerb::Ls { user: None } => match admin.users("").await {
+            Err(error) if error.kind() == ErrorKind::Denied => {
+                show_rules(&[admin.own_user().await.map_err(|_| error)?], global)
+            }
+            users => show_rules(&users?, global),
+        },
+        AclVerb::Ls { user: Some(user) } => show_rules(&[find_or_own(user, &admin).await?], global),
         AclVerb::Create(args) => {
             let mut user = find(&args.user, &admin).await?;
             let rule = new_rule(args)?;
@@ -143,6 +159,16 @@ async fn find(name: &str, admin: &Admin) -> Result<User, Failure> {
     })
 }
 
+/// Users who are no administrator find themselves.
+async fn find_or_own(name: &str, admin: &Admin) -> Result<User, Failure> {
+    match find(name, admin).await {
+        Err(failure) if failure.exit == Exit::Denied => {
+            admin.own_user().await.ok().filter(|own| own.name == name).ok_or(failure)
+        }
+        found => found,
+    }
+}
+
 async fn create(args: &UserChange, admin: &Admin, global: &Global) -> Result<(), Failure> {
     let password = new_password(args)?;
     let is_administrator = args.administrator == Some(YesNo::Yes);
@@ -178,11 +204,28 @@ fn with_limits(mut spec: UserSpec, args: &UserChange) -> UserSpec {
     if let Some(most) = args.max_bytes_out {
         spec = spec.max_bytes_out(most);
     }
+    if let Some(most) = args.max_topics {
+        spec = spec.max_topics(most);
+    }
+    if let Some(most) = args.max_groups {
+        spec = spec.max_groups(most);
+    }
+    if let Some(most) = args.max_stored_bytes {
+        spec = spec.max_stored_bytes(most);
+    }
+    if let Some(most) = args.max_delayed {
+        spec = spec.max_delayed(u64::from(most));
+    }
     spec
 }
 
 async fn alter(args: &UserChange, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let mut user = find(&args.name, admin).await?;
+    let mut user = find(&args.name, admin).await.map_err(|mut failure| {
+        if failure.exit == Exit::Denied && (args.new_password || args.new_password_file.is_some()) {
+            failure.advice = "`ringmq user password` changes your own password".to_owned();
+        }
+        failure
+    })?;
     if let Some(administrator) = args.administrator {
         user.is_administrator = administrator == YesNo::Yes;
     }
@@ -211,6 +254,10 @@ struct UserRow {
     max_connections: Option<u32>,
     max_bytes_in: Option<u64>,
     max_bytes_out: Option<u64>,
+    max_topics: Option<u32>,
+    max_groups: Option<u32>,
+    max_stored_bytes: Option<u64>,
+    max_delayed: Option<u64>,
 }
 
 fn user_row(user: &User) -> UserRow {
@@ -221,6 +268,10 @@ fn user_row(user: &User) -> UserRow {
         max_connections: user.max_connections,
         max_bytes_in: user.max_bytes_in,
         max_bytes_out: user.max_bytes_out,
+        max_topics: user.max_topics,
+        max_groups: user.max_groups,
+        max_stored_bytes: user.max_stored_bytes,
+        max_delayed: user.max_delayed,
     }
 }
 
@@ -239,6 +290,27 @@ fn show(users: &[User], global: &Global) -> Result<(), Failure> {
     ];
     let rows: Vec<UserRow> = users.iter().map(user_row).collect();
     output::list(global.output, "users", &rows, COLUMNS)
+}
+
+/// Shows the limits on what a user holds, if it has any.
+fn show_limits(user: &User, global: &Global) -> Result<(), Failure> {
+    fn count(most: Option<impl ToString>) -> String {
+        most.map_or_else(|| "-".to_owned(), |most| most.to_string())
+    }
+    const COLUMNS: &[Column<UserRow>] = &[
+        Column::number("TOPICS MAX", |row: &UserRow| count(row.max_topics)),
+        Column::number("GROUPS MAX", |row: &UserRow| count(row.max_groups)),
+        Column::number("STORED MAX", |row: &UserRow| {
+            count(row.max_stored_bytes.map(output::bytes))
+        }),
+        Column::number("DELAYED MAX", |row: &UserRow| count(row.max_delayed)),
+    ];
+    let counts = user.max_topics.or(user.max_groups);
+    if counts.is_none() && user.max_stored_bytes.or(user.max_delayed).is_none() {
+        return Ok(());
+    }
+    output::print("\n")?;
+    output::list(global.output, "users", &[user_row(user)], COLUMNS)
 }
 
 /// A limit of bytes a second.
@@ -291,8 +363,12 @@ fn or_dash(text: &str) -> String {
 }
 
 fn new_rule(args: &NewRule) -> Result<Rule, Failure> {
-    let actions = |verbs: &[crate::args::Verb]| {
-        verbs.iter().flat_map(|verb| verb.actions()).collect::<Vec<_>>()
+    let actions = |verbs: &[Verb]| {
+        let of = |verb: &Verb| match verb {
+            Verb::All if args.mqtt_topic.is_some() => vec![Action::Publish, Action::Subscribe],
+            verb => verb.actions(),
+        };
+        verbs.iter().flat_map(of).collect::<Vec<_>>()
     };
     let mut rule = if args.deny.is_empty() {
         Rule::allow(actions(&args.allow))
@@ -303,6 +379,8 @@ fn new_rule(args: &NewRule) -> Result<Rule, Failure> {
         rule = rule.topics(topic);
     } else if let Some(group) = &args.group {
         rule = rule.groups(group);
+    } else if let Some(filter) = &args.mqtt_topic {
+        rule = rule.mqtt_topics(filter);
     }
     for network in &args.from {
         rule = rule.from_network(network)?;

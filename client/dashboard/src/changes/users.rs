@@ -184,6 +184,7 @@ fn new_rule(form: &Form) -> Result<Rule> {
             return Err(wrong("Name the topic or group; a trailing * matches any suffix"));
         }
         "group" => rule.groups(name),
+        "mqtt-topic" => rule.mqtt_topics(name),
         _ => rule.topics(name),
     };
     let networks = form.get("from").split([',', ' ']).filter(|network| !network.is_empty());

@@ -413,7 +413,7 @@ impl Presence {
         };
         // Once its client is back, the will would contradict what that has published.
         let is_due = || is_gone && self.fate() == Fate::Held;
-        match Identity::of(mqtt, user, address).await {
+        match Identity::for_mqtt(mqtt, user, address).await {
             Ok(identity) => tokio::select! {
                 biased;
                 _ = self.until(Duration::MAX, |known| known.fate == Fate::Settled) => {}

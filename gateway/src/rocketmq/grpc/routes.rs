@@ -10,6 +10,7 @@ use super::wire::{
 };
 use crate::rocketmq::layout::{SHARDS_UNKNOWN, listed};
 use ringmq::BrokerRoute;
+use ringmq_access::Action;
 use ringmq_schema::admin::MessageType as Taken;
 use std::net::IpAddr;
 
@@ -68,6 +69,7 @@ pub(super) async fn for_consumer(
 /// The brokers of a topic's route.
 async fn masters(call: &Call, topic: &Resource) -> Result<Vec<BrokerRoute>, Refusal> {
     let name = name(Some(topic), Code::IllegalTopic)?;
+    call.sender.require(&call.rocketmq, Action::Get, &name).await?;
     let brokers = listed(&call.rocketmq.admin.route(&name).await?);
     if brokers.is_empty() {
         return Err(offline(&name));

@@ -88,7 +88,11 @@ impl Service {
 
 impl From<Unknown> for Refusal {
     fn from(error: Unknown) -> Refusal {
-        let code = if error.is_temporary() { Code::TooManyRequests } else { Code::Unauthorized };
+        let code = match error {
+            Unknown::Denied(_) => Code::Forbidden,
+            _ if error.is_temporary() => Code::TooManyRequests,
+            _ => Code::Unauthorized,
+        };
         Refusal::new(code, error.to_string())
     }
 }

@@ -27,7 +27,7 @@ use crate::rocketmq::remoting::sends::Sends;
 use crate::rocketmq::signatures::{Sender, Senders, Unknown};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, Cursor, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -78,9 +78,15 @@ pub(crate) struct Link {
     asked: Mutex<HashMap<i32, oneshot::Sender<Frame>>>,
     consuming: Mutex<Consuming>,
     senders: Senders,
+    /// With access control, the topics whose routes the client has got.
+    routed: Mutex<HashSet<Box<str>>>,
 }
 
 impl Link {
+    pub(crate) fn routed(&self) -> MutexGuard<'_, HashSet<Box<str>>> {
+        self.routed.lock().expect("nothing panics with it locked")
+    }
+
     fn send(&self, header: &Header, body: Bytes) {
         let head = frame::head(header, body.len());
         self.waiting.fetch_add(head.len() + body.len(), Relaxed);
@@ -211,6 +217,7 @@ pub(crate) async fn serve(
         opaque,
         asked,
         consuming,
+        routed: Mutex::default(),
         senders: Senders::new(Visitor { address: peer.ip(), certified }),
     });
     let served = both(&rocketmq, &link, halves, input, frames).await;
@@ -341,13 +348,19 @@ async fn sender_of(
     let signed = signature::of(header, body);
     let finding = Box::pin(link.senders.find(rocketmq, signed));
     let found = rocketmq.figures.stalls.aside(body.len() > LARGE_BYTES, finding).await;
-    found.map_err(|error| refused(link, &error))
+    found.map_err(|error| refused(link, error))
 }
 
-fn refused(link: &Link, error: &Unknown) -> Refusal {
+fn refused(link: &Link, error: Unknown) -> Refusal {
     tracing::info!(peer = %link.peer, %error, "a request is refused");
-    let code = if error.is_temporary() { answer::SYSTEM_BUSY } else { answer::NO_PERMISSION };
-    Refusal::new(code, error.to_string())
+    error.into()
+}
+
+impl From<Unknown> for Refusal {
+    fn from(error: Unknown) -> Refusal {
+        let code = if error.is_temporary() { answer::SYSTEM_BUSY } else { answer::NO_PERMISSION };
+        Refusal::new(code, error.to_string())
+    }
 }
 
 /// Answers a request. What only some requests need is in boxes: this is copied for each task.
@@ -376,7 +389,7 @@ async fn answer_one(
             Ok(sender) if rocketmq.config.access && is_poll(code) => {
                 let polling = async { call(sender.clone()).answer().await };
                 let polled = Box::pin(sender.unless_revoked(rocketmq, polling)).await;
-                polled.unwrap_or_else(|error| refused(&link, &error).into())
+                polled.unwrap_or_else(|error| refused(&link, error).into())
             }
             Ok(sender) => call(sender).answer().await,
             // Name servers of RocketMQ ask nobody who he is. With a route, the client learns from a

@@ -38,6 +38,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ringmq::gateway::Foreign;
 use ringmq::{GroupAccess, Record, StoredMessageId};
+use ringmq_access::Action;
 use serde::de::DeserializeOwned;
 use std::future::ready;
 use std::net::SocketAddr;
@@ -139,6 +140,28 @@ impl Call {
         Err(Refusal::new(answer::NO_PERMISSION, text))
     }
 
+    /// Checks that the sender may do this with a topic.
+    async fn check_topic(&self, action: Action, topic: &str) -> Result<(), Refusal> {
+        Ok(self.sender.require(&self.rocketmq, action, topic).await?)
+    }
+
+    /// Replaces an error that would tell whether a topic exists which the sender may not see.
+    async fn concealed(&self, refusal: Refusal) -> Refusal {
+        let named = || self.header.fields.get("topic");
+        let (action, topic) = match self.header.code {
+            code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
+                (Action::Publish, send::Header::of(self).topic().ok())
+            }
+            code::CREATE_TOPIC | code::DELETE_TOPIC_IN_BROKER => return refusal,
+            code if is_route(code) => return refusal,
+            code if is_poll(code) => (Action::Subscribe, named()),
+            _ => (Action::Get, named()),
+        };
+        let is_hidden = |topic: &&str| !topic.is_empty() && !self.sender.may_see(topic);
+        let Some(topic) = topic.filter(is_hidden) else { return refusal };
+        self.check_topic(action, topic).await.err().unwrap_or(refusal)
+    }
+
     /// Does what the client asks.
     pub(crate) async fn answer(&self) -> Answer {
         tracing::trace!(request = self.header.code, fields = ?self.header.fields.0, peer = %self.link.peer);
@@ -147,6 +170,12 @@ impl Call {
         // Some requests are answered by `begin` itself.
         let work = pin!(async { self.begin().await });
         let answered = self.rocketmq.figures.stalls.aside(is_large, work).await;
+        let answered = match answered {
+            Err(refusal) if self.rocketmq.config.access => {
+                Err(Box::pin(self.concealed(refusal)).await)
+            }
+            answered => answered,
+        };
         answered.unwrap_or_else(|refusal| {
             let (code, remark) = (refusal.code, &refusal.remark);
             tracing::debug!(request = self.header.code, code, remark, peer = %self.link.peer, "refused");

@@ -12,6 +12,7 @@ use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::filters::filter;
 use crate::rocketmq::receivers::Wanted;
 use ringmq::{ErrorKind, ReceiptHandle, Received};
+use ringmq_access::Action;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use ringmq_schema::names::RETRY_PREFIX;
 use serde::Deserialize;
@@ -47,6 +48,7 @@ pub(super) async fn assignment(call: &Call) -> Answered {
         let text = format!("{topic} has queues as always");
         return Err(Refusal::new(answer::REQUEST_CODE_NOT_SUPPORTED, text));
     }
+    call.check_topic(Action::Subscribe, &topic).await?;
     let route = call.rocketmq.admin.route(&topic).await?;
     // A broker outside the layout of a fixed topic has no queues.
     let masters = || route.brokers.iter().filter(|on| on.broker_id == 0 && on.read_queues > 0);

@@ -12,6 +12,7 @@ use crate::rocketmq::codec::stored::offset_id;
 use crate::rocketmq::queue;
 use ringmq::gateway::Return;
 use ringmq::{ErrorKind, MessageId};
+use ringmq_access::Action;
 use ringmq_schema::limits::DELAY_LEVELS_MS;
 use ringmq_schema::names::RETRY_PREFIX;
 use std::time::Duration;
@@ -42,6 +43,10 @@ pub(super) async fn later(call: &Call) -> Answered {
     call.check_group(group)?;
     // The message has a number and no topic here. It is returned with the rights of the sender.
     let record = rocketmq.admin.message(None, id).await?;
+    if call.check_topic(Action::Get, &record.queue().topic).await.is_err() {
+        let text = format!("the user may not read the message at offset {number}");
+        return Err(Refusal::new(answer::NO_PERMISSION, text));
+    }
     if call.message_id("originMsgId", number).is_some_and(|meant| meant != record.message_id()) {
         // Java's client then sends its own copy.
         let text = "another message has this offset: the broker was restored or replaced";

@@ -4,6 +4,7 @@ use super::{Answer, Answered, Call, Refusal};
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::layout::listed;
 use ringmq::{BrokerRoute, ErrorKind};
+use ringmq_access::Action;
 use ringmq_schema::names::RETRY_PREFIX;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -51,6 +52,16 @@ pub(super) async fn of_topic(call: &Call) -> Answered {
         let text = format!("No topic route info in name server for the topic: {topic}");
         Refusal::new(answer::TOPIC_NOT_EXIST, text)
     };
+    if topic != TEMPLATE
+        && !call.rocketmq.is_cluster(topic)
+        && let Err(denied) = call.check_topic(Action::Get, topic).await
+    {
+        // After an error, a client keeps the route that it has. With another one, it would move its sharding
+        // keys to other queues once it has the right again.
+        let has_route = call.link.routed().contains(topic);
+        let is_final = denied.code == answer::NO_PERMISSION;
+        return if has_route || !is_final { Err(denied) } else { for_anybody(call).await };
+    }
     let places: Vec<Place> = if topic == TEMPLATE {
         if !admin.brokers_want_topics().await? {
             return Err(unknown());
@@ -59,6 +70,9 @@ pub(super) async fn of_topic(call: &Call) -> Answered {
     } else {
         match admin.route(topic).await {
             Ok(route) => {
+                if call.rocketmq.config.access {
+                    call.link.routed().insert(topic.into());
+                }
                 let mut places: Vec<Place> = listed(&route).iter().map(Place::from).collect();
                 // Consumers send there what they give up, and the gateway returns it for them.
                 for place in places.iter_mut().filter(|_| topic.starts_with(RETRY_PREFIX)) {

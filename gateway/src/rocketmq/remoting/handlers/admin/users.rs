@@ -207,6 +207,7 @@ fn of_resource(rule: Rule, resource: &str) -> Result<Vec<Rule>, Refusal> {
         ("cluster", _) => vec![rule],
         ("topic", _) => vec![rule.topics(pattern)],
         ("group", _) => vec![rule.groups(pattern)],
+        ("mqtttopic", _) => vec![rule.mqtt_topics(pattern)],
         _ => {
             return Err(Refusal::invalid(format!(
                 "{resource:?} is no resource: use Topic:NAME, Group:NAME, Cluster:NAME or *"
@@ -223,6 +224,7 @@ fn resource(rule: &Rule) -> String {
     match rule.resource() {
         "topic" => format!("Topic:{}", rule.pattern()),
         "group" => format!("Group:{}", rule.pattern()),
+        "mqtt-topic" => format!("MqttTopic:{}", rule.pattern()),
         _ => "Cluster:*".to_owned(),
     }
 }

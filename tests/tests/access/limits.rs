@@ -1,0 +1,121 @@
+//! Limits of a user on topics, groups, stored bytes and delayed messages.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::teams::{connect, start};
+use ringmq::{Client, ErrorKind, Filter, GroupSpec, Message, Queue, TopicSpec};
+use ringmq_tests::server::PATIENCE;
+use ringmq_tests::site::wait_for_topic;
+use ringmq_tests::wait::{eventually, until, until_ok};
+use std::time::Duration;
+
+/// Sends to a queue of `TEAM-orders`. `false`: a limit that this option sets has refused it.
+async fn is_taken(client: &Client, message: Message, queue: u32, option: &str) -> bool {
+    let queue = Queue::new(message.topic(), "a", queue);
+    let producer = client.producer("p").timeout(Duration::from_millis(500)).build().await.unwrap();
+    until_ok("the broker responds in time", async || {
+        match producer.send(message.clone().queue(queue.clone())).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.to_string().contains(option) => Ok(false),
+            Err(error) => Err(error),
+        }
+    })
+    .await
+}
+
+/// promise: bounded
+#[test]
+fn topics_and_groups_are_limited_however_they_are_created() {
+    let (_brokers, cluster) = start(&["a", "b"]);
+    cluster.ok(&["user", "alter", "alpha", "--max-topics=2", "--max-groups=1"]);
+    // Another change keeps the limits.
+    cluster.ok(&["acl", "create", "alpha", "--allow", "get", "--cluster"]);
+    assert!(cluster.ok(&["user", "describe", "alpha"]).contains("TOPICS MAX"));
+    cluster.site.runtime().block_on(async {
+        let (alpha, omega) = (connect(&cluster, "alpha").await, connect(&cluster, "omega").await);
+        let create = async |client: &Client, name: &str| {
+            client.admin().create_topic(TopicSpec::new(name)).await
+        };
+        create(&alpha, "alpha-2").await.unwrap();
+        create(&alpha, "alpha-2").await.unwrap();
+        let error = create(&alpha, "alpha-3").await.unwrap_err();
+        assert!(error.to_string().contains("limit of 2 topics"), "{error}");
+        create(&omega, "omega-2").await.unwrap();
+        create(&omega, "omega-3").await.unwrap();
+        wait_for_topic(&alpha, "alpha-2").await;
+        alpha.admin().delete_topic("alpha-2").await.unwrap();
+        create(&alpha, "alpha-3").await.unwrap();
+
+        alpha.admin().create_group(GroupSpec::new("alpha-1")).await.unwrap();
+        let pull = async |group: &str| {
+            let consumer = alpha.pull_consumer(group).subscribe("alpha-orders", Filter::all());
+            consumer.build().await?.poll(Duration::from_millis(100)).await
+        };
+        pull("alpha-1").await.unwrap();
+        let simple = alpha.simple_consumer("alpha-4").subscribe("alpha-orders", Filter::all());
+        for error in [
+            alpha.admin().create_group(GroupSpec::new("alpha-2")).await.map(drop).unwrap_err(),
+            until_ok("the consumer fails", async || pull("alpha-3").await.err().ok_or("it runs"))
+                .await,
+            async { simple.build().await?.receive(1, PATIENCE).await }.await.map(drop).unwrap_err(),
+        ] {
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+            assert!(error.to_string().contains("--max-groups"), "{error}");
+        }
+        assert_eq!(alpha.admin().groups("").await.unwrap().len(), 1);
+    });
+}
+
+/// promise: bounded
+#[test]
+fn stored_bytes_are_limited_across_shards_and_restarts() {
+    let (mut brokers, cluster) = start(&["a"]);
+    cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=100KiB"]);
+    let runtime = cluster.site.runtime();
+    let sends = |team: &str, queue| {
+        // It cannot be compressed.
+        let mut body = vec![0; 60_000];
+        ringmq_tests::random::Random::new(1).fill(&mut body);
+        let message = Message::new(format!("{team}-orders"), body);
+        runtime.block_on(async {
+            is_taken(&connect(&cluster, team).await, message, queue, "--max-stored-bytes").await
+        })
+    };
+    assert_eq!([0, 0, 0].map(|queue| sends("alpha", queue)), [true, true, false]);
+    let is_small_taken = || {
+        let message = Message::new("alpha-orders", "x");
+        runtime.block_on(async {
+            is_taken(&connect(&cluster, "alpha").await, message, 1, "--max-stored-bytes").await
+        })
+    };
+    eventually("the other shard refuses too", || !is_small_taken());
+    assert_eq!([0, 0, 0].map(|queue| sends("omega", queue)), [true; 3]);
+    brokers.pop().unwrap().kill();
+    let _broker = cluster.broker("a").start();
+    assert!(!sends("alpha", 0));
+    cluster.ok(&["topic", "purge", "alpha-orders"]);
+    eventually("purged messages do not count", || sends("alpha", 0));
+}
+
+/// promise: bounded
+#[test]
+fn pending_delayed_messages_are_limited_and_others_are_not() {
+    let (_brokers, cluster) = start(&["a"]);
+    cluster.ok(&["user", "alter", "alpha", "--max-delayed=2"]);
+    cluster.site.runtime().block_on(async {
+        let alpha = connect(&cluster, "alpha").await;
+        let plain = Message::new("alpha-orders", "x");
+        let delayed = plain.clone().deliver_after(Duration::from_secs(3600));
+        let takes =
+            async |message: &Message| is_taken(&alpha, message.clone(), 0, "--max-delayed").await;
+        let taken = [
+            takes(&delayed).await,
+            takes(&delayed).await,
+            takes(&delayed).await,
+            takes(&plain).await,
+        ];
+        assert_eq!(taken, [true, true, false, true]);
+        let pending = alpha.admin().pending_messages(None, 1).await.unwrap();
+        alpha.admin().recall(&pending.messages[0].handle).await.unwrap();
+        until("a recalled one does not count", async || takes(&delayed).await).await;
+    });
+}

@@ -1,0 +1,209 @@
+//! Two teams on one cluster: each sees what is its own, and learns no name of the other.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::users::{Guarded, known, password};
+use crate::operate::dashboard_access as dashboard;
+use ringmq::access::{Action, Rule, UserSpec};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
+use ringmq_schema::error::Status;
+use ringmq_schema::names::TRACE_TOPIC;
+use ringmq_tests::server::{PATIENCE, Process};
+use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
+use ringmq_tests::wait::{eventually, until, until_ok};
+use std::time::Duration;
+
+pub(crate) const TEAMS: [&str; 2] = ["alpha", "omega"];
+
+/// A user who may do everything within the prefix of its name.
+pub(crate) fn team(name: &str) -> UserSpec {
+    let (all, prefix) = (Rule::allow(Action::ALL), format!("{name}-*"));
+    UserSpec::new(name)
+        .password(password(name))
+        .rule(all.clone().topics(&prefix))
+        .rule(all.groups(&prefix))
+        .rule(Rule::allow([Action::Publish]).topics(TRACE_TOPIC))
+}
+
+/// Brokers with these names, the teams, and the topic `TEAM-orders` of each.
+pub(crate) fn start(brokers: &[&str]) -> (Vec<Process>, Guarded) {
+    let cluster = Guarded::start();
+    let brokers: Vec<_> = brokers.iter().map(|name| cluster.broker(name).start()).collect();
+    cluster.first_user();
+    let knows =
+        |broker: &Process| known(broker.address(), "root", &password("root")).1 == Status::Ok;
+    eventually("all brokers know the first user", || brokers.iter().all(knows));
+    cluster.site.runtime().block_on(async {
+        let root = connect(&cluster, "root").await;
+        wait_for_brokers(&root, brokers.len()).await;
+        for name in TEAMS {
+            root.admin().create_user(team(name)).await.unwrap();
+            let topic = format!("{name}-orders");
+            let spec = TopicSpec::new(&*topic).queues(2).message_type(MessageType::Unspecified);
+            root.admin().create_topic(spec).await.unwrap();
+            wait_for_topic(&root, &topic).await;
+        }
+    });
+    (brokers, cluster)
+}
+
+pub(crate) async fn connect(cluster: &Guarded, user: &str) -> Client {
+    until_ok("the servers know the user", async || {
+        let client = cluster.client(user).await?;
+        client.admin().topics("").await.map(|_| client)
+    })
+    .await
+}
+
+/// promise: teams
+#[test]
+fn a_team_sees_its_own_messages_timers_transactions_clients_and_traces() {
+    let (_brokers, cluster) = start(&["a", "b"]);
+    let web = dashboard::start(&cluster, &[]);
+    let teams = cluster.site.runtime().block_on(async {
+        let mut teams = Vec::new();
+        for name in TEAMS {
+            drop(connect(&cluster, name).await);
+            let client = cluster.builder(name).name(format!("{name}-app")).trace(1.0);
+            let (client, topic) = (client.connect().await.unwrap(), format!("{name}-orders"));
+            let message = || Message::new(&*topic, name);
+            let producer = client.producer(format!("{name}-shop"));
+            let producer = producer.transactional(|_| async { Resolution::Unknown });
+            let producer = producer.build().await.unwrap();
+            let receipt = producer.send(message()).await.unwrap();
+            let _ =
+                producer.send(message().deliver_after(Duration::from_secs(3600))).await.unwrap();
+            let half = producer.begin(message()).await.unwrap();
+            let consumer = client.simple_consumer(format!("{name}-billing"));
+            let consumer = consumer.subscribe(&*topic, Filter::all()).from(ConsumeFrom::First);
+            let consumer = consumer.build().await.unwrap();
+            consumer.receive(1, PATIENCE).await.unwrap().remove(0).ack().await.unwrap();
+            teams.push((name, client, receipt.message_id, (producer, half, consumer)));
+        }
+        let root = connect(&cluster, "root").await.admin();
+        for (_, _, id, _) in &teams {
+            let is_whole =
+                async || root.message_trace(*id).await.is_ok_and(|it| it.reports.len() == 2);
+            until("a client with only `publish` has stored its reports", is_whole).await;
+        }
+        let open = root.open_transactions(10).await.unwrap();
+        for [(name, client, own, _), (other, _, foreign, _)] in
+            [[0, 1], [1, 0]].map(|at| at.map(|at| &teams[at]))
+        {
+            let admin = connect(&cluster, name).await.admin();
+            let record = admin.message(None, *own).await.unwrap();
+            assert_eq!(
+                admin.message(None, record.stored_id()).await.unwrap().body(),
+                name.as_bytes()
+            );
+            let stored = root.message(None, *foreign).await.unwrap().stored_id();
+            let errors = [
+                admin.message(None, *foreign).await.unwrap_err(),
+                admin.message(None, stored).await.unwrap_err(),
+                admin.message_trace(*foreign).await.unwrap_err(),
+            ];
+            assert!(errors.iter().all(|error| error.kind() == ErrorKind::NotFound), "{errors:?}");
+            let trace = admin.message_trace(*own).await.unwrap();
+            assert!(trace.reports.len() == 2 && trace.message.is_some(), "{trace:?}");
+            let timers = admin.pending_messages(None, 10).await.unwrap();
+            assert_eq!((timers.total, timers.messages.len()), (1, 1));
+            let transactions = admin.open_transactions(10).await.unwrap();
+            assert_eq!(transactions.len(), 1);
+            assert!(admin.open_transaction(&transactions[0].id).await.is_ok());
+            let theirs = open.iter().find(|it| it.queue.topic.starts_with(other)).unwrap();
+            let denied = [
+                admin.open_transaction(&theirs.id).await.map(drop).unwrap_err(),
+                admin.commit_transaction(&theirs.id).await.map(drop).unwrap_err(),
+            ];
+            assert!(denied.iter().all(|error| error.kind() == ErrorKind::Denied), "{denied:?}");
+            let clients = until_ok("its consumer is listed", async || {
+                let clients = admin.clients().await.unwrap();
+                let is_there = clients.iter().any(|it| it.belongs_to(&format!("{name}-billing")));
+                if is_there { Ok(clients) } else { Err(format!("{clients:?}")) }
+            });
+            let clients = clients.await;
+            assert_eq!(client.dropped_trace_reports(), 0);
+            let seen = format!("{errors:?} {timers:?} {transactions:?} {denied:?} {clients:?}");
+            assert!(!seen.contains(other) && !seen.contains("root"), "{seen}");
+        }
+        teams
+    });
+    let cookie = dashboard::sign_in(&web, "alpha");
+    for (path, own) in
+        [("/delayed", "alpha-orders"), ("/transactions", "alpha-shop"), ("/clients", "alpha-app")]
+    {
+        eventually(path, || dashboard::get(&web, path, &cookie).2.contains(own));
+        assert!(!dashboard::get(&web, path, &cookie).2.contains("omega"), "{path}");
+    }
+    cluster.site.runtime().block_on(async { drop(teams) });
+}
+
+/// Ids are consecutive, so a client could try them all.
+#[test]
+fn a_denied_request_by_id_does_not_name_the_topic() {
+    let (brokers, cluster) = start(&["a"]);
+    let route = cluster.site.runtime().block_on(async {
+        connect(&cluster, "root").await.admin().route("omega-orders").await.unwrap()
+    });
+    let (mut wire, _) = known(brokers[0].address(), "alpha", &password("alpha"));
+    let id = route.brokers[0].topic_id;
+    let run = ringmq_tests::wire::run(id, 0, &[b"x".to_vec()]);
+    wire.produce((id, 0, 0), &run, 1, ringmq_schema::produce::Flush::Sync).unwrap();
+    let answer = wire.receive().unwrap();
+    assert_eq!(answer.status, Status::Denied);
+    let text = answer.refusal();
+    assert!(text.contains(&format!("topic with id {id}")) && !text.contains("omega"), "{text}");
+}
+
+#[test]
+fn a_user_reads_its_own_rules_and_changes_its_own_password() {
+    let (brokers, cluster) = start(&["a", "b"]);
+    let lists = [
+        &["acl", "ls"][..],
+        &["acl", "ls", "alpha"],
+        &["user", "describe"],
+        &["user", "describe", "alpha"],
+    ];
+    for command in lists {
+        eventually("it sees its rules", || cluster.run("alpha", command).1.contains("alpha-*"));
+        assert!(!cluster.run("alpha", command).1.contains("omega"));
+    }
+    for command in [&["user", "ls"][..], &["user", "describe", "omega"], &["acl", "ls", "nobody"]] {
+        assert_eq!(cluster.run("alpha", command).0, Some(4), "{command:?}");
+    }
+    let new = cluster.file("new");
+    let change = ["user", "password", "--new-password-file", new.to_str().unwrap()];
+    let (code, _, error) = cluster.run("alpha", &change);
+    assert_eq!(code, Some(0), "{error}");
+    for broker in &brokers {
+        assert_eq!(known(broker.address(), "alpha", &password("new")).1, Status::Ok);
+        assert_eq!(known(broker.address(), "alpha", &password("alpha")).1, Status::Unauthenticated);
+    }
+    assert!(cluster.ok(&["acl", "ls", "alpha"]).contains("alpha-*"), "its rules stay");
+    cluster.ok(&["acl", "create", "omega", "--deny", "alter", "--cluster"]);
+    let (code, _, error) = cluster.run("omega", &change);
+    assert!(code == Some(4) && error.contains("may not alter its password"), "{error}");
+}
+
+#[test]
+fn a_new_password_on_a_broker_that_missed_a_deletion_does_not_bring_the_user_back() {
+    let (mut brokers, cluster) = start(&["a", "b"]);
+    brokers.pop().unwrap().kill();
+    eventually("the user is deleted on one broker", || {
+        cluster.run("root", &["user", "rm", "alpha"]);
+        cluster.run("root", &["user", "describe", "alpha"]).0 == Some(3)
+    });
+    brokers.pop().unwrap().kill();
+    // With name servers of its own, the broker hears nothing of the deletion.
+    let apart = Guarded::with_key_of(&cluster);
+    let mut options = cluster.broker("b");
+    options.namesrv.clone_from(&apart.site.addresses);
+    let stale = options.start();
+    let new = apart.file("new");
+    let change = ["user", "password", "--new-password-file", new.to_str().unwrap()];
+    eventually("it takes the password", || apart.run("alpha", &change).0 == Some(0));
+    assert_eq!(stale.terminate(), Some(0));
+    let (a, b) = (cluster.broker("a").start(), cluster.broker("b").start());
+    let logs_in = |at: &Process| known(at.address(), "alpha", &password("new")).1 == Status::Ok;
+    eventually("the deletion counts", || !logs_in(&b));
+    assert!(!logs_in(&a));
+}

@@ -1,0 +1,103 @@
+//! ACL rules for MQTT topics: devices that share a topic cannot read or write each other's messages.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::signatures::guarded_gateway;
+use crate::access::teams::{connect, start};
+use crate::access::users::{Guarded, password};
+use ringmq::{ErrorKind, Message};
+use ringmq_tests::amqp::Amqp;
+use ringmq_tests::mqtt::{Mqtt, Version, packet::Packet};
+use ringmq_tests::server::Process;
+use ringmq_tests::wait::eventually;
+
+const DENIED: u8 = 0x87;
+
+fn device(gateway: &Process, user: &str, id: &str) -> Mqtt {
+    let mut client = Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(client.greet(id, Some((user, &password(user)))), 0);
+    client
+}
+
+fn publishes(client: &mut Mqtt, topic: &str, qos: u8, retain: bool) -> u8 {
+    client.begin(topic, qos, retain, topic.as_bytes(), Vec::new());
+    client.acknowledged().unwrap()
+}
+
+/// Two gateways, and the user `cars` with one rule.
+fn fleet() -> ([Process; 2], Vec<Process>, Guarded) {
+    let (brokers, cluster) = start(&["a"]);
+    cluster.ok(&["topic", "create", "mqtt", "--queues=1"]);
+    assert_eq!(cluster.create_user("root", "cars", &[]).0, Some(0));
+    cluster.ok(&["acl", "create", "cars", "--allow=all", "--mqtt-topic=${username}/${clientid}/#"]);
+    ([guarded_gateway(&cluster, &[]), guarded_gateway(&cluster, &[])], brokers, cluster)
+}
+
+/// promise: teams
+#[test]
+fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
+    let ([first, second], _brokers, cluster) = fleet();
+    let (mut one, mut two) = (device(&first, "cars", "1"), device(&second, "cars", "2"));
+    let mut root = device(&second, "root", "all");
+    assert_eq!(root.subscribe("#", 1), 1);
+    assert_eq!(publishes(&mut two, "cars/2/place", 1, true), 0);
+    for filter in ["#", "cars/#", "cars/+/place", "cars/2/place", "+/1/#", "$share/g/cars/2/#"] {
+        assert_eq!(one.subscribe(filter, 1), DENIED, "{filter}");
+    }
+    assert_eq!(one.subscribe("cars/1/+", 1), 1);
+    for (qos, retain) in [(1, false), (2, false), (1, true)] {
+        assert_eq!(publishes(&mut one, "cars/2/place", qos, retain), DENIED);
+    }
+    one.begin_publish("cars/2/place", 0, b"forged");
+    assert_eq!(publishes(&mut one, "cars/1/place", 2, false), 0);
+    assert_eq!(one.arrived().unwrap().name, "cars/1/place");
+    assert_eq!([(); 2].map(|()| root.arrived().unwrap().name), ["cars/2/place", "cars/1/place"]);
+    for id in ["+", "#", "2/place"] {
+        let mut sly = device(&first, "cars", id);
+        assert_eq!(sly.subscribe(&format!("cars/{id}"), 1), DENIED, "{id}");
+    }
+
+    // The brokers have stored its messages, and must not remember that for its other clients.
+    cluster.site.runtime().block_on(async {
+        let client = connect(&cluster, "cars").await;
+        let sent =
+            async { client.producer("p").build().await?.send(Message::new("mqtt", "x")).await };
+        assert_eq!(sent.await.unwrap_err().kind(), ErrorKind::Denied);
+    });
+    let mut amqp =
+        Amqp::login(first.value("amqp").parse().unwrap(), "cars", &password("cars")).unwrap();
+    let link = amqp.try_producer(Some("mqtt"));
+    let outcome = link.map(|link| amqp.send_in_group(link, "x", "g"));
+    assert!(format!("{outcome:?}").contains("unauthorized-access"), "{outcome:?}");
+}
+
+#[test]
+fn a_deny_rule_of_either_kind_overrides_and_ends_subscriptions() {
+    let ([first, second], _brokers, cluster) = fleet();
+    cluster.ok(&["acl", "create", "alpha", "--allow=publish,subscribe", "--topic=mqtt"]);
+    let mut wide = device(&first, "alpha", "a");
+    assert_eq!(wide.subscribe("#", 1), 1);
+    cluster.ok(&["acl", "create", "alpha", "--deny=all", "--mqtt-topic=cars/+/secret"]);
+    assert!(matches!(wide.read(), Some(Packet::V5_0Disconnect(_))));
+    let mut narrow = device(&first, "alpha", "a");
+    assert_eq!([narrow.subscribe("cars/1/+", 1), narrow.subscribe("cars/+/place", 1)], [DENIED, 1]);
+    assert_eq!(publishes(&mut narrow, "cars/1/secret", 1, false), DENIED);
+
+    let mut car = device(&second, "cars", "1");
+    assert_eq!(publishes(&mut car, "cars/1/place", 1, false), 0);
+    assert_eq!(narrow.arrived().unwrap().name, "cars/1/place");
+    cluster.ok(&["acl", "create", "cars", "--deny=all", "--topic=mqtt"]);
+    assert_eq!(publishes(&mut car, "cars/1/place", 1, false), DENIED);
+    eventually("it may not subscribe", || {
+        publishes(&mut device(&second, "cars", "2"), "cars/2/a", 1, false) == DENIED
+            && device(&second, "cars", "3").subscribe("cars/3/a", 1) != 1
+    });
+
+    for (rule, why) in [
+        (["--allow=publish", "--mqtt-topic=cars/%c"], "${clientid}"),
+        (["--allow=create", "--mqtt-topic=cars/#"], "only publish and subscribe"),
+    ] {
+        let (code, _, error) =
+            cluster.run("root", &[&["acl", "create", "cars"][..], &rule].concat());
+        assert!(code != Some(0) && error.contains(why), "{error}");
+    }
+}
