@@ -73,11 +73,16 @@ impl Certificates {
 
     /// The session for such a connection.
     pub fn session(&self, address: SocketAddr, client: Option<&Certificates>) -> Session {
+        self.connector(client).session(&address.to_string()).expect("a session")
+    }
+
+    /// What begins such connections.
+    pub fn connector(&self, client: Option<&Certificates>) -> Connector {
         let roots = files::authorities(&self.path("ca.pem")).expect("an authority");
         let read =
             |of: &Certificates| Identity::read(&of.path("client.pem"), &of.path("client.key"));
         let connector = Connector::new(roots, client.map(read).transpose().expect("a certificate"));
-        connector.expect("it can be trusted").session(&address.to_string()).expect("a session")
+        connector.expect("it can be trusted")
     }
 
     /// What a server responds to a request for its metrics over HTTPS.

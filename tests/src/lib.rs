@@ -28,8 +28,10 @@ pub mod remoting;
 pub mod replica_set;
 pub mod runtime;
 pub mod server;
+pub mod signatures;
 pub mod site;
 pub mod transactions;
+pub mod tunnel;
 pub mod wait;
 pub mod wire;
 

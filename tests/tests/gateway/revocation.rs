@@ -4,7 +4,6 @@
 use super::signatures::{Key, guarded_gateway, send, signed};
 use crate::access::users::{Guarded, password};
 use crate::operate::dashboard_access as dashboard;
-use ring::hmac;
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, TopicSpec};
 use ringmq_tests::amqp::{ACCEPTED, Amqp, Value};
@@ -12,6 +11,7 @@ use ringmq_tests::grpc::{Fields, Grpc};
 use ringmq_tests::mqtt::{Mqtt, Version, packet::Packet};
 use ringmq_tests::remoting::Remoting;
 use ringmq_tests::server::Process;
+use ringmq_tests::signatures::grpc_headers;
 use ringmq_tests::wait::{eventually, until_ok};
 use std::time::Duration;
 
@@ -146,13 +146,8 @@ impl Case {
     }
 
     fn grpc(&self, gateway: &Process) -> Attempt<'_> {
-        let ((access_key, secret), date, name) = (self.key(), "20260101T000000Z", &*self.name);
-        let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
-        let signature = hmac::sign(&secret, date.as_bytes());
-        let hex: String = signature.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
-        let mut client = Grpc::connect(gateway.value("grpc"), "c");
-        let authorization = format!("MQv2-HMAC-SHA1 Credential={access_key}, Signature={hex}");
-        client.headers = vec![("authorization", authorization), ("x-mq-date-time", date.into())];
+        let (mut client, name) = (Grpc::connect(gateway.value("grpc"), "c"), &*self.name);
+        client.headers = grpc_headers(&self.key());
         let (method, request) = if self.consumes {
             let request = Fields::new().name(1, name).part(2, &Fields::new().name(1, name));
             let invisible = Fields::new().number(1, 600);

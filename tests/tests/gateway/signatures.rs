@@ -3,12 +3,11 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::access::users::Guarded;
-use ring::hmac;
-use ringmq_tests::remoting::{Answer, Remoting, gateway, stored};
+use ringmq_tests::remoting::{Remoting, gateway, stored};
 use ringmq_tests::server::Process;
+pub(super) use ringmq_tests::signatures::{Key, send, signed, with_signature};
 use ringmq_tests::wait::{eventually, eventually_ok};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 const SEND: i64 = 310;
 const HEARTBEAT: i64 = 34;
@@ -18,69 +17,6 @@ const CONSUME_DIRECTLY: i64 = 309;
 const OK: i64 = 0;
 const NOT_ONLINE: i64 = 206;
 const NO_PERMISSION: i64 = 16;
-
-/// An access key and its secret.
-pub(super) type Key = (String, String);
-
-/// Signs a request as RocketMQ's clients do, and sends it.
-pub(super) fn signed(
-    to: &mut Remoting,
-    key: &Key,
-    code: i64,
-    fields: &[(&str, &str)],
-    body: &[u8],
-) -> Answer {
-    with_signature(key, fields, body, |fields| to.call(code, fields, body))
-}
-
-/// Passes on the fields of a request, with its access key and signature.
-pub(super) fn with_signature<T>(
-    key: &Key,
-    fields: &[(&str, &str)],
-    body: &[u8],
-    send: impl FnOnce(&[(&str, &str)]) -> T,
-) -> T {
-    let (access_key, secret) = key;
-    let mut fields: BTreeMap<&str, &str> = fields.iter().copied().collect();
-    fields.insert("AccessKey", access_key);
-    let data = [fields.values().copied().collect::<String>().as_bytes(), body].concat();
-    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
-    let signature = base64(hmac::sign(&secret, &data).as_ref());
-    fields.insert("Signature", &signature);
-    send(&fields.into_iter().collect::<Vec<_>>())
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let group = |bytes: &[u8]| {
-        let number = (0..3)
-            .fold(0, |number, at| number << 8 | usize::from(bytes.get(at).copied().unwrap_or(0)));
-        let digit = |at: usize| {
-            if at > bytes.len() { '=' } else { char::from(DIGITS[number >> (18 - 6 * at) & 63]) }
-        };
-        (0..4).map(digit).collect::<String>()
-    };
-    bytes.chunks(3).map(group).collect()
-}
-
-/// Sends a message to queue 0 of a topic.
-pub(super) fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
-    let fields = [
-        ("a", "p"),
-        ("b", topic),
-        ("c", "TBW102"),
-        ("d", "4"),
-        ("e", "0"),
-        ("f", "0"),
-        ("g", "0"),
-        ("h", "0"),
-        ("i", ""),
-        ("j", "0"),
-        ("k", "false"),
-        ("m", "false"),
-    ];
-    signed(to, key, SEND, &fields, b"hello")
-}
 
 pub(super) fn guarded_gateway(cluster: &Guarded, more: &[&str]) -> Process {
     let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());

@@ -6,9 +6,11 @@ use crate::access::tls::metric;
 use crate::access::users::Guarded;
 use ringmq_tests::certificates::Certificates;
 use ringmq_tests::cli::ringmq;
+use ringmq_tests::grpc::{Fields, Grpc};
 use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::server::{PATIENCE, Process};
 use ringmq_tests::site::Site;
+use ringmq_tests::tunnel::Tunnel;
 use ringmq_tests::wait::eventually;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -130,4 +132,44 @@ fn a_client_certificate_stands_for_its_user_until_that_is_deleted() {
     cluster.ok(&["user", "rm", "client"]);
     assert_eq!(open.read(&mut [0]).unwrap(), 0);
     eventually("it is unknown", || remoting.call(106, &[], b"").code == 16);
+}
+
+#[test]
+fn a_client_certificate_stands_for_its_user_over_grpc() {
+    const OK: u64 = 20_000;
+    const UNAUTHORIZED: u64 = 40_100;
+    const FORBIDDEN: u64 = 40_300;
+    let cluster = Guarded::start();
+    let _broker = cluster.broker("a").start();
+    cluster.first_user();
+    for topic in ["orders", "secrets"] {
+        eventually("a topic", || cluster.run("root", &["topic", "create", topic]).0 == Some(0));
+    }
+    let [made, foreign] =
+        ["tls", "foreign"].map(|it| Certificates::new(&cluster.site.folder().join(it), &[]));
+    let more = ["--tls-required", "--tls-client-optional", "--certificate-users=on"];
+    let gateway = guarded_gateway(&cluster, &[&strings(&made.flags(true))[..], &more].concat());
+    let [own, without, untrusted] = [Some(&made), None, Some(&foreign)]
+        .map(|shown| Tunnel::to(port(&gateway, "grpc"), made.connector(shown)));
+    // `None`: the connection has ended.
+    let send = |client: &mut Grpc, topic: &str| {
+        let system = Fields::new().text(3, "id").number(6, 1);
+        let message = Fields::new().name(1, topic).part(3, &system).text(4, "x");
+        let response =
+            client.try_call("SendMessage", &Fields::new().part(1, &message), PATIENCE)?;
+        Some(response.unwrap()[0].get_part(1).get_number(1))
+    };
+    let send_once =
+        |through: &Tunnel| send(&mut Grpc::try_connect(through.address, "other")?, "orders");
+    let mut client = Grpc::try_connect(own.address, "c").unwrap();
+    assert_eq!(send(&mut client, "orders"), Some(UNAUTHORIZED), "there is no such user yet");
+
+    cluster.ok(&["user", "create", "client", "--no-password"]);
+    cluster.ok(&["acl", "create", "client", "--allow", "publish", "--topic", "orders"]);
+    eventually("it may send", || send(&mut client, "orders") == Some(OK));
+    assert_eq!(send(&mut client, "secrets"), Some(FORBIDDEN));
+    assert_eq!([send_once(&without), send_once(&untrusted)], [Some(UNAUTHORIZED), None]);
+
+    cluster.ok(&["user", "rm", "client"]);
+    eventually("it is unknown", || send(&mut client, "orders") == Some(UNAUTHORIZED));
 }

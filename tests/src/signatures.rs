@@ -1,0 +1,85 @@
+//! Requests with the signature of an access key, as RocketMQ's clients make it.
+
+use crate::remoting::{Answer, Remoting};
+use ring::hmac;
+use std::collections::BTreeMap;
+
+const SEND: i64 = 310;
+
+/// An access key and its secret.
+pub type Key = (String, String);
+
+/// Signs a request as RocketMQ's clients do, and sends it.
+pub fn signed(
+    to: &mut Remoting,
+    key: &Key,
+    code: i64,
+    fields: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
+    with_signature(key, fields, body, |fields| to.call(code, fields, body))
+}
+
+/// Passes on the fields of a request, with its access key and signature.
+pub fn with_signature<T>(
+    key: &Key,
+    fields: &[(&str, &str)],
+    body: &[u8],
+    send: impl FnOnce(&[(&str, &str)]) -> T,
+) -> T {
+    let (access_key, secret) = key;
+    let mut fields: BTreeMap<&str, &str> = fields.iter().copied().collect();
+    fields.insert("AccessKey", access_key);
+    let data = [fields.values().copied().collect::<String>().as_bytes(), body].concat();
+    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
+    let signature = base64(hmac::sign(&secret, &data).as_ref());
+    fields.insert("Signature", &signature);
+    send(&fields.into_iter().collect::<Vec<_>>())
+}
+
+fn base64(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let group = |bytes: &[u8]| {
+        let number = (0..3)
+            .fold(0, |number, at| number << 8 | usize::from(bytes.get(at).copied().unwrap_or(0)));
+        let digit = |at: usize| {
+            if at > bytes.len() { '=' } else { char::from(DIGITS[number >> (18 - 6 * at) & 63]) }
+        };
+        (0..4).map(digit).collect::<String>()
+    };
+    bytes.chunks(3).map(group).collect()
+}
+
+/// Sends a message to queue 0 of a topic.
+pub fn send(to: &mut Remoting, key: &Key, topic: &str) -> Answer {
+    send_body(to, key, topic, b"hello")
+}
+
+/// The same with this body.
+pub fn send_body(to: &mut Remoting, key: &Key, topic: &str, body: &[u8]) -> Answer {
+    let fields = [
+        ("a", "p"),
+        ("b", topic),
+        ("c", "TBW102"),
+        ("d", "4"),
+        ("e", "0"),
+        ("f", "0"),
+        ("g", "0"),
+        ("h", "0"),
+        ("i", ""),
+        ("j", "0"),
+        ("k", "false"),
+        ("m", "false"),
+    ];
+    signed(to, key, SEND, &fields, body)
+}
+
+/// The headers that sign every request of a gRPC client.
+pub fn grpc_headers((access_key, secret): &Key) -> Vec<(&'static str, String)> {
+    let date = "20260101T000000Z";
+    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
+    let signature = hmac::sign(&secret, date.as_bytes());
+    let hex: String = signature.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
+    let authorization = format!("MQv2-HMAC-SHA1 Credential={access_key}, Signature={hex}");
+    vec![("authorization", authorization), ("x-mq-date-time", date.into())]
+}
