@@ -12,6 +12,8 @@ const TOOLS: &[(&str, &str)] = &[
     ("strace", "strace"),
     ("valgrind", "valgrind"),
     ("ip", "iproute2"),
+    ("curl", "curl"),
+    ("openssl", "openssl"),
     ("promtool", "prometheus"),
     ("systemd-analyze", "systemd"),
     ("chromium", "chromium"),

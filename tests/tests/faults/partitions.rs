@@ -2,62 +2,16 @@
 //! lost.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::network::{HUB, Network, address, ip};
 use ringmq_tests::elections::{Cluster, Hosts};
 use ringmq_tests::faulty::{FaultyDisk, Operation, Which};
 use ringmq_tests::wait::eventually;
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn ip(args: &str) {
-    let output = Command::new("ip").args(args.split(' ')).output().unwrap();
-    assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
-}
-
-/// Three hosts, and one more with the name servers and this test, in network namespaces.
-struct Network {
-    hub: String,
-    hosts: Vec<String>,
-}
-
-fn address(host: usize) -> IpAddr {
-    format!("10.77.0.{}", 10 + host).parse().unwrap()
-}
-
-const HUB: &str = "10.77.0.1";
-
 impl Network {
-    /// Makes it, and moves this thread to the hub: threads and processes that it starts are there too.
-    fn new() -> Network {
-        let (hub, name) = (format!("ringmq-{}", std::process::id()), std::process::id());
-        ip(&format!("netns add {hub}"));
-        let mut network = Network { hub, hosts: Vec::new() };
-        let hub = &network.hub;
-        ip(&format!("-n {hub} link set dev lo up"));
-        ip(&format!("-n {hub} link add name switch type bridge"));
-        ip(&format!("-n {hub} address add {HUB}/24 dev switch"));
-        ip(&format!("-n {hub} link set dev switch up"));
-        for host in 0..3 {
-            let namespace = format!("ringmq-{name}-{host}");
-            ip(&format!("netns add {namespace}"));
-            network.hosts.push(namespace.clone());
-            let hub = &network.hub;
-            ip(&format!(
-                "-n {hub} link add name to{host} type veth peer name net0 netns {namespace}"
-            ));
-            ip(&format!("-n {hub} link set dev to{host} master switch up"));
-            ip(&format!("-n {namespace} address add {}/24 dev net0", address(host)));
-            ip(&format!("-n {namespace} link set dev lo up"));
-            ip(&format!("-n {namespace} link set dev net0 up"));
-        }
-        let file = std::fs::File::open(format!("/run/netns/{}", network.hub)).unwrap();
-        let network_only = rustix::thread::LinkNameSpaceType::Network;
-        rustix::thread::move_into_link_name_space(file.as_fd(), Some(network_only)).unwrap();
-        network
-    }
-
     /// What this host sends to that address is lost, or arrives again. `None`: the hub.
     fn cut(&self, host: Option<usize>, to: IpAddr, is_cut: bool) {
         let (namespace, device) = match host {
@@ -93,14 +47,6 @@ impl Network {
     }
 }
 
-impl Drop for Network {
-    fn drop(&mut self) {
-        for namespace in self.hosts.iter().chain([&self.hub]) {
-            let _ = Command::new("ip").args(["netns", "delete", namespace]).output();
-        }
-    }
-}
-
 /// promise: ack-is-durable
 #[test]
 fn a_master_that_is_cut_off_is_replaced_and_nothing_is_lost() {
@@ -108,7 +54,7 @@ fn a_master_that_is_cut_off_is_replaced_and_nothing_is_lost() {
     let folder = tempfile::tempdir().unwrap();
     // Programs are built where the package registry can be reached.
     ringmq_tests::server::binary("ringmq");
-    let network = Network::new();
+    let network = Network::new("partitions");
     let names = (1..=3).map(|n| SocketAddr::new(HUB.parse().unwrap(), 9875 + n)).collect();
     let brokers = network.hosts.iter().cloned().zip((0..).map(address)).collect();
     let mut cluster = Cluster::new(folder.path(), &Hosts { names, brokers }, &[]);
