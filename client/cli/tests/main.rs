@@ -22,6 +22,7 @@ mod misreads;
 mod produce;
 mod ranges;
 mod reference;
+mod server_settings;
 mod servers;
 mod top;
 mod trace;
