@@ -334,7 +334,8 @@ impl Link<'_> {
                     self.receive((&mut session, &mut asks), &mut input, &mut out)?;
                 }
             }
-            let is_listed = !session.greeted || self.links.elect(&mut asks, &mut session, &mut out);
+            let is_listed =
+                !session.is_greeted() || self.links.elect(&mut asks, &mut session, &mut out);
             self.links.update(&mut session, is_listed, &mut out);
         }
     }

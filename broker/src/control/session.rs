@@ -11,10 +11,10 @@ use super::exchange::Known;
 use super::routes::Routes;
 use super::topics::Topics;
 use super::users::{self, Users};
-use ringmq_access::exchange::{Credentials, Handshake};
+use ringmq_access::exchange::{ClientHello, Handshake, ServerHello, reason};
 use ringmq_core::route::{BrokerRoute, TopicChange};
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs, Ping, PingArgs, Refusal};
+use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD, Frame};
@@ -58,19 +58,16 @@ pub(super) enum Received {
     Brokers(Vec<Known>),
 }
 
-/// See the module.
+/// The state of one connection to a name server.
 pub(super) struct Session {
     builder: FrameBuilder,
     correlation: u64,
-    pub(super) greeted: bool,
     told: Option<Told>,
     asked: usize,
     topic_bytes: usize,
     /// Heartbeats until the name server is asked for the list of brokers.
     until_brokers: u32,
-    credentials: Option<Credentials>,
-    /// While the name server checks who this is, with its `instance`.
-    handshake: Option<(Handshake, u64)>,
+    handshake: Handshake,
     /// Number of the last change of a user that was sent; `None`: the name server takes none.
     users_told: Option<u64>,
 }
@@ -78,27 +75,25 @@ pub(super) struct Session {
 impl Session {
     /// Begins a connection: appends the greeting.
     pub(super) fn begin(config: &ControlConfig, out: &mut Vec<u8>) -> Session {
-        let mut session = Session {
+        let client = format!("ringmq-broker {} {}", env!("CARGO_PKG_VERSION"), config.broker);
+        let features =
+            frame::FEATURE_FIXED_TOPICS | frame::FEATURE_FUNCTIONS | frame::FEATURE_USER_LIMITS;
+        let hello = ClientHello { features, ..ClientHello::new(&client) };
+        Session {
             builder: FrameBuilder::new(),
             correlation: 0,
-            greeted: false,
             told: None,
             asked: 0,
             topic_bytes: TOPIC_BYTES,
             until_brokers: 0,
-            credentials: config.dial.credentials().cloned(),
-            handshake: None,
+            handshake: Handshake::begin(hello, config.dial.credentials(), out),
             users_told: None,
-        };
-        let client = format!("ringmq-broker {} {}", env!("CARGO_PKG_VERSION"), config.broker);
-        session.request(out, Opcode::Hello, |fbb| {
-            let client = Some(fbb.create_string(&client));
-            let version = u16::from(frame::VERSION);
-            let features =
-                frame::FEATURE_FIXED_TOPICS | frame::FEATURE_FUNCTIONS | frame::FEATURE_USER_LIMITS;
-            Hello::create(fbb, &HelloArgs { version, features, client, ..HelloArgs::default() })
-        });
-        session
+        }
+    }
+
+    /// Whether the handshake is done.
+    pub(super) fn is_greeted(&self) -> bool {
+        self.handshake.is_done()
     }
 
     /// Appends everything that the name server does not know yet. A broker that is drained and
@@ -110,7 +105,7 @@ impl Session {
         (topics, routes): (&Topics, &Routes),
         out: &mut Vec<u8>,
     ) {
-        if !self.greeted {
+        if !self.is_greeted() {
             return;
         }
         match self.told {
@@ -141,7 +136,7 @@ impl Session {
     /// Appends the users that the name server does not know yet. It decides by the newest change, so
     /// a broker may tell it before it registers.
     pub(super) fn share(&mut self, users: &Users, out: &mut Vec<u8>) {
-        while let Some(told) = self.users_told.filter(|told| self.greeted && *told < users.last()) {
+        while let Some(told) = self.users_told.filter(|told| *told < users.last()) {
             let (changes, last) = users.after(told);
             let is_last = last == users.last();
             self.request(out, Opcode::ShareUsers, |fbb| users::write(fbb, &changes, is_last));
@@ -167,7 +162,7 @@ impl Session {
                     BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash })
                 });
             }
-            _ if self.greeted => {
+            _ if self.is_greeted() => {
                 self.request(out, Opcode::Ping, |fbb| Ping::create(fbb, &PingArgs { sent_ms: 0 }));
             }
             _ => {}
@@ -191,21 +186,12 @@ impl Session {
         frame: &Frame<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Received, String> {
+        if !self.is_greeted() {
+            return self.greet(frame, out);
+        }
         let Some(opcode) = frame.header.opcode() else {
             return Err(refusal(frame, "the connection"));
         };
-        if opcode == Opcode::Authenticate {
-            self.correlation += 1;
-            let Some((handshake, instance)) = &mut self.handshake else {
-                return Err("it sent an unsolicited response".to_owned());
-            };
-            let (is_done, instance) = (handshake.take(frame, self.correlation, out)?, *instance);
-            if !is_done {
-                return Ok(Received::Nothing);
-            }
-            (self.handshake, self.greeted) = (None, true);
-            return Ok(Received::Greeted { instance });
-        }
         if frame.header.status() != Status::Ok {
             let fault = refusal(frame, opcode.name());
             if opcode == Opcode::QueryCluster {
@@ -221,24 +207,6 @@ impl Session {
         }
         let unreadable = |error| format!("the response to {} is malformed: {error}", opcode.name());
         match opcode {
-            Opcode::Hello => {
-                let answer = frame::read_table::<HelloAnswer>(frame.table).map_err(unreadable)?;
-                let frame_bytes = answer.max_frame_bytes() as usize;
-                self.topic_bytes = TOPIC_BYTES.min(frame_bytes / 4 * 3);
-                let (features, instance) = (answer.features(), answer.instance());
-                if features & frame::FEATURE_AUTHENTICATE != 0 {
-                    self.users_told = Some(0);
-                }
-                self.correlation += 1;
-                let credentials = self.credentials.as_ref();
-                let handshake = Handshake::begin(credentials, features, self.correlation, out);
-                if let Some(handshake) = handshake {
-                    self.handshake = Some((handshake, instance));
-                    return Ok(Received::Nothing);
-                }
-                self.greeted = true;
-                Ok(Received::Greeted { instance })
-            }
             Opcode::RegisterBroker | Opcode::BrokerChanges | Opcode::BrokerHeartbeat => {
                 let answer = frame::read_table::<BrokerAnswer>(frame.table).map_err(unreadable)?;
                 let correlation = frame.header.correlation.get();
@@ -270,6 +238,17 @@ impl Session {
             }
             _ => Ok(Received::Nothing),
         }
+    }
+
+    fn greet(&mut self, frame: &Frame<'_>, out: &mut Vec<u8>) -> Result<Received, String> {
+        let server = self.handshake.take(frame, out).map_err(|error| error.to_string())?;
+        let &ServerHello { instance, frame_bytes_max, features, .. } = server;
+        if !self.is_greeted() {
+            return Ok(Received::Nothing);
+        }
+        self.topic_bytes = TOPIC_BYTES.min(frame_bytes_max as usize / 4 * 3);
+        self.users_told = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
+        Ok(Received::Greeted { instance })
     }
 
     fn register(&mut self, config: &ControlConfig, topics: &Topics, out: &mut Vec<u8>) {
@@ -398,8 +377,5 @@ fn route_of(topic: &TopicRoute<'_>) -> (String, Vec<BrokerRoute>) {
 }
 
 fn refusal(frame: &Frame<'_>, what: &str) -> String {
-    let status = frame.header.status();
-    let refusal = frame::read_table::<Refusal>(frame.table).ok();
-    let message = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
-    format!("{what} was refused with {status}: {message}")
+    format!("{what} was refused with {}: {}", frame.header.status(), reason(frame))
 }

@@ -7,6 +7,7 @@ use crate::advertise::advertised;
 use crate::config::{BrokerConfig, Role};
 use crate::data_dir::{DataDir, random_id};
 use anyhow::{Context, bail};
+use ringmq_access::exchange::ServerHello;
 use ringmq_core::replicate::page::Page;
 use ringmq_schema::controller::{
     QueryController, QueryControllerAnswer, QueryControllerArgs, RegisterReplica,
@@ -325,15 +326,15 @@ async fn ids(
     address: &str,
 ) -> anyhow::Result<(Vec<u64>, bool)> {
     let mut peer = Peer::connect(dial, address, &config.broker).await?;
-    let (broker, id, shards) = peer.greeted();
-    if (broker, id) != (config.broker.as_str(), 0) {
+    let ServerHello { cluster, broker, broker_id: id, shards, .. } = peer.server().clone();
+    if (broker.as_str(), id) != (config.broker.as_str(), 0) {
         bail!("{address} is broker {broker:?} with the id {id}, not the master");
     }
-    if peer.cluster() != config.cluster {
+    if cluster != config.cluster {
         return Err(anyhow::Error::new(OtherCluster {
             broker: config.broker.clone(),
             address: address.to_owned(),
-            there: peer.cluster().to_owned(),
+            there: cluster,
             here: config.cluster.clone(),
         }));
     }

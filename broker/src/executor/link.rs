@@ -8,13 +8,9 @@ use super::executor::Executor;
 use super::state::BrokerState;
 use crate::net::secured::{AtOnce, receive};
 use crate::sys::runtime::file::Socket;
-use ringmq_access::exchange::Handshake;
+use ringmq_access::exchange::{ClientHello, Handshake, ServerHello};
 use ringmq_core::Input;
-use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs};
-use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
-use ringmq_schema::opcode::Opcode;
 use ringmq_service::tls::explained;
 use ringmq_tls::Session;
 use rustix::event::PollFlags;
@@ -35,7 +31,7 @@ const RECEIVE_BYTES: usize = 2 << 20;
 /// Longest frame that is accepted: a write unit has at most as much as one segment takes of it.
 pub(super) const FRAME_BYTES_MAX: u32 = 64 << 20;
 
-/// See the module.
+/// The socket to the master, while there is one.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     socket: RefCell<Option<Rc<Socket>>>,
@@ -149,10 +145,11 @@ impl Executor {
             Ok(Ok(())) => {}
             Ok(Err(error)) | Err(error) => return Err(failed(error.into())),
         }
-        slot.link.send(&greeting(slot.number, &self.state.config.broker));
-        let (mut buffer, mut filled, mut greeted) = (vec![0; RECEIVE_BYTES], 0, false);
+        let mut hello = Vec::new();
+        let mut handshake = greet(&self.state, slot.number, &mut hello);
+        slot.link.send(&hello);
+        let (mut buffer, mut filled) = (vec![0; RECEIVE_BYTES], 0);
         let (mut is_read, mut is_accepted) = (true, false);
-        let mut handshake: Option<Handshake> = None;
         loop {
             if is_read {
                 self.runtime.ready(&socket, PollFlags::IN).await.map_err(failed)?;
@@ -180,21 +177,19 @@ impl Executor {
                 }
                 let frame = frame::parse(&buffer[done..filled], FRAME_BYTES_MAX);
                 let Ok(Some(frame)) = frame else { break };
-                if greeted {
+                if handshake.is_done() {
                     self.drive(at, self.state.now(), Input::FromMaster { frame });
                     // The first response compares the logs, and the shard may refuse it.
                     if !slot.link.is_given_up.get() && !std::mem::replace(&mut is_accepted, true) {
                         slot.link.reported.take();
                         tracing::info!(shard = slot.number, "replicating from {address}");
                     }
-                } else if !self
-                    .meet_master(&mut handshake, &frame, &slot.link)
-                    .map_err(|why| format!("{address} {why}"))?
-                {
-                    // It checks who this is.
                 } else {
-                    greeted = true;
-                    self.drive(at, self.state.now(), Input::Linked);
+                    self.meet_master(&mut handshake, &frame, &slot.link)
+                        .map_err(|why| format!("{address}: {why}"))?;
+                    if handshake.is_done() {
+                        self.drive(at, self.state.now(), Input::Linked);
+                    }
                 }
                 done += wanted;
                 wanted = 0;
@@ -208,59 +203,45 @@ impl Executor {
         }
     }
 
-    /// Takes an answer of the master before it sends its log. Returns whether it knows this slave.
+    /// Takes a response of the master during the handshake.
     fn meet_master(
         &self,
-        handshake: &mut Option<Handshake>,
+        handshake: &mut Handshake,
         frame: &Frame<'_>,
         link: &Link,
-    ) -> Result<bool, String> {
+    ) -> Result<(), String> {
         let mut out = Vec::new();
-        let is_known = match handshake {
-            Some(handshake) => handshake.take(frame, 0, &mut out)?,
-            None => {
-                self.check_master(frame)?;
-                let features = features_of(frame);
-                *handshake = Handshake::begin(self.state.dial.credentials(), features, 0, &mut out);
-                handshake.is_none()
-            }
-        };
+        let server = handshake.take(frame, &mut out).map_err(|error| error.to_string())?;
+        check_member(&self.state, server)?;
+        if server.broker_id != 0 {
+            return Err("it is a slave too".to_owned());
+        }
         if !out.is_empty() {
             link.send(&out);
         }
-        Ok(is_known)
-    }
-
-    fn check_master(&self, frame: &Frame<'_>) -> Result<(), String> {
-        match check_member(&self.state, frame)? {
-            0 => Ok(()),
-            _ => Err("is a slave too".to_owned()),
-        }
+        Ok(())
     }
 }
 
-/// Returns what a server says of itself in its greeting.
-pub(super) fn features_of(frame: &Frame<'_>) -> u64 {
-    frame::read_table::<HelloAnswer<'_>>(frame.table).map_or(0, |hello| hello.features())
+/// Begins the handshake with a shard of another replica.
+pub(super) fn greet(state: &BrokerState, shard: u16, out: &mut Vec<u8>) -> Handshake {
+    let (version, broker) = (env!("CARGO_PKG_VERSION"), &state.config.broker);
+    let client = format!("ringmq-broker {version} slave of {broker}");
+    let hello = ClientHello { shard, ..ClientHello::new(&client) };
+    Handshake::begin(hello, state.dial.credentials(), out)
 }
 
-/// Checks the greeting of a broker that should be of the same set. Returns its id: 0 is the master's.
-pub(super) fn check_member(state: &BrokerState, frame: &Frame<'_>) -> Result<u32, String> {
-    if frame.header.status() != Status::Ok {
-        return Err(format!("refused the connection with {}", frame.header.status()));
-    }
-    let hello = frame::read_table::<HelloAnswer<'_>>(frame.table)
-        .map_err(|error| format!("sent a malformed Hello response: {error}"))?;
+/// Fails unless the other side is a broker of the same replica set.
+pub(super) fn check_member(state: &BrokerState, server: &ServerHello) -> Result<(), String> {
+    let ServerHello { cluster, broker, shards: there, .. } = server;
     let (config, shards) = (&state.config, state.shards());
-    let is = (hello.cluster().unwrap_or_default(), hello.broker().unwrap_or_default());
-    if is != (config.cluster.as_str(), config.broker.as_str()) {
-        return Err(format!("is broker {:?} of cluster {:?}", is.1, is.0));
+    if (cluster, broker) != (&config.cluster, &config.broker) {
+        return Err(format!("it is broker {broker:?} of cluster {cluster:?}"));
     }
-    if hello.shards() != shards {
-        let there = hello.shards();
-        return Err(format!("has {there} shards, and this data directory has {shards}"));
+    if *there != shards {
+        return Err(format!("it has {there} shards, and this data directory has {shards}"));
     }
-    Ok(hello.broker_id())
+    Ok(())
 }
 
 fn begin(address: SocketAddr) -> io::Result<Socket> {
@@ -276,15 +257,4 @@ fn begin(address: SocketAddr) -> io::Result<Socket> {
         Err(error) => return Err(error),
     }
     Ok(Socket::from(socket))
-}
-
-pub(super) fn greeting(shard: u16, broker: &str) -> Vec<u8> {
-    let mut out = Vec::new();
-    let client = format!("ringmq-broker {} slave of {broker}", env!("CARGO_PKG_VERSION"));
-    FrameBuilder::new().request(&mut out, Opcode::Hello, shard, 0, &[], |fbb| {
-        let client = Some(fbb.create_string(&client));
-        let version = u16::from(frame::VERSION);
-        Hello::create(fbb, &HelloArgs { version, client, shard, ..HelloArgs::default() })
-    });
-    out
 }

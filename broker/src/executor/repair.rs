@@ -3,17 +3,16 @@
 
 use super::deadline::Operation;
 use super::executor::Executor;
-use super::link::{FRAME_BYTES_MAX, check_member, features_of, greeting};
+use super::link::{FRAME_BYTES_MAX, check_member, greet};
 use super::state::BrokerState;
 use crate::config::Role;
 use crate::control::set::other_replicas;
 use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
-use ringmq_access::exchange::Handshake;
+use ringmq_access::exchange::reason;
 use ringmq_core::seam::Awaited;
 use ringmq_core::{DamagedRange, DiskError, Finding, Input, OtherReplicas};
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame, HEADER_BYTES};
 use ringmq_schema::opcode::Opcode;
@@ -212,23 +211,13 @@ fn ask(
     socket.set_write_timeout(Some(PATIENCE))?;
     let session = state.dial.connector().map(|connector| connector.session(address)).transpose()?;
     let mut stream = BlockingStream::new(socket, session).map_err(explained)?;
-    stream.write_all(&greeting(shard, &state.config.broker))?;
-    stream.flush()?;
-    let mut buffer = Vec::new();
-    let greeting = receive(&mut stream, &mut buffer)?;
-    check_member(state, &greeting).map_err(|why| anyhow!("it {why}"))?;
-    let mut request = Vec::new();
-    let features = features_of(&greeting);
-    let credentials = state.dial.credentials();
-    if let Some(mut handshake) = Handshake::begin(credentials, features, 0, &mut request) {
-        loop {
-            stream.write_all(&std::mem::take(&mut request))?;
-            stream.flush()?;
-            let answer = receive(&mut stream, &mut buffer)?;
-            if handshake.take(&answer, 0, &mut request).map_err(|why| anyhow!("it {why}"))? {
-                break;
-            }
-        }
+    let (mut request, mut buffer) = (Vec::new(), Vec::new());
+    let mut handshake = greet(state, shard, &mut request);
+    while !handshake.is_done() {
+        stream.write_all(&std::mem::take(&mut request))?;
+        stream.flush()?;
+        let server = handshake.take(&receive(&mut stream, &mut buffer)?, &mut request)?;
+        check_member(state, server).map_err(anyhow::Error::msg)?;
     }
     FrameBuilder::new().request(&mut request, Opcode::ReplicateRead, shard, 1, &[], |fbb| {
         ReplicateRead::create(fbb, &ReplicateReadArgs { position, bytes })
@@ -237,8 +226,7 @@ fn ask(
     stream.flush()?;
     let answer = receive(&mut stream, &mut buffer)?;
     if answer.header.status() != Status::Ok {
-        let refusal = frame::read_table::<Refusal<'_>>(answer.table).ok();
-        let message = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
+        let message = reason(&answer);
         if matches!(answer.header.status(), Status::OffsetOutOfRange | Status::ReadFailed) {
             return Err(Unavailable(message.to_owned()).into());
         }

@@ -1,5 +1,8 @@
-//! An authentication as a client sends it: two requests `Authenticate`, each after the answer to the
-//! one before. Without I/O, so that every kind of connection can use it.
+//! The beginning of a connection, on the side that opens it. Without I/O, so that every kind of
+//! connection can use it.
+//!
+//! An [`Exchange`] is an authentication: two requests `Authenticate`, each after the response to the
+//! one before. A [`Handshake`] is all that one server says to another first: `Hello`, then that.
 
 use crate::SERVER;
 use crate::scram::{Asking, Expected, MECHANISM, Salted, ScramError};
@@ -157,67 +160,163 @@ pub fn write(
     wire::Authenticate::create(fbb, &args)
 }
 
-/// A whole authentication on a connection of frames.
+/// The correlation of a handshake's requests. Each is alone in flight.
+const CORRELATION: u64 = 1;
+
+/// What a server says of itself when it connects to another.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientHello<'a> {
+    /// Its name in lists of clients.
+    pub client: &'a str,
+    /// The shard that is to serve the connection.
+    pub shard: u16,
+    /// What it understands, as `frame::FEATURE_*`.
+    pub features: u64,
+}
+
+impl ClientHello<'_> {
+    /// For any shard, and without features.
+    pub fn new(client: &str) -> ClientHello<'_> {
+        ClientHello { client, shard: frame::ANY_SHARD, features: 0 }
+    }
+}
+
+/// The response to `Hello`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServerHello {
+    /// Name of its cluster.
+    pub cluster: String,
+    /// Name of the broker.
+    pub broker: String,
+    /// 0: a master.
+    pub broker_id: u32,
+    /// Its number of shards.
+    pub shards: u16,
+    /// A different number at each of its starts.
+    pub instance: u64,
+    /// Longest frame that it accepts.
+    pub frame_bytes_max: u32,
+    /// What it understands, as `frame::FEATURE_*`.
+    pub features: u64,
+}
+
+impl ServerHello {
+    fn read(table: &[u8]) -> Result<ServerHello, HandshakeError> {
+        let hello = frame::read_table::<wire::HelloAnswer<'_>>(table)
+            .map_err(|error| HandshakeError::Malformed(error.to_string()))?;
+        Ok(ServerHello {
+            cluster: hello.cluster().unwrap_or_default().to_owned(),
+            broker: hello.broker().unwrap_or_default().to_owned(),
+            broker_id: hello.broker_id(),
+            shards: hello.shards(),
+            instance: hello.instance(),
+            frame_bytes_max: hello.max_frame_bytes(),
+            features: hello.features(),
+        })
+    }
+}
+
+/// Why a handshake failed. The connection is of no use then.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HandshakeError {
+    /// The other side does not serve this connection.
+    #[error("it refused the connection with {0}: {1}")]
+    Refused(Status, String),
+    /// The other side does not accept the cluster key.
+    #[error("it refused this server with {0}: {1} (cluster_key_file)")]
+    Unauthenticated(Status, String),
+    /// The response to `Hello` cannot be read.
+    #[error("it sent a malformed Hello response: {0}")]
+    Malformed(String),
+    /// A frame that is no response to the last request.
+    #[error("it sent an unsolicited response")]
+    Unsolicited,
+    /// The other side does not prove that it has the cluster key.
+    #[error(transparent)]
+    Proof(#[from] ScramError),
+}
+
+/// `Hello`, and the authentication if both sides have a use for it.
 #[derive(Debug)]
 pub struct Handshake {
-    credentials: Credentials,
-    exchange: Option<Exchange>,
-    /// The server serves nobody else.
-    is_needed: bool,
+    credentials: Option<Credentials>,
+    server: ServerHello,
+    awaited: Awaited,
+}
+
+#[derive(Debug)]
+enum Awaited {
+    Hello,
+    Authenticate(Exchange),
+    Nothing,
 }
 
 impl Handshake {
-    /// Begins, if the server's greeting says that it checks passwords. Appends the first request.
+    /// Begins. Appends the first request.
     pub fn begin(
+        hello: ClientHello<'_>,
         credentials: Option<&Credentials>,
-        features: u64,
-        correlation: u64,
         out: &mut Vec<u8>,
-    ) -> Option<Handshake> {
-        let credentials = credentials.filter(|_| features & frame::FEATURE_AUTHENTICATE != 0)?;
-        let (exchange, message) = Exchange::begin(credentials);
-        request(&message, correlation, out);
-        let is_needed = features & frame::FEATURE_ACCESS != 0;
-        let credentials = credentials.clone();
-        Some(Handshake { credentials, exchange: Some(exchange), is_needed })
+    ) -> Handshake {
+        let ClientHello { client, shard, features } = hello;
+        FrameBuilder::new().request(out, Opcode::Hello, shard, CORRELATION, &[], |fbb| {
+            let (version, client) = (u16::from(frame::VERSION), Some(fbb.create_string(client)));
+            let args = wire::HelloArgs { version, features, shard, client, ..Default::default() };
+            wire::Hello::create(fbb, &args)
+        });
+        let (credentials, server) = (credentials.cloned(), ServerHello::default());
+        Handshake { credentials, server, awaited: Awaited::Hello }
     }
 
-    /// Takes an answer. Appends the next request, or returns true if the server knows this client.
+    /// Takes a response, and appends the next request unless the handshake [is done](Self::is_done).
+    /// Returns who the other side is, so that a wrong server can be left before it gets that request.
     pub fn take(
         &mut self,
-        answer: &Frame<'_>,
-        correlation: u64,
+        response: &Frame<'_>,
         out: &mut Vec<u8>,
-    ) -> Result<bool, String> {
-        if answer.header.status() != Status::Ok {
-            if !self.is_needed {
-                // It has no cluster key yet, and serves everybody.
-                return Ok(true);
+    ) -> Result<&ServerHello, HandshakeError> {
+        let (opcode, status) = (response.header.opcode(), response.header.status());
+        let awaited = std::mem::replace(&mut self.awaited, Awaited::Nothing);
+        let next = match (awaited, opcode, &self.credentials) {
+            (Awaited::Hello, Some(Opcode::Hello), credentials) if status == Status::Ok => {
+                self.server = ServerHello::read(response.table)?;
+                let checks_passwords = self.server.features & frame::FEATURE_AUTHENTICATE != 0;
+                credentials.as_ref().filter(|_| checks_passwords).map(Exchange::begin)
             }
-            let refusal = frame::read_table::<wire::Refusal<'_>>(answer.table).ok();
-            let why = refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given");
-            return Err(format!("refused this server: {why} (cluster_key_file)"));
-        }
-        let exchange = self.exchange.take().ok_or("sent an unsolicited response")?;
-        let next = exchange.answered(&self.credentials, answer.table);
-        match next.map_err(|error| error.to_string())? {
-            Next::Done => Ok(true),
-            Next::Send(exchange, message) => {
-                self.exchange = Some(exchange);
-                request(&message, correlation, out);
-                Ok(false)
+            (Awaited::Authenticate(exchange), Some(Opcode::Authenticate), Some(credentials)) => {
+                if status == Status::Ok {
+                    match exchange.answered(credentials, response.table)? {
+                        Next::Send(exchange, message) => Some((exchange, message)),
+                        Next::Done => None,
+                    }
+                } else if self.server.features & frame::FEATURE_ACCESS == 0 {
+                    // It has no cluster key yet, and serves everybody.
+                    None
+                } else {
+                    return Err(HandshakeError::Unauthenticated(status, reason(response).into()));
+                }
             }
+            _ if status == Status::Ok => return Err(HandshakeError::Unsolicited),
+            _ => return Err(HandshakeError::Refused(status, reason(response).into())),
+        };
+        if let Some((exchange, message)) = next {
+            let (opcode, shard) = (Opcode::Authenticate, frame::ANY_SHARD);
+            FrameBuilder::new()
+                .request(out, opcode, shard, CORRELATION, &[], |fbb| write(fbb, &message));
+            self.awaited = Awaited::Authenticate(exchange);
         }
+        Ok(&self.server)
+    }
+
+    /// Whether other requests may be sent, given that [`Handshake::take`] has not failed.
+    pub fn is_done(&self) -> bool {
+        matches!(self.awaited, Awaited::Nothing)
     }
 }
 
-fn request(message: &str, correlation: u64, out: &mut Vec<u8>) {
-    FrameBuilder::new().request(
-        out,
-        Opcode::Authenticate,
-        frame::ANY_SHARD,
-        correlation,
-        &[],
-        |fbb| write(fbb, message),
-    );
+/// Returns the text of a response whose status is an error.
+pub fn reason<'a>(response: &Frame<'a>) -> &'a str {
+    let refusal = frame::read_table::<wire::Refusal<'_>>(response.table).ok();
+    refusal.and_then(|refusal| refusal.message()).unwrap_or("no reason given")
 }

@@ -1,5 +1,6 @@
 //! Passwords and ACLs, through the public items of the crate.
 
+mod handshake;
 mod passwords;
 mod policies;
 mod random;

@@ -6,6 +6,7 @@
 
 mod bounded;
 pub mod cluster_key;
+pub mod connection;
 mod exposition;
 mod logging;
 pub mod settings;

@@ -8,26 +8,22 @@
 //!   places of votes and heartbeats.
 
 use crate::wire::ASKED_MAX;
-use bytes::{Buf, BytesMut};
-use ringmq_access::exchange::{self, Credentials, Exchange, Next};
+use ringmq_access::exchange::ClientHello;
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::connection::{Hello, HelloAnswer, HelloArgs, Refusal};
 use ringmq_schema::controller::{PeerMessage, PeerMessageArgs};
-use ringmq_schema::error::Status;
-use ringmq_schema::frame::{self, ANY_SHARD, FEATURE_ACCESS, FEATURE_AUTHENTICATE};
+use ringmq_schema::frame::{self, ANY_SHARD};
 use ringmq_schema::limits::FETCH_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
+use ringmq_service::connection::{Connection, Response, timed_out, within};
 use ringmq_service::tls::Dial;
-use ringmq_tls::Stream;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 /// Requests in flight that are reserved for [`Link::send`].
 const RESERVED: usize = 16;
@@ -35,7 +31,6 @@ const RESERVED: usize = 16;
 const HANDSHAKE_SILENCES: u32 = 4;
 /// So may a response, while others arrive.
 const RESPONSE_SILENCES: u32 = 30;
-const READ_BYTES: usize = 16 << 10;
 
 /// The body of a response that is still to come. Waiting for it may be cancelled and resumed.
 #[derive(Debug)]
@@ -61,7 +56,7 @@ impl Request {
     }
 }
 
-/// See the module. It connects when it is used, and its task ends with the last clone.
+/// The way to one name server. It connects when it is used, and its task ends with the last clone.
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     /// The semaphores bound it.
@@ -115,7 +110,7 @@ impl Task {
         while let Some(first) = self.queue.recv().await {
             let (error, mut failed) = match self.connect().await {
                 Err(error) => (error, vec![first]),
-                Ok(stream) => match self.serve(stream, first).await {
+                Ok(connection) => match self.serve(connection, first).await {
                     Ok(()) => return,
                     Err(error) => (error, Vec::new()),
                 },
@@ -129,7 +124,7 @@ impl Task {
         }
     }
 
-    async fn connect(&self) -> io::Result<Stream> {
+    async fn connect(&self) -> io::Result<Connection> {
         let mut socket = Err(io::Error::other("its name has no address"));
         for at in lookup_host(&self.address).await? {
             socket = within(self.silence, TcpStream::connect(at)).await;
@@ -139,31 +134,35 @@ impl Task {
         }
         let socket = socket?;
         socket.set_nodelay(true)?;
-        within(self.silence * HANDSHAKE_SILENCES, greet(&self.dial, &self.address, socket)).await
+        let limit = self.silence * HANDSHAKE_SILENCES;
+        let handshake = async {
+            let stream = self.dial.secure(&self.address, socket).await?;
+            let (hello, key) = (ClientHello::new("ringmq-namesrv"), self.dial.credentials());
+            Connection::open(stream, hello, key, FETCH_BYTES_MAX as u32, limit).await
+        };
+        within(limit, handshake).await
     }
 
     /// Returns `Ok` when nobody has the link any more.
-    async fn serve(&mut self, mut stream: Stream, first: Request) -> io::Result<()> {
-        let (mut input, mut next) = (BytesMut::new(), Some(first));
-        let (mut correlation, mut heard) = (0, Instant::now());
+    async fn serve(&mut self, mut connection: Connection, first: Request) -> io::Result<()> {
+        let (mut next, mut heard) = (Some(first), Instant::now());
         loop {
             if let Some(mut request) = next.take().filter(|request| !request.reply.is_closed()) {
-                correlation += 1;
+                let correlation = connection.next_correlation();
                 let out = encode(correlation, &std::mem::take(&mut request.body));
                 self.in_flight.insert(correlation, (Instant::now(), request));
-                within(self.silence * HANDSHAKE_SILENCES, write(&mut stream, &out)).await?;
+                within(self.silence * HANDSHAKE_SILENCES, connection.write(&out)).await?;
             }
             let due = self.in_flight.first_key_value().map(|(_, (sent, _))| {
                 (heard.max(*sent) + self.silence).min(*sent + self.silence * RESPONSE_SILENCES)
             });
-            input.reserve(READ_BYTES);
             tokio::select! {
                 // After this thread waited for its disk, responses are there and must count first.
                 biased;
-                read = read(&mut stream, &mut input) => {
+                read = connection.read() => {
                     read?;
                     heard = Instant::now();
-                    self.hand_out(&mut input)?;
+                    self.hand_out(&mut connection)?;
                 }
                 () = sleep_until(due.unwrap_or(heard)), if due.is_some() => {
                     return Err(timed_out(self.silence));
@@ -176,8 +175,8 @@ impl Task {
         }
     }
 
-    fn hand_out(&mut self, input: &mut BytesMut) -> io::Result<()> {
-        while let Some((correlation, table)) = take_response(input)? {
+    fn hand_out(&mut self, connection: &mut Connection) -> io::Result<()> {
+        while let Some(Response { correlation, table }) = connection.take_response()? {
             match self.in_flight.remove(&correlation) {
                 Some((_, request)) => request.end(table.and_then(|table| decode(&table))),
                 // An error that is for no request says why the connection ends.
@@ -186,90 +185,6 @@ impl Task {
         }
         Ok(())
     }
-}
-
-fn timed_out(limit: Duration) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {limit:?}"))
-}
-
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(timed_out(limit)))
-}
-
-async fn greet(dial: &Dial, address: &str, socket: TcpStream) -> io::Result<Stream> {
-    let mut stream = dial.secure(address, socket).await?;
-    let mut out = Vec::new();
-    FrameBuilder::new().request(&mut out, Opcode::Hello, ANY_SHARD, 1, &[], |fbb| {
-        let client = Some(fbb.create_string("ringmq-namesrv"));
-        let version = u16::from(frame::VERSION);
-        Hello::create(fbb, &HelloArgs { version, client, ..HelloArgs::default() })
-    });
-    let hello = ask(&mut stream, &out).await?;
-    let hello = frame::read_table::<HelloAnswer<'_>>(&hello).map_err(io::Error::other)?;
-    if let Some(credentials) = dial.credentials()
-        && hello.features() & FEATURE_AUTHENTICATE != 0
-        && let Err(error) = authenticate(&mut stream, credentials).await
-        && hello.features() & FEATURE_ACCESS != 0
-    {
-        return Err(error);
-    }
-    Ok(stream)
-}
-
-async fn authenticate(stream: &mut Stream, credentials: &Credentials) -> io::Result<()> {
-    let (mut exchange, mut message) = Exchange::begin(credentials);
-    loop {
-        let mut out = Vec::new();
-        FrameBuilder::new().request(&mut out, Opcode::Authenticate, ANY_SHARD, 1, &[], |fbb| {
-            exchange::write(fbb, &message)
-        });
-        let answer = ask(stream, &out).await?;
-        match exchange.answered(credentials, &answer).map_err(io::Error::other)? {
-            Next::Done => return Ok(()),
-            Next::Send(next, text) => (exchange, message) = (next, text),
-        }
-    }
-}
-
-/// Sends a request while no other is in flight, and returns the table of its response.
-async fn ask(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
-    write(stream, request).await?;
-    let mut input = BytesMut::with_capacity(READ_BYTES);
-    loop {
-        read(stream, &mut input).await?;
-        if let Some((_, table)) = take_response(&mut input)? {
-            return table;
-        }
-    }
-}
-
-async fn write(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
-    stream.write_all(bytes).await?;
-    stream.flush().await
-}
-
-async fn read(stream: &mut Stream, input: &mut BytesMut) -> io::Result<()> {
-    match stream.read_buf(input).await? {
-        0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection")),
-        _ => Ok(()),
-    }
-}
-
-/// Takes the first response, if all of it has arrived: its correlation, and its table or error.
-fn take_response(input: &mut BytesMut) -> io::Result<Option<(u64, io::Result<Vec<u8>>)>> {
-    let parsed = frame::parse(input, FETCH_BYTES_MAX as u32).map_err(io::Error::other)?;
-    let Some(frame) = parsed else { return Ok(None) };
-    let (correlation, length) = (frame.header.correlation.get(), frame.header.length.get());
-    let table = match frame.header.status() {
-        Status::Ok => Ok(frame.table.to_vec()),
-        status => {
-            let refusal = frame::read_table::<Refusal<'_>>(frame.table).ok();
-            let message = refusal.and_then(|refusal| refusal.message()).unwrap_or_default();
-            Err(io::Error::other(format!("{status}: {message}")))
-        }
-    };
-    input.advance(length as usize);
-    Ok(Some((correlation, table)))
 }
 
 fn encode(correlation: u64, body: &[u8]) -> Vec<u8> {
