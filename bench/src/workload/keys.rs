@@ -42,38 +42,12 @@ fn unknown(key: &str) -> String {
     let nearest = KEYS
         .iter()
         .filter(|known| !UNSUPPORTED.contains(known))
-        .map(|known| (distance(&key.to_lowercase(), &known.to_lowercase()), *known))
+        .map(|known| (strsim::levenshtein(&key.to_lowercase(), &known.to_lowercase()), *known))
         .min();
     match nearest {
         Some((distance, known)) if distance <= 1 + key.len() / 3 => {
             format!("unknown key {key}: did you mean {known}?")
         }
         _ => format!("unknown key {key}; a workload has {}", KEYS[..17].join(", ")),
-    }
-}
-
-/// The number of letters to insert, remove or replace (Levenshtein).
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (at, letter) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = at + 1;
-        for (column, other) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[b.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn distances_count_letters() {
-        assert_eq!((distance("", "abc"), distance("kitten", "sitting")), (3, 3));
     }
 }

@@ -357,21 +357,6 @@ fn text_of(value: &toml::Value) -> Result<String, String> {
 
 /// Returns the key that differs in the fewest letters, if it is near enough to be meant.
 pub fn nearest<C: Config>(wanted: &str) -> Option<&'static str> {
-    let near = C::KEYS.iter().map(|key| (distance(wanted, key.name), key.name)).min()?;
+    let near = C::KEYS.iter().map(|key| (strsim::levenshtein(wanted, key.name), key.name)).min()?;
     (near.0 <= 1 + wanted.len() / 3).then_some(near.1)
-}
-
-/// Returns the number of edits (insert, delete, replace) that turn `a` into `b`.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, to) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(from != *to);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }
