@@ -18,8 +18,8 @@ use crate::shared::{Shared, State};
 use anyhow::{Context, anyhow};
 use ringmq_access::exchange::Credentials;
 use ringmq_access::guard::Guard;
+use ringmq_service::exposure::{self, Guards};
 use ringmq_service::tls::{Dial, Tls, TlsFiles};
-use ringmq_service::{Guards, keep_out};
 use ringmq_tls::Stream;
 use socket2::{Domain, Socket, Type};
 use std::net::SocketAddr;
@@ -51,7 +51,7 @@ pub struct NameServerHandle {
 fn prepare(config: &NamesrvConfig) -> anyhow::Result<Dial> {
     let guards = Guards { tls: config.tls_cert.is_some(), access_control: config.access };
     for listen in [Some(config.listen), config.http_listen].into_iter().flatten() {
-        keep_out(listen.ip(), config.insecure, guards).map_err(anyhow::Error::msg)?;
+        exposure::check(listen.ip(), config.insecure, guards).map_err(anyhow::Error::msg)?;
     }
     let tls = Tls::load(TlsFiles {
         cert: config.tls_cert.clone(),

@@ -21,9 +21,9 @@ use ringmq_addresses::{Endpoint, Poll, is_address, is_url};
 use ringmq_core::{FlushMode, Replication, ShardConfig};
 use ringmq_schema::limits;
 use ringmq_service::cluster_key;
+use ringmq_service::exposure::{self, Guards};
 use ringmq_service::settings::Key;
 use ringmq_service::tls::{Tls, TlsFiles};
-use ringmq_service::{Guards, keep_out};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -450,7 +450,7 @@ impl BrokerConfig {
             return refuse("namesrv", reason);
         }
         let guards = Guards { tls: self.tls_cert.is_some(), access_control: self.checks_access() };
-        if let Err(reason) = keep_out(self.listen, self.insecure, guards) {
+        if let Err(reason) = exposure::check(self.listen, self.insecure, guards) {
             return refuse("listen", reason);
         }
         if self.certificates().count() && self.tls_client_ca.is_none() {

@@ -8,14 +8,13 @@ mod bounded;
 pub mod cluster_key;
 pub mod connection;
 mod exposition;
+pub mod exposure;
 mod logging;
 pub mod settings;
-mod strangers;
 mod supervisor;
 pub mod tls;
 
 pub use bounded::Bounded;
 pub use exposition::{plain, respond};
 pub use logging::start_logging;
-pub use strangers::{Guards, keep_out};
 pub use supervisor::Supervisor;

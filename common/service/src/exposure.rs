@@ -1,8 +1,8 @@
-//! Whether a server may listen where strangers reach it.
+//! Whether a server may listen where other machines reach it.
 
 use std::net::IpAddr;
 
-/// What a server has against strangers.
+/// What protects a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guards {
     /// Its connections are encrypted.
@@ -13,7 +13,7 @@ pub struct Guards {
 
 /// Refuses to listen beyond loopback unless both guards are there, or `insecure` says that it is meant.
 /// The error says what is missing.
-pub fn keep_out(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), String> {
+pub fn check(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), String> {
     let lacks = match guards {
         _ if insecure || listen.is_loopback() => return Ok(()),
         Guards { tls: true, access_control: true } => return Ok(()),
@@ -37,14 +37,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_are_kept_out_until_both_guards_are_there() {
+    fn beyond_loopback_both_guards_are_needed() {
         let (everywhere, here) = ("0.0.0.0".parse().unwrap(), "127.0.0.1".parse().unwrap());
         for (tls, access_control) in [(false, false), (false, true), (true, false), (true, true)] {
             let guards = Guards { tls, access_control };
-            assert!(
-                keep_out(here, false, guards).is_ok() && keep_out(everywhere, true, guards).is_ok()
-            );
-            match keep_out(everywhere, false, guards) {
+            assert!(check(here, false, guards).is_ok() && check(everywhere, true, guards).is_ok());
+            match check(everywhere, false, guards) {
                 Ok(()) => assert!(tls && access_control),
                 Err(why) => {
                     assert!(!(tls && access_control) && why.contains("--insecure"), "{why}")
