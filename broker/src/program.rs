@@ -6,6 +6,7 @@ use crate::config::{ConfigError, Layers, command};
 use crate::{Broker, BrokerConfig, Signals};
 use anyhow::Context;
 use ringmq_service::Supervisor;
+use ringmq_service::program::{CHECK_CONFIG, PRINT_CONFIG, report_valid};
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
@@ -32,19 +33,15 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
         Ok(config) => config,
         Err(error) => return bad_settings(&error),
     };
-    if matches.get_flag("print_config") {
+    if matches.get_flag(PRINT_CONFIG) {
         print!("{}", config.describe(&layers));
         return ExitCode::SUCCESS;
     }
-    if matches.get_flag("check_config") {
+    if matches.get_flag(CHECK_CONFIG) {
         if let Err(error) = config.check_files() {
             return bad_settings(&error);
         }
-        // The settings can be used, but may not be what was meant.
-        for warning in layers.warnings() {
-            eprintln!("ringmq-broker: {warning}");
-        }
-        println!("the settings are valid");
+        report_valid("ringmq-broker", &layers.warnings());
         return ExitCode::SUCCESS;
     }
     for warning in layers.warnings() {

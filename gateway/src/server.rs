@@ -7,9 +7,10 @@ use crate::base::{Base, metrics, readiness, socket};
 use crate::config::Config;
 use crate::mqtt::{self, Mqtt};
 use crate::rocketmq::{Listening, RocketMq, grpc, register, remoting};
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use ringmq_service::settings::Config as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +26,6 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 const FINISH_LIMIT: Duration = Duration::from_secs(5);
 /// How long clients with MQTT and AMQP may take to hear that the gateway stops, and sessions to be handed over.
 const FAREWELL_LIMIT: Duration = Duration::from_secs(5);
-/// With a shorter interval, gateways would take each other for dead all the time.
-const CHECKPOINT_MIN: Duration = Duration::from_millis(100);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -130,12 +129,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
     Box::pin(async move {
         let listen = config.listen;
-        config.check_exposure()?;
-        ensure!(
-            config.mqtt_checkpoint_interval >= CHECKPOINT_MIN,
-            "mqtt_checkpoint_interval is at least {CHECKPOINT_MIN:?}"
-        );
-        ensure!(config.created_queues > 0, "created_queues is at least 1");
+        config.check()?;
         let listener = socket::listen(listen).with_context(|| {
             format!("cannot listen on {listen}: choose another port, or 0 for any")
         })?;

@@ -13,7 +13,7 @@
 //!   [`subscribe`]: which connection wants which topics. All are plain data without I/O;
 //! - [`service`]: requests in, answers out, with these three;
 //! - `gateways`: clients of other protocols, which are passed on;
-//! - [`server`]: the tokio thread around it. [`settings`]: where its [`config`] comes from.
+//! - [`server`]: the tokio thread around it. [`config`]: its settings.
 
 #![forbid(unsafe_code)]
 
@@ -28,7 +28,6 @@ pub mod program;
 pub mod route;
 pub mod server;
 pub mod service;
-pub mod settings;
 mod shared;
 pub mod subscribe;
 mod unheard;

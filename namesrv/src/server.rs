@@ -18,7 +18,7 @@ use crate::shared::{Shared, State};
 use anyhow::{Context, anyhow};
 use ringmq_access::exchange::Credentials;
 use ringmq_access::guard::Guard;
-use ringmq_service::exposure::{self, Guards};
+use ringmq_service::settings::Config as _;
 use ringmq_service::tls::{Dial, Tls, TlsFiles};
 use ringmq_tls::Stream;
 use socket2::{Domain, Socket, Type};
@@ -49,10 +49,7 @@ pub struct NameServerHandle {
 
 /// Checks the settings and reads the certificates and the cluster key.
 fn prepare(config: &NamesrvConfig) -> anyhow::Result<Dial> {
-    let guards = Guards { tls: config.tls_cert.is_some(), access_control: config.access };
-    for listen in [Some(config.listen), config.http_listen].into_iter().flatten() {
-        exposure::check(listen.ip(), config.insecure, guards).map_err(anyhow::Error::msg)?;
-    }
+    config.check()?;
     let tls = Tls::load(TlsFiles {
         cert: config.tls_cert.clone(),
         key: config.tls_key.clone(),

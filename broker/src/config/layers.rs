@@ -32,14 +32,6 @@ pub fn command() -> clap::Command {
         .env("RINGMQ_CONFIG")
         .value_parser(clap::value_parser!(PathBuf))
         .help("TOML file with settings");
-    let print = clap::Arg::new("print_config")
-        .long("print-config")
-        .action(clap::ArgAction::SetTrue)
-        .help("Print every setting with its value and its source, then exit");
-    let check = clap::Arg::new("check_config")
-        .long("check-config")
-        .action(clap::ArgAction::SetTrue)
-        .help("Validate the settings and the certificate and key files, then exit");
     clap::Command::new("ringmq-broker")
         .version(env!("CARGO_PKG_VERSION"))
         .about("RingMQ broker: stores messages and serves producers and consumers")
@@ -47,7 +39,8 @@ pub fn command() -> clap::Command {
             "Precedence of settings: flags, then the environment (RINGMQ_DATA_DIR, ...), then `ringmq config \
              set`, then the file given with --config. RINGMQ_LOG sets what is logged (default: info).",
         )
-        .args([path, print, check])
+        .arg(path)
+        .args(ringmq_service::program::actions())
         .args(settings::arguments::<BrokerConfig>())
 }
 

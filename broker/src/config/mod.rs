@@ -12,7 +12,8 @@ pub(crate) mod overrides;
 mod value;
 
 pub use layers::{ConfigError, Layers, Source, command};
-pub use value::{Access, Bytes, Role, Value};
+pub use ringmq_service::settings::{Bytes, Value};
+pub use value::{Access, Role};
 
 use crate::sys::runtime::choice::WantedRuntime;
 use ringmq_access::Certificates;
@@ -22,41 +23,18 @@ use ringmq_core::{FlushMode, Replication, ShardConfig};
 use ringmq_schema::limits;
 use ringmq_service::cluster_key;
 use ringmq_service::exposure::{self, Guards};
-use ringmq_service::settings::Key;
 use ringmq_service::tls::{Tls, TlsFiles};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
+use value::{Flush, List};
 
-macro_rules! settings {
-    ($($(#[doc = $about:literal])+ $name:ident: $type:ty = $default:expr;)*) => {
-        /// All settings. Each field is a key of the file, `RINGMQ_NAME` in the environment, and
-        /// `--name` as a flag.
-        #[derive(Debug, Clone, PartialEq)]
-        pub struct BrokerConfig {
-            $($(#[doc = $about])+ pub $name: $type,)*
-        }
+ringmq_service::settings! {
+    /// All settings. Each field is a key of the file, `RINGMQ_NAME` in the environment, and `--name`
+    /// as a flag.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct BrokerConfig;
 
-        impl Default for BrokerConfig {
-            fn default() -> BrokerConfig {
-                BrokerConfig { $($name: $default,)* }
-            }
-        }
-
-        pub(crate) const KEYS: &[Key<BrokerConfig>] = &[$(Key {
-            name: stringify!($name),
-            about: concat!($($about),+),
-            set: |config, text| {
-                config.$name = <$type as Value>::parse(text)?;
-                Ok(())
-            },
-            show: |config| Value::show(&config.$name),
-            doubt: <$type as Value>::doubt,
-        },)*];
-    };
-}
-
-settings! {
     /// Name of the cluster.
     cluster: String = "default".to_owned();
     /// Name of the broker. A master and its slaves share one name and form a replica set; the name
@@ -134,12 +112,12 @@ settings! {
     certificate_users: Access = Access::Off;
     /// Certificate names of the cluster's servers, separated by `;`. A server that presents one of
     /// them is authenticated without the cluster key.
-    certificate_servers: Vec<String> = Vec::new();
+    certificate_servers: Vec<String> as List = Vec::new();
     /// Audit log file. One JSON line is appended for each change to users, topics and groups, and
     /// for denied requests.
     audit_file: Option<PathBuf> = None;
     /// Name server addresses, separated by `;`, or an HTTP URL that returns this list.
-    namesrv: Vec<String> = Vec::new();
+    namesrv: Vec<String> as List = Vec::new();
     /// HTTP URL that returns the list of name servers. Used only if namesrv is not set. Only
     /// http:// is supported, and redirects are not followed.
     namesrv_url: Option<String> = None;
@@ -171,7 +149,7 @@ settings! {
     http_listen: Option<SocketAddr> = Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5557));
     /// Flush mode. `sync`: acknowledge messages once they are durable on disk. `async`: acknowledge
     /// them once they are written to the device, and flush within async_flush.
-    flush: FlushMode = FlushMode::Sync;
+    flush: FlushMode as Flush = FlushMode::Sync;
     /// Maximum time between acknowledging a message and flushing it with `flush = "async"`.
     async_flush: Duration = Duration::from_millis(500);
     /// Amount of unflushed data that triggers a flush before async_flush has elapsed.
@@ -748,7 +726,7 @@ impl BrokerConfig {
     pub fn describe(&self, layers: &Layers) -> String {
         let lines = KEYS.iter().map(|key| {
             let value = format!("{} = {:?}", key.name, (key.show)(self));
-            format!("# {}\n{value:<48} # {}\n", key.about.trim(), layers.source(key.name))
+            format!("# {}\n{value:<48} # {}\n", key.about, layers.source(key.name))
         });
         lines.collect()
     }

@@ -90,3 +90,23 @@ fn every_released_spelling_is_accepted() {
         assert_eq!(value.trim_end().trim_matches('"'), *printed, "{server} --{flag}={written}");
     }
 }
+
+#[test]
+fn a_gateway_checks_its_settings_and_files_without_a_cluster() {
+    assert_eq!(stdout(&["gateway", "--check-config"]), "the settings are valid\n");
+    for (flags, reason) in [
+        ("--listen=0.0.0.0:10920", "--insecure"),
+        ("--created-queues=0", "at least 1"),
+        ("--mqtt-checkpoint-interval=1ms", "at least 100ms"),
+        ("--access=on", "cluster_key_file"),
+        ("--cluster-key-file=/nowhere/key", "/nowhere/key"),
+        ("--cluster-tls-ca=/nowhere/ca.pem", "/nowhere/ca.pem"),
+        ("--tls-cert=/nowhere/a.pem --tls-key=/nowhere/a.key", "/nowhere/a.pem"),
+    ] {
+        let mut command = crate::program();
+        let output = command.args(["gateway", "--check-config"]).args(flags.split(' ')).output();
+        let output = output.unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && error.contains(reason), "{flags}: {error}");
+    }
+}

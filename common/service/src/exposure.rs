@@ -11,11 +11,16 @@ pub struct Guards {
     pub access_control: bool,
 }
 
+/// Whether other machines reach an address, and `insecure` does not say that they are trusted.
+pub fn needs_guards(listen: IpAddr, insecure: bool) -> bool {
+    !insecure && !listen.is_loopback()
+}
+
 /// Refuses to listen beyond loopback unless both guards are there, or `insecure` says that it is meant.
 /// The error says what is missing.
 pub fn check(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), String> {
     let lacks = match guards {
-        _ if insecure || listen.is_loopback() => return Ok(()),
+        _ if !needs_guards(listen, insecure) => return Ok(()),
         Guards { tls: true, access_control: true } => return Ok(()),
         Guards { access_control: true, .. } => {
             "passwords and messages are sent unencrypted, because there is no TLS: set tls_cert \

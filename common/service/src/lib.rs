@@ -1,6 +1,7 @@
-//! Code that broker and name server share: [settings] in layers, [certificates](tls), the
-//! [key](cluster_key) by which servers know each other, who may reach a server, a bounded HTTP listener,
-//! metrics in the format that the client asks for, and what systemd hears.
+//! Code that the servers share: [settings](mod@settings) in layers, the [start](program),
+//! [certificates](tls), the [key](cluster_key) by which servers know each other and their
+//! [connections](connection), [who may reach](exposure) a server, the HTTP port for metrics and
+//! health, and what systemd hears.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 
@@ -10,6 +11,7 @@ pub mod connection;
 mod exposition;
 pub mod exposure;
 mod logging;
+pub mod program;
 pub mod settings;
 mod supervisor;
 pub mod tls;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// Longest time for a start in another role. No sign of life comes meanwhile.
 const RESTART_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// See the module.
+/// The way to systemd.
 #[derive(Debug)]
 pub struct Supervisor {
     /// Without a sign of life for this long, systemd starts the server again.

@@ -22,7 +22,23 @@ const SERVER: &str = "$server";
 /// Name under which the gateway produces.
 pub(crate) const NAME: &str = "ringmq-gateway";
 
-/// See the module.
+/// What the files in the settings contain.
+pub(crate) struct Secrets {
+    tls: Acceptor,
+    cluster_tls: Option<Tls>,
+    connector: Option<Connector>,
+    key: Option<String>,
+}
+
+impl Secrets {
+    pub(crate) fn read(config: &Config) -> anyhow::Result<Secrets> {
+        let (tls, cluster_tls) = (Acceptor::new(config)?, config.cluster_tls()?);
+        let connector = cluster_tls.as_ref().map(Tls::connector).transpose()?;
+        Ok(Secrets { tls, cluster_tls, connector, key: config.cluster_key()? })
+    }
+}
+
+/// The state that belongs to no protocol.
 pub(crate) struct Base {
     pub(crate) config: Config,
     pub(crate) client: Client,
@@ -44,9 +60,7 @@ pub(crate) struct Base {
 impl Base {
     /// Connects to the cluster.
     pub(crate) async fn connect(config: Config) -> anyhow::Result<Arc<Base>> {
-        let (tls, cluster_tls) = (Acceptor::new(&config)?, config.cluster_tls()?);
-        let connector = cluster_tls.as_ref().map(Tls::connector).transpose()?;
-        let key = config.cluster_key()?;
+        let Secrets { tls, cluster_tls, connector, key } = Secrets::read(&config)?;
         let client = connect(&config.namesrv, cluster_tls, key.as_deref());
         let client = client.await.context("connecting to the cluster")?;
         let own = Agent::new("", client.clone(), &config).await.context("making the producer")?;

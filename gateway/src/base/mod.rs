@@ -34,4 +34,4 @@ pub(crate) mod time;
 pub(crate) mod tls;
 pub(crate) mod users;
 
-pub(crate) use cluster::{Base, NAME};
+pub(crate) use cluster::{Base, NAME, Secrets};

@@ -103,7 +103,15 @@ fn systemd_hears_when_a_server_is_ready_alive_and_stopping() {
     let folder = tempfile::tempdir().unwrap();
     let broker = BrokerOptions::new("broker-a", &folder.path().join("data")).args();
     let names = ["--listen=127.0.0.1:0".to_owned(), "--http-listen=off".to_owned()];
-    for (server, args) in [("ringmq-broker", broker.as_slice()), ("ringmq-namesrv", &names)] {
+    let cluster = ringmq_tests::server::namesrv("names");
+    let gateway = format!(
+        "--listen=127.0.0.1:0 --broker-port=0 --grpc-port=0 --mqtt-port=0 --amqp-port=0 --namesrv={}",
+        cluster.address()
+    );
+    let gateway: Vec<String> = gateway.split(' ').map(str::to_owned).collect();
+    let servers =
+        [("ringmq-broker", &broker[..]), ("ringmq-namesrv", &names), ("ringmq-gateway", &gateway)];
+    for (server, args) in servers {
         let path = folder.path().join(server);
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -127,4 +135,15 @@ fn systemd_hears_when_a_server_is_ready_alive_and_stopping() {
         hear("STOPPING=1");
         assert_eq!(running.terminate(), Some(0));
     }
+}
+
+#[test]
+fn a_gateway_that_waits_for_name_servers_stops_on_sigterm() {
+    // It accepts connections, and never responds.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut command = Command::new(binary("ringmq-gateway"));
+    command.args(["--listen=127.0.0.1:0", &format!("--namesrv={}", silent.local_addr().unwrap())]);
+    let gateway = Process::spawn("gateway", command).unwrap();
+    let _connection = silent.accept().unwrap();
+    assert_eq!(gateway.terminate(), Some(0));
 }

@@ -1,14 +1,19 @@
 //! Settings in layers: flags win over the environment, the environment over files, and files over
 //! the defaults.
 //!
-//! A server lists its [keys](Key) once. Its flags, variables of the environment, file and errors
-//! all follow from that list.
+//! A server declares its [keys](Key) once, with [`settings!`](crate::settings!). Its flags, variables
+//! of the environment, file and errors all follow from that table.
 //!
 //! Invariants:
 //! - an unknown key is refused in a file and on the command line, with the nearest key that exists;
 //! - other programs set variables of the environment too, so an unknown one there is only a
 //!   warning;
 //! - each error names the place, the key and what is expected.
+
+mod table;
+mod value;
+
+pub use value::{Bytes, Format, Seconds, Switch, Usual, Value};
 
 use ringmq_text::Text;
 use std::collections::BTreeMap;
@@ -265,6 +270,13 @@ impl<C: Config> Layers<C> {
 
     /// Returns the settings in force, checked.
     pub fn resolve(&self) -> Result<C, ConfigError> {
+        let config = self.parse()?;
+        config.check().map_err(|error| self.placed(error))?;
+        Ok(config)
+    }
+
+    /// Returns the settings in force, even if they contradict each other.
+    pub fn parse(&self) -> Result<C, ConfigError> {
         let mut config = C::default();
         for key in C::KEYS {
             let Some((value, source)) = self.values.get(key.name) else { continue };
@@ -273,7 +285,6 @@ impl<C: Config> Layers<C> {
                 ConfigError::Value { at, key: key.name, value, reason }
             })?;
         }
-        config.check().map_err(|error| self.placed(error))?;
         Ok(config)
     }
 
@@ -319,6 +330,23 @@ impl<C: Config> Layers<C> {
             .then(|| format!("these environment variables are not settings: {unknown}"));
         unknown.into_iter().chain(self.doubts()).collect()
     }
+
+    /// Returns a TOML file that says the same, with the source and the meaning of each setting.
+    pub fn printed(&self) -> Result<String, ConfigError> {
+        let config = self.parse()?;
+        let line = |key: &Key<C>| {
+            let value = (key.show)(&config);
+            let is_plain = value.parse::<u64>().is_ok() || value.parse::<bool>().is_ok();
+            let value = if is_plain { value } else { toml::Value::String(value).to_string() };
+            let source = match self.source(key.name) {
+                Source::Environment(_) => "environment".to_owned(),
+                Source::Flag(_) => "flag".to_owned(),
+                source => source.to_string(),
+            };
+            format!("{:<44} # {source}: {}\n", format!("{} = {value}", key.name), key.about)
+        };
+        Ok(C::KEYS.iter().map(line).collect())
+    }
 }
 
 /// Returns a flag for each setting.
@@ -332,7 +360,7 @@ pub fn arguments<C: Config>() -> impl Iterator<Item = clap::Arg> {
             .long(key.flag())
             .visible_aliases(synonyms.map(|(synonym, _)| synonym.replace('_', "-")))
             .value_name("VALUE")
-            .help(format!("{} [default: {shown}]", key.about.trim()));
+            .help(format!("{} [default: {shown}]", key.about));
         if matches!(shown, "true" | "false") {
             argument.num_args(0..=1).default_missing_value("true")
         } else {

@@ -1,0 +1,227 @@
+//! Settings and limits of a name server.
+
+mod value;
+
+pub use value::Peers;
+
+use anyhow::{anyhow, ensure};
+use ringmq_access::Certificates;
+use ringmq_access::exchange::Credentials;
+use ringmq_schema::limits;
+use ringmq_service::cluster_key;
+use ringmq_service::exposure::{self, Guards};
+use ringmq_service::settings::{Config, ConfigError, Key, Switch};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+use value::{FrameBytes, Name, Timeout};
+
+/// Port of name servers (RocketMQ's).
+pub const PORT_DEFAULT: u16 = 9876;
+
+ringmq_service::settings! {
+    /// Settings of a name server. Each field is a key of the file, `RINGMQ_NAMESRV_NAME` in the
+    /// environment, and `--name` as a flag.
+    #[derive(Debug, Clone, PartialEq)]
+    pub struct NamesrvConfig;
+
+    /// Name of this name server, as shown to clients
+    name: String as Name = "namesrv".to_owned();
+    /// Address to listen on; port 0 picks a free port
+    listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT_DEFAULT));
+    /// Listen address for /metrics, /healthz and /readyz; "off" disables the endpoints
+    http_listen: Option<SocketAddr> = None;
+    /// Allow listening on a non-loopback address without TLS or access control
+    insecure: bool = false;
+    /// PEM file with the server certificate, followed by its CA chain. Enables TLS on all ports
+    tls_cert: Option<PathBuf> = None;
+    /// PEM file with the private key for the server certificate
+    tls_key: Option<PathBuf> = None;
+    /// PEM file with the CA certificates for mutual TLS. Clients and brokers must present a
+    /// certificate signed by one of these CAs
+    tls_client_ca: Option<PathBuf> = None;
+    /// Also accept clients without a certificate
+    tls_client_optional: bool = false;
+    /// PEM file with the CA certificates used to verify other name servers, or "system"; if not
+    /// set, the last certificate in tls_cert
+    tls_ca: Option<PathBuf> = None;
+    /// Access control. "on": clients must authenticate, and requests are authorized by ACLs
+    access: bool as Switch = false;
+    /// File with the shared secret that the cluster's servers use to authenticate each other
+    cluster_key_file: Option<PathBuf> = None;
+    /// "on": with access control, authenticate a client as the user named in its certificate,
+    /// without a password
+    certificate_users: bool as Switch = false;
+    /// Certificate names of the cluster's servers, separated by ";". A server that presents one of
+    /// them is authenticated without the cluster key
+    certificate_servers: Vec<String> = Vec::new();
+    /// Maximum number of connections
+    connections_max: usize = 10_000;
+    /// Maximum size of a request frame
+    frame_bytes_max: u32 as FrameBytes = (limits::TABLE_BYTES_MAX + (64 << 10)) as u32;
+    /// Maximum number of topics whose routes one connection may subscribe to
+    subscriptions_max: usize = 100_000;
+    /// Maximum number of topics per route query
+    topics_per_query_max: usize = limits::QUEUES_PER_REQUEST_MAX;
+    /// Maximum number of brokers, including slaves
+    brokers_max: usize = 1_024;
+    /// Maximum number of topics per broker
+    topics_per_broker_max: usize = 200_000;
+    /// Time without a heartbeat after which a broker is considered offline
+    expiry: Duration as Timeout = Duration::from_secs(10);
+    /// How long an offline broker and its topics are remembered
+    remember_brokers: Duration as Timeout = Duration::from_secs(24 * 3_600);
+    /// Time within which a new connection must send its Hello request
+    handshake_timeout: Duration as Timeout = Duration::from_secs(5);
+    /// Timeout for receiving the rest of a partially received frame
+    frame_timeout: Duration as Timeout = Duration::from_secs(5);
+    /// Time after which an idle connection is closed
+    idle_timeout: Duration as Timeout = Duration::from_secs(120);
+    /// Time after which a connection is closed if the peer does not read any of the data sent to it
+    write_timeout: Duration as Timeout = Duration::from_secs(10);
+    /// Node ID of this name server in the controller quorum, which elects masters; 0 disables the
+    /// controller
+    controller: u64 = 0;
+    /// All name servers in the controller quorum, such as 1=a:9876,2=b:9876,3=c:9876
+    peers: Peers = Peers::default();
+    /// Directory in which the controller's Raft log is stored
+    data_dir: PathBuf = PathBuf::from("ringmq-namesrv-data");
+    /// Time without a heartbeat from the controller leader after which a new leader is elected;
+    /// increase it for slow disks
+    election_timeout: Duration as Timeout = Duration::from_millis(600);
+    /// Time without a heartbeat from a master after which the controller starts a failover
+    replica_silence: Duration as Timeout = Duration::from_millis(600);
+    /// Time that an election waits for offline replicas before a master that stepped down
+    /// continues, or before elect_by_majority applies
+    return_wait: Duration as Timeout = Duration::from_secs(10);
+    /// After all in-sync replicas restarted, elect a master when a majority of them is back instead
+    /// of all; messages can be lost if two of them run on restored disks
+    elect_by_majority: bool as Switch = false;
+    /// A replica whose clock is further ahead of the others is not elected while another replica is
+    /// in sync
+    max_clock_skew: Duration as Timeout = Duration::from_secs(60);
+}
+
+impl Config for NamesrvConfig {
+    const KEYS: &'static [Key<NamesrvConfig>] = KEYS;
+    const PREFIX: &'static str = "RINGMQ_NAMESRV_";
+    /// Brokers and clients read these: they say where name servers are.
+    const RESERVED: &'static [&'static str] = &[
+        "RINGMQ_NAMESRV_URL",
+        "RINGMQ_NAMESRV_POLL",
+        "RINGMQ_NAMESRV_URL_TIMEOUT",
+        "RINGMQ_NAMESRV_LOOKUP",
+    ];
+
+    fn check(&self) -> Result<(), ConfigError> {
+        let guards = Guards { tls: self.tls_cert.is_some(), access_control: self.access };
+        let check = |key, at: SocketAddr, guards| {
+            exposure::check(at.ip(), self.insecure, guards)
+                .map_err(|reason| ConfigError::Refused { key, reason })
+        };
+        check("listen", self.listen, guards)?;
+        self.http_listen.map_or(Ok(()), |at| check("http_listen", at, guards))
+    }
+}
+
+impl NamesrvConfig {
+    /// Returns the name and password of servers, if there is a cluster key.
+    pub(crate) fn credentials(&self) -> anyhow::Result<Option<Credentials>> {
+        let key = self.cluster_key_file.as_ref().map(|path| cluster_key::read(path)).transpose();
+        let key = key.map_err(|why| anyhow!("cluster_key_file: {why}"))?;
+        ensure!(
+            !self.certificates().count() || self.tls_client_ca.is_some(),
+            "tls_client_ca: required to request client certificates when certificate_users or \
+             certificate_servers is set"
+        );
+        ensure!(
+            key.is_some() || !self.certificate_servers.is_empty() || !self.access,
+            "the servers of a cluster with access control need a shared secret: create it with \
+             `ringmq generate cluster-key FILE`, and set cluster_key_file. With TLS, \
+             certificate_servers can be used instead"
+        );
+        Ok(key.as_deref().map(Credentials::of_server))
+    }
+
+    /// Returns whom certificates of clients stand for.
+    pub(crate) fn certificates(&self) -> Certificates {
+        let servers = self.certificate_servers.clone();
+        Certificates { are_users: self.certificate_users, servers }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmq_service::settings::{Layers, Source};
+
+    fn file(text: &str) -> Result<Layers<NamesrvConfig>, ConfigError> {
+        let mut layers = Layers::default();
+        layers.text("a.toml".as_ref(), text).map(|()| layers)
+    }
+
+    #[test]
+    fn the_order_of_sources() {
+        let text = "listen = \"127.0.0.1:1\"\nexpiry = \"2 s\"\nbrokers_max = 5\ninsecure = true";
+        let mut layers = file(text).unwrap();
+        let variables = [
+            ("RINGMQ_NAMESRV_LISTEN", "127.0.0.1:2"),
+            ("RINGMQ_NAMESRV", "x:1"),
+            ("RINGMQ_NAMESRV_SERVICE_HOST", "10.0.0.7"),
+        ];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        layers.environment(variables.into_iter()).unwrap();
+        assert_eq!(layers.unknown_variables(), ["RINGMQ_NAMESRV_SERVICE_HOST"]);
+        layers.put("listen", "127.0.0.1:3".into(), Source::Flag("--listen".into())).unwrap();
+        let config = layers.resolve().unwrap();
+        assert_eq!(config.listen.port(), 3);
+        assert_eq!(config.expiry, Duration::from_secs(2));
+        assert_eq!(config.brokers_max, 5);
+        assert!(config.insecure);
+        let text = layers.printed().unwrap();
+        assert!(text.contains("# flag: Address to listen on"), "{text}");
+        assert!(text.contains("# a.toml: Time without a heartbeat after which a broker"), "{text}");
+    }
+
+    #[test]
+    fn what_is_printed_reads_back_the_same() {
+        let text = "http_listen = \"127.0.0.1:80\"\nexpiry = \"1.5s\"\npeers = \"1=a:1, 2=b:2\"";
+        let layers = file(text).unwrap();
+        let again = file(&layers.printed().unwrap()).unwrap();
+        assert_eq!(again.resolve().unwrap(), layers.resolve().unwrap());
+    }
+
+    #[test]
+    fn a_time_without_a_unit_is_doubted_until_another_source_says_it() {
+        let mut layers = file("expiry = 15\nbrokers_max = 5").unwrap();
+        assert_eq!(layers.resolve().unwrap().expiry, Duration::from_secs(15));
+        let doubts: Vec<_> = layers.doubts().collect();
+        assert!(doubts.len() == 1 && doubts[0].contains("15 seconds"), "{doubts:?}");
+        layers.text("b.toml".as_ref(), "expiry = \"15s\"").unwrap();
+        assert_eq!(layers.doubts().count(), 0);
+    }
+
+    #[test]
+    fn faults_say_where_and_what() {
+        let fault =
+            |text: &str| file(text).and_then(|layers| layers.resolve()).unwrap_err().to_string();
+        assert_eq!(
+            fault("conections_max = 3"),
+            "a.toml: there is no setting \"conections_max\": did you mean \"connections_max\"?"
+        );
+        assert_eq!(fault("zzz = 3"), "a.toml: there is no setting \"zzz\"");
+        assert!(
+            fault("expiry = \"3 parsecs\"").contains("not a unit of time: use ms, s, m, h or d")
+        );
+        assert!(fault("expiry = \"0 s\"").contains("more than 0"));
+        assert!(fault("frame_bytes_max = \"9999999 MiB\"").contains("4095 MiB"));
+        let portless = fault("listen = \"127.0.0.1\"");
+        assert!(portless.contains("listen: \"127.0.0.1\" "), "{portless}");
+        assert!(portless.contains("as in 127.0.0.1:9876"), "{portless}");
+        assert!(fault("listen = [1]").contains("array"));
+        assert!(fault("peers = \"a:1\"").contains("as in 1=10.0.0.1:9876"));
+        assert!(fault("peers = \"1=a\"").contains("host:port"));
+        assert!(fault("peers = \"1=a:1,1=b:1\"").contains("twice"));
+        assert!(fault("listen").contains("not valid TOML"));
+    }
+}
