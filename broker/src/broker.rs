@@ -31,6 +31,7 @@ use anyhow::{Context, bail};
 use ringmq_access::exchange::Credentials;
 use ringmq_access::guard::Guard;
 use ringmq_core::elect::{Me, Next};
+use ringmq_service::MetricsToken;
 use ringmq_service::tls::{Dial, Tls};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
@@ -58,6 +59,7 @@ pub struct BrokerHandle {
     address: SocketAddr,
     advertised: String,
     http_address: Option<SocketAddr>,
+    metrics_token: Option<MetricsToken>,
     runtime: &'static str,
     state: Arc<BrokerState>,
     executors: Vec<JoinHandle<anyhow::Result<()>>>,
@@ -86,9 +88,10 @@ impl Broker {
         let own = advertised(&config, SocketAddr::new(config.listen, config.port));
         let set_role = config.role;
         let dial = Dial::new(Tls::load(config.tls_files())?).with(config.credentials()?);
+        let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
         config.role = set::role((&config, &dial), page.as_ref(), &own)?;
         let term = RoleState::new(set_role, config.role, page.as_ref());
-        Broker::start_term(config, &live, term, dial)
+        Broker::start_term(config, &live, term, dial, metrics_token)
     }
 
     fn start_term(
@@ -96,6 +99,7 @@ impl Broker {
         live: &Live,
         term: RoleState,
         dial: Dial,
+        metrics_token: Option<MetricsToken>,
     ) -> anyhow::Result<BrokerHandle> {
         let machine = Machine::look();
         let (default_shards, why) = machine.shards();
@@ -157,7 +161,7 @@ impl Broker {
         let shared = Arc::new(Shared::new(shards));
         let instance = instance_now();
         let advertise = advertised(&config, address);
-        warn_of_strangers(&config);
+        warn_if_alone(&config);
         config.advertise = Some(advertise.clone());
         let control = ControlConfig {
             cluster: config.cluster.clone(),
@@ -184,6 +188,7 @@ impl Broker {
             namesrv_poll: config.namesrv_poll,
             namesrv_lookup: config.namesrv_lookup,
             http_listen: config.http_listen,
+            metrics_token,
             runtime: possible.kind.name(),
             dial: dial.clone(),
         };
@@ -214,6 +219,7 @@ impl Broker {
             address,
             advertised: advertise,
             http_address: control.http_address(),
+            metrics_token,
             runtime: possible.kind.name(),
             state,
             executors: Vec::new(),
@@ -305,7 +311,7 @@ impl BrokerHandle {
         let (port, http_port) = (self.address.port(), self.http_address.map(|http| http.port()));
         let mut term = self.state.term.clone();
         // Files that were damaged meanwhile do not keep it from starting again.
-        let dial = self.state.dial.clone();
+        let (dial, metrics_token) = (self.state.dial.clone(), self.metrics_token);
         term.elected = None;
         term.is_confirmed |= self.state.control.is_confirmed();
         let (clock, mut lead_from_us) = (self.state.clock, 0);
@@ -340,7 +346,7 @@ impl BrokerHandle {
         term.claims = config.role != Role::Slave;
         let epoch = term.elected.as_ref().map(|elected| elected.epoch);
         tracing::info!(role = config.role.show(), epoch, "starting again");
-        Broker::start_term(config, &live, term, dial)
+        Broker::start_term(config, &live, term, dial, metrics_token)
     }
 
     /// Stops the broker. It accepts no more connections and requests, finishes what it began, makes
@@ -497,21 +503,12 @@ impl Drop for BrokerHandle {
     }
 }
 
-/// Warns if the broker cannot be found, or can be reached by more clients than may be intended.
-fn warn_of_strangers(config: &BrokerConfig) {
+/// Warns if the broker cannot be found.
+fn warn_if_alone(config: &BrokerConfig) {
     if config.namesrv.is_empty() && config.namesrv_url.is_none() {
         tracing::warn!(
             "no name server is set, so clients and other brokers cannot find this broker. Set one with \
              --namesrv HOST:PORT"
-        );
-    }
-    if let Some(address) = config.http_listen
-        && !address.ip().is_loopback()
-        && !config.insecure
-    {
-        tracing::warn!(
-            "anyone who can reach {address} can read metrics and health checks, because there is \
-             no authentication. Add --insecure if that is intended"
         );
     }
 }

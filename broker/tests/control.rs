@@ -38,6 +38,7 @@ fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlConfig {
         endpoint: None,
         namesrv_poll: Duration::from_secs(120),
         http_listen: None,
+        metrics_token: None,
         runtime: "io_uring",
         dial: Default::default(),
     }

@@ -1,34 +1,17 @@
-//! `/metrics`, `/healthz`, `/readyz`.
+//! What a name server reports at `/metrics` and `/readyz`.
 
 use crate::shared::Shared;
-use axum::Router;
-use axum::http::HeaderMap;
-use axum::routing::get;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use ringmq_service::Bounded;
+use ringmq_service::http::Report;
 use std::sync::Arc;
-use tokio::net::TcpListener;
 
-/// Serves until the task is ended.
-pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
-    let listener = Bounded::new(listener, shared.dial.tls().cloned());
-    let metrics =
-        async move |headers: HeaderMap| ringmq_service::respond(&headers, scrape(&shared));
-    let router = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(async || "ready\n"));
-    if let Err(error) = axum::serve(listener, router).await {
-        tracing::error!(%error, "metrics and health are no longer served");
-    }
-}
-
-struct Figures(Arc<Shared>);
+#[derive(Clone)]
+pub(crate) struct Figures(pub(crate) Arc<Shared>);
 
 impl std::fmt::Debug for Figures {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -107,11 +90,14 @@ impl Collector for Figures {
     }
 }
 
-fn scrape(shared: &Arc<Shared>) -> String {
-    let mut registry = Registry::default();
-    registry.register_collector(Box::new(Figures(shared.clone())));
-    let mut text = String::new();
-    // Writing to a String does not fail.
-    let _ = encode(&mut text, &registry);
-    text
+impl Report for Figures {
+    fn metrics(&self) -> Result<String, std::fmt::Error> {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self.clone()));
+        encode(&mut text, &registry).map(|()| text)
+    }
+
+    fn readiness(&self) -> Result<String, String> {
+        Ok("ready".to_owned())
+    }
 }

@@ -12,7 +12,7 @@ use crate::config::NamesrvConfig;
 use crate::connection::{Connection, refuse_connection};
 use crate::controller::node;
 use crate::gateways::Gateways;
-use crate::http;
+use crate::http::Figures;
 use crate::service::{Now, Service, Wakers};
 use crate::shared::{Shared, State};
 use anyhow::{Context, anyhow};
@@ -20,6 +20,7 @@ use ringmq_access::exchange::Credentials;
 use ringmq_access::guard::Guard;
 use ringmq_service::settings::Config as _;
 use ringmq_service::tls::{Dial, Tls, TlsFiles};
+use ringmq_service::{MetricsToken, http};
 use ringmq_tls::Stream;
 use socket2::{Domain, Socket, Type};
 use std::net::SocketAddr;
@@ -47,8 +48,8 @@ pub struct NameServerHandle {
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-/// Checks the settings and reads the certificates and the cluster key.
-fn prepare(config: &NamesrvConfig) -> anyhow::Result<Dial> {
+/// Checks the settings and reads the certificates, the cluster key and the metrics token.
+fn prepare(config: &NamesrvConfig) -> anyhow::Result<(Dial, Option<MetricsToken>)> {
     config.check()?;
     let tls = Tls::load(TlsFiles {
         cert: config.tls_cert.clone(),
@@ -57,7 +58,8 @@ fn prepare(config: &NamesrvConfig) -> anyhow::Result<Dial> {
         client_optional: config.tls_client_optional,
         ca: config.tls_ca.clone(),
     })?;
-    Ok(Dial::new(tls).with(config.credentials()?))
+    let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
+    Ok((Dial::new(tls).with(config.credentials()?), metrics_token))
 }
 
 impl NameServer {
@@ -68,7 +70,7 @@ impl NameServer {
 
     /// Binds its ports, then serves on its own thread.
     pub fn start(config: NamesrvConfig) -> anyhow::Result<NameServerHandle> {
-        let dial = prepare(&config)?;
+        let (dial, metrics_token) = prepare(&config)?;
         let listener = bind(config.listen)?;
         let http_listener = config.http_listen.map(bind).transpose()?;
         let address = listener.local_addr().context("reading the address listened on")?;
@@ -97,7 +99,13 @@ impl NameServer {
                     Err(error) => started.send(Err(error)),
                     Ok(runtime) => {
                         let listeners = (listener, http_listener);
-                        let served = run((config, dial), listeners, controller, stopped, &started);
+                        let served = run(
+                            (config, dial, metrics_token),
+                            listeners,
+                            controller,
+                            stopped,
+                            &started,
+                        );
                         runtime.block_on(served).or_else(|error| started.send(Err(error)))
                     }
                 };
@@ -174,7 +182,7 @@ async fn accept(listener: &TcpListener, dial: &Dial) -> std::io::Result<(Stream,
 }
 
 async fn run(
-    (config, dial): (NamesrvConfig, Dial),
+    (config, dial, metrics_token): (NamesrvConfig, Dial, Option<MetricsToken>),
     (listener, http_listener): (std::net::TcpListener, Option<std::net::TcpListener>),
     controller: Option<node::Running>,
     mut stopped: oneshot::Receiver<()>,
@@ -202,7 +210,8 @@ async fn run(
         async move { dial.follow().await }
     });
     if let Some(listener) = http_listener {
-        others.spawn(http::serve(listener, shared.clone()));
+        let (tls, report) = (shared.dial.tls().cloned(), Arc::new(Figures(shared.clone())));
+        others.spawn(http::serve(listener, tls, metrics_token, report));
     }
     let (mut connections, mut refusals) = (JoinSet::new(), JoinSet::new());
     let mut next_session = 1;

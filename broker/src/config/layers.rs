@@ -1,6 +1,7 @@
 //! Sources of the broker's settings: defaults < TOML file < environment `RINGMQ_*` < flags.
 
 use super::{BrokerConfig, KEYS};
+use ringmq_service::exposure::{self, Guards};
 use ringmq_service::settings::{self, Config, Key};
 use std::path::PathBuf;
 
@@ -20,6 +21,11 @@ impl Config for BrokerConfig {
 
     fn check(&self) -> Result<(), ConfigError> {
         BrokerConfig::check(self)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let (tls, access_control) = (self.tls_cert.is_some(), self.metrics_token_file.is_some());
+        exposure::metrics_warning(self.http_listen, self.insecure, Guards { tls, access_control })
     }
 }
 

@@ -21,9 +21,9 @@ use ringmq_access::exchange::Credentials;
 use ringmq_addresses::{Endpoint, Poll, is_address, is_url};
 use ringmq_core::{FlushMode, Replication, ShardConfig};
 use ringmq_schema::limits;
-use ringmq_service::cluster_key;
 use ringmq_service::exposure::{self, Guards};
 use ringmq_service::tls::{Tls, TlsFiles};
+use ringmq_service::{MetricsToken, cluster_key};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -147,6 +147,9 @@ ringmq_service::settings! {
     /// Listen address for /metrics, /healthz and /readyz; port 0 picks a free port, `off` disables
     /// the endpoints.
     http_listen: Option<SocketAddr> = Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5557));
+    /// File with a token that requests for /metrics must send as `Authorization: Bearer TOKEN`. If
+    /// not set, /metrics needs no authentication.
+    metrics_token_file: Option<PathBuf> = None;
     /// Flush mode. `sync`: acknowledge messages once they are durable on disk. `async`: acknowledge
     /// them once they are written to the device, and flush within async_flush.
     flush: FlushMode as Flush = FlushMode::Sync;
@@ -575,9 +578,10 @@ impl BrokerConfig {
         }
     }
 
-    /// Reads the certificates and the cluster key, as a start does.
+    /// Reads the certificates, the metrics token and the cluster key, as a start does.
     pub(crate) fn check_files(&self) -> Result<(), ConfigError> {
         Tls::load(self.tls_files())?;
+        MetricsToken::read(self.metrics_token_file.as_deref())?;
         self.credentials().map(drop)
     }
 

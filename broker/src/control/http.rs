@@ -6,11 +6,7 @@
 use super::scrape::Scraper;
 use super::{ControlConfig, Shared, until_stopped};
 use anyhow::Context as _;
-use axum::Router;
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::IntoResponse as _;
-use axum::routing::get;
-use ringmq_service::Bounded;
+use ringmq_service::http::{self, Report};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -35,46 +31,47 @@ pub(super) async fn run(
 ) {
     let Some(listener) = listener else { return };
     let listener = match TcpListener::from_std(listener) {
-        Ok(listener) => Bounded::new(listener, config.dial.tls().cloned()),
+        Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "metrics and health are not served"),
     };
-    let scraper = Arc::new(Scraper::new(
+    let scraper = Scraper::new(
         (&config.cluster, &config.broker),
         config.runtime,
         (shared.clone(), config.dial.clone()),
-    ));
-    let metrics = async move |headers: HeaderMap| match scraper.scrape() {
-        Ok(text) => ringmq_service::respond(&headers, text),
-        Err(_) => {
-            let text = "the metrics could not be encoded\n";
-            (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
-        }
-    };
-    let is_to_be_found = !config.is_alone();
-    let ready = async move || match shared.unready() {
-        // A restart would not cure this, and clients that know the broker are served.
-        None if is_to_be_found && shared.link_count() == 0 => {
-            let text =
-                "ready, but registered at no name server: new clients do not find this broker\n";
-            (StatusCode::OK, text.to_owned())
-        }
-        None => match shared.unrepaired_bytes() {
-            0 => (StatusCode::OK, "ready\n".to_owned()),
-            // All other messages are served.
-            bytes => (StatusCode::OK, format!("ready, but {bytes} bytes of the log are corrupt\n")),
-        },
-        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-    };
-    let router = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(ready));
+    );
+    let report = Arc::new(BrokerReport { scraper, shared, is_to_be_found: !config.is_alone() });
     tokio::select! {
-        result = async { axum::serve(listener, router).await } => {
-            if let Err(error) = result {
-                tracing::error!(%error, "metrics and health are no longer served");
-            }
-        }
+        () = http::serve(listener, config.dial.tls().cloned(), config.metrics_token, report) => {}
         () = until_stopped(&mut stopped) => {}
+    }
+}
+
+struct BrokerReport {
+    scraper: Scraper,
+    shared: Arc<Shared>,
+    /// It has name servers.
+    is_to_be_found: bool,
+}
+
+impl Report for BrokerReport {
+    fn metrics(&self) -> Result<String, std::fmt::Error> {
+        self.scraper.scrape()
+    }
+
+    fn readiness(&self) -> Result<String, String> {
+        if let Some(reason) = self.shared.unready() {
+            return Err(reason);
+        }
+        // A restart would not cure this, and clients that know the broker are served.
+        if self.is_to_be_found && self.shared.link_count() == 0 {
+            let text =
+                "ready, but registered at no name server: new clients do not find this broker";
+            return Ok(text.to_owned());
+        }
+        Ok(match self.shared.unrepaired_bytes() {
+            0 => "ready".to_owned(),
+            // All other messages are served.
+            bytes => format!("ready, but {bytes} bytes of the log are corrupt"),
+        })
     }
 }

@@ -34,6 +34,7 @@ use anyhow::{Context, anyhow, bail};
 use ringmq_addresses::Endpoint;
 use ringmq_core::config::Elected;
 use ringmq_core::elect::Me;
+use ringmq_service::MetricsToken;
 use ringmq_service::tls::Dial;
 use roster::Roster;
 use std::net::SocketAddr;
@@ -85,6 +86,8 @@ pub struct ControlConfig {
     pub namesrv_lookup: Duration,
     /// Where to serve `/metrics`, `/healthz` and `/readyz`; port 0 picks one.
     pub http_listen: Option<SocketAddr>,
+    /// What `/metrics` asks for.
+    pub metrics_token: Option<MetricsToken>,
     /// How it connects to other servers, with the certificate of its own ports.
     pub dial: Dial,
 }
@@ -118,6 +121,7 @@ impl ControlConfig {
             namesrv_poll: Duration::from_secs(120),
             namesrv_lookup: Duration::from_secs(5),
             http_listen: None,
+            metrics_token: None,
             dial: Dial::default(),
             runtime: "io_uring",
         }

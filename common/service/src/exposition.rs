@@ -10,7 +10,7 @@ const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Answers with metrics in the format that the request accepts. `open_metrics` is their text as
 /// OpenMetrics.
-pub fn respond(request: &HeaderMap, open_metrics: String) -> Response {
+pub(crate) fn respond(request: &HeaderMap, open_metrics: String) -> Response {
     let mut accepted = request.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     if accepted.any(|value| value.contains("application/openmetrics-text")) {
         ([(CONTENT_TYPE, OPEN_METRICS)], open_metrics).into_response()

@@ -1,6 +1,6 @@
 //! Whether a server may listen where other machines reach it.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// What protects a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +35,28 @@ pub fn check(listen: IpAddr, insecure: bool, guards: Guards) -> Result<(), Strin
         "{listen} can be reached from other machines, and {lacks}. Listen on 127.0.0.1, or add --insecure if the \
          network is trusted"
     ))
+}
+
+/// Returns a warning if other machines can read the metrics at `http_listen`, or the token for them.
+pub fn metrics_warning(
+    http_listen: Option<SocketAddr>,
+    insecure: bool,
+    guards: Guards,
+) -> Option<String> {
+    let at = http_listen.filter(|at| needs_guards(at.ip(), insecure))?;
+    let risk = match guards {
+        Guards { tls: true, access_control: true } => return None,
+        Guards { access_control: true, .. } => {
+            format!("the token of metrics_token_file is sent unencrypted to {at}: enable TLS")
+        }
+        Guards { tls: true, .. } => {
+            format!("anyone who can reach {at} can read the metrics: set metrics_token_file")
+        }
+        _ => format!(
+            "anyone who can reach {at} can read the metrics: set metrics_token_file and enable TLS"
+        ),
+    };
+    Some(format!("{risk}, or add --insecure if the network is trusted"))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use super::users::{Agent, Agents};
 use crate::config::Config;
 use anyhow::Context;
 use ringmq::{Admin, Client, GroupAccess, NameServers, Result, Tls};
+use ringmq_service::MetricsToken;
 use ringmq_tls::Connector;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,13 +29,15 @@ pub(crate) struct Secrets {
     cluster_tls: Option<Tls>,
     connector: Option<Connector>,
     key: Option<String>,
+    metrics_token: Option<MetricsToken>,
 }
 
 impl Secrets {
     pub(crate) fn read(config: &Config) -> anyhow::Result<Secrets> {
         let (tls, cluster_tls) = (Acceptor::new(config)?, config.cluster_tls()?);
         let connector = cluster_tls.as_ref().map(Tls::connector).transpose()?;
-        Ok(Secrets { tls, cluster_tls, connector, key: config.cluster_key()? })
+        let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
+        Ok(Secrets { tls, cluster_tls, connector, key: config.cluster_key()?, metrics_token })
     }
 }
 
@@ -55,12 +58,13 @@ pub(crate) struct Base {
     pub(crate) stopping: watch::Sender<bool>,
     /// If connections to the cluster are encrypted.
     pub(crate) connector: Option<Connector>,
+    pub(crate) metrics_token: Option<MetricsToken>,
 }
 
 impl Base {
     /// Connects to the cluster.
     pub(crate) async fn connect(config: Config) -> anyhow::Result<Arc<Base>> {
-        let Secrets { tls, cluster_tls, connector, key } = Secrets::read(&config)?;
+        let Secrets { tls, cluster_tls, connector, key, metrics_token } = Secrets::read(&config)?;
         let client = connect(&config.namesrv, cluster_tls, key.as_deref());
         let client = client.await.context("connecting to the cluster")?;
         let own = Agent::new("", client.clone(), &config).await.context("making the producer")?;
@@ -75,6 +79,7 @@ impl Base {
             figures: Arc::default(),
             stopping: watch::Sender::new(false),
             connector,
+            metrics_token,
             config,
             client,
         }))

@@ -3,9 +3,6 @@
 use super::Base;
 use super::readiness::Readiness;
 use super::stalls::Stalls;
-use axum::Router;
-use axum::http::{HeaderMap, StatusCode};
-use axum::routing::get;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -13,7 +10,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use ringmq_service::Bounded;
+use ringmq_service::http::{self, Report};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -205,13 +202,27 @@ impl Collector for All {
     }
 }
 
-fn scrape(figures: &Arc<Figures>) -> String {
-    let mut registry = Registry::default();
-    registry.register_collector(Box::new(All(Arc::clone(figures))));
-    let mut text = String::new();
-    // Writing to a String does not fail.
-    let _ = encode(&mut text, &registry);
-    text
+struct GatewayReport {
+    base: Arc<Base>,
+    readiness: watch::Receiver<Readiness>,
+}
+
+impl Report for GatewayReport {
+    fn metrics(&self) -> Result<String, fmt::Error> {
+        let figures = Arc::clone(&self.base.figures);
+        let expiry = self.base.tls.given().map_or(0, |tls| tls.expiry());
+        figures.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(All(figures)));
+        encode(&mut text, &registry).map(|()| text)
+    }
+
+    fn readiness(&self) -> Result<String, String> {
+        if self.base.is_stopping() {
+            return Err("stopping".to_owned());
+        }
+        self.readiness.borrow().clone().map(|()| "ready".to_owned())
+    }
 }
 
 /// Serves `/metrics`, `/healthz` and `/readyz` until the task is ended.
@@ -220,27 +231,7 @@ pub(crate) async fn serve(
     base: Arc<Base>,
     readiness: watch::Receiver<Readiness>,
 ) {
-    let (figures, stopping) = (Arc::clone(&base.figures), base.stopping.subscribe());
-    let certificate = base.tls.given().cloned();
-    let listener = Bounded::new(listener, certificate.clone().filter(|_| base.config.tls_required));
-    let ready = async move || {
-        let stops = *stopping.borrow();
-        let readiness = if stops { Err("stopping".to_owned()) } else { readiness.borrow().clone() };
-        match readiness {
-            Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
-            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-        }
-    };
-    let metrics = async move |headers: HeaderMap| {
-        let expiry = certificate.as_ref().map_or(0, |tls| tls.expiry());
-        figures.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
-        ringmq_service::respond(&headers, scrape(&figures))
-    };
-    let router = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/healthz", get(async || "ok\n"))
-        .route("/readyz", get(ready));
-    if let Err(error) = axum::serve(listener, router).await {
-        tracing::error!(%error, "metrics and health are no longer served");
-    }
+    let tls = base.tls.given().filter(|_| base.config.tls_required).cloned();
+    let token = base.metrics_token;
+    http::serve(listener, tls, token, Arc::new(GatewayReport { base, readiness })).await;
 }

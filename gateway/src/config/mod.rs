@@ -6,8 +6,9 @@ mod value;
 pub use value::MqttOrder;
 
 use ringmq::Tls;
+use ringmq_service::cluster_key;
+use ringmq_service::exposure::{self, Guards};
 use ringmq_service::settings::{self, ConfigError, Key, Seconds, Switch};
-use ringmq_service::{cluster_key, exposure};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -61,6 +62,9 @@ ringmq_service::settings! {
     amqp_tls_port: Option<u16> as Port = Some(5671);
     /// Listen address for metrics and health checks, or off; port 0 picks a free port
     http_listen: Option<SocketAddr> = None;
+    /// File with a token that requests for /metrics must send as `Authorization: Bearer TOKEN`. If
+    /// not set, /metrics needs no authentication
+    metrics_token_file: Option<PathBuf> = None;
     /// PEM file with the certificate presented to TLS clients; if not set, the gateway generates a
     /// self-signed certificate
     tls_certificate: String as Trimmed = String::new();
@@ -287,6 +291,14 @@ impl settings::Config for Config {
             Some((key, _)) => Err(refused(key, "at least 1")),
             None => Ok(()),
         }
+    }
+
+    fn warning(&self) -> Option<String> {
+        let (tls, access_control) = (
+            self.tls_required && !self.tls_certificate.is_empty(),
+            self.metrics_token_file.is_some(),
+        );
+        exposure::metrics_warning(self.http_listen, self.insecure, Guards { tls, access_control })
     }
 }
 

@@ -31,6 +31,9 @@ ringmq_service::settings! {
     listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT_DEFAULT));
     /// Listen address for /metrics, /healthz and /readyz; "off" disables the endpoints
     http_listen: Option<SocketAddr> = None;
+    /// File with a token that requests for /metrics must send as `Authorization: Bearer TOKEN`. If
+    /// not set, /metrics needs no authentication
+    metrics_token_file: Option<PathBuf> = None;
     /// Allow listening on a non-loopback address without TLS or access control
     insecure: bool = false;
     /// PEM file with the server certificate, followed by its CA chain. Enables TLS on all ports
@@ -115,12 +118,18 @@ impl Config for NamesrvConfig {
 
     fn check(&self) -> Result<(), ConfigError> {
         let guards = Guards { tls: self.tls_cert.is_some(), access_control: self.access };
-        let check = |key, at: SocketAddr, guards| {
-            exposure::check(at.ip(), self.insecure, guards)
-                .map_err(|reason| ConfigError::Refused { key, reason })
-        };
-        check("listen", self.listen, guards)?;
-        self.http_listen.map_or(Ok(()), |at| check("http_listen", at, guards))
+        exposure::check(self.listen.ip(), self.insecure, guards)
+            .map_err(|reason| ConfigError::Refused { key: "listen", reason })?;
+        // With TLS and access control, metrics without a token are only worth the warning.
+        match self.warning().filter(|_| !(guards.tls && guards.access_control)) {
+            Some(reason) => Err(ConfigError::Refused { key: "http_listen", reason }),
+            None => Ok(()),
+        }
+    }
+
+    fn warning(&self) -> Option<String> {
+        let (tls, access_control) = (self.tls_cert.is_some(), self.metrics_token_file.is_some());
+        exposure::metrics_warning(self.http_listen, self.insecure, Guards { tls, access_control })
     }
 }
 

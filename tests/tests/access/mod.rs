@@ -3,6 +3,7 @@
 mod audit;
 mod certified;
 mod limits;
+mod metrics_token;
 mod quotas;
 mod secret_files;
 pub(crate) mod teams;

@@ -66,6 +66,11 @@ pub trait Config: Default + 'static {
     fn check(&self) -> Result<(), ConfigError> {
         Ok(())
     }
+
+    /// Returns a warning about values that work, but may not be what was meant.
+    fn warning(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Where a value comes from.
@@ -328,7 +333,8 @@ impl<C: Config> Layers<C> {
         let unknown = self.unknown.join(", ");
         let unknown = (!unknown.is_empty())
             .then(|| format!("these environment variables are not settings: {unknown}"));
-        unknown.into_iter().chain(self.doubts()).collect()
+        let of_config = self.parse().ok().and_then(|config| config.warning());
+        unknown.into_iter().chain(self.doubts()).chain(of_config).collect()
     }
 
     /// Returns a TOML file that says the same, with the source and the meaning of each setting.
