@@ -97,6 +97,8 @@ fn a_gateway_checks_its_settings_and_files_without_a_cluster() {
     for (flags, reason) in [
         ("--listen=0.0.0.0:10920", "--insecure"),
         ("--created-queues=0", "at least 1"),
+        ("--user-login-failures-max=0", "at least 1"),
+        ("--address-login-failures-max=0", "at least 1"),
         ("--mqtt-checkpoint-interval=1ms", "at least 100ms"),
         ("--access=on", "cluster_key_file"),
         ("--cluster-key-file=/nowhere/key", "/nowhere/key"),

@@ -23,9 +23,6 @@ use tokio::sync::Semaphore;
 
 /// Failures are counted for this long.
 const WINDOW: Duration = Duration::from_secs(1);
-/// Wrong passwords that an address may try in this time for one user, and for all.
-const USER_FAILURES_MAX: u32 = 3;
-const ADDRESS_FAILURES_MAX: u32 = 100;
 /// Failures in this time that reach a broker's audit log. After 10, it would refuse the gateway itself.
 const AUDITED_MAX: u32 = 3;
 /// Most counters, and most right passwords, that are remembered.
@@ -58,7 +55,7 @@ enum Counted {
     All,
 }
 
-/// See the module.
+/// Checks passwords, and counts the wrong ones.
 pub(crate) struct Passwords {
     key: hmac::Key,
     /// By the hash of name and password: the keys that it is right for.
@@ -120,8 +117,8 @@ impl Passwords {
             return Err(Rejected::Wrong);
         };
         let limits = [
-            (Counted::User(address, name.to_owned()), USER_FAILURES_MAX),
-            (Counted::Address(address), ADDRESS_FAILURES_MAX),
+            (Counted::User(address, name.to_owned()), base.config.user_login_failures_max),
+            (Counted::Address(address), base.config.address_login_failures_max),
         ];
         let check_limits = || match limits.iter().any(|(of, max)| self.count(of, 0) >= *max) {
             true => Err(Rejected::Throttled),

@@ -45,6 +45,12 @@ ringmq_service::settings! {
     cluster_key_file: String as Trimmed = String::new();
     /// User for clients without credentials when access = on; if not set, such clients are rejected
     anonymous_user: String as Trimmed = String::new();
+    /// Maximum number of wrong MQTT or AMQP passwords per second for one user from one IP address;
+    /// that user is then rejected from that address for the rest of the second
+    user_login_failures_max: u32 = 3;
+    /// Maximum number of wrong MQTT or AMQP passwords per second from one IP address; all passwords
+    /// from that address are then rejected for the rest of the second
+    address_login_failures_max: u32 = 100;
     /// Listen address that RocketMQ clients use as their name server; port 0 picks a free port
     listen: SocketAddr = ([127, 0, 0, 1], 10920).into();
     /// RocketMQ remoting port for the first broker; the port of each further broker is 4 higher. 0
@@ -286,7 +292,11 @@ impl settings::Config for Config {
                 format!("at least {CHECKPOINT_MIN:?}"),
             ));
         }
-        let counts = [("created_queues", self.created_queues)];
+        let counts = [
+            ("created_queues", self.created_queues),
+            ("user_login_failures_max", self.user_login_failures_max),
+            ("address_login_failures_max", self.address_login_failures_max),
+        ];
         match counts.into_iter().find(|(_, count)| *count == 0) {
             Some((key, _)) => Err(refused(key, "at least 1")),
             None => Ok(()),

@@ -5,6 +5,7 @@ mod compacted_topics;
 mod faults;
 mod fixed_topics;
 mod grpc;
+mod login_limits;
 mod lost_brokers;
 mod mixed_groups;
 mod monitors;
