@@ -45,7 +45,7 @@ struct Users {
     stamps: HashMap<String, u64>,
 }
 
-/// See the module.
+/// The gateway's copy of all users, and what each takes of it.
 pub(crate) struct Accounts {
     users: RwLock<Users>,
     sealer: Option<Sealer>,

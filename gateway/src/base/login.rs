@@ -9,7 +9,7 @@ use ringmq_access::scram::Keys;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-/// See the module.
+/// The user of an open connection.
 pub(crate) struct Login {
     changes: Changes,
     /// Of the password that it came with, if it did.
