@@ -178,8 +178,9 @@ mod tests {
             *self.copies.entry(message).or_default() += 1;
         }
 
-        /// The gateway gets a message, and may stop before or after it is stored.
-        fn publish(&mut self, id: u16, is_repeat: bool) {
+        /// The gateway gets a message, and may stop before or after it is stored. `false`: the client has
+        /// not waited for the look-ups.
+        fn publish(&mut self, id: u16, is_repeat: bool) -> bool {
             let message = self.sending[&id].0;
             if is_repeat {
                 for number in self.live.candidates(id) {
@@ -187,12 +188,11 @@ mod tests {
                         assert_eq!(*found, message, "another message has the id");
                         self.live.found(id, number);
                         self.sending.insert(id, (message, true));
-                        return;
+                        return true;
                     }
                     self.live.missed(id, number);
-                    if self.below(40) == 0 {
-                        // The client does not wait for the other look-ups.
-                        return;
+                    if self.below(60) == 0 {
+                        return false;
                     }
                 }
             }
@@ -203,6 +203,7 @@ mod tests {
                     self.sending.insert(id, (message, true));
                 }
             }
+            true
         }
 
         /// Writes a record. Returns whether the gateway knows that it is durable.
@@ -223,8 +224,9 @@ mod tests {
                 self.live = self.durable.clone().resume();
             }
             for id in self.sending.keys().copied().collect::<Vec<_>>() {
-                if !self.sending[&id].1 {
-                    self.publish(id, true);
+                if !self.sending[&id].1 && !self.publish(id, true) {
+                    self.write();
+                    return self.restart();
                 }
             }
         }
