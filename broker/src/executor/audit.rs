@@ -197,7 +197,10 @@ fn details(
 
 /// Compares a user with what it becomes.
 fn changes_of_user(wire: &access::User<'_>, present: &User) -> Option<String> {
-    let next = User::read(wire, Some(&present.keys)).ok()?;
+    let mut next = User::read(wire, Some(&present.keys)).ok()?;
+    if wire.mqtt_rules().is_none() {
+        next.rules.extend(present.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
+    }
     let mut all = Vec::new();
     if wire.keys().is_some() {
         all.push("new password".to_owned());

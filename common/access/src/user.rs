@@ -186,8 +186,8 @@ impl User {
         fbb: &mut FlatBufferBuilder<'static>,
         with_keys: bool,
     ) -> WIPOffset<wire::User<'static>> {
-        let mut rules = Vec::with_capacity(self.rules.len());
-        for rule in &self.rules {
+        let (mut rules, mut mqtt_rules) = (Vec::with_capacity(self.rules.len()), Vec::new());
+        for (place, rule) in (0..).zip(&self.rules) {
             let (resource, name, prefix) = rule.subject.parts();
             let sources: Vec<_> =
                 rule.sources.iter().map(|source| fbb.create_string(&source.to_string())).collect();
@@ -197,9 +197,11 @@ impl User {
                 name: Some(fbb.create_string(name)),
                 prefix,
                 actions: rule.actions.0,
+                place: if rule.is_for_mqtt() { place } else { 0 },
                 sources: (!sources.is_empty()).then(|| fbb.create_vector(&sources)),
             };
-            rules.push(wire::Rule::create(fbb, &args));
+            let list = if rule.is_for_mqtt() { &mut mqtt_rules } else { &mut rules };
+            list.push(wire::Rule::create(fbb, &args));
         }
         let mut access_keys = Vec::with_capacity(self.access_keys.len());
         for key in &self.access_keys {
@@ -214,6 +216,7 @@ impl User {
         let Limits { topics, groups, stored_bytes, delayed } = self.limits;
         let limits = wire::LimitsArgs { topics, groups, stored_bytes, delayed };
         let args = wire::UserArgs {
+            mqtt_rules: Some(fbb.create_vector(&mqtt_rules)),
             limits: Some(wire::Limits::create(fbb, &limits)),
             quotas: Some(wire::Quotas::create(fbb, &quotas)),
             name: Some(fbb.create_string(&self.name)),
@@ -234,7 +237,10 @@ impl User {
             None => keys.cloned(),
         };
         let keys = keys.ok_or_else(|| BadUser::Keys(name.to_owned()))?;
-        let rules = user.rules().into_iter().flatten().take(RULES_MAX + 1);
+        let mut rules: Vec<_> = user.rules().into_iter().flatten().take(RULES_MAX + 1).collect();
+        for rule in user.mqtt_rules().into_iter().flatten().take(RULES_MAX + 1) {
+            rules.insert(usize::from(rule.place()).min(rules.len()), rule);
+        }
         let rules = (1..).zip(rules).map(|(number, rule)| {
             read_rule(&rule).map_err(|why| BadUser::Rule(name.to_owned(), number, why))
         });

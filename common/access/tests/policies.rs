@@ -160,13 +160,17 @@ fn users_are_read_as_they_were_written_and_damage_does_not_panic() {
         keys: Keys::new("secret"),
         is_administrator: true,
         access_keys: Vec::new(),
-        rules: vec![rule, groups, cluster, mqtt],
+        rules: vec![rule, mqtt.clone(), groups, cluster, mqtt],
         limits: ringmq_access::Limits { topics: 1, groups: 2, stored_bytes: 1 << 40, delayed: 4 },
         quotas: Quotas { connections: 3, bytes_in: 1 << 40, bytes_out: 5 },
     };
     let bytes = user.to_bytes();
     assert_eq!(User::from_bytes(&bytes), Ok(user.clone()));
-    assert!(!format!("{user:?}").contains("stored"), "keys are not shown");
+    let table =
+        ringmq_schema::frame::read_table::<ringmq_schema::access::User<'_>>(&bytes).unwrap();
+    let kinds: Vec<u8> = table.rules().unwrap().iter().map(|rule| rule.resource().0).collect();
+    assert_eq!(kinds, [1, 2, 0], "0.2.0 knows no other kinds of resources");
+    assert!(!format!("{user:?}").contains("salt"), "keys are not shown");
     for _ in 0..20_000 {
         let mut damaged = bytes.clone();
         for _ in 0..=random.below(3) {

@@ -122,6 +122,7 @@ impl<'a> Rule<'a> {
   pub const VT_PREFIX: ::flatbuffers::VOffsetT = 10;
   pub const VT_ACTIONS: ::flatbuffers::VOffsetT = 12;
   pub const VT_SOURCES: ::flatbuffers::VOffsetT = 14;
+  pub const VT_PLACE: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -135,6 +136,7 @@ impl<'a> Rule<'a> {
     let mut builder = RuleBuilder::new(_fbb);
     if let Some(x) = args.sources { builder.add_sources(x); }
     if let Some(x) = args.name { builder.add_name(x); }
+    builder.add_place(args.place);
     builder.add_actions(args.actions);
     builder.add_prefix(args.prefix);
     builder.add_resource(args.resource);
@@ -188,6 +190,14 @@ impl<'a> Rule<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(Rule::VT_SOURCES, None)}
   }
+  /// In `User.mqtt_rules`: its place among all rules of the user, from 0.
+  #[inline]
+  pub fn place(&self) -> u16 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(Rule::VT_PLACE, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Rule<'_> {
@@ -202,6 +212,7 @@ impl ::flatbuffers::Verifiable for Rule<'_> {
      .visit_field::<bool>("prefix", Self::VT_PREFIX, false)?
      .visit_field::<u8>("actions", Self::VT_ACTIONS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("sources", Self::VT_SOURCES, false)?
+     .visit_field::<u16>("place", Self::VT_PLACE, false)?
      .finish();
     Ok(())
   }
@@ -213,6 +224,7 @@ pub struct RuleArgs<'a> {
     pub prefix: bool,
     pub actions: u8,
     pub sources: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+    pub place: u16,
 }
 impl<'a> Default for RuleArgs<'a> {
   #[inline]
@@ -224,6 +236,7 @@ impl<'a> Default for RuleArgs<'a> {
       prefix: false,
       actions: 0,
       sources: None,
+      place: 0,
     }
   }
 }
@@ -258,6 +271,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RuleBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Rule::VT_SOURCES, sources);
   }
   #[inline]
+  pub fn add_place(&mut self, place: u16) {
+    self.fbb_.push_slot::<u16>(Rule::VT_PLACE, place, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RuleBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RuleBuilder {
@@ -281,6 +298,7 @@ impl ::core::fmt::Debug for Rule<'_> {
       ds.field("prefix", &self.prefix());
       ds.field("actions", &self.actions());
       ds.field("sources", &self.sources());
+      ds.field("place", &self.place());
       ds.finish()
   }
 }
@@ -853,6 +871,7 @@ impl<'a> User<'a> {
   pub const VT_QUOTAS: ::flatbuffers::VOffsetT = 12;
   pub const VT_ACCESS_KEYS: ::flatbuffers::VOffsetT = 14;
   pub const VT_LIMITS: ::flatbuffers::VOffsetT = 16;
+  pub const VT_MQTT_RULES: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -864,6 +883,7 @@ impl<'a> User<'a> {
     args: &'args UserArgs<'args>
   ) -> ::flatbuffers::WIPOffset<User<'bldr>> {
     let mut builder = UserBuilder::new(_fbb);
+    if let Some(x) = args.mqtt_rules { builder.add_mqtt_rules(x); }
     if let Some(x) = args.limits { builder.add_limits(x); }
     if let Some(x) = args.access_keys { builder.add_access_keys(x); }
     if let Some(x) = args.quotas { builder.add_quotas(x); }
@@ -929,6 +949,15 @@ impl<'a> User<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Limits>>(User::VT_LIMITS, None)}
   }
+  /// The rules for MQTT topics. They stand apart because 0.2.0 fails at a list of users that has one in `rules`.
+  /// Absent in changes that keep them.
+  #[inline]
+  pub fn mqtt_rules(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule>>>>(User::VT_MQTT_RULES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for User<'_> {
@@ -944,6 +973,7 @@ impl ::flatbuffers::Verifiable for User<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<Quotas>>("quotas", Self::VT_QUOTAS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<AccessKey>>>>("access_keys", Self::VT_ACCESS_KEYS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Limits>>("limits", Self::VT_LIMITS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Rule>>>>("mqtt_rules", Self::VT_MQTT_RULES, false)?
      .finish();
     Ok(())
   }
@@ -956,6 +986,7 @@ pub struct UserArgs<'a> {
     pub quotas: Option<::flatbuffers::WIPOffset<Quotas<'a>>>,
     pub access_keys: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<AccessKey<'a>>>>>,
     pub limits: Option<::flatbuffers::WIPOffset<Limits<'a>>>,
+    pub mqtt_rules: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>>>,
 }
 impl<'a> Default for UserArgs<'a> {
   #[inline]
@@ -968,6 +999,7 @@ impl<'a> Default for UserArgs<'a> {
       quotas: None,
       access_keys: None,
       limits: None,
+      mqtt_rules: None,
     }
   }
 }
@@ -1006,6 +1038,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> UserBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Limits>>(User::VT_LIMITS, limits);
   }
   #[inline]
+  pub fn add_mqtt_rules(&mut self, mqtt_rules: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Rule<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(User::VT_MQTT_RULES, mqtt_rules);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> UserBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     UserBuilder {
@@ -1031,6 +1067,7 @@ impl ::core::fmt::Debug for User<'_> {
       ds.field("quotas", &self.quotas());
       ds.field("access_keys", &self.access_keys());
       ds.field("limits", &self.limits());
+      ds.field("mqtt_rules", &self.mqtt_rules());
       ds.finish()
   }
 }

@@ -70,6 +70,10 @@ impl Changes {
             if let (None, Some(present)) = (change.limits(), &present) {
                 user.limits = present.limits;
             }
+            if let (None, Some(present)) = (change.mqtt_rules(), &present) {
+                user.rules.extend(present.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
+                user.check().map_err(|error| bad_user(&error))?;
+            }
             // Only changes of their own concern access keys.
             user.access_keys = present.iter().flat_map(|user| user.access_keys.clone()).collect();
             Ok(Arc::new(user))
