@@ -139,6 +139,10 @@ fn about_subject(error: &ringmq::Error) -> Option<&'static str> {
             "`ringmq topic describe TOPIC` shows its type: a fifo topic needs --group, a delay \
              topic --delay, and a normal topic takes neither"
         }
+        _ if chain(error).contains("has reached its limit of") => {
+            "`ringmq user describe` shows your limits; `ringmq topic rm`, `group rm`, `topic purge` and \
+             `timer recall` free space"
+        }
         (Some(Status::TooMany | Status::MessageTooLarge), _) => {
             "`ringmq config show BROKER` shows the limits"
         }

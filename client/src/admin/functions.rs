@@ -174,8 +174,8 @@ impl Admin {
             let older = Vec::from_iter(self.without_feature(FEATURE_FUNCTIONS).await?).join(", ");
             if !older.is_empty() {
                 let text = format!(
-                    "functions need RingMQ 0.3.0 on all brokers and name servers, and a replica of \
-                     {older} is older: `ringmq doctor` lists the versions"
+                    "functions need RingMQ 0.3.0 on all brokers and name servers, and a name server or \
+                     a replica of {older} is older: `ringmq doctor` lists the versions"
                 );
                 return Err(Error::new(ErrorKind::Unsupported, operation, text).on(name));
             }

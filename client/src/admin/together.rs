@@ -62,7 +62,17 @@ impl Admin {
                 }
             }
         }
-        if let Some(refused) = refused.or(missing.filter(|_| done.is_empty())) {
+        if let Some(mut refused) = refused.or(missing.filter(|_| done.is_empty())) {
+            if is_creation
+                && spreads
+                && !done.is_empty()
+                && refused.status() == Some(Status::TooMany)
+            {
+                let (why, done) = (refused.message(), done.join(", "));
+                let text =
+                    format!("the topic is created on {done}, and may spread from there. But {why}");
+                refused.say(text);
+            }
             return Err(refused);
         }
         let names: Vec<&str> = silent.iter().map(|(broker, _)| *broker).collect();

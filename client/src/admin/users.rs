@@ -50,7 +50,8 @@ impl Admin {
     ///
     /// Connections with the old password end within two seconds. This client goes on with the new one.
     pub async fn change_password(&self, password: &str) -> Result<()> {
-        let (operation, user) = ("change password", self.own_user().await?);
+        let (operation, user) = ("change password", self.own_user().await);
+        let user = user.map_err(|error| error.during(operation))?;
         let keys = Keys::new(password);
         self.asker().pool.expect_password(&user.name, password);
         self.change_access(operation, &user.name, |fbb| {
@@ -69,8 +70,8 @@ impl Admin {
             return Ok(());
         }
         let text = format!(
-            "this needs RingMQ 0.3.0 on all brokers and name servers, and a replica of {older} is \
-             older: `ringmq doctor` lists the versions"
+            "this needs RingMQ 0.3.0 on all brokers and name servers, and a name server or a replica of \
+             {older} is older: `ringmq doctor` lists the versions"
         );
         Err(Error::new(ErrorKind::Unsupported, operation, text))
     }

@@ -12,7 +12,7 @@ use super::shared;
 use crate::base::login::Login;
 use crate::base::users::Identity;
 use ringmq_access::mqtt::{Device, Verdict};
-use ringmq_access::{Action, Refused, Resource, Rule, Subject, gate, rule};
+use ringmq_access::{Action, Refused, Resource, Subject, gate, rule};
 use std::sync::Arc;
 
 fn refusal(refused: Refused) -> Refusal {
@@ -41,13 +41,18 @@ fn require(
         if is_allowed && !is_denied() || user.may(action, topic, address) {
             continue;
         }
-        if is_allowed || !user.rules.iter().any(Rule::is_for_mqtt) {
+        if is_denied() {
             return gate::require(user, action, topic, address).map_err(refusal);
         }
-        let (name, subject) = (&user.name, Subject::MqttTopic(filter.to_owned()));
-        let right = action.name();
+        let (name, right, subject) =
+            (&user.name, action.name(), Subject::MqttTopic(filter.to_owned()));
+        let note = match device.client_id.contains(['/', '+', '#']) {
+            true => "ACLs with ${clientid} do not apply to a client id with /, + or #. ",
+            false => "",
+        };
         return Err(denied(format!(
-            "An administrator can allow it: `ringmq acl create {name} --allow {right} {subject}`"
+            "{note}An administrator can allow it: `ringmq acl create {name} --allow {right} {subject}`, or \
+             with `--{topic}` for all MQTT topics there"
         )));
     }
     Ok(())

@@ -45,6 +45,13 @@ fn topics_and_groups_are_limited_however_they_are_created() {
         alpha.admin().delete_topic("alpha-2").await.unwrap();
         create(&alpha, "alpha-3").await.unwrap();
 
+        cluster.ok(&["user", "alter", "alpha", "--max-topics=3"]);
+        alpha.admin().create_topic(TopicSpec::new("alpha-b").on_broker("b")).await.unwrap();
+        // Broker b may have taken the topic over before it is asked.
+        if let Err(error) = create(&alpha, "alpha-4").await {
+            assert!(error.to_string().contains("the topic is created on a"), "{error}");
+        }
+
         alpha.admin().create_group(GroupSpec::new("alpha-1")).await.unwrap();
         let pull = async |group: &str| {
             let consumer = alpha.pull_consumer(group).subscribe("alpha-orders", Filter::all());

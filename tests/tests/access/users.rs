@@ -262,6 +262,9 @@ fn no_request_is_answered_without_its_permission() {
         Opcode::QueryTopics,
         Opcode::QueryRoute,
         Opcode::ListFunctions,
+        Opcode::ListClients,
+        Opcode::ListTimers,
+        Opcode::ListTransactions,
     ];
     for server in [broker.address(), cluster.site.addresses[0]] {
         eventually("the server knows both", || {

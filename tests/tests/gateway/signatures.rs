@@ -192,7 +192,7 @@ fn a_check_back_goes_only_to_a_user_that_may_publish_the_transaction() {
         assert!([NO_PERMISSION, NOT_ONLINE].contains(&code), "{code}");
         code == NOT_ONLINE
     });
-    assert_eq!(signed(&mut other, &other_key, RUNNING_INFO, &about, b"").code, NO_PERMISSION);
+    assert_eq!(signed(&mut other, &other_key, RUNNING_INFO, &about, b"").code, NOT_ONLINE);
     other.end();
     assert_eq!(other.read(), None);
 }

@@ -82,6 +82,9 @@ struct Look {
     /// Masters that are offline or gave no report.
     #[serde(skip)]
     missing: Vec<String>,
+    /// Why the first connected one of them gave no data.
+    #[serde(skip)]
+    why_missing: Option<String>,
     #[serde(skip)]
     at: Instant,
 }
@@ -157,6 +160,7 @@ pub(super) async fn run(args: &Top, global: &Global) -> Result<(), Failure> {
 fn print(look: &Look, once: bool, form: Form) -> Result<(), Failure> {
     if !look.missing.is_empty() {
         eprintln!("{}: load and lag there are not counted", look.missing_text());
+        look.why_missing.iter().for_each(|why| eprintln!("{why}"));
     }
     if form == Form::Json {
         return output::json_beside("top", look, &look.missing, None);
@@ -232,10 +236,11 @@ async fn look(admin: &Admin) -> Result<Look, Failure> {
     let (topics, groups) = tokio::join!(topics(admin, &known), groups(admin, &known));
     let mut missing = Away::anywhere(admin).await?.names().to_vec();
     let silent = known.iter().filter(|it| it.status.broker_id == 0 && it.report.is_err());
+    let why_missing = silent.clone().find_map(|it| it.report.as_ref().err().cloned());
     missing.extend(silent.map(|it| it.status.broker.clone()));
     missing.sort();
     missing.dedup();
-    Ok(Look { seconds: 0.0, topics: topics?, groups, shards, missing, at })
+    Ok(Look { seconds: 0.0, topics: topics?, groups, shards, missing, why_missing, at })
 }
 
 fn shards(broker: &Known) -> Vec<ShardRow> {
@@ -369,6 +374,7 @@ mod tests {
             groups: vec![],
             shards: vec![],
             missing: vec![],
+            why_missing: None,
             at,
         };
         let now = Instant::now();

@@ -36,7 +36,7 @@ pub(super) async fn run(verb: &UserVerb, global: &Global) -> Result<(), Failure>
             Ok(())
         }
         UserVerb::Password { new_password_file } => {
-            let name = admin.own_user().await?.name;
+            let name = global.user.clone().unwrap_or_else(|| "your user".to_owned());
             admin.change_password(&password::new(&name, new_password_file.as_deref())?).await?;
             say(global, &format!("changed the password of {name}"));
             Ok(())

@@ -225,7 +225,7 @@ impl Check<'_> {
         match health.replication(&probe.status.broker, number) {
             Replication::Detached if is_old(probe) && !is_old(master) => {
                 let text = "it does not replicate: it is of 0.2.0, which a master with a log of \
-                            format 2 or 3 rejects";
+                            format 2 or higher rejects";
                 let advice = "upgrade it, and keep its data directory";
                 self.add(Kind::NotReplicating, Warning, text, advice);
             }
