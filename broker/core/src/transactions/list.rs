@@ -6,6 +6,7 @@ use crate::seam::{Memory, Outbox};
 use crate::state::transactions::Half;
 use crate::transactions::end::place_of;
 use crate::transactions::{Transacting, Why, shown};
+use ringmq_access::{Names as _, Resource};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::LIST_TRANSACTIONS_MAX;
@@ -28,7 +29,10 @@ impl Transacting {
         let shards = cx.config.shards;
         if request.only() > 0 {
             let first = place_of(cx, request.only())?;
-            if cx.state.transactions.half(first).is_none() {
+            // No rule decides about a topic that was deleted.
+            let half = cx.state.transactions.half(first);
+            let is_readable = |topic| cx.topic(topic).is_some() || cx.shows(Resource::AllTopics);
+            if !half.is_some_and(|half| is_readable(half.queue.topic)) {
                 return Err(refuse(Status::NotFound, "no such transaction is open"));
             }
             self.take(cx, first, Why::Show(asker), out);
