@@ -53,8 +53,8 @@ final class Shared {
 
     /** A user without a rule for the topic, and a wrong secret. */
     static void refused(Rig rig) throws Exception {
-        Producer producer = rig.producer(null);
-        Rig.check(failure(() -> producer.send(rig.message("x").build())).contains("ForbiddenException"), "no rule");
+        // As in RocketMQ, the route is denied, so the producer does not start.
+        Rig.check(failure(() -> rig.producer(null)).contains("ForbiddenException"), "no rule");
         try (Rig wrong = new Rig(rig.endpoint, rig.name, "wrong secret")) {
             Rig.check(failure(() -> wrong.producer(null)).contains("UnauthorizedException"), "a wrong secret");
         }
