@@ -81,8 +81,12 @@ pub(crate) fn token(html: &str) -> String {
 
 /// Waits until a page has this text.
 pub(crate) fn wait_for(dashboard: &Process, path: &str, text: &str) -> String {
-    eventually(&format!("{path} says {text:?}"), || page(dashboard, path).contains(text));
-    page(dashboard, path)
+    let mut html = String::new();
+    eventually(&format!("{path} says {text:?}"), || {
+        html = page(dashboard, path);
+        html.contains(text)
+    });
+    html
 }
 
 pub(crate) fn unescaped(text: &str) -> String {
