@@ -63,6 +63,8 @@ fn change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange {
         closes_from: 0,
         latest_per_key: false,
         layout: None,
+        send_rate: 0,
+        consume_rate: 0,
     };
     TopicChange { id, version, settings, deleted }
 }

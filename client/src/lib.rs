@@ -157,7 +157,7 @@ pub use admin::{
     GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageType, OpenTransaction,
     OwnedQueue, PendingMessage, PendingMessages, Permission, QueueLag, QueuePosition,
     QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RetryPauses, RunningMessage,
-    ShardStatus, SlaveStatus, TopicDescription, TopicFigures, TopicSpec,
+    ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicFigures, TopicSpec,
 };
 pub use client::{Client, ClientBuilder};
 pub use compression::Compression;

@@ -182,6 +182,19 @@ impl Message {
         self
     }
 
+    /// Sets the priority, from 0 (the lowest) on. It counts in a
+    /// [priority topic](crate::MessageType::Priority), whose last queue takes all higher priorities. A
+    /// message without one has priority 0 there. It is stored as the property `_SYS_MSG_PRIORITY_`.
+    pub fn priority(mut self, priority: u32) -> Message {
+        self.properties.retain(|(key, _)| key != ringmq_schema::priority::PROPERTY);
+        self.property(ringmq_schema::priority::PROPERTY, priority.to_string())
+    }
+
+    pub(crate) fn given_priority(&self) -> Option<u32> {
+        let value_of = |name: &str| self.properties.iter().find(|(key, _)| key == name);
+        ringmq_schema::priority::of(|name| value_of(name).map(|(_, value)| value.as_str()))
+    }
+
     /// Sets a number that only the application interprets.
     pub fn flag(mut self, flag: i32) -> Message {
         self.flag = flag;

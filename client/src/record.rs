@@ -245,6 +245,11 @@ impl Record {
         self.fields().properties()
     }
 
+    /// Its [priority](crate::Message::priority), or its `JMSPriority`.
+    pub fn priority(&self) -> Option<u32> {
+        ringmq_schema::priority::of(|name| self.property(name))
+    }
+
     /// Its message group.
     pub fn group(&self) -> Option<&str> {
         self.fields().text(Field::VT_GROUP)

@@ -54,6 +54,9 @@ pub const FEATURE_FUNCTIONS: u64 = 1 << 10;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker knows `Limits`, rules
 /// for MQTT topics, and `own_keys` of a `ChangeAccess`.
 pub const FEATURE_USER_LIMITS: u64 = 1 << 11;
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker knows rate limits of
+/// topics and groups, and priority topics.
+pub const FEATURE_FLOW_CONTROL: u64 = 1 << 12;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

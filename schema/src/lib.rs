@@ -30,6 +30,7 @@ pub mod limits;
 pub mod names;
 pub mod opcode;
 pub mod placement;
+pub mod priority;
 pub mod record;
 pub mod stored_id;
 pub mod tables;

@@ -14,6 +14,8 @@ pub enum Value {
     Null,
     /// True or false.
     Bool(bool),
+    /// A byte that is sent. One that is received is a `Uint`.
+    Ubyte(u8),
     /// A number of 32 bits without a sign.
     Uint(u32),
     /// Any other whole number.
@@ -66,6 +68,7 @@ impl Value {
         match self {
             Null => out.push(0x40),
             Bool(value) => out.extend([0x56, u8::from(*value)]),
+            Value::Ubyte(value) => out.extend([0x50, *value]),
             Uint(value) => {
                 out.push(0x70);
                 out.extend(value.to_be_bytes());

@@ -27,13 +27,14 @@ impl Fields {
     }
 
     /// Adds a number.
-    pub fn number(mut self, field: u8, mut value: u64) -> Fields {
-        self.0.push(field << 3);
-        while value > 0x7f {
-            self.0.push(value as u8 | 0x80);
-            value >>= 7;
+    pub fn number(mut self, field: u8, value: u64) -> Fields {
+        for mut value in [u64::from(field) << 3, value] {
+            while value > 0x7f {
+                self.0.push(value as u8 | 0x80);
+                value >>= 7;
+            }
+            self.0.push(value as u8);
         }
-        self.0.push(value as u8);
         self
     }
 

@@ -3,6 +3,7 @@
 use crate::format::Format;
 use crate::left::Left;
 use crate::settings::{Retention, SharedSettings};
+use ringmq_access::rates::Rates;
 use std::sync::Arc;
 
 /// How durable a message is when it is acknowledged.
@@ -158,6 +159,8 @@ pub struct ShardConfig {
     pub log_id: u64,
     /// Format of the data directory when the shard is opened.
     pub format: Format,
+    /// State of the rate limits of topics and groups, which all shards of a broker share.
+    pub rates: Arc<Rates>,
     /// Name of the broker.
     pub broker: String,
     /// Flush mode of topics and messages that do not set one.
@@ -368,6 +371,7 @@ impl ShardConfig {
             shards,
             log_id,
             format: Format::FIRST,
+            rates: Arc::default(),
             broker: "broker-a".to_owned(),
             flush: FlushMode::Sync,
             segment_bytes: 256 << 20,
@@ -595,6 +599,10 @@ pub struct Figures {
     pub out_of_range: u64,
     /// Records that SQL filters left out.
     pub sql_left_out: u64,
+    /// Times that a rate limit rejected a batch, and that one held back messages of a fetch or pop.
+    pub sends_throttled: u64,
+    /// See `sends_throttled`.
+    pub reads_throttled: u64,
     /// Time of the turns in which functions ran, and time that requests waited for a turn, µs.
     pub function_busy_us: u64,
     /// See `function_busy_us`.

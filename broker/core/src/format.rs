@@ -23,8 +23,10 @@ impl Format {
     pub const FUNCTIONS: Format = Format(4);
     /// Also users with limits, or with ACL rules for MQTT topics.
     pub const USER_LIMITS: Format = Format(5);
+    /// Also rate limits of topics and groups, and priority topics.
+    pub const FLOW_CONTROL: Format = Format(6);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::USER_LIMITS;
+    pub const NEWEST: Format = Format::FLOW_CONTROL;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {

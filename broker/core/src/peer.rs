@@ -67,6 +67,10 @@ pub struct TopicSettings {
     pub latest_per_key: bool,
     /// The queues of a fixed topic on all brokers. `write_queues` is this broker's number there.
     pub layout: Option<Layout>,
+    /// Most messages a second that the broker accepts for it. 0: no limit.
+    pub send_rate: u32,
+    /// Most messages a second that the broker delivers from it. 0: no limit.
+    pub consume_rate: u32,
 }
 
 impl TopicSettings {
@@ -74,6 +78,13 @@ impl TopicSettings {
     /// stay in their queues.
     pub(crate) fn ignores_drain(&self) -> bool {
         self.latest_per_key || self.layout.is_some()
+    }
+
+    /// Whether it has a rate limit or is a priority topic.
+    pub(crate) fn has_flow_control(&self) -> bool {
+        self.send_rate > 0
+            || self.consume_rate > 0
+            || self.message_type == ringmq_schema::admin::MessageType::Priority.0
     }
 }
 
@@ -90,6 +101,8 @@ pub struct GroupSettings {
     pub note: String,
     /// Shortest invisible time of its pops, ms.
     pub shortest_invisible_ms: u32,
+    /// Most messages a second that the broker delivers to it. 0: no limit.
+    pub consume_rate: u32,
 }
 
 /// Pauses between the attempts of a message.
@@ -219,6 +232,8 @@ impl Change {
             Change::Settings(_) => Format::OF_0_3,
             Change::Function { .. } => Format::FUNCTIONS,
             Change::User { user: Some(user), .. } if user.needs_0_3() => Format::USER_LIMITS,
+            Change::Topic { settings, .. } if settings.has_flow_control() => Format::FLOW_CONTROL,
+            Change::Group { settings, .. } if settings.consume_rate > 0 => Format::FLOW_CONTROL,
             Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,
             _ => Format::FIRST,
         }

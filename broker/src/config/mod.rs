@@ -637,6 +637,7 @@ impl BrokerConfig {
             shards,
             log_id,
             format: ringmq_core::Format::FIRST,
+            rates: Default::default(),
             broker: self.broker.clone(),
             flush: self.flush,
             segment_bytes: self.segment_bytes.0,

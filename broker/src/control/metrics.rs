@@ -302,6 +302,16 @@ pub const METRICS: &[Metric] = &[
         "Records that did not match an SQL filter.",
         |p| p.figures.sql_left_out,
     ),
+    counter(
+        "ringmq_throttled_sends_total",
+        "Batches that the rate limit of a topic rejected.",
+        |p| p.figures.sends_throttled,
+    ),
+    counter(
+        "ringmq_throttled_reads_total",
+        "Times that the rate limit of a group or topic held back messages from a consumer.",
+        |p| p.figures.reads_throttled,
+    ),
     of_function("ringmq_function_calls_total", "Calls of a filter function.", |f| f.calls),
     of_function("ringmq_function_matches_total", "Calls that returned TRUE.", |f| f.matches),
     of_function("ringmq_function_fuel_total", "Fuel that the calls used.", |f| f.fuel),

@@ -76,8 +76,10 @@ impl Session {
     /// Begins a connection: appends the greeting.
     pub(super) fn begin(config: &ControlConfig, out: &mut Vec<u8>) -> Session {
         let client = format!("ringmq-broker {} {}", env!("CARGO_PKG_VERSION"), config.broker);
-        let features =
-            frame::FEATURE_FIXED_TOPICS | frame::FEATURE_FUNCTIONS | frame::FEATURE_USER_LIMITS;
+        let features = frame::FEATURE_FIXED_TOPICS
+            | frame::FEATURE_FUNCTIONS
+            | frame::FEATURE_USER_LIMITS
+            | frame::FEATURE_FLOW_CONTROL;
         let hello = ClientHello { features, ..ClientHello::new(&client) };
         Session {
             builder: FrameBuilder::new(),

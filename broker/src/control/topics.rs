@@ -100,6 +100,8 @@ pub(crate) mod tests {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            send_rate: 0,
+            consume_rate: 0,
         };
         TopicChange { id, version, settings, deleted }
     }

@@ -54,7 +54,7 @@ pub(super) fn of_limits(old: Limits, new: Limits) -> Vec<String> {
     differences(shown(old), shown(new))
 }
 
-fn topic(settings: &TopicSettings) -> [(&'static str, String); 9] {
+fn topic(settings: &TopicSettings) -> [(&'static str, String); 11] {
     let permission = match settings.permission {
         6 => "read and write",
         4 => "read only",
@@ -73,10 +73,12 @@ fn topic(settings: &TopicSettings) -> [(&'static str, String); 9] {
         ("flush", name(Flush(settings.flush).variant_name())),
         ("compacted", yes(settings.latest_per_key)),
         ("fixed", settings.layout.as_ref().map_or_else(|| yes(false), ToString::to_string)),
+        ("max send rate", rate(settings.send_rate)),
+        ("max consume rate", rate(settings.consume_rate)),
     ]
 }
 
-fn group(settings: &GroupSettings) -> [(&'static str, String); 4] {
+fn group(settings: &GroupSettings) -> [(&'static str, String); 5] {
     let backoff = match &settings.retry {
         RetryPauses::Default => "default".to_owned(),
         RetryPauses::List(delays) => delays.iter().copied().map(time).collect::<Vec<_>>().join(","),
@@ -90,7 +92,12 @@ fn group(settings: &GroupSettings) -> [(&'static str, String); 4] {
         ("max attempts", settings.max_attempts.to_string()),
         ("backoff", backoff),
         ("shortest invisible time", time(settings.shortest_invisible_ms.into())),
+        ("max consume rate", rate(settings.consume_rate)),
     ]
+}
+
+fn rate(messages: u32) -> String {
+    unless_zero(messages.into(), |messages| format!("{messages}/s"), "unlimited")
 }
 
 fn differences<const N: usize>(old: [(&str, String); N], new: [(&str, String); N]) -> Vec<String> {

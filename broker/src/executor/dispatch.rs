@@ -333,7 +333,7 @@ fn features(state: &BrokerState) -> u64 {
     let consumers =
         FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
     let users = FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_USER_LIMITS;
-    users | FEATURE_FIXED_TOPICS | consumers | creates | checks
+    users | FEATURE_FIXED_TOPICS | frame::FEATURE_FLOW_CONTROL | consumers | creates | checks
 }
 
 fn answer_hello(

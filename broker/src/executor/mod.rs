@@ -141,6 +141,7 @@ fn open_shards(
     for number in (0..state.shards()).filter(|shard| state.executor_of(*shard) == id) {
         let folder = state.data.shard_path(number);
         let mut config = state.config.shard(number, state.shards(), state.data.log_id(number));
+        config.rates = Arc::clone(&state.rates);
         state.live.complete(&mut config);
         config.format = state.data.format();
         config.replication.epoch_id = random_id();

@@ -15,6 +15,7 @@ use crate::disk::removal::Removals;
 use crate::disk::room::Room;
 use crate::net::transfer::Transfers;
 use ringmq_access::quotas::Usages;
+use ringmq_access::rates::Rates;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -102,6 +103,8 @@ pub(crate) struct BrokerState {
     pub(crate) certificates: Certificates,
     /// What each user takes.
     pub(crate) usages: Usages,
+    /// State of the rate limits of topics and groups.
+    pub(crate) rates: Arc<Rates>,
     /// See [`crate::machine::available_memory`].
     pub(crate) available_memory: AtomicU64,
     stopping: AtomicBool,
@@ -143,6 +146,7 @@ impl BrokerState {
             guard: checks.guard,
             audit: checks.audit,
             usages: Usages::default(),
+            rates: Arc::default(),
             available_memory: AtomicU64::new(crate::machine::available_memory()),
             stopping: AtomicBool::new(false),
             disk_has_room: AtomicBool::new(true),

@@ -54,6 +54,8 @@ struct Known<'a> {
     group: &'a GroupRow,
     limit: Duration,
     consume_enabled: bool,
+    /// The rate of a limit that holds it back, and its topic unless it is the group's own.
+    throttled: Option<(u32, Option<String>)>,
     /// `None`: a broker did not respond.
     members: Option<Vec<Member>>,
     /// Brokers that do not answer, and since when.
@@ -114,6 +116,7 @@ fn find(known: &Known<'_>) -> Cause {
         .or_else(|| switched_off(known))
         .or_else(|| broker_away(known))
         .or_else(|| function_missing(known))
+        .or_else(|| throttled(known))
         .or_else(|| stuck(known))
         .or_else(|| failing(known))
         .or_else(|| function_slow(known))
@@ -161,6 +164,20 @@ fn switched_off(known: &Known<'_>) -> Option<Cause> {
         let place = format!("{}/consuming", page(known));
         Cause::new(off, "has consumption disabled", on).change("Enable consumption…", place)
     })
+}
+
+fn throttled(known: &Known<'_>) -> Option<Cause> {
+    let (rate, topic) = known.throttled.as_ref()?;
+    let (kind, name) =
+        topic.as_deref().map_or(("group", &*known.group.name), |name| ("topic", name));
+    let rate = text::counted((*rate).into(), "message");
+    let title = format!("The rate limit of {kind} {name} holds messages back");
+    let detail = format!(
+        "Each broker delivers at most {rate} a second. `ringmq {kind} alter {} --max-consume-rate` \
+         changes that.",
+        text::quoted(name)
+    );
+    Some(Cause::new(title, "is throttled by a rate limit", detail))
 }
 
 fn broker_away(known: &Known<'_>) -> Option<Cause> {
@@ -335,6 +352,8 @@ pub async fn of(
     };
     let consume_enabled = described.as_ref().is_none_or(|group| group.settings.consume_enabled);
     let last_left = described.as_ref().and_then(|group| group.last_left.clone());
+    let throttled = described.as_ref().and_then(|group| group.throttled.clone());
+    let throttled = throttled.map(|limit| (limit.rate, limit.topic));
     let members = described.map(members);
     let now = SystemTime::now();
     let functions = called_functions(admin, group).await.unwrap_or_default();
@@ -342,6 +361,7 @@ pub async fn of(
         group,
         limit,
         consume_enabled,
+        throttled,
         members,
         away,
         last_error,

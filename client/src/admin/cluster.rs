@@ -111,6 +111,19 @@ impl Admin {
         Ok(older)
     }
 
+    /// Fails if a broker lacks a feature of 0.3.0.
+    pub(super) async fn check_feature(&self, operation: &'static str, feature: u64) -> Result<()> {
+        let older = Vec::from_iter(self.without_feature(feature).await?).join(", ");
+        if older.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "this needs RingMQ 0.3.0 on all brokers and name servers, and a name server or a replica of \
+             {older} is older: `ringmq doctor` lists the versions"
+        );
+        Err(Error::new(ErrorKind::Unsupported, operation, text))
+    }
+
     /// Statistics of a broker's shards.
     pub async fn shards(&self, broker: &str) -> Result<Vec<ShardStatus>> {
         let operation = "query shards";

@@ -21,6 +21,9 @@ pub struct GroupSettings {
     /// the group have the messages of a dead consumer sooner, and is for consumers that extend the
     /// time while they work.
     pub shortest_invisible: Duration,
+    /// Most messages a second that each broker delivers to the group. `None`: it has no limit, and a
+    /// change keeps the limit that the group has. `Some(0)` removes it.
+    pub max_consume_rate: Option<u32>,
 }
 
 impl Default for GroupSettings {
@@ -31,6 +34,7 @@ impl Default for GroupSettings {
             retry: RetryPauses::Default,
             note: String::new(),
             shortest_invisible: Duration::from_millis(INVISIBLE_MS_MIN.into()),
+            max_consume_rate: None,
         }
     }
 }
@@ -119,6 +123,12 @@ impl GroupSpec {
         self
     }
 
+    /// Sets how many messages a second each broker delivers to the group at most; 0 removes the limit.
+    pub fn max_consume_rate(mut self, messages: u32) -> GroupSpec {
+        self.own().max_consume_rate = Some(messages);
+        self
+    }
+
     fn own(&mut self) -> &mut GroupSettings {
         self.settings.get_or_insert_default()
     }
@@ -146,7 +156,15 @@ impl GroupSettings {
         let (consume_enabled, max_attempts) = (table.consume_enabled(), table.max_attempts());
         let note = table.note().unwrap_or_default().to_owned();
         let shortest_invisible = Duration::from_millis(table.shortest_invisible_ms().into());
-        GroupSettings { consume_enabled, max_attempts, retry, note, shortest_invisible }
+        let max_consume_rate = table.max_consume_rate();
+        GroupSettings {
+            consume_enabled,
+            max_attempts,
+            retry,
+            note,
+            shortest_invisible,
+            max_consume_rate,
+        }
     }
 
     pub(super) fn write(
@@ -158,6 +176,7 @@ impl GroupSettings {
             max_attempts: self.max_attempts,
             shortest_invisible_ms: u32::try_from(self.shortest_invisible.as_millis())
                 .unwrap_or(u32::MAX),
+            max_consume_rate: self.max_consume_rate,
             ..Default::default()
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));

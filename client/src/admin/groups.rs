@@ -3,7 +3,7 @@
 use super::together::Change;
 use super::types::{
     BrokerStatus, Departure, GroupDescription, GroupMember, LeftMember, OwnedQueue, ResetTo,
-    RunningMessage,
+    RunningMessage, Throttled,
 };
 use super::{Admin, GroupSettings, GroupSpec};
 use crate::boxed::BoxFuture;
@@ -29,6 +29,7 @@ pub(super) struct OnBroker {
     settings: GroupSettings,
     pub(super) members: Vec<Member>,
     last_left: Option<LeftMember>,
+    throttled: Option<Throttled>,
 }
 
 /// A member as one broker knows it.
@@ -78,9 +79,10 @@ impl Admin {
     /// Returns a group's settings and members.
     pub async fn describe_group(&self, group: &str) -> Result<GroupDescription> {
         let mut members: HashMap<(u64, u64), GroupMember> = HashMap::new();
-        let (mut settings, mut last_left) = (None, None);
+        let (mut settings, mut last_left, mut throttled) = (None, None, None);
         for on in self.group_on_brokers("describe group", group).await? {
             settings.get_or_insert(on.settings);
+            throttled = throttled.or(on.throttled);
             let known = last_left.as_ref().map(|left: &LeftMember| left.ago);
             if on.last_left.as_ref().is_some_and(|left| known.is_none_or(|ago| left.ago < ago)) {
                 last_left = on.last_left;
@@ -113,7 +115,7 @@ impl Admin {
         members.iter_mut().for_each(|member| member.queues.sort_by(|a, b| a.queue.cmp(&b.queue)));
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let settings = settings.unwrap_or_default();
-        Ok(GroupDescription { name: group.to_owned(), settings, members, last_left })
+        Ok(GroupDescription { name: group.to_owned(), settings, members, last_left, throttled })
     }
 
     /// Queues that a member owns on a broker.
@@ -166,7 +168,19 @@ impl Admin {
                     ago: Duration::from_millis(table.left_ms()),
                     how: Departure::from_code(table.left_reason().0),
                 });
-                found.push(OnBroker { broker, group_id: group.id(), settings, members, last_left });
+                let throttled = (table.throttled_rate() > 0).then(|| Throttled {
+                    broker: broker.broker.clone(),
+                    topic: table.throttled_topic().map(str::to_owned),
+                    rate: table.throttled_rate(),
+                });
+                found.push(OnBroker {
+                    broker,
+                    group_id: group.id(),
+                    settings,
+                    members,
+                    last_left,
+                    throttled,
+                });
             }
             if found.is_empty() {
                 let mut error = Error::of_status(operation, Status::UnknownGroup).on(group);
@@ -193,6 +207,8 @@ impl Admin {
         let GroupSpec { name, settings } = group.into();
         let (name, settings) = (name.as_str(), settings.as_ref());
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
+        let has_limit = settings.is_some_and(|settings| settings.max_consume_rate > Some(0));
+        self.check_flow_control(operation, name, has_limit).await?;
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
         let opcode = Opcode::CreateGroup;
@@ -205,12 +221,14 @@ impl Admin {
         Ok(())
     }
 
-    /// Changes a group on every broker that has it. All settings are replaced.
+    /// Changes a group on every broker that has it. All settings are replaced, except for a rate limit that
+    /// is not named.
     pub async fn alter_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
         let operation = "alter group";
         let GroupSpec { name, settings } = group.into();
         let (name, settings) = (name.as_str(), settings.unwrap_or_default());
         let found = self.group_on_brokers(operation, name).await?;
+        self.check_flow_control(operation, name, settings.max_consume_rate > Some(0)).await?;
         let opcode = Opcode::AlterGroup;
         self.ask_all(Change { opcode, operation, name, spreads: true }, &names_of(&found), |fbb| {
             let name = Some(fbb.create_string(name));

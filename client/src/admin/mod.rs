@@ -41,7 +41,7 @@ pub use transactions::OpenTransaction;
 pub use types::{
     BrokerStatus, Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember,
     MessageType, OwnedQueue, Permission, QueueLag, QueueStats, ResetTo, RunningMessage,
-    ShardStatus, SlaveStatus, TopicDescription, TopicSpec,
+    ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicSpec,
 };
 pub use users::ChangedUsers;
 

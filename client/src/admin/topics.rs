@@ -63,6 +63,7 @@ impl Admin {
             names::check_new_topic(name)
                 .map_err(|error| Error::invalid(operation, error).on(name))?;
             check_queues(operation, &spec)?;
+            self.check_flow_control(operation, name, spec.has_flow_control()).await?;
             let brokers = self.brokers_of(operation, &spec).await?;
             let mut places: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
             places.retain(|place| owner.is_none_or(|owner| owner == *place));
@@ -104,6 +105,20 @@ impl Admin {
             })
             .await
         })
+    }
+
+    /// Fails if a change needs rate limits or priorities, and a broker does not know them.
+    pub(super) async fn check_flow_control(
+        &self,
+        operation: &'static str,
+        name: &str,
+        is_needed: bool,
+    ) -> Result<()> {
+        if !is_needed {
+            return Ok(());
+        }
+        let checked = self.check_feature(operation, ringmq_schema::frame::FEATURE_FLOW_CONTROL);
+        checked.await.map_err(|error| error.on(name))
     }
 
     /// Fails if one of these brokers would refuse a compacted topic that the others create.
@@ -216,6 +231,7 @@ impl Admin {
         }
         let (spec, name) = (&spec, spec.name.as_str());
         check_queues(operation, spec)?;
+        self.check_flow_control(operation, name, spec.has_flow_control()).await?;
         let chosen = |broker: &str| {
             spec.brokers.is_empty() || spec.brokers.iter().any(|named| named == broker)
         };
@@ -470,6 +486,8 @@ fn topic_table(fbb: &mut Tables, spec: &TopicSpec, change: u64) -> WIPOffset<wir
         flush: spec.flush.code(),
         closes_from: if spec.closes_from < spec.read_queues { spec.closes_from } else { 0 },
         latest_per_key: spec.latest_per_key,
+        max_send_rate: spec.max_send_rate,
+        max_consume_rate: spec.max_consume_rate,
         shared: spec.brokers.is_empty(),
         change,
         ..wire::TopicArgs::default()
@@ -493,5 +511,7 @@ fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
         flush: Flush::from_code(topic.flush()),
         latest_per_key: topic.latest_per_key(),
         fixed: topic.layout().is_some(),
+        max_send_rate: topic.max_send_rate(),
+        max_consume_rate: topic.max_consume_rate(),
     }
 }

@@ -27,6 +27,9 @@ pub enum MessageType {
     Delay,
     /// Messages of transactions, without a delivery time.
     Transaction,
+    /// Messages without a delivery time, in one queue for each [priority](crate::Message::priority).
+    /// Simple consumers get those with the highest priority first.
+    Priority,
 }
 
 impl MessageType {
@@ -36,6 +39,7 @@ impl MessageType {
             2 => MessageType::Fifo,
             3 => MessageType::Delay,
             4 => MessageType::Transaction,
+            5 => MessageType::Priority,
             _ => MessageType::Unspecified,
         }
     }
@@ -47,6 +51,7 @@ impl MessageType {
             MessageType::Fifo => 2,
             MessageType::Delay => 3,
             MessageType::Transaction => 4,
+            MessageType::Priority => 5,
         }
     }
 }
@@ -59,6 +64,7 @@ impl fmt::Display for MessageType {
             MessageType::Fifo => "fifo",
             MessageType::Delay => "delay",
             MessageType::Transaction => "transaction",
+            MessageType::Priority => "priority",
         })
     }
 }
@@ -122,6 +128,8 @@ pub struct TopicSpec {
     pub(crate) flush: Flush,
     pub(crate) closes_from: u32,
     pub(crate) latest_per_key: bool,
+    pub(crate) max_send_rate: Option<u32>,
+    pub(crate) max_consume_rate: Option<u32>,
     pub(crate) brokers: Vec<String>,
 }
 
@@ -139,6 +147,8 @@ impl TopicSpec {
             flush: Flush::Default,
             closes_from: 0,
             latest_per_key: false,
+            max_send_rate: None,
+            max_consume_rate: None,
             brokers: Vec::new(),
         }
     }
@@ -214,6 +224,25 @@ impl TopicSpec {
         self
     }
 
+    /// Most messages a second that each broker accepts for the topic; 0 removes the limit. Beyond it,
+    /// sends wait until their timeout. Default: an existing topic keeps its limit.
+    pub fn max_send_rate(mut self, messages: u32) -> TopicSpec {
+        self.max_send_rate = Some(messages);
+        self
+    }
+
+    /// Most messages a second that each broker delivers from the topic, to all consumers together; 0
+    /// removes the limit. Default: an existing topic keeps its limit.
+    pub fn max_consume_rate(mut self, messages: u32) -> TopicSpec {
+        self.max_consume_rate = Some(messages);
+        self
+    }
+
+    pub(super) fn has_flow_control(&self) -> bool {
+        self.message_type == MessageType::Priority
+            || self.max_send_rate.max(self.max_consume_rate) > Some(0)
+    }
+
     /// Places the topic only on this broker, and on others that you name like this.
     pub fn on_broker(mut self, broker: impl Into<String>) -> TopicSpec {
         self.brokers.push(broker.into());
@@ -252,6 +281,10 @@ pub struct TopicDescription {
     pub latest_per_key: bool,
     /// Message groups and keys keep their queues. See [`Admin::fix_topic`](super::Admin::fix_topic).
     pub fixed: bool,
+    /// See [`TopicSpec::max_send_rate`]. `None`: no limit.
+    pub max_send_rate: Option<u32>,
+    /// See [`TopicSpec::max_consume_rate`]. `None`: no limit.
+    pub max_consume_rate: Option<u32>,
 }
 
 /// Statistics of a queue.
@@ -286,6 +319,20 @@ pub struct GroupDescription {
     pub members: Vec<GroupMember>,
     /// The member that left last, since the brokers started.
     pub last_left: Option<LeftMember>,
+    /// A rate limit that has held back its messages in the last seconds.
+    pub throttled: Option<Throttled>,
+}
+
+/// A rate limit that holds back messages of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Throttled {
+    /// A broker at which it does.
+    pub broker: String,
+    /// The topic that has the limit. `None`: it is the group's.
+    pub topic: Option<String>,
+    /// The limit, in messages a second.
+    pub rate: u32,
 }
 
 /// A member that is no longer in its group.

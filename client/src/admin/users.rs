@@ -40,7 +40,7 @@ impl Admin {
     /// Returns the user of this client, with its ACL rules and quotas. Every user may ask.
     pub async fn own_user(&self) -> Result<User> {
         let operation = "describe own user";
-        self.check_knows_limits(operation).await?;
+        self.check_feature(operation, FEATURE_USER_LIMITS).await?;
         let found = self.list_users("", true).await?.pop();
         found.ok_or_else(|| Error::protocol(operation, "the response has no user"))
     }
@@ -62,18 +62,6 @@ impl Admin {
             )
         })
         .await
-    }
-
-    async fn check_knows_limits(&self, operation: &'static str) -> Result<()> {
-        let older = Vec::from_iter(self.without_feature(FEATURE_USER_LIMITS).await?).join(", ");
-        if older.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "this needs RingMQ 0.3.0 on all brokers and name servers, and a name server or a replica of \
-             {older} is older: `ringmq doctor` lists the versions"
-        );
-        Err(Error::new(ErrorKind::Unsupported, operation, text))
     }
 
     async fn list_users(&self, prefix: &str, own: bool) -> Result<Vec<User>> {
@@ -301,7 +289,9 @@ impl Admin {
         };
         user.check().map_err(|error| Error::invalid(operation, error).on(&*spec.name))?;
         if user.needs_0_3() {
-            self.check_knows_limits(operation).await.map_err(|error| error.on(&*spec.name))?;
+            self.check_feature(operation, FEATURE_USER_LIMITS)
+                .await
+                .map_err(|error| error.on(&*spec.name))?;
         }
         if let Some(password) = &spec.password {
             // Brokers end the connections with the old one, perhaps before they answer.

@@ -214,6 +214,7 @@ impl Engine {
             return Ok(None);
         };
         let state = &mut *guard;
+        state.check_priorities(messages)?;
         let stalled = self.take_stalled(state, lane, messages, now)?;
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");

@@ -378,7 +378,8 @@ fn check_batch(messages: &[Message]) -> Result<usize> {
     let Some(first) = messages.first() else { return Ok(0) };
     let alike = |message: &Message| {
         message.topic == first.topic
-            && message.group == first.group
+            // A message group only chooses the queue.
+            && (message.group == first.group || first.queue.is_some())
             && message.queue == first.queue
             && message.flush == first.flush
             && (message.deliver_ms != 0) == (first.deliver_ms != 0)

@@ -41,6 +41,8 @@ pub(super) struct Topic {
     goes_by_key: bool,
     /// It promises an order for each message group.
     is_fifo: bool,
+    /// The priority of a message chooses its queue on a broker.
+    has_priorities: bool,
     cursor: usize,
     /// Lane that plain messages, or one-way messages, stay on while its batch fills.
     current: [Option<usize>; CLASSES],
@@ -119,17 +121,18 @@ impl State {
             every_lane: Vec::new(),
             goes_by_key: false,
             is_fifo: false,
+            has_priorities: false,
             // Producers that start together should not all begin with the same queue.
             cursor: of_message_group(topic, usize::MAX) ^ std::process::id() as usize,
             current: [None; CLASSES],
         });
         known.targets = select::targets(&route);
         known.goes_by_key = route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
-        known.is_fifo = route
-            .brokers
-            .iter()
-            .chain(&route.away)
-            .any(|on| on.message_type == MessageType::Fifo.0);
+        let is_of = |kind: MessageType| {
+            route.brokers.iter().chain(&route.away).any(|on| on.message_type == kind.0)
+        };
+        known.is_fifo = is_of(MessageType::Fifo);
+        known.has_priorities = is_of(MessageType::Priority) && !known.goes_by_key;
         known.route = route;
         known.current = [None; CLASSES];
         known.lanes = vec![[None; CLASSES]; known.targets.len()];
@@ -168,10 +171,17 @@ impl State {
         let placed_by =
             message.placed_by.as_deref().filter(|_| !topic.is_fifo && !topic.goes_by_key);
         if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
-            let at = of_message_group(group, topic.targets.len());
+            let mut at = of_message_group(group, topic.targets.len());
+            if topic.has_priorities {
+                at = topic.with_priority(at, message.given_priority().unwrap_or(0));
+            }
             return Ok(Some(topic.lane(lanes, at, Class::Ordered)));
         }
         let class = if one_way { Class::OneWay } else { Class::Plain };
+        if topic.has_priorities {
+            let priority = message.given_priority().unwrap_or(0);
+            return Ok(topic.next_lane(lanes, faults, (class, priority), None, now));
+        }
         // Messages stay on one queue while a batch fills.
         if let Some(current) = topic.current[class as usize]
             && lanes[current].is_gathering()
@@ -180,9 +190,24 @@ impl State {
         {
             return Ok(Some(current));
         }
-        let lane = topic.next_lane(lanes, faults, class, None, now);
+        let lane = topic.next_lane(lanes, faults, (class, 0), None, now);
         topic.current[class as usize] = lane;
         Ok(lane)
+    }
+
+    /// Checks that the messages of a batch belong into one queue, if their priorities decide that.
+    pub(super) fn check_priorities(&self, messages: &[Message]) -> Result<()> {
+        let Some(first) = messages.first().filter(|first| first.queue.is_none()) else {
+            return Ok(());
+        };
+        let differs = |message: &Message| message.given_priority() != first.given_priority();
+        if self.topics.get(&first.topic).is_some_and(|it| it.has_priorities)
+            && messages.iter().any(differs)
+        {
+            let text = "all messages of a batch for a priority topic need the same priority";
+            return Err(Error::invalid("send", text).on(first.topic()));
+        }
+        Ok(())
     }
 
     /// Returns a lane of the same class, on another broker if possible.
@@ -190,7 +215,7 @@ impl State {
         let State { topics, lanes, faults, .. } = self;
         let queue = Arc::clone(&lanes[lane].queue);
         let topic = topics.get_mut(&queue.topic)?;
-        topic.next_lane(lanes, faults, lanes[lane].class, Some(&queue.broker), now)
+        topic.next_lane(lanes, faults, (lanes[lane].class, queue.id), Some(&queue.broker), now)
     }
 
     /// Returns a lane on another broker that works, or works at least better than this lane's.
@@ -273,12 +298,21 @@ impl Topic {
         &mut self,
         lanes: &mut Vec<Lane>,
         faults: &Faults,
-        class: Class,
+        (class, priority): (Class, u32),
         besides: Option<&str>,
         now: Instant,
     ) -> Option<usize> {
         let at = faults.next(&self.targets, &mut self.cursor, besides, now)?;
+        let at = if self.has_priorities { self.with_priority(at, priority) } else { at };
         Some(self.lane(lanes, at, class))
+    }
+
+    /// The target for a priority on the broker of the target at this place.
+    fn with_priority(&self, at: usize, priority: u32) -> usize {
+        let broker = &self.targets[at].queue.broker;
+        let there = self.targets.iter().enumerate().filter(|(_, it)| it.queue.broker == *broker);
+        let within = there.filter(|(_, it)| it.queue.id <= priority);
+        within.max_by_key(|(_, it)| it.queue.id).map_or(at, |(at, _)| at)
     }
 }
 

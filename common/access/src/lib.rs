@@ -34,6 +34,7 @@ pub mod gate;
 pub mod guard;
 pub mod mqtt;
 pub mod quotas;
+pub mod rates;
 pub mod rule;
 pub mod scram;
 pub mod signing;

@@ -18,7 +18,7 @@ const PAUSE_MS_MAX: u64 = 5_000;
 /// With this many users, those that nobody is here for are forgotten.
 const IDLE_MAX: usize = 1_000;
 
-/// Bytes in one direction.
+/// Bytes in one direction, or messages.
 #[derive(Debug, Default)]
 pub struct Flow {
     /// Most bytes a second. 0: no limit.
@@ -28,7 +28,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    fn set(&self, limit: u64) {
+    pub(crate) fn set(&self, limit: u64) {
         if self.limit.swap(limit, Relaxed) != limit {
             // Debts had the old price.
             self.paid_ns.store(0, Relaxed);
@@ -47,6 +47,22 @@ impl Flow {
         let pay = |paid: u64| Some(paid.max(now_us * 1000).saturating_add(price));
         // It always has a new value.
         let _ = self.paid_ns.fetch_update(Relaxed, Relaxed, pay);
+    }
+
+    /// How many may be taken without a debt. `Err`: none before this time, µs.
+    pub(crate) fn available(&self, now_us: u64) -> Result<u32, u64> {
+        let Some(limit) = self.limit() else { return Ok(u32::MAX) };
+        let (now_ns, price) = (now_us * 1000, (1_000_000_000 / limit).max(1));
+        let paid_ns = self.paid_ns.load(Relaxed).max(now_ns);
+        match (now_ns + BURST_NS).saturating_sub(paid_ns) / price {
+            0 => Err((paid_ns.saturating_add(price) - BURST_NS).div_ceil(1000)),
+            count => Ok(u32::try_from(count).unwrap_or(u32::MAX)),
+        }
+    }
+
+    /// Whether it is as good as a new one.
+    pub(crate) fn is_paid(&self, now_us: u64) -> bool {
+        self.paid_ns.load(Relaxed) <= now_us * 1000
     }
 
     /// Returns how long the next request has to wait, if it does.

@@ -29,7 +29,7 @@ const SYSTEM: &str = "RMQ_SYS_";
 
 pub(super) const CORRELATION: &str = "JMSCorrelationID";
 const REPLY_TO: &str = "JMSReplyTo";
-pub(super) const PRIORITY: &str = "JMSPriority";
+pub(super) const PRIORITY: &str = ringmq_schema::priority::JMS_PROPERTY;
 const TIMESTAMP: &str = "JMSTimestamp";
 pub(super) const DELIVERY_MODE: &str = "JMSDeliveryMode";
 pub(super) const GROUP: &str = "JMSXGroupID";
@@ -285,9 +285,10 @@ pub(super) fn delivered(record: &Record, attempts: u32, now_ms: u64) -> Option<B
         Some(expires) => Some(expires.checked_sub(now_ms).filter(|left| *left > 0)?),
         None => None,
     };
+    let priority = ringmq_schema::priority::of(|name| own.get(name).copied());
     let header = Header {
         durable: own.get(DELIVERY_MODE) != Some(&"NON_PERSISTENT"),
-        priority: Priority(number(PRIORITY).and_then(|it| u8::try_from(it).ok()).unwrap_or(4)),
+        priority: Priority(priority.map_or(4, |it| u8::try_from(it).unwrap_or(u8::MAX))),
         ttl: left.map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)),
         first_acquirer: false,
         delivery_count: attempts,

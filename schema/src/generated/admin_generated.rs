@@ -10,15 +10,16 @@ pub mod admin {
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_MESSAGE_TYPE: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_MESSAGE_TYPE: u8 = 4;
+pub const ENUM_MAX_MESSAGE_TYPE: u8 = 5;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_MESSAGE_TYPE: [MessageType; 5] = [
+pub const ENUM_VALUES_MESSAGE_TYPE: [MessageType; 6] = [
   MessageType::Unspecified,
   MessageType::Normal,
   MessageType::Fifo,
   MessageType::Delay,
   MessageType::Transaction,
+  MessageType::Priority,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -31,15 +32,17 @@ impl MessageType {
   pub const Fifo: Self = Self(2);
   pub const Delay: Self = Self(3);
   pub const Transaction: Self = Self(4);
+  pub const Priority: Self = Self(5);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 4;
+  pub const ENUM_MAX: u8 = 5;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Unspecified,
     Self::Normal,
     Self::Fifo,
     Self::Delay,
     Self::Transaction,
+    Self::Priority,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -49,6 +52,7 @@ impl MessageType {
       Self::Fifo => Some("Fifo"),
       Self::Delay => Some("Delay"),
       Self::Transaction => Some("Transaction"),
+      Self::Priority => Some("Priority"),
       _ => None,
     }
   }
@@ -1191,6 +1195,8 @@ impl<'a> Topic<'a> {
   pub const VT_CLOSES_FROM: ::flatbuffers::VOffsetT = 28;
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 30;
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 32;
+  pub const VT_MAX_SEND_RATE: ::flatbuffers::VOffsetT = 34;
+  pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 36;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1206,6 +1212,8 @@ impl<'a> Topic<'a> {
     builder.add_retention_bytes(args.retention_bytes);
     builder.add_retention_ms(args.retention_ms);
     builder.add_version(args.version);
+    if let Some(x) = args.max_consume_rate { builder.add_max_consume_rate(x); }
+    if let Some(x) = args.max_send_rate { builder.add_max_send_rate(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
     builder.add_closes_from(args.closes_from);
     builder.add_write_queues(args.write_queues);
@@ -1338,6 +1346,21 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_LAYOUT, None)}
   }
+  /// Most messages a second that this broker accepts for it, and delivers from it. 0: no limit. Absent in a request: as it is.
+  #[inline]
+  pub fn max_send_rate(&self) -> Option<u32> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Topic::VT_MAX_SEND_RATE, None)}
+  }
+  #[inline]
+  pub fn max_consume_rate(&self) -> Option<u32> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Topic::VT_MAX_CONSUME_RATE, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1361,6 +1384,8 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<u32>("closes_from", Self::VT_CLOSES_FROM, false)?
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
+     .visit_field::<u32>("max_send_rate", Self::VT_MAX_SEND_RATE, false)?
+     .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
      .finish();
     Ok(())
   }
@@ -1381,6 +1406,8 @@ pub struct TopicArgs<'a> {
     pub closes_from: u32,
     pub latest_per_key: bool,
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub max_send_rate: Option<u32>,
+    pub max_consume_rate: Option<u32>,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1401,6 +1428,8 @@ impl<'a> Default for TopicArgs<'a> {
       closes_from: 0,
       latest_per_key: false,
       layout: None,
+      max_send_rate: None,
+      max_consume_rate: None,
     }
   }
 }
@@ -1471,6 +1500,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_LAYOUT, layout);
   }
   #[inline]
+  pub fn add_max_send_rate(&mut self, max_send_rate: u32) {
+    self.fbb_.push_slot_always::<u32>(Topic::VT_MAX_SEND_RATE, max_send_rate);
+  }
+  #[inline]
+  pub fn add_max_consume_rate(&mut self, max_consume_rate: u32) {
+    self.fbb_.push_slot_always::<u32>(Topic::VT_MAX_CONSUME_RATE, max_consume_rate);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1504,6 +1541,8 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("closes_from", &self.closes_from());
       ds.field("latest_per_key", &self.latest_per_key());
       ds.field("layout", &self.layout());
+      ds.field("max_send_rate", &self.max_send_rate());
+      ds.field("max_consume_rate", &self.max_consume_rate());
       ds.finish()
   }
 }
@@ -2404,6 +2443,7 @@ impl<'a> GroupSettings<'a> {
   pub const VT_RETRY_LONGEST_MS: ::flatbuffers::VOffsetT = 14;
   pub const VT_NOTE: ::flatbuffers::VOffsetT = 16;
   pub const VT_SHORTEST_INVISIBLE_MS: ::flatbuffers::VOffsetT = 18;
+  pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2417,6 +2457,7 @@ impl<'a> GroupSettings<'a> {
     let mut builder = GroupSettingsBuilder::new(_fbb);
     builder.add_retry_longest_ms(args.retry_longest_ms);
     builder.add_retry_first_ms(args.retry_first_ms);
+    if let Some(x) = args.max_consume_rate { builder.add_max_consume_rate(x); }
     builder.add_shortest_invisible_ms(args.shortest_invisible_ms);
     if let Some(x) = args.note { builder.add_note(x); }
     builder.add_retry_factor_percent(args.retry_factor_percent);
@@ -2490,6 +2531,14 @@ impl<'a> GroupSettings<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(GroupSettings::VT_SHORTEST_INVISIBLE_MS, Some(10000)).unwrap()}
   }
+  /// Most messages a second that this broker delivers to it. 0: no limit. Absent in a request: as it is.
+  #[inline]
+  pub fn max_consume_rate(&self) -> Option<u32> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(GroupSettings::VT_MAX_CONSUME_RATE, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupSettings<'_> {
@@ -2506,6 +2555,7 @@ impl ::flatbuffers::Verifiable for GroupSettings<'_> {
      .visit_field::<u64>("retry_longest_ms", Self::VT_RETRY_LONGEST_MS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("note", Self::VT_NOTE, false)?
      .visit_field::<u32>("shortest_invisible_ms", Self::VT_SHORTEST_INVISIBLE_MS, false)?
+     .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
      .finish();
     Ok(())
   }
@@ -2519,6 +2569,7 @@ pub struct GroupSettingsArgs<'a> {
     pub retry_longest_ms: u64,
     pub note: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub shortest_invisible_ms: u32,
+    pub max_consume_rate: Option<u32>,
 }
 impl<'a> Default for GroupSettingsArgs<'a> {
   #[inline]
@@ -2532,6 +2583,7 @@ impl<'a> Default for GroupSettingsArgs<'a> {
       retry_longest_ms: 0,
       note: None,
       shortest_invisible_ms: 10000,
+      max_consume_rate: None,
     }
   }
 }
@@ -2574,6 +2626,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupSettingsBuilder<'a, 'b, 
     self.fbb_.push_slot::<u32>(GroupSettings::VT_SHORTEST_INVISIBLE_MS, shortest_invisible_ms, 10000);
   }
   #[inline]
+  pub fn add_max_consume_rate(&mut self, max_consume_rate: u32) {
+    self.fbb_.push_slot_always::<u32>(GroupSettings::VT_MAX_CONSUME_RATE, max_consume_rate);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupSettingsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupSettingsBuilder {
@@ -2599,6 +2655,7 @@ impl ::core::fmt::Debug for GroupSettings<'_> {
       ds.field("retry_longest_ms", &self.retry_longest_ms());
       ds.field("note", &self.note());
       ds.field("shortest_invisible_ms", &self.shortest_invisible_ms());
+      ds.field("max_consume_rate", &self.max_consume_rate());
       ds.finish()
   }
 }
@@ -4575,6 +4632,8 @@ impl<'a> DescribeGroupAnswer<'a> {
   pub const VT_LEFT_CLIENT: ::flatbuffers::VOffsetT = 8;
   pub const VT_LEFT_MS: ::flatbuffers::VOffsetT = 10;
   pub const VT_LEFT_REASON: ::flatbuffers::VOffsetT = 12;
+  pub const VT_THROTTLED_RATE: ::flatbuffers::VOffsetT = 14;
+  pub const VT_THROTTLED_TOPIC: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4587,6 +4646,8 @@ impl<'a> DescribeGroupAnswer<'a> {
   ) -> ::flatbuffers::WIPOffset<DescribeGroupAnswer<'bldr>> {
     let mut builder = DescribeGroupAnswerBuilder::new(_fbb);
     builder.add_left_ms(args.left_ms);
+    if let Some(x) = args.throttled_topic { builder.add_throttled_topic(x); }
+    builder.add_throttled_rate(args.throttled_rate);
     if let Some(x) = args.left_client { builder.add_left_client(x); }
     if let Some(x) = args.members { builder.add_members(x); }
     if let Some(x) = args.group { builder.add_group(x); }
@@ -4631,6 +4692,22 @@ impl<'a> DescribeGroupAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<LeftReason>(DescribeGroupAnswer::VT_LEFT_REASON, Some(LeftReason::Closed)).unwrap()}
   }
+  /// Not 0: a limit of this many messages a second has held back the group's messages in the last seconds.
+  #[inline]
+  pub fn throttled_rate(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(DescribeGroupAnswer::VT_THROTTLED_RATE, Some(0)).unwrap()}
+  }
+  /// The topic that has this limit. Absent: it is the group's.
+  #[inline]
+  pub fn throttled_topic(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(DescribeGroupAnswer::VT_THROTTLED_TOPIC, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for DescribeGroupAnswer<'_> {
@@ -4644,6 +4721,8 @@ impl ::flatbuffers::Verifiable for DescribeGroupAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("left_client", Self::VT_LEFT_CLIENT, false)?
      .visit_field::<u64>("left_ms", Self::VT_LEFT_MS, false)?
      .visit_field::<LeftReason>("left_reason", Self::VT_LEFT_REASON, false)?
+     .visit_field::<u32>("throttled_rate", Self::VT_THROTTLED_RATE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("throttled_topic", Self::VT_THROTTLED_TOPIC, false)?
      .finish();
     Ok(())
   }
@@ -4654,6 +4733,8 @@ pub struct DescribeGroupAnswerArgs<'a> {
     pub left_client: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub left_ms: u64,
     pub left_reason: LeftReason,
+    pub throttled_rate: u32,
+    pub throttled_topic: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for DescribeGroupAnswerArgs<'a> {
   #[inline]
@@ -4664,6 +4745,8 @@ impl<'a> Default for DescribeGroupAnswerArgs<'a> {
       left_client: None,
       left_ms: 0,
       left_reason: LeftReason::Closed,
+      throttled_rate: 0,
+      throttled_topic: None,
     }
   }
 }
@@ -4694,6 +4777,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DescribeGroupAnswerBuilder<'a
     self.fbb_.push_slot::<LeftReason>(DescribeGroupAnswer::VT_LEFT_REASON, left_reason, LeftReason::Closed);
   }
   #[inline]
+  pub fn add_throttled_rate(&mut self, throttled_rate: u32) {
+    self.fbb_.push_slot::<u32>(DescribeGroupAnswer::VT_THROTTLED_RATE, throttled_rate, 0);
+  }
+  #[inline]
+  pub fn add_throttled_topic(&mut self, throttled_topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DescribeGroupAnswer::VT_THROTTLED_TOPIC, throttled_topic);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DescribeGroupAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DescribeGroupAnswerBuilder {
@@ -4716,6 +4807,8 @@ impl ::core::fmt::Debug for DescribeGroupAnswer<'_> {
       ds.field("left_client", &self.left_client());
       ds.field("left_ms", &self.left_ms());
       ds.field("left_reason", &self.left_reason());
+      ds.field("throttled_rate", &self.throttled_rate());
+      ds.field("throttled_topic", &self.throttled_topic());
       ds.finish()
   }
 }

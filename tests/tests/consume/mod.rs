@@ -10,4 +10,6 @@ mod functions;
 mod groups;
 mod lookups;
 mod pop;
+mod priority;
+pub(crate) mod rate_limits;
 mod retry;

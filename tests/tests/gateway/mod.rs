@@ -4,6 +4,7 @@ mod amqp;
 mod compacted_topics;
 mod faults;
 mod fixed_topics;
+mod flow_control;
 mod grpc;
 mod login_limits;
 mod lost_brokers;

@@ -28,6 +28,9 @@
 //! `log-format-5-limits` is of 0.3.0. A snapshot has the user `shop` with all four limits, and `cars` got a rule for MQTT topics
 //! after it.
 //!
+//! `log-format-6-flow-control` is of 0.3.0. `jobs` is a priority topic with a message of priority 1 and one of 2, `orders` has
+//! both rate limits, and so has the group `billing` its own.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -258,6 +261,24 @@ fn a_directory_with_limits_and_rules_for_mqtt_topics_opens_whole() {
         assert_eq!(cars.rules, [rule]);
         let limits = (shop.max_topics, shop.max_groups, shop.max_stored_bytes, shop.max_delayed);
         assert_eq!(limits, (Some(3), Some(4), Some(5 << 20), Some(6)));
+    });
+}
+
+#[test]
+fn a_directory_with_priorities_and_rate_limits_opens_whole() {
+    opens_whole("log-format-6-flow-control", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "jobs").await;
+        assert_eq!(
+            admin.describe_topic("jobs").await.unwrap()[0].message_type,
+            ringmq::MessageType::Priority
+        );
+        let jobs = read_topic(client, "jobs").await;
+        assert_eq!([1, 2].map(|queue| jobs[&queue][0].priority()), [Some(1), Some(2)]);
+        let orders = &admin.describe_topic("orders").await.unwrap()[0];
+        assert_eq!((orders.max_send_rate, orders.max_consume_rate), (Some(100), Some(200)));
+        let billing = admin.describe_group("billing").await.unwrap().settings;
+        assert_eq!((billing.max_consume_rate, billing.max_attempts), (Some(300), 4));
     });
 }
 

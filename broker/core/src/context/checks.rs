@@ -107,11 +107,12 @@ impl<M: Memory> Context<M> {
         Ok(self.state.queues.get(queue).map_or(0, |q| q.next))
     }
 
-    /// Returns how many queues of a topic can be read, on all shards together.
-    pub(crate) fn readable_queues(&self, topic: u32) -> u32 {
+    /// Returns how many queues of a topic can be read, on all shards together, and whether a rate limit
+    /// applies to that.
+    pub(crate) fn readable_queues(&self, topic: u32) -> (u32, bool) {
         let settings = self.state.registry.topic(topic).map(|topic| &topic.settings);
         let readable = settings.filter(|settings| settings.permission & READ != 0);
-        readable.map_or(0, |settings| settings.read_queues)
+        readable.map_or((0, false), |settings| (settings.read_queues, settings.consume_rate > 0))
     }
 
     /// Checks that a queue can be read on this shard.

@@ -13,6 +13,7 @@ pub(crate) mod checks;
 mod functions;
 pub(crate) mod indexes;
 pub(crate) mod pages;
+pub(crate) mod rates;
 pub(crate) mod records;
 pub(crate) mod repairs;
 pub(crate) mod role;

@@ -375,6 +375,11 @@ pub(super) fn write_answer<M: Memory>(
             cx.state.offsets.sent(parked.group, id, parked.member, found.next_offset());
         }
     }
+    if parked.throttle.is_some() {
+        for found in fetched {
+            cx.count_delivered(parked.group, found.topic(), found.records());
+        }
+    }
     cx.figures.bytes_out += run_bytes;
     let slave = if parked.was_on_disk { cx.role.reads_at() } else { 0 };
     let verify_payloads = is_unread && cx.repairs.has_replicas;

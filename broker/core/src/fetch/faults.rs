@@ -1,6 +1,7 @@
 //! Finds what is wrong with the queues of a fetch.
 
 use crate::context::Context;
+use crate::fetch::throttle::throttle;
 use crate::fetch::waiting::{Parked, Wanted};
 use crate::peer::QueueId;
 use crate::seam::Memory;
@@ -17,15 +18,17 @@ pub(super) fn find_faults<M: Memory>(
     let Parked { queues, group, member, unowned, follows_resets, .. } = parked;
     // What it lacks may be at the master.
     let may_lack = cx.role.may_be_behind();
-    let is_disabled =
-        cx.state.registry.group(*group).is_some_and(|group| !group.settings.consume_enabled);
+    let settings = cx.state.registry.group(*group).map(|group| &group.settings);
+    let is_disabled = settings.is_some_and(|settings| !settings.consume_enabled);
+    let mut is_limited = settings.is_some_and(|settings| settings.consume_rate > 0);
     // The last topic and its number of readable queues: most queues follow one of the same topic.
     let mut topic = (0, 0);
     for at in of {
         let wanted = &mut queues[at];
         let (mut min, mut max) = (0, 0);
         if wanted.id.topic != topic.0 {
-            topic = (wanted.id.topic, cx.readable_queues(wanted.id.topic));
+            let (readable, has_limit) = cx.readable_queues(wanted.id.topic);
+            (topic, is_limited) = ((wanted.id.topic, readable), is_limited || has_limit);
         }
         // A queue that has a slot is known to belong to this shard.
         let is_readable = wanted.id.queue < topic.1 && wanted.slot != u32::MAX;
@@ -86,6 +89,9 @@ pub(super) fn find_faults<M: Memory>(
             let entry = FetchedQueue::new(topic, queue, next, max, min, 0, code, 0);
             fetched.push(entry);
         }
+    }
+    if is_limited || parked.throttle.is_some() {
+        throttle(cx, parked);
     }
 }
 

@@ -7,8 +7,8 @@
 //! - each answer begins with another queue, so that a busy queue starves no other;
 //! - what is wrong with a queue is reported beside the records of the others, wherever these come
 //!   from (promise: isolation);
-//! - a fetch waits only for a read that is in flight, for a turn to call functions, or because nothing
-//!   is ready for it (promise: live). `stalled` checks this in every test, and while the shard serves.
+//! - a fetch waits only for a read that is in flight, for a turn to call functions, for a rate limit, or
+//!   because nothing is ready for it (promise: live). `stalled` checks this in every test, and while the shard serves.
 
 pub(crate) mod answer;
 mod faults;
@@ -18,6 +18,7 @@ pub(crate) mod request;
 mod resume;
 pub(crate) mod serve;
 pub(crate) mod stalled;
+mod throttle;
 mod transfer;
 pub(crate) mod turns;
 pub(crate) mod waiting;

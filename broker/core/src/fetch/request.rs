@@ -50,6 +50,7 @@ impl Fetches {
             u64::from(request.max_bytes()).min(cx.config.fetch_bytes.min(FETCH_BYTES_MAX) as u64);
         parked.min_bytes = u64::from(request.min_bytes()).clamp(1, parked.max_bytes.max(1));
         parked.max_records = request.max_records().max(1);
+        parked.is_long_poll = wait_us > 0;
         parked.checked = request.checked();
         parked.unowned = request.unowned();
         parked.follows_resets = parked.unowned && request.follows_resets();

@@ -128,7 +128,7 @@ impl Fetches {
     ) -> bool {
         self.faults.clear();
         find_faults(cx, parked, run.counts.iter().map(|(at, _)| *at), &mut self.faults);
-        self.faults.is_empty()
+        self.faults.is_empty() && parked.throttle.is_none()
     }
 
     /// Keeps a fetch that was answered, in case the next one of the connection continues it.

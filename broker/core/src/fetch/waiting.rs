@@ -58,6 +58,15 @@ pub(crate) struct Reading {
     pub(crate) alone: bool,
 }
 
+/// How rate limits apply to a fetch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Throttle {
+    /// `max_records` of the request.
+    pub(super) records_asked: u32,
+    /// Messages are held back, and the fetch is served again at this time.
+    pub(super) resume_us: Option<u64>,
+}
+
 /// One fetch.
 #[derive(Debug, Default)]
 pub(crate) struct Parked {
@@ -69,6 +78,9 @@ pub(crate) struct Parked {
     pub(super) min_bytes: u64,
     pub(crate) max_bytes: u64,
     pub(crate) max_records: u32,
+    pub(super) is_long_poll: bool,
+    /// `None`: no rate limit applies.
+    pub(super) throttle: Option<Throttle>,
     /// The client could not read the last run: records are read and checked before they are sent.
     pub(crate) checked: bool,
     /// Queues are read only while no member owns them.
@@ -124,6 +136,11 @@ impl Parked {
         self.reading.is_some() || self.pages > 0
     }
 
+    /// When a rate limit allows the messages that it holds back.
+    pub(super) fn resume_us(&self) -> Option<u64> {
+        self.throttle?.resume_us
+    }
+
     /// Whether it waits for its turn to read, or to call functions.
     pub(crate) fn is_in_line(&self) -> bool {
         matches!(self.turn, Turn::InLine | Turn::ForCalls)
@@ -136,6 +153,8 @@ pub(crate) struct Fetches {
     pub(crate) parked: Map<u64, Parked>,
     /// Those that wait for messages or for their time: when they are due, and their numbers.
     pub(crate) due: BTreeSet<(u64, u64)>,
+    /// Those that a rate limit holds back: when to serve them again, and their numbers.
+    resumes: BTreeSet<(u64, u64)>,
     /// When `stalled` checks waiting fetches next, and the last one that it checked.
     pub(super) look_due_us: u64,
     pub(crate) looked_at: (u64, u64),
@@ -167,7 +186,7 @@ impl Fetches {
     }
 
     pub(crate) fn next_due(&self) -> Option<u64> {
-        self.due.first().map(|(due, _)| *due)
+        self.due.first().into_iter().chain(self.resumes.first()).map(|(due, _)| *due).min()
     }
 
     /// Lets a fetch wait, and lists it at its queues.
@@ -182,6 +201,9 @@ impl Fetches {
         parked.times_in_line = 0;
         self.disk_turns.leave(&mut parked);
         self.due.insert((parked.due_us, fetch));
+        if let Some(resume_us) = parked.resume_us() {
+            self.resumes.insert((resume_us, fetch));
+        }
         self.parked.insert(fetch, parked);
     }
 
@@ -221,6 +243,9 @@ impl Fetches {
         if parked.is_reading() || parked.is_in_line() {
             self.parked.insert(fetch, parked);
         } else {
+            if let Some(resume_us) = parked.resume_us() {
+                self.resumes.remove(&(resume_us, fetch));
+            }
             self.serve(cx, fetch, parked, (Step::Plan, expired), out);
         }
     }
@@ -233,6 +258,10 @@ impl Fetches {
             }
             self.due.pop_first();
             self.serve_parked(cx, fetch, true, out);
+        }
+        while let Some(&(_, fetch)) = self.resumes.first().filter(|(at, _)| *at <= now.mono_us) {
+            self.resumes.pop_first();
+            self.serve_parked(cx, fetch, false, out);
         }
     }
 

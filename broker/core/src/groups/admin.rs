@@ -36,6 +36,7 @@ impl Changes {
         cx.check_unstaged(name)?;
         let settings = read_settings(cx, name, request.settings())?;
         if let Some(group) = cx.state.registry.group_named(name) {
+            let settings = settings.keep_rate(&group.settings, request.settings());
             if request.settings().is_some() && group.settings != settings {
                 let text = format!("group {name} exists with other settings: alter it instead");
                 return Err(refuse(Status::GroupExists, text));
@@ -55,8 +56,9 @@ impl Changes {
         let id = cx.state.registry.next_group_id();
         let life = cx.new_life(true, name, 0);
         let origin = Origin { life, changed: life, everywhere: true, own: false };
-        let name = name.to_owned();
-        self.change(cx, origin, Change::Group { id, name, settings }, Some(asker), out);
+        let change = Change::Group { id, name: name.to_owned(), settings };
+        cx.check_format(change.format())?;
+        self.change(cx, origin, change, Some(asker), out);
         Ok(())
     }
 
@@ -74,10 +76,12 @@ impl Changes {
         let group = find_group(cx, name)?;
         let (id, mut origin) = (group.id, group.origin);
         let settings = read_settings(cx, name, request.settings())?;
+        let settings = settings.keep_rate(&group.settings, request.settings());
         origin.changed = cx.stamp(0, origin.changed);
         origin.everywhere = true;
-        let name = name.to_owned();
-        self.change(cx, origin, Change::Group { id, name, settings }, Some(asker), out);
+        let change = Change::Group { id, name: name.to_owned(), settings };
+        cx.check_format(change.format())?;
+        self.change(cx, origin, change, Some(asker), out);
         Ok(())
     }
 
@@ -216,6 +220,8 @@ impl<M: Memory> Context<M> {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            send_rate: 0,
+            consume_rate: 0,
         }
     }
 
@@ -296,6 +302,7 @@ pub(crate) fn describe_group<M: Memory>(
     cx.check_group_shard(name)?;
     let group = cx.state.registry.group(id).cloned();
     let state = groups.groups.get(&id);
+    let (throttled_rate, throttled_topic) = cx.throttled(id).unwrap_or_default();
     let start = out.heads.len();
     cx.frames.answer(&mut out.heads, asker.opcode, asker.correlation, 0, |fbb| {
         let members: Vec<_> = state
@@ -344,6 +351,8 @@ pub(crate) fn describe_group<M: Memory>(
             left_client: left.map(|left| fbb.create_string(&left.client)),
             left_ms: left.map_or(0, |left| now.mono_us.saturating_sub(left.mono_us) / 1000),
             left_reason: LeftReason(left.map_or(0, |left| left.why as u8)),
+            throttled_rate,
+            throttled_topic: throttled_topic.map(|name| fbb.create_string(&name)),
         };
         DescribeGroupAnswer::create(fbb, &args)
     });

@@ -61,7 +61,8 @@ impl Groups {
                 // It may have been held up in one gateway while its consumer locked again at another.
                 let is_outdated = state.leases.is_renewed_after(queue, request.sequence());
                 has_changed |= !is_outdated && state.leases.release(queue, holder);
-            } else if queue.queue < cx.readable_queues(queue.topic) && state.may_lock(queue, holder)
+            } else if queue.queue < cx.readable_queues(queue.topic).0
+                && state.may_lock(queue, holder)
             {
                 state.leases.set(queue, holder, until_us, request.sequence());
                 has_changed |= !state.has_locked(queue, holder);

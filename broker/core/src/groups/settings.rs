@@ -22,6 +22,7 @@ impl Default for GroupSettings {
             retry: RetryPauses::Default,
             note: String::new(),
             shortest_invisible_ms: INVISIBLE_MS_MIN,
+            consume_rate: 0,
         }
     }
 }
@@ -66,8 +67,25 @@ impl GroupSettings {
                  {INVISIBLE_MS_MAX} are allowed"
             ));
         }
-        let note = note.to_owned();
-        Ok(GroupSettings { consume_enabled, max_attempts, retry, note, shortest_invisible_ms })
+        let (note, consume_rate) = (note.to_owned(), table.max_consume_rate().unwrap_or(0));
+        Ok(GroupSettings {
+            consume_enabled,
+            max_attempts,
+            retry,
+            note,
+            shortest_invisible_ms,
+            consume_rate,
+        })
+    }
+
+    /// Keeps the rate limit if a request does not name one: clients that do not know it change other settings.
+    pub(crate) fn keep_rate(
+        self,
+        present: &GroupSettings,
+        table: Option<admin::GroupSettings<'_>>,
+    ) -> GroupSettings {
+        let named = table.and_then(|table| table.max_consume_rate());
+        GroupSettings { consume_rate: named.unwrap_or(present.consume_rate), ..self }
     }
 
     /// Writes the settings into an answer.
@@ -79,6 +97,7 @@ impl GroupSettings {
             consume_enabled: self.consume_enabled,
             max_attempts: self.max_attempts,
             shortest_invisible_ms: self.shortest_invisible_ms,
+            max_consume_rate: Some(self.consume_rate).filter(|rate| *rate > 0),
             ..Default::default()
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));

@@ -62,6 +62,8 @@ pub(crate) struct Taking<'a, B> {
     nonce: u64,
     bytes: u64,
     is_full: bool,
+    /// Most messages that it may take.
+    most: usize,
     /// Work of the filter so far.
     pub(crate) filter_work: u32,
     pub(super) held_back: u32,
@@ -100,6 +102,7 @@ impl<'a, B> Taking<'a, B> {
             needs_turn: false,
         };
         Taking {
+            most: parked.max_records,
             parked,
             ops,
             now_ms,
@@ -122,11 +125,7 @@ impl<'a, B> Taking<'a, B> {
 
     /// How many more messages it may take.
     pub(crate) fn room(&self) -> usize {
-        if self.is_full {
-            0
-        } else {
-            self.parked.max_records.saturating_sub(self.got.records.len())
-        }
+        if self.is_full { 0 } else { self.most.saturating_sub(self.got.records.len()) }
     }
 
     pub(super) fn needs(&mut self, at: usize, need: Need) {
@@ -155,6 +154,7 @@ impl<B: Block> Poppers<B> {
         let now = cx.now;
         let settings = cx.state.registry.topic(parked.topic).map(|topic| &topic.settings);
         let is_fifo = settings.is_some_and(|s| s.message_type == MessageType::Fifo.0);
+        let mut is_limited = settings.is_some_and(|s| s.consume_rate > 0);
         let order = self.order_of(cx, parked);
         let (now_ms, nonce) = (cx.state.pops.now_ms(now), cx.state.pops.new_nonce());
         if parked.binds_by.is_some() {
@@ -163,6 +163,11 @@ impl<B: Block> Poppers<B> {
         let mut taking = Taking::new(parked, ops, now_ms, nonce, is_fifo);
         let group = cx.state.registry.group(taking.parked.group);
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
+        is_limited |= group.is_some_and(|group| group.settings.consume_rate > 0);
+        taking.parked.resume_us = None;
+        if is_limited {
+            taking.most = taking.most.min(allowed(cx, taking.parked, now_ms));
+        }
         for at in order.take_while(|_| may_consume) {
             let wanted = taking.wanted(at);
             if taking.room() == 0 {
@@ -188,6 +193,10 @@ impl<B: Block> Poppers<B> {
         }
         if let Some((start, _)) = taking.window {
             came_to(cx, start, out);
+        }
+        if is_limited {
+            let Parked { group, topic, .. } = *taking.parked;
+            cx.count_delivered(group, topic, taking.got.records.len() as u32);
         }
         taking.got
     }
@@ -354,6 +363,26 @@ impl<B: Block> Poppers<B> {
             cx.state.pops.leaves(group, id, offset, filter);
         }
     }
+}
+
+/// How many messages the rate limits allow a pop. If none, it notes when to continue.
+#[cold]
+fn allowed<M: Memory>(cx: &mut Context<M>, parked: &mut Parked<M::Block>, now_ms: i64) -> usize {
+    let (limit, resume_us) = match cx.may_deliver(parked.group, parked.topic) {
+        Ok(allowed) => return allowed as usize,
+        Err(throttled) => throttled,
+    };
+    let has_ready = |wanted: &Wanted| {
+        cx.state.pops.get(parked.group, wanted.id).is_some_and(|flights| {
+            flights.next() < cx.state.queues.at(wanted.slot).visible
+                || flights.earliest_ms().is_some_and(|until_ms| until_ms <= now_ms)
+        })
+    };
+    if parked.queues.iter().any(has_ready) {
+        cx.note_throttled(parked.group, limit);
+    }
+    parked.resume_us = Some(resume_us);
+    0
 }
 
 /// Reads ahead what a queue needs. Returns `false` if nothing would be kept of it: then only a pop

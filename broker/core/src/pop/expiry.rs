@@ -83,6 +83,7 @@ impl<B: Block> Poppers<B> {
             invisible_ms: 0,
             may_wait: false,
             due_us: u64::MAX,
+            resume_us: None,
             block: None,
             reading: None,
             first: None,

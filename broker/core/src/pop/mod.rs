@@ -167,6 +167,7 @@ impl<B: Block> Poppers<B> {
             invisible_ms: i64::from(invisible_ms),
             may_wait: request.wait_ms() > 0,
             due_us: now.mono_us + u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,
+            resume_us: None,
             block: None,
             reading: None,
             first: None,

@@ -49,6 +49,8 @@ pub(crate) struct Parked<B> {
     /// It also takes messages that are not durable yet: its answer is sent when they are.
     pub(crate) may_wait: bool,
     pub(crate) due_us: u64,
+    /// A rate limit holds it back until this time.
+    pub(super) resume_us: Option<u64>,
     /// The block that was read for it last, with its position.
     pub(crate) block: Option<(u64, Rc<B>)>,
     /// Index of the queue for which something is read.
@@ -81,6 +83,8 @@ impl<B> Parked<B> {
 pub(crate) struct Poppers<B> {
     pub(crate) parked: Map<u64, Parked<B>>,
     due: BTreeSet<(u64, u64)>,
+    /// Pops that a rate limit holds back: when to serve them again, and their numbers.
+    resumes: BTreeSet<(u64, u64)>,
     /// When to look for messages that are available again, ms since epoch.
     alarm_ms: Option<i64>,
     pub(crate) answers: Map<u64, Answer<B>>,
@@ -97,6 +101,7 @@ impl<B> Default for Poppers<B> {
         Poppers {
             parked: Map::default(),
             due: BTreeSet::new(),
+            resumes: BTreeSet::new(),
             alarm_ms: None,
             answers: Map::default(),
             rotation: 0,
@@ -156,8 +161,8 @@ impl<B> Poppers<B> {
             let left = ms.saturating_sub(now_ms).clamp(0, 3_600_000);
             now.mono_us + left as u64 * 1000
         };
-        let due = self.due.first().map(|(due, _)| *due);
-        due.into_iter().chain(self.alarm_ms.map(at)).min()
+        let due = self.due.first().into_iter().chain(self.resumes.first());
+        due.map(|(due, _)| *due).chain(self.alarm_ms.map(at)).min()
     }
 
     /// Notes when a message will be available again, if a pop waits.
@@ -177,6 +182,9 @@ impl<B: Block> Poppers<B> {
         mut parked: Parked<M::Block>,
     ) {
         self.due.insert((parked.due_us, pop));
+        if let Some(resume_us) = parked.resume_us {
+            self.resumes.insert((resume_us, pop));
+        }
         (parked.rounds, parked.times_in_line) = (0, 0);
         parked.alone = false;
         (parked.block, parked.first) = (None, None);
@@ -246,7 +254,12 @@ impl<B: Block> Poppers<B> {
             Some(parked) if parked.reading.is_some() || parked.is_in_line => {
                 _ = self.parked.insert(pop, parked)
             }
-            Some(parked) => self.serve(cx, pop, parked, out),
+            Some(parked) => {
+                if let Some(resume_us) = parked.resume_us {
+                    self.resumes.remove(&(resume_us, pop));
+                }
+                self.serve(cx, pop, parked, out);
+            }
             None => {}
         }
     }
@@ -283,6 +296,10 @@ impl<B: Block> Poppers<B> {
                 break;
             }
             self.due.pop_first();
+            self.serve_parked(cx, pop, out);
+        }
+        while let Some(&(_, pop)) = self.resumes.first().filter(|(at, _)| *at <= now.mono_us) {
+            self.resumes.pop_first();
             self.serve_parked(cx, pop, out);
         }
         self.step_burials(cx, out);

@@ -174,12 +174,15 @@ pub(crate) fn produce<M: Memory>(
     } else {
         Vec::new()
     };
-    let sequence = sequence_of(frame.run)?;
+    let (sequence, is_limited) = (sequence_of(frame.run)?, settings.send_rate > 0);
     if let Some(sequence) = sequence
         && let Some(batch) = cx.find_repeated(id, sequence, frame.table)?
     {
         cx.acknowledge_again(asker, batch, records, (durable, delays.is_half()));
         return Ok(());
+    }
+    if is_limited {
+        cx.admit_send(id.topic, records, asker.one_way)?;
     }
     if cx.reader.is_some() {
         let delayed = if is_delayed { records.into() } else { 0 };

@@ -12,6 +12,7 @@
 //! | normal | those without a delivery time; a message group only chooses their queue |
 //! | fifo | those with a message group and without a delivery time |
 //! | delay | those with a delivery time, also one that has passed |
+//! | priority | as normal; producers choose the queue by a message's priority |
 //! | transaction | half messages, and those without a delivery time |
 //!
 //! Messages that the broker itself sends to a group's own topics are not checked, nor are those of
@@ -50,6 +51,7 @@ pub(super) fn check_type(settings: &TopicSettings, delays: &Delays, run: &[u8]) 
         MessageType::Delay => return Ok(()),
         MessageType::Normal => "normal",
         MessageType::Fifo => "fifo",
+        MessageType::Priority => "priority",
         _ => "transaction",
     };
     if delays.delayed() > 0 {

@@ -23,6 +23,7 @@ impl<M: Memory> Shard<M> {
     /// Like [`Shard::altered_topic`], for a group.
     pub fn altered_group(&self, request: &AlterGroup<'_>) -> Option<[GroupSettings; 2]> {
         let present = &self.cx.state.registry.group_named(request.name())?.settings;
-        Some([present.clone(), GroupSettings::read(request.settings(), u64::MAX).ok()?])
+        let wanted = GroupSettings::read(request.settings(), u64::MAX).ok()?;
+        Some([present.clone(), wanted.keep_rate(present, request.settings())])
     }
 }

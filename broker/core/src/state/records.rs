@@ -55,6 +55,8 @@ const TOPIC_WITH_SETTINGS: u8 = 14;
 const KEY_LATEST_PER_KEY: u8 = 1;
 /// Key of the layout of a fixed topic.
 const KEY_LAYOUT: u8 = 2;
+/// Key of `u32 send rate, u32 consume rate`. A priority topic has it too, so that older releases refuse it.
+const KEY_RATES: u8 = 3;
 
 /// Tag of a group with a note: as tag 5, with `u32 bytes` and the note before the name.
 const GROUP_WITH_NOTE: u8 = 11;
@@ -62,6 +64,9 @@ const GROUP_WITH_NOTE: u8 = 11;
 /// Tag of a group with another shortest invisible time than the default: as tag 11, with `u32 ms`
 /// after the id. Releases that do not know it refuse the log.
 const GROUP_WITH_TIME: u8 = 13;
+
+/// Tag of a group with a rate limit: as tag 13, with `u32 messages a second` after the id.
+const GROUP_WITH_RATE: u8 = 23;
 
 /// Tag of the settings of the replica set: `u32 0`, then what `state/settings.rs` writes.
 const SETTINGS: u8 = 20;
@@ -85,6 +90,7 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     match &change.change {
         Change::Topic { id, settings } => {
             let tag = match settings {
+                _ if settings.has_flow_control() => TOPIC_WITH_SETTINGS,
                 TopicSettings { layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
                 TopicSettings { latest_per_key: true, .. } => TOPIC_OF_LATEST,
                 TopicSettings { closes_from: 0, .. } => TOPIC,
@@ -111,14 +117,19 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         }
         Change::Group { id, name, settings } => {
             // Older releases read the first ones.
-            let has_time = settings.shortest_invisible_ms != INVISIBLE_MS_MIN;
+            let has_rate = settings.consume_rate > 0;
+            let has_time = has_rate || settings.shortest_invisible_ms != INVISIBLE_MS_MIN;
             let tag = match settings.note.is_empty() {
+                _ if has_rate => GROUP_WITH_RATE,
                 _ if has_time => GROUP_WITH_TIME,
                 true => 5,
                 false => GROUP_WITH_NOTE,
             };
             out.push(tag);
             out.extend_from_slice(&id.to_le_bytes());
+            if has_rate {
+                out.extend_from_slice(&settings.consume_rate.to_le_bytes());
+            }
             if has_time {
                 out.extend_from_slice(&settings.shortest_invisible_ms.to_le_bytes());
             }
@@ -189,12 +200,8 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
             let (read_queues, write_queues) = (reader.u32()?, reader.u32()?);
             let (permission, message_type, flush) = (reader.u8()?, reader.u8()?, reader.u8()?);
             let (retention_ms, retention_bytes) = (reader.u64()?, reader.u64()?);
-            let (latest_per_key, layout) = match tag {
-                TOPIC_WITH_SETTINGS => read_further_settings(&mut reader)?,
-                _ => (tag == TOPIC_OF_LATEST, None),
-            };
-            let settings = TopicSettings {
-                name: reader.name()?,
+            let mut settings = TopicSettings {
+                name: String::new(),
                 read_queues,
                 write_queues,
                 permission,
@@ -203,20 +210,28 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 retention_bytes,
                 flush,
                 closes_from,
-                latest_per_key,
-                layout,
+                latest_per_key: tag == TOPIC_OF_LATEST,
+                layout: None,
+                send_rate: 0,
+                consume_rate: 0,
             };
+            if tag == TOPIC_WITH_SETTINGS {
+                read_further_settings(&mut reader, &mut settings)?;
+            }
+            settings.name = reader.name()?;
             Change::Topic { id, settings }
         }
         2 => Change::TopicDeleted { id },
         // Older releases wrote groups without settings.
         3 => Change::Group { id, name: reader.name()?, settings: GroupSettings::default() },
         4 => Change::GroupDeleted { id },
-        5 | GROUP_WITH_NOTE | GROUP_WITH_TIME => {
-            let has_time = tag == GROUP_WITH_TIME;
+        5 | GROUP_WITH_NOTE | GROUP_WITH_TIME | GROUP_WITH_RATE => {
+            let consume_rate = if tag == GROUP_WITH_RATE { reader.u32()? } else { 0 };
+            let has_time = tag == GROUP_WITH_TIME || tag == GROUP_WITH_RATE;
             let shortest_invisible_ms = if has_time { reader.u32()? } else { INVISIBLE_MS_MIN };
             let mut settings = read_group_settings(&mut reader)?;
             settings.shortest_invisible_ms = shortest_invisible_ms;
+            settings.consume_rate = consume_rate;
             if tag != 5 {
                 let bytes = reader.u32()?;
                 settings.note = String::from_utf8(reader.take(bytes as usize)?.to_vec()).ok()?;
@@ -246,7 +261,9 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
 fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
     let latest = settings.latest_per_key.then(|| (KEY_LATEST_PER_KEY, Vec::new()));
     let layout = settings.layout.as_ref().map(|layout| (KEY_LAYOUT, layout.to_bytes()));
-    let all: Vec<(u8, Vec<u8>)> = latest.into_iter().chain(layout).collect();
+    let rates = [settings.send_rate, settings.consume_rate].map(u32::to_le_bytes);
+    let rates = settings.has_flow_control().then(|| (KEY_RATES, rates.concat()));
+    let all: Vec<(u8, Vec<u8>)> = latest.into_iter().chain(layout).chain(rates).collect();
     out.push(all.len() as u8);
     for (key, value) in all {
         out.push(key);
@@ -255,18 +272,20 @@ fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
     }
 }
 
-/// Returns whether the topic is compacted, and its layout.
-fn read_further_settings(reader: &mut Reader<'_>) -> Option<(bool, Option<Layout>)> {
-    let (mut latest_per_key, mut layout) = (false, None);
+fn read_further_settings(reader: &mut Reader<'_>, settings: &mut TopicSettings) -> Option<()> {
     for _ in 0..reader.u8()? {
         let (key, bytes) = (reader.u8()?, reader.u32()?);
         match (key, reader.take(bytes as usize)?) {
-            (KEY_LATEST_PER_KEY, []) => latest_per_key = true,
-            (KEY_LAYOUT, value) => layout = Some(Layout::from_bytes(value).ok()?),
+            (KEY_LATEST_PER_KEY, []) => settings.latest_per_key = true,
+            (KEY_LAYOUT, value) => settings.layout = Some(Layout::from_bytes(value).ok()?),
+            (KEY_RATES, value) if value.len() == 8 => {
+                let mut value = Reader(value);
+                (settings.send_rate, settings.consume_rate) = (value.u32()?, value.u32()?);
+            }
             _ => return None,
         }
     }
-    Some((latest_per_key, layout))
+    Some(())
 }
 
 /// `u8 consume_enabled, u16 max_attempts, u8 kind of pauses`, then for kind 0 nothing, for kind 1
@@ -573,9 +592,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn changes_round_trip_and_no_prefix_panics() {
-        let settings = TopicSettings {
+    fn orders() -> TopicSettings {
+        TopicSettings {
             name: "orders".to_owned(),
             read_queues: 8,
             write_queues: 4,
@@ -587,7 +605,14 @@ mod tests {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
-        };
+            send_rate: 0,
+            consume_rate: 0,
+        }
+    }
+
+    #[test]
+    fn changes_round_trip_and_no_prefix_panics() {
+        let settings = orders();
         let noted = |retry, note: &str| Change::Group {
             id: 1,
             name: "g".to_owned(),
@@ -597,6 +622,7 @@ mod tests {
                 retry,
                 note: note.to_owned(),
                 shortest_invisible_ms: INVISIBLE_MS_MIN / (1 + note.len() as u32 % 2),
+                consume_rate: if note == "rate" { 50 } else { 0 },
             },
         };
         let group = |retry| noted(retry, "");
@@ -614,7 +640,16 @@ mod tests {
                 id: 7,
                 settings: TopicSettings { latest_per_key: true, ..settings.clone() },
             },
+            Change::Topic {
+                id: 7,
+                settings: TopicSettings { send_rate: 3, consume_rate: 4, ..settings.clone() },
+            },
+            Change::Topic {
+                id: 7,
+                settings: TopicSettings { message_type: 5, ..settings.clone() },
+            },
             Change::Topic { id: 7, settings },
+            noted(RetryPauses::Default, "rate"),
             Change::TopicDeleted { id: 7 },
             group(RetryPauses::Default),
             group(RetryPauses::List(vec![10, 20])),
@@ -654,9 +689,14 @@ mod tests {
 
     #[test]
     fn an_unknown_setting_of_a_topic_is_refused() {
-        let read = |key| read_further_settings(&mut Reader(&[1, key, 0, 0, 0, 0]));
-        assert_eq!(read(KEY_LATEST_PER_KEY), Some((true, None)));
-        assert_eq!((read(KEY_LAYOUT), read(3)), (None, None));
+        let mut settings = orders();
+        let mut read =
+            |key| read_further_settings(&mut Reader(&[1, key, 0, 0, 0, 0]), &mut settings);
+        assert_eq!(
+            [KEY_LATEST_PER_KEY, KEY_LAYOUT, KEY_RATES, 4].map(&mut read),
+            [Some(()), None, None, None]
+        );
+        assert!(settings.latest_per_key);
     }
 
     #[test]

@@ -562,6 +562,8 @@ mod tests {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            send_rate: 0,
+            consume_rate: 0,
         };
         let origin = Origin::default();
         RegistryChange { version, origin, change: Change::Topic { id, settings } }

@@ -54,6 +54,8 @@ pub(super) fn write_topic(
         flush: settings.flush,
         closes_from: settings.closes_from,
         latest_per_key: settings.latest_per_key,
+        max_send_rate: Some(settings.send_rate).filter(|rate| *rate > 0),
+        max_consume_rate: Some(settings.consume_rate).filter(|rate| *rate > 0),
         ..TopicArgs::default()
     };
     admin::Topic::create(fbb, &args)
@@ -100,7 +102,20 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refu
         closes_from,
         latest_per_key: topic.latest_per_key(),
         layout,
+        send_rate: topic.max_send_rate().unwrap_or(0),
+        consume_rate: topic.max_consume_rate().unwrap_or(0),
     })
+}
+
+/// Keeps the rate limits that a request does not name: clients that do not know them change other settings.
+pub(super) fn keep_rates(
+    present: &TopicSettings,
+    wanted: TopicSettings,
+    request: &admin::Topic<'_>,
+) -> TopicSettings {
+    let send_rate = request.max_send_rate().unwrap_or(present.send_rate);
+    let consume_rate = request.max_consume_rate().unwrap_or(present.consume_rate);
+    TopicSettings { send_rate, consume_rate, ..wanted }
 }
 
 fn bad_name(error: names::NameError) -> Refuse {
@@ -142,6 +157,8 @@ fn differences(found: &TopicSettings, wanted: &TopicSettings) -> String {
         ("message type", type_name(found), type_name(wanted)),
         ("permission", permission(found).to_owned(), permission(wanted).to_owned()),
         ("latest per key", keeps(found).to_owned(), keeps(wanted).to_owned()),
+        ("max send rate", found.send_rate.to_string(), wanted.send_rate.to_string()),
+        ("max consume rate", found.consume_rate.to_string(), wanted.consume_rate.to_string()),
     ];
     let different = all.iter().filter(|(_, found, wanted)| found != wanted);
     let named: Vec<String> =
@@ -157,16 +174,17 @@ impl Changes {
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
-        let topic = read::<CreateTopic<'_>>(table)?.topic();
-        names::check_new_topic(topic.name()).map_err(bad_name)?;
-        let settings = read_topic(&topic)?;
-        let (stamp, shared) = (topic.change(), topic.shared());
+        let request = read::<CreateTopic<'_>>(table)?.topic();
+        names::check_new_topic(request.name()).map_err(bad_name)?;
+        let settings = read_topic(&request)?;
+        let (stamp, shared) = (request.change(), request.shared());
         self.check_home(cx)?;
         cx.check_unstaged(&settings.name)?;
         if let Some(layout) = settings.layout {
             return self.fix_topic(cx, asker, &settings.name, layout, out);
         }
         if let Some(topic) = cx.state.registry.topic_named(&settings.name) {
+            let settings = keep_rates(&topic.settings, settings, &request);
             let settings = keep_queues(&topic.settings, settings, Status::TopicExists)?;
             if topic.settings != settings {
                 let text = differences(&topic.settings, &settings);
@@ -195,7 +213,9 @@ impl Changes {
         let id = cx.state.registry.next_topic_id();
         let life = cx.new_life(false, &settings.name, stamp);
         let origin = Origin { life, changed: life, everywhere: shared, own: !shared };
-        self.change(cx, origin, Change::Topic { id, settings }, Some(asker), out);
+        let change = Change::Topic { id, settings };
+        cx.check_format(change.format())?;
+        self.change(cx, origin, change, Some(asker), out);
         Ok(())
     }
 
@@ -206,16 +226,17 @@ impl Changes {
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
-        let topic = read::<AlterTopic<'_>>(table)?.topic();
-        names::check_altered_topic(topic.name()).map_err(bad_name)?;
-        let settings = read_topic(&topic)?;
-        let (stamp, shared) = (topic.change(), topic.shared());
+        let request = read::<AlterTopic<'_>>(table)?.topic();
+        names::check_altered_topic(request.name()).map_err(bad_name)?;
+        let settings = read_topic(&request)?;
+        let (stamp, shared) = (request.change(), request.shared());
         self.check_home_for_relief(cx)?;
         cx.check_unstaged(&settings.name)?;
         if let Some(layout) = settings.layout {
             return self.fix_topic(cx, asker, &settings.name, layout, out);
         }
         let topic = find_topic(cx, &settings.name)?;
+        let settings = keep_rates(&topic.settings, settings, &request);
         let mut settings = keep_queues(&topic.settings, settings, Status::BadRequest)?;
         check_own_topic(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {
@@ -257,7 +278,9 @@ impl Changes {
             origin.changed = cx.stamp(stamp, origin.changed);
         }
         origin.own = !shared;
-        self.change(cx, origin, Change::Topic { id, settings }, Some(asker), out);
+        let change = Change::Topic { id, settings };
+        cx.check_format(change.format())?;
+        self.change(cx, origin, change, Some(asker), out);
         Ok(())
     }
 

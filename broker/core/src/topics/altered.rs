@@ -1,6 +1,6 @@
 //! What a request would make of a topic, for the audit log.
 
-use super::admin::read_topic;
+use super::admin::{keep_rates, read_topic};
 use super::fixed::keep_queues;
 use crate::peer::TopicSettings;
 use ringmq_schema::admin;
@@ -8,7 +8,7 @@ use ringmq_schema::error::Status;
 
 /// Returns the settings that the request asks for, with those that it leaves as they are.
 pub(crate) fn wanted(present: &TopicSettings, request: &admin::Topic<'_>) -> Option<TopicSettings> {
-    let mut wanted = read_topic(request).ok()?;
+    let mut wanted = keep_rates(present, read_topic(request).ok()?, request);
     if wanted.layout.is_some() {
         return Some(TopicSettings { layout: wanted.layout, ..present.clone() });
     }

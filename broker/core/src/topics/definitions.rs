@@ -254,7 +254,9 @@ impl Changes {
         if cx.state.registry.marks().has(false, &settings.name, theirs.life) {
             return Taken::Nothing;
         }
-        if cx.state.registry.is_staged(&settings.name) {
+        if cx.state.registry.is_staged(&settings.name)
+            || settings.has_flow_control() && cx.check_format(Format::FLOW_CONTROL).is_err()
+        {
             return Taken::Left;
         }
         let Some(Topic { id, origin, settings: present, .. }) =
@@ -390,7 +392,9 @@ impl Changes {
         if cx.state.registry.marks().has(true, name, theirs.life) {
             return Taken::Nothing;
         }
-        if cx.state.registry.is_staged(name) {
+        if cx.state.registry.is_staged(name)
+            || settings.consume_rate > 0 && cx.check_format(Format::FLOW_CONTROL).is_err()
+        {
             return Taken::Left;
         }
         let name = name.to_owned();

@@ -61,6 +61,9 @@ pub struct Change {
     /// Whether members receive messages [default: on]
     #[arg(long, value_enum)]
     pub consume: Option<Consumption>,
+    /// Most messages a second that each broker delivers to the group; 0 means no limit [default: 0]
+    #[arg(long, value_name = "MESSAGES")]
+    pub max_consume_rate: Option<u32>,
     /// After this many failed attempts, a message becomes a dead letter [default: 16]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub max_attempts: Option<u16>,

@@ -104,7 +104,7 @@ pub struct Create {
 /// its value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct Settings {
-    /// Number of queues on each broker [default: 8]
+    /// Number of queues on each broker [default: 8, or 10 with --type priority]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub queues: Option<u32>,
     /// Number of queues that can be read, if more than --queues, as while a topic shrinks
@@ -126,6 +126,13 @@ pub struct Settings {
     /// [default: the broker's setting]
     #[arg(long, value_enum)]
     pub flush: Option<Flush>,
+    /// Most messages a second that each broker accepts for the topic; 0 means no limit [default: 0]
+    #[arg(long, value_name = "MESSAGES")]
+    pub max_send_rate: Option<u32>,
+    /// Most messages a second that each broker delivers from the topic, to all consumers together; 0
+    /// means no limit [default: 0]
+    #[arg(long, value_name = "MESSAGES")]
+    pub max_consume_rate: Option<u32>,
     /// Make it a compacted topic: keep the latest message of each key forever
     #[arg(long)]
     pub latest_per_key: bool,
@@ -151,6 +158,8 @@ pub enum Kind {
     Delay,
     /// Transactional messages
     Transaction,
+    /// Ordinary messages, in one queue for each priority; simple consumers get the highest first
+    Priority,
 }
 
 impl From<Kind> for MessageType {
@@ -161,6 +170,7 @@ impl From<Kind> for MessageType {
             Kind::Fifo => MessageType::Fifo,
             Kind::Delay => MessageType::Delay,
             Kind::Transaction => MessageType::Transaction,
+            Kind::Priority => MessageType::Priority,
         }
     }
 }
@@ -252,6 +262,9 @@ pub struct Produce {
     /// waiting ones
     #[arg(long, value_parser = values::duration, value_name = "TIME", allow_hyphen_values = true)]
     pub delay: Option<std::time::Duration>,
+    /// Priority of every message in a priority topic, from 0 (the lowest) on
+    #[arg(long)]
+    pub priority: Option<u32>,
     /// Trace every message, for `message trace`
     #[arg(long)]
     pub trace: bool,

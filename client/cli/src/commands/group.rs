@@ -187,6 +187,7 @@ fn with_changes(mut settings: GroupSettings, args: &Change) -> GroupSettings {
     if let Some(consume) = args.consume {
         settings.consume_enabled = consume == Consumption::On;
     }
+    settings.max_consume_rate = args.max_consume_rate.or(settings.max_consume_rate);
     if let Some(attempts) = args.max_attempts {
         settings.max_attempts = attempts;
     }
@@ -214,12 +215,14 @@ struct SettingsRow {
     retry_first_ms: Option<u64>,
     retry_factor_percent: Option<u32>,
     retry_longest_ms: Option<u64>,
+    max_consume_rate: Option<u32>,
 }
 
 const SETTINGS_COLUMNS: &[Column<SettingsRow>] = &[
     Column::text("GROUP", |row: &SettingsRow| row.group.clone()),
     Column::text("CONSUME", |row: &SettingsRow| {
-        if row.consume_enabled { "on" } else { "off" }.to_owned()
+        let state = if row.consume_enabled { "on" } else { "off" };
+        row.max_consume_rate.map_or_else(|| state.to_owned(), |rate| format!("{state}, {rate}/s"))
     }),
     Column::number("ATTEMPTS", |row: &SettingsRow| row.max_attempts.to_string()),
     Column::text("INVISIBLE", |row: &SettingsRow| {
@@ -238,8 +241,14 @@ const SETTINGS_COLUMNS: &[Column<SettingsRow>] = &[
 ];
 
 async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let GroupSettings { consume_enabled, max_attempts, retry, shortest_invisible, .. } =
-        admin.describe_group(group).await?.settings;
+    let GroupSettings {
+        consume_enabled,
+        max_attempts,
+        retry,
+        shortest_invisible,
+        max_consume_rate,
+        ..
+    } = admin.describe_group(group).await?.settings;
     let mut row = SettingsRow {
         group: group.to_owned(),
         consume_enabled,
@@ -249,6 +258,7 @@ async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Fai
         retry_first_ms: None,
         retry_factor_percent: None,
         retry_longest_ms: None,
+        max_consume_rate,
     };
     match retry {
         RetryPauses::List(pauses) => {

@@ -34,8 +34,15 @@ pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure
     }
 }
 
+/// JMS has the priorities 0 to 9.
+const JMS_PRIORITIES: u32 = 10;
+
 async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let mut spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, 0);
+    let mut spec = TopicSpec::new(args.topic.as_str());
+    if args.settings.kind == Some(crate::args::Kind::Priority) {
+        spec = spec.queues(JMS_PRIORITIES);
+    }
+    spec = with_settings(spec, &args.settings, 0);
     for broker in &args.settings.brokers {
         spec = spec.on_broker(broker.as_str());
     }
@@ -161,6 +168,12 @@ fn with_settings(mut spec: TopicSpec, settings: &Settings, present: u32) -> Topi
     if let Some(flush) = settings.flush {
         spec = spec.flush(flush.into());
     }
+    if let Some(rate) = settings.max_send_rate {
+        spec = spec.max_send_rate(rate);
+    }
+    if let Some(rate) = settings.max_consume_rate {
+        spec = spec.max_consume_rate(rate);
+    }
     if settings.latest_per_key {
         spec = spec.latest_per_key();
     }
@@ -265,13 +278,20 @@ struct DescriptionRow {
     flush: &'static str,
     latest_per_key: bool,
     fixed: bool,
+    max_send_rate: Option<u32>,
+    max_consume_rate: Option<u32>,
 }
 
 const DESCRIPTION_COLUMNS: &[Column<DescriptionRow>] = &[
     Column::text("TOPIC", |row: &DescriptionRow| row.topic.clone()),
     Column::text("BROKER", |row: &DescriptionRow| row.broker.clone()),
     Column::text("TYPE", |row: &DescriptionRow| row.message_type.clone()),
-    Column::text("PERMISSION", |row: &DescriptionRow| row.permission.clone()),
+    Column::text("PERMISSION", |row: &DescriptionRow| {
+        let limits = [("send", row.max_send_rate), ("consume", row.max_consume_rate)];
+        let shown =
+            limits.into_iter().filter_map(|(what, rate)| Some(format!(", {what} {}/s", rate?)));
+        row.permission.clone() + &shown.collect::<String>()
+    }),
     Column::number("QUEUES", |row: &DescriptionRow| queues(row.write_queues, row.fixed)),
     Column::text("RETENTION", |row: &DescriptionRow| {
         let time = row.retention_ms.map(std::time::Duration::from_millis).map(output::age);
@@ -337,6 +357,8 @@ fn description_row(description: TopicDescription) -> DescriptionRow {
         },
         latest_per_key: description.latest_per_key,
         fixed: description.fixed,
+        max_send_rate: description.max_send_rate,
+        max_consume_rate: description.max_consume_rate,
     }
 }
 

@@ -8,11 +8,12 @@ use axum::http::StatusCode;
 use ringmq::{Admin, MessageType, Permission, TopicDescription, TopicSpec};
 use std::time::Duration;
 
-const TYPES: [(&str, &str); 5] = [
+const TYPES: [(&str, &str); 6] = [
     ("normal", "normal"),
     ("fifo", "fifo: messages with a message group, in order"),
     ("delay", "delay: messages with a delivery time"),
     ("transaction", "transaction"),
+    ("priority", "priority: one queue for each priority"),
     ("unspecified", "every type"),
 ];
 const PERMISSIONS: [(&str, &str); 4] = [
@@ -27,6 +28,7 @@ fn type_of(name: &str) -> MessageType {
         "fifo" => MessageType::Fifo,
         "delay" => MessageType::Delay,
         "transaction" => MessageType::Transaction,
+        "priority" => MessageType::Priority,
         "unspecified" => MessageType::Unspecified,
         _ => MessageType::Normal,
     }

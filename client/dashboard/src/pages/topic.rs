@@ -70,6 +70,11 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
             None => "the broker's setting".to_owned(),
         };
         facts.push(("Type", first.message_type.to_string()));
+        let limits =
+            [("Send limit", first.max_send_rate), ("Consume limit", first.max_consume_rate)];
+        for (name, rate) in limits {
+            facts.extend(rate.map(|rate| (name, format!("{rate}/s on each broker"))));
+        }
         facts.push(("Queues", format!("{queues} on {brokers}{fixed}")));
         facts.push(("Retention", retention));
         facts.push(("Flush", format!("{:?}", first.flush).to_lowercase()));

@@ -39,6 +39,7 @@ fn known(group: &GroupRow) -> Known<'_> {
         group,
         limit: LIMIT,
         consume_enabled: true,
+        throttled: None,
         members: Some(vec![member("a@1"), member("b@2")]),
         away: &[],
         last_error: None,

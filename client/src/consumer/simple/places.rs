@@ -1,12 +1,14 @@
 //! The places that a simple consumer asks: each shard of each master broker that has queues of a
-//! topic.
+//! topic. In a priority topic, each queue is a place.
 
 use super::Settings;
 use super::receipts::AckTarget;
 use crate::filter::Filter;
 use crate::route::{Routes, TopicRoute};
 use crate::types::Queue;
-use std::collections::{BTreeMap, HashMap};
+use ringmq_schema::admin::MessageType;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 /// One topic on one shard.
@@ -19,17 +21,19 @@ pub(super) struct TopicShard {
     pub(super) topic: Arc<str>,
     pub(super) topic_id: u32,
     pub(super) filter: Arc<Filter>,
+    /// In a priority topic: the number of its only queue.
+    pub(super) priority: Option<u32>,
     /// The place's queues, by number.
     pub(super) queues: BTreeMap<u32, Arc<Queue>>,
 }
 
 /// Identifies a place, also across restarts and failovers: a request that waits for the old master
 /// goes on to the new one, and would overtake a second request there.
-pub(super) type TopicShardKey = (Arc<str>, u32, u16);
+pub(super) type TopicShardKey = (Arc<str>, u32, u16, Option<u32>);
 
 impl TopicShard {
     pub(super) fn key(&self) -> TopicShardKey {
-        (Arc::clone(&self.broker), self.topic_id, self.shard)
+        (Arc::clone(&self.broker), self.topic_id, self.shard, self.priority)
     }
 
     /// Where this group's acknowledgements go.
@@ -70,16 +74,33 @@ impl TopicShards {
     }
 }
 
+/// The order in which a call asks the places, if some have a priority: in turn from `first` on, but within
+/// a priority topic the highest priority first.
+pub(super) fn by_priority(places: &[Arc<TopicShard>], first: usize) -> Vec<Arc<TopicShard>> {
+    let mut order = places.to_vec();
+    order.rotate_left(first % places.len().max(1));
+    let mut topics: Vec<&Arc<str>> = Vec::new();
+    for place in &order {
+        if !topics.contains(&&place.topic) {
+            topics.push(&place.topic);
+        }
+    }
+    let topics: Vec<Arc<str>> = topics.into_iter().cloned().collect();
+    let turn = |place: &TopicShard| topics.iter().position(|topic| *topic == place.topic);
+    order.sort_by_key(|place| (turn(place), Reverse(place.priority)));
+    order
+}
+
 fn add(route: &TopicRoute, filter: &Arc<Filter>, places: &mut Vec<Arc<TopicShard>>) {
     for broker in route.masters().filter(|broker| broker.is_readable()) {
-        let mut shards: HashMap<u16, BTreeMap<u32, Arc<Queue>>> = HashMap::new();
+        let has_priorities = broker.message_type == MessageType::Priority.0;
+        let mut shards: BTreeMap<_, BTreeMap<u32, Arc<Queue>>> = BTreeMap::new();
         for id in 0..broker.read_queues {
             let queue = Queue::new(Arc::clone(&route.topic), Arc::clone(&broker.broker), id);
-            shards.entry(broker.shard_of(id)).or_default().insert(id, Arc::new(queue));
+            let place = (broker.shard_of(id), has_priorities.then_some(id));
+            shards.entry(place).or_default().insert(id, Arc::new(queue));
         }
-        let mut shards: Vec<_> = shards.into_iter().collect();
-        shards.sort_unstable_by_key(|(shard, _)| *shard);
-        places.extend(shards.into_iter().map(|(shard, queues)| {
+        places.extend(shards.into_iter().map(|((shard, priority), queues)| {
             Arc::new(TopicShard {
                 broker: Arc::clone(&broker.broker),
                 instance: broker.instance,
@@ -87,6 +108,7 @@ fn add(route: &TopicRoute, filter: &Arc<Filter>, places: &mut Vec<Arc<TopicShard
                 topic: Arc::clone(&route.topic),
                 topic_id: broker.topic_id,
                 filter: Arc::clone(filter),
+                priority,
                 queues,
             })
         }));

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     fn place() -> TopicShardKey {
-        ("broker-a".into(), 1, 0)
+        ("broker-a".into(), 1, 0, None)
     }
 
     #[test]

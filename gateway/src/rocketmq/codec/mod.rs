@@ -3,6 +3,7 @@
 pub(crate) mod binary;
 pub(crate) mod codes;
 pub(crate) mod compressed;
+pub(crate) mod configs;
 pub(crate) mod fields;
 pub(crate) mod frame;
 pub(crate) mod json;

@@ -27,6 +27,7 @@ pub(crate) const CLUSTER: &str = "CLUSTER";
 pub(crate) const TRANSACTION: &str = "TRAN_MSG";
 pub(crate) const PRODUCER_GROUP: &str = "PGROUP";
 pub(crate) const RECEIPT: &str = "POP_CK";
+pub(crate) const PRIORITY: &str = ringmq_schema::priority::PROPERTY;
 pub(crate) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
 
 /// Names without a constant that RocketMQ keeps for itself, too.
@@ -90,6 +91,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
         TRANSACTION,
         PRODUCER_GROUP,
         RECEIPT,
+        PRIORITY,
         TRACE_CONTEXT,
     ];
     known.contains(&name) || OTHERS.contains(&name) || name.starts_with("RMQ_SYS_")

@@ -117,6 +117,13 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
         (MessageType::Delay, Some(at)) => sent = sent.deliver_at(time(&at)),
         _ => {}
     }
+    match (kind, system.priority.map(u32::try_from)) {
+        (MessageType::Priority, Some(Ok(priority))) => sent = sent.priority(priority),
+        (MessageType::Priority, _) => {
+            return Err(conflict("a priority message has a priority from 0 on"));
+        }
+        _ => {}
+    }
     if kind == MessageType::Transaction {
         // The topic stands for the group of its producers.
         sent = sent.property(names::TRANSACTION, "true").property(names::PRODUCER_GROUP, topic);
@@ -141,6 +148,8 @@ pub(super) fn write(record: &Record, topic: Resource) -> Message {
         MessageType::Fifo
     } else if record.deliver_at().is_some() {
         MessageType::Delay
+    } else if own(names::PRIORITY).is_some() {
+        MessageType::Priority
     } else {
         MessageType::Normal
     };
@@ -164,6 +173,7 @@ pub(super) fn write(record: &Record, topic: Resource) -> Message {
         delivery_attempt: Some(record.delivery_attempt() as i32),
         message_group: record.group().map(str::to_owned),
         trace_context: own(names::TRACE_CONTEXT).map(str::to_owned),
+        priority: own(names::PRIORITY).and_then(|priority| priority.parse().ok()),
         ..SystemProperties::default()
     };
     let users = properties.iter().filter(|(key, _)| !names::is_reserved(key));

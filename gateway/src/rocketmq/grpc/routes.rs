@@ -105,6 +105,7 @@ fn accepted(message_type: u8) -> &'static [MessageType] {
         Taken::Fifo => &[MessageType::Fifo],
         Taken::Delay => &[MessageType::Delay],
         Taken::Transaction => &[MessageType::Transaction],
+        Taken::Priority => &[MessageType::Priority],
         _ => {
             &[MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction]
         }

@@ -55,6 +55,9 @@ impl Messages<'_> {
         if let Some(group) = &args.group {
             message = message.group(group);
         }
+        if let Some(priority) = args.priority {
+            message = message.priority(priority);
+        }
         if let Some(delay) = args.delay {
             message = message.deliver_after(delay);
         }

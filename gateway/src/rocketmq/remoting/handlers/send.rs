@@ -183,6 +183,10 @@ pub(super) async fn message(call: &Call) -> Answered {
     }
     let queue = header.queue(call).await?;
     check_broker(call, &queue).await?;
+    // The name is long, so this search is much faster than parsing the properties.
+    let has_priority = header.properties().contains(names::PRIORITY);
+    let queue =
+        if has_priority { Box::pin(by_priority(call, &header, queue)).await? } else { queue };
     let message = header.single(call, &queue)?;
     let message = match reply::request_of(header.properties(), &call.header.language) {
         Some(request) => {
@@ -203,6 +207,24 @@ pub(super) async fn message(call: &Call) -> Answered {
         call.agent().untyped.send(message).await?
     };
     sent(call, &[receipt], header.properties()).await
+}
+
+/// The queue of a message's priority on the broker of `chosen`. As in RocketMQ, the type of the topic does not
+/// matter, and delayed, transactional and ordered messages keep the queue that their client chose.
+async fn by_priority(call: &Call, header: &Header<'_>, chosen: Queue) -> Result<Queue, Refusal> {
+    let get = |name| names::get(header.properties(), name);
+    let others =
+        [names::DELAY, names::DELAY_MS, names::DELAY_SEC, names::DELIVER_MS, names::SHARDING_KEY];
+    let is_plain = others.into_iter().all(|name| get(name).is_none())
+        && get(names::TRANSACTION) != Some("true");
+    let priority = get(names::PRIORITY).and_then(|priority| priority.parse().ok());
+    let Some(priority) = priority.filter(|_| is_plain) else { return Ok(chosen) };
+    let queues = call.agent().untyped.queues(&chosen.topic).await?;
+    let count = queues.iter().filter(|queue| queue.broker == chosen.broker).count() as u32;
+    if count == 0 {
+        return Ok(chosen);
+    }
+    Ok(Queue::new(chosen.topic, chosen.broker, ringmq_schema::priority::queue(priority, count)))
 }
 
 /// Refuses a message for a broker that is away, if others take messages of the topic: the client

@@ -3,79 +3,23 @@
 use super::super::{Answered, Call, Refusal};
 use super::topics::data_version;
 use crate::rocketmq::codec::codes::answer;
+use crate::rocketmq::codec::configs::GroupConfig;
 use ringmq::{ErrorKind, GroupSettings, GroupSpec, RetryPauses};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-/// A group as tools want it. Other settings of RocketMQ have no meaning here.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Wanted {
-    group_name: String,
-    #[serde(default)]
-    consume_enable: Option<bool>,
-    #[serde(default)]
-    retry_max_times: Option<i32>,
-    #[serde(default)]
-    group_retry_policy: Option<Policy>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Policy {
-    customized_retry_policy: Option<Listed>,
-    exponential_retry_policy: Option<Growing>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Listed {
-    next: Vec<u64>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Growing {
-    initial: u64,
-    max: u64,
-    multiplier: u32,
-}
-
-impl Wanted {
-    /// Settings of the group. What the tool does not name stays as it is.
-    fn settings(&self, mut settings: GroupSettings) -> GroupSettings {
-        settings.consume_enabled = self.consume_enable.unwrap_or(settings.consume_enabled);
-        if let Some(retries) = self.retry_max_times {
-            // The first attempt is none of its retries. Below 0 there is no limit.
-            let attempts =
-                u16::try_from(retries).map_or(u16::MAX, |retries| retries.saturating_add(1));
-            settings.max_attempts = attempts;
+async fn put_one(call: &Call, wanted: &GroupConfig) -> Result<(), Refusal> {
+    let (admin, name) = (&call.agent().admin, &*wanted.group_name);
+    if let Some(present) = settings_of(call, name).await? {
+        let settings = wanted.settings(present.clone());
+        if settings != present {
+            admin.alter_group(GroupSpec::new(name).settings(settings)).await?;
         }
-        let ms = Duration::from_millis;
-        let policy = self.group_retry_policy.as_ref();
-        if let Some(listed) = policy.and_then(|policy| policy.customized_retry_policy.as_ref()) {
-            settings.retry = RetryPauses::List(listed.next.iter().copied().map(ms).collect());
-        } else if let Some(growing) = policy.and_then(|it| it.exponential_retry_policy.as_ref()) {
-            settings.retry = RetryPauses::Growing {
-                first: ms(growing.initial),
-                factor_percent: growing.multiplier.saturating_mul(100),
-                longest: ms(growing.max),
-            };
-        }
-        settings
+        return Ok(());
     }
-
-    async fn put(&self, call: &Call) -> Result<(), Refusal> {
-        let (admin, name) = (&call.agent().admin, &*self.group_name);
-        if let Some(present) = settings_of(call, name).await? {
-            let settings = self.settings(present.clone());
-            if settings != present {
-                admin.alter_group(GroupSpec::new(name).settings(settings)).await?;
-            }
-            return Ok(());
-        }
-        let settings = self.settings(GroupSettings::default());
-        Ok(admin.create_group(GroupSpec::new(name).settings(settings)).await?)
-    }
+    let settings = wanted.settings(GroupSettings::default());
+    Ok(admin.create_group(GroupSpec::new(name).settings(settings)).await?)
 }
 
 async fn settings_of(call: &Call, group: &str) -> Result<Option<GroupSettings>, Refusal> {
@@ -86,19 +30,19 @@ async fn settings_of(call: &Call, group: &str) -> Result<Option<GroupSettings>, 
 }
 
 pub(super) async fn put(call: &Call) -> Answered {
-    call.json::<Wanted>()?.put(call).await?;
+    put_one(call, &call.json()?).await?;
     Ok(Default::default())
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct WantedGroups {
-    group_config_list: Vec<Wanted>,
+    group_config_list: Vec<GroupConfig>,
 }
 
 pub(super) async fn put_all(call: &Call) -> Answered {
     for group in call.json::<WantedGroups>()?.group_config_list {
-        group.put(call).await?;
+        put_one(call, &group).await?;
     }
     Ok(Default::default())
 }
@@ -169,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    fn read(rest: &str) -> Wanted {
+    fn read(rest: &str) -> GroupConfig {
         serde_json::from_str(&format!(r#"{{"groupName":"g"{rest}}}"#)).unwrap()
     }
 
@@ -184,7 +128,7 @@ mod tests {
         for retry in pauses {
             let mut settings = GroupSettings::default();
             (settings.consume_enabled, settings.max_attempts, settings.retry) = (false, 5, retry);
-            let wanted: Wanted = serde_json::from_value(written("g", &settings)).unwrap();
+            let wanted: GroupConfig = serde_json::from_value(written("g", &settings)).unwrap();
             assert_eq!(wanted.settings(GroupSettings::default()), settings);
         }
     }

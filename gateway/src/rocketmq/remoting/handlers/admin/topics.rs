@@ -2,14 +2,13 @@
 
 use super::super::{Answer, Answered, Call, Refusal};
 use crate::rocketmq::codec::codes::answer;
+use crate::rocketmq::codec::configs::{MESSAGE_TYPE, message_type};
 use ringmq::{ErrorKind, MessageType, Permission, TopicDescription, TopicSpec};
 use ringmq_schema::names::{RETRY_PREFIX, SYSTEM_PREFIX, retry_topic};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Attribute with the type of a topic's messages.
-const MESSAGE_TYPE: &str = "message.type";
 /// To read and to write.
 const READ_WRITE: u8 = 6;
 
@@ -35,21 +34,7 @@ impl Wanted {
     fn message_type(&self) -> Result<Option<MessageType>, Refusal> {
         let added = format!("+{MESSAGE_TYPE}");
         let named = self.attributes.get(&added).or_else(|| self.attributes.get(MESSAGE_TYPE));
-        let Some(named) = named else { return Ok(None) };
-        Ok(Some(match &*named.to_uppercase() {
-            "NORMAL" => MessageType::Normal,
-            "FIFO" => MessageType::Fifo,
-            "DELAY" => MessageType::Delay,
-            "TRANSACTION" => MessageType::Transaction,
-            "MIXED" | "UNSPECIFIED" => MessageType::Unspecified,
-            other => {
-                let text = format!(
-                    "topics have no messages of type {other}; there are NORMAL, FIFO, DELAY, \
-                     TRANSACTION and MIXED"
-                );
-                return Err(Refusal::invalid(text));
-            }
-        }))
+        named.map(|named| message_type(named).map_err(Refusal::invalid)).transpose()
     }
 
     /// Creates the topic on all brokers, or changes what the tool says about it.
@@ -183,6 +168,7 @@ fn written(topic: &TopicDescription) -> Value {
         MessageType::Fifo => "FIFO",
         MessageType::Delay => "DELAY",
         MessageType::Transaction => "TRANSACTION",
+        MessageType::Priority => "PRIORITY",
         _ => "MIXED",
     };
     let perm = match topic.permission {

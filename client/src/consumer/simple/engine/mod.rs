@@ -13,13 +13,15 @@
 //! - a message whose invisible time is half over is not handed out any more, but given back;
 //! - a message that nobody was handed loses no attempt: it is given back uncounted.
 
+mod ending;
+
 use super::Settings;
-use super::places::{TopicShard, TopicShardKey, TopicShards};
+use super::places::{TopicShard, TopicShardKey, TopicShards, by_priority};
 use super::receipts::Receipts;
 use super::received::{Received, give_back_all};
 use super::requests::{Kind, Outcome, Requests};
 use crate::boxed::BoxFuture;
-use crate::client::{Client, Closing};
+use crate::client::Client;
 use crate::connection::{Answer, Connection, Request};
 use crate::consumer::begin::{Beginnings, MOMENT};
 use crate::consumer::{Asker, ConsumeFrom, Missed, MissedCause};
@@ -35,8 +37,6 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs, PopQueue, Receipt};
 use ringmq_schema::record;
 use std::collections::{HashMap, VecDeque};
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -51,9 +51,6 @@ const BYTES: u32 = 4 << 20;
 const AT_BEGIN: i64 = -3;
 /// Pause before a shard is asked again that was not ready.
 const BEGIN_PAUSE: Duration = Duration::from_millis(20);
-/// How long closing waits for answers that are on their way, so that their messages can be given
-/// back.
-const ANSWERS: Duration = Duration::from_secs(1);
 /// Pause after a failed long poll, and while a topic has no queues.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -310,6 +307,9 @@ impl Engine {
             // Queues that are added later have no earlier messages.
             ConsumeFrom::First | ConsumeFrom::Time(_) => super::super::AT_FIRST,
         };
+        let own =
+            place.priority.filter(|_| queues.is_empty()).map(|id| [PopQueue::new(id, 0, start)]);
+        let queues = own.as_ref().map_or(queues, |own| own);
         let called = connection.call(request, wait + self.asker.limit, |fbb| {
             let tags = place.filter.hashes().map(|hashes| fbb.create_vector(&hashes));
             let sql = place.filter.sql_text().map(|text| fbb.create_string(text));
@@ -468,6 +468,12 @@ impl Engine {
             if !state.is_closed {
                 let count = received.len();
                 state.ready.extend(received);
+                if place.priority.is_some() {
+                    // Long polls may have brought messages of several priorities.
+                    let ready = state.ready.make_contiguous();
+                    ready
+                        .sort_by_key(|it| std::cmp::Reverse(it.place.priority.unwrap_or(u32::MAX)));
+                }
                 return Ok(count);
             }
         }
@@ -497,11 +503,11 @@ impl Engine {
         taken
     }
 
-    /// Returns the next place in turn.
-    fn turn(&self, places: &[Arc<TopicShard>]) -> Arc<TopicShard> {
+    /// Counts on, for the next place in turn.
+    fn turn(&self) -> usize {
         let mut state = self.lock();
         state.rotation = state.rotation.wrapping_add(1);
-        Arc::clone(&places[state.rotation % places.len()])
+        state.rotation
     }
 
     pub(super) async fn receive(
@@ -515,13 +521,16 @@ impl Engine {
         loop {
             let places = self.places();
             let (mut failed, mut brought) = (Vec::new(), 0);
-            for _ in 0..places.len() {
+            let has_priorities = places.iter().any(|place| place.priority.is_some());
+            let ranked =
+                if has_priorities { by_priority(&places, self.turn()) } else { Vec::new() };
+            for at in 0..places.len() {
                 let taken = self.take(max);
                 if !taken.is_empty() {
                     return Ok(taken);
                 }
                 self.check_open()?;
-                let place = self.turn(&places);
+                let place = ranked.get(at).unwrap_or_else(|| &places[self.turn() % places.len()]);
                 let key = place.key();
                 if self.await_brief(&key).await && !self.lock().ready.is_empty() {
                     brought += 1;
@@ -530,7 +539,7 @@ impl Engine {
                 if !self.lock().requests.may_ask(&key) {
                     continue;
                 }
-                let popping = self.spawn_pop(&place, max, Duration::ZERO);
+                let popping = self.spawn_pop(place, max, Duration::ZERO);
                 match tokio::time::timeout(HEAD_START, popping).await {
                     Ok(Ok(Ok(count))) => brought += count,
                     Ok(Ok(Err(error))) => failed.push(error),
@@ -663,133 +672,8 @@ impl Engine {
             }));
         }
     }
-
-    /// Ends all long polls and waiting calls, without waiting for anything.
-    pub(super) fn stop(self: &Arc<Self>) {
-        let ready = self.end_calls();
-        self.disconnect();
-        self.give_back_later(ready);
-    }
-
-    /// Ends all waiting calls. Returns messages that were received and not handed out.
-    fn end_calls(&self) -> Vec<Received> {
-        let ready = {
-            let mut state = self.lock();
-            state.is_closed = true;
-            std::mem::take(&mut state.ready)
-        };
-        self.changed.notify_waiters();
-        ready.into()
-    }
-
-    /// Ends the long polls, and waits until all requests are answered. Polls at older brokers stay.
-    async fn answered(&self) {
-        loop {
-            let places = self.places();
-            let ending = places.iter().map(|place| self.end_polls(place));
-            let ended = futures_util::future::join_all(ending).await;
-            let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            {
-                let state = self.lock();
-                let waits = |key: &TopicShardKey| state.requests.has_polls(key);
-                if !state.requests.has_brief() && !ended.iter().flatten().any(waits) {
-                    return;
-                }
-            }
-            // A poll may have been sent after the request that ends it.
-            let _ = tokio::time::timeout(BEGIN_PAUSE, changed).await;
-        }
-    }
-
-    /// Asks a broker to answer the long polls at a place. Returns the place if it does so.
-    async fn end_polls(&self, place: &TopicShard) -> Option<TopicShardKey> {
-        let (begun, slot) = {
-            let state = self.lock();
-            state.requests.has_polls(&place.key()).then_some(())?;
-            let slot = state.connections.get(&(Arc::clone(&place.broker), place.shard))?;
-            (*state.begun.get(&place.key())?, Arc::clone(slot))
-        };
-        let connection = slot.try_lock().ok()?.clone().filter(|open| open.ends_pops())?;
-        self.ask_on(&connection, place, begun, &[], 0, Duration::ZERO).await.ok()?;
-        Some(place.key())
-    }
-
-    /// Like a `receive` that does not wait, but none only if every shard has said so, or is silent
-    /// for the time of a request.
-    pub(super) async fn drain(self: &Arc<Self>, max: usize) -> Result<Vec<Received>> {
-        let deadline = (Instant::now() + self.asker.limit).into();
-        let mut taken = self.receive(max, Duration::ZERO).await?;
-        if taken.is_empty() {
-            // A place with a request in flight was not asked, and its answer may be older than this call.
-            let _ = tokio::time::timeout_at(deadline, self.answered()).await;
-            taken = self.receive(max, Duration::ZERO).await?;
-        }
-        if taken.is_empty() {
-            let _ = tokio::time::timeout_at(deadline, self.answered()).await;
-            taken = self.take(max);
-        }
-        Ok(taken)
-    }
-
-    /// Ends the long polls, and gives back what was received in advance.
-    pub(super) fn rest(self: &Arc<Self>) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let _ = tokio::time::timeout(ANSWERS, self.answered()).await;
-            let ready = std::mem::take(&mut self.lock().ready);
-            self.give_back_later(ready.into());
-        })
-    }
-
-    /// Ends all requests.
-    fn disconnect(&self) {
-        let connections: Vec<_> = self.lock().connections.drain().map(|(_, slot)| slot).collect();
-        for slot in connections {
-            // A connection that is being opened is closed by the task that opens it.
-            if let Ok(mut slot) = slot.try_lock()
-                && let Some(connection) = slot.take()
-            {
-                connection.close(Error::closed("receive"));
-            }
-        }
-    }
-
-    pub(super) fn close(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let ready = self.end_calls();
-            let ending = async {
-                // A broker that does not answer must not hold this up.
-                let _ = tokio::time::timeout(ANSWERS.min(limit / 2), self.answered()).await;
-                self.disconnect();
-                let mut tasks = std::mem::take(&mut self.lock().tasks);
-                while tasks.join_next().await.is_some() {}
-                // Those that cannot be given back are redelivered when their time is over.
-                give_back_all(&self.receipts, ready).await;
-            };
-            match tokio::time::timeout(limit, ending).await {
-                Ok(()) => Ok(()),
-                Err(cause) => {
-                    self.disconnect();
-                    let text =
-                        format!("prefetched messages could not be released within {limit:?}");
-                    let error = Error::new(ErrorKind::Timeout, "close consumer", text);
-                    Err(error.on(self.settings.group.as_str()).because(cause))
-                }
-            }
-        })
-    }
 }
 
 fn moved() -> Error {
     Error::new(ErrorKind::Unknown, "receive", "the broker has moved to another address")
-}
-
-impl Closing for Engine {
-    fn close_within(
-        self: Arc<Self>,
-        limit: Duration,
-    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> {
-        Box::pin(async move { self.close(limit).await })
-    }
 }

@@ -1,0 +1,142 @@
+//! Ends the requests of a simple consumer that rests or closes, and releases what they brought.
+
+use super::super::places::{TopicShard, TopicShardKey};
+use super::super::received::{Received, give_back_all};
+use super::{BEGIN_PAUSE, Engine};
+use crate::boxed::BoxFuture;
+use crate::client::Closing;
+use crate::error::{Error, ErrorKind, Result};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long closing waits for answers that are on their way, so that their messages can be given
+/// back.
+const ANSWERS: Duration = Duration::from_secs(1);
+
+impl Engine {
+    /// Ends all long polls and waiting calls, without waiting for anything.
+    pub(in super::super) fn stop(self: &Arc<Self>) {
+        let ready = self.end_calls();
+        self.disconnect();
+        self.give_back_later(ready);
+    }
+
+    /// Ends all waiting calls. Returns messages that were received and not handed out.
+    fn end_calls(&self) -> Vec<Received> {
+        let ready = {
+            let mut state = self.lock();
+            state.is_closed = true;
+            std::mem::take(&mut state.ready)
+        };
+        self.changed.notify_waiters();
+        ready.into()
+    }
+
+    /// Ends the long polls, and waits until all requests are answered. Polls at older brokers stay.
+    async fn answered(&self) {
+        loop {
+            let places = self.places();
+            let ending = places.iter().map(|place| self.end_polls(place));
+            let ended = futures_util::future::join_all(ending).await;
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            {
+                let state = self.lock();
+                let waits = |key: &TopicShardKey| state.requests.has_polls(key);
+                if !state.requests.has_brief() && !ended.iter().flatten().any(waits) {
+                    return;
+                }
+            }
+            // A poll may have been sent after the request that ends it.
+            let _ = tokio::time::timeout(BEGIN_PAUSE, changed).await;
+        }
+    }
+
+    /// Asks a broker to answer the long polls at a place. Returns the place if it does so.
+    async fn end_polls(&self, place: &TopicShard) -> Option<TopicShardKey> {
+        let (begun, slot) = {
+            let state = self.lock();
+            state.requests.has_polls(&place.key()).then_some(())?;
+            let slot = state.connections.get(&(Arc::clone(&place.broker), place.shard))?;
+            (*state.begun.get(&place.key())?, Arc::clone(slot))
+        };
+        let connection = slot.try_lock().ok()?.clone().filter(|open| open.ends_pops())?;
+        self.ask_on(&connection, place, begun, &[], 0, Duration::ZERO).await.ok()?;
+        Some(place.key())
+    }
+
+    /// Like a `receive` that does not wait, but none only if every shard has said so, or is silent
+    /// for the time of a request.
+    pub(in super::super) async fn drain(self: &Arc<Self>, max: usize) -> Result<Vec<Received>> {
+        let deadline = (Instant::now() + self.asker.limit).into();
+        let mut taken = self.receive(max, Duration::ZERO).await?;
+        if taken.is_empty() {
+            // A place with a request in flight was not asked, and its answer may be older than this call.
+            let _ = tokio::time::timeout_at(deadline, self.answered()).await;
+            taken = self.receive(max, Duration::ZERO).await?;
+        }
+        if taken.is_empty() {
+            let _ = tokio::time::timeout_at(deadline, self.answered()).await;
+            taken = self.take(max);
+        }
+        Ok(taken)
+    }
+
+    /// Ends the long polls, and gives back what was received in advance.
+    pub(in super::super) fn rest(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = tokio::time::timeout(ANSWERS, self.answered()).await;
+            let ready = std::mem::take(&mut self.lock().ready);
+            self.give_back_later(ready.into());
+        })
+    }
+
+    /// Ends all requests.
+    fn disconnect(&self) {
+        let connections: Vec<_> = self.lock().connections.drain().map(|(_, slot)| slot).collect();
+        for slot in connections {
+            // A connection that is being opened is closed by the task that opens it.
+            if let Ok(mut slot) = slot.try_lock()
+                && let Some(connection) = slot.take()
+            {
+                connection.close(Error::closed("receive"));
+            }
+        }
+    }
+
+    pub(in super::super) fn close(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let ready = self.end_calls();
+            let ending = async {
+                // A broker that does not answer must not hold this up.
+                let _ = tokio::time::timeout(ANSWERS.min(limit / 2), self.answered()).await;
+                self.disconnect();
+                let mut tasks = std::mem::take(&mut self.lock().tasks);
+                while tasks.join_next().await.is_some() {}
+                // Those that cannot be given back are redelivered when their time is over.
+                give_back_all(&self.receipts, ready).await;
+            };
+            match tokio::time::timeout(limit, ending).await {
+                Ok(()) => Ok(()),
+                Err(cause) => {
+                    self.disconnect();
+                    let text =
+                        format!("prefetched messages could not be released within {limit:?}");
+                    let error = Error::new(ErrorKind::Timeout, "close consumer", text);
+                    Err(error.on(self.settings.group.as_str()).because(cause))
+                }
+            }
+        })
+    }
+}
+
+impl Closing for Engine {
+    fn close_within(
+        self: Arc<Self>,
+        limit: Duration,
+    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> {
+        Box::pin(async move { self.close(limit).await })
+    }
+}
