@@ -16,6 +16,8 @@ const TOOLS: [&str; 3] = ["tools", "5.3.3", "tools-5.3.3"];
 /// The classes of rocketmq-exporter 0.0.3, and the benchmarks that RocketMQ has among its examples.
 const EXPORTER: [&str; 3] = ["exporter", "4.9.4", "exporter-4.9.4"];
 const BENCHMARK: [&str; 3] = ["benchmark", "5.5.0", "benchmark-5.5.0"];
+/// The first release with priorities, with its servers.
+const PRIORITY: [&str; 3] = ["priority", "5.4.0", "priority-5.4.0"];
 /// Apache Qpid JMS, which speaks AMQP 1.0.
 const JMS: [&str; 3] = ["jms", "2.10.0", "jms-2.10.0"];
 /// The client for Python, which speaks gRPC.
@@ -56,6 +58,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("INTEROP_TOOLS", TOOLS),
         ("INTEROP_EXPORTER", EXPORTER),
         ("INTEROP_BENCHMARK", BENCHMARK),
+        ("INTEROP_PRIORITY", PRIORITY),
         ("INTEROP_JMS", JMS),
     ];
     let building_programs: Vec<_> = programs

@@ -209,6 +209,23 @@ impl Foreign {
         self.send_back(Content::Copy { message, attempts, queue, offset }, how)
     }
 
+    /// Has a group that pops get this record again after a pause, with this many deliveries behind it.
+    pub fn pop_again<'a>(
+        &'a self,
+        record: &'a Record,
+        attempts: u32,
+        pause: Duration,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (queue, offset) = (record.queue(), Some(record.offset()));
+            let message = &Message::new(Arc::clone(&queue.topic), "");
+            let content = Content::Copy { message, attempts, queue, offset };
+            let args = &RetryLaterArgs { in_place: true, ..RetryLaterArgs::default() };
+            let returning = Returning { content, pause: Some(pause), error: "", args };
+            self.access.send_back(returning).await.map(drop)
+        })
+    }
+
     fn send_back<'a>(
         &'a self,
         content: Content<'a>,

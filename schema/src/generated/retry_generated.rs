@@ -256,6 +256,7 @@ impl<'a> RetryLater<'a> {
   pub const VT_DEAD_LETTER: ::flatbuffers::VOffsetT = 22;
   pub const VT_UNPLACED: ::flatbuffers::VOffsetT = 24;
   pub const VT_OWN_LIMIT: ::flatbuffers::VOffsetT = 26;
+  pub const VT_IN_PLACE: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -276,6 +277,7 @@ impl<'a> RetryLater<'a> {
     builder.add_generation(args.generation);
     builder.add_group(args.group);
     builder.add_attempts(args.attempts);
+    builder.add_in_place(args.in_place);
     builder.add_own_limit(args.own_limit);
     builder.add_unplaced(args.unplaced);
     builder.add_dead_letter(args.dead_letter);
@@ -375,6 +377,14 @@ impl<'a> RetryLater<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(RetryLater::VT_OWN_LIMIT, Some(false)).unwrap()}
   }
+  /// The group pops this queue, and gets the message at `offset` again after `delay_ms`. The run is not stored.
+  #[inline]
+  pub fn in_place(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(RetryLater::VT_IN_PLACE, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RetryLater<'_> {
@@ -395,6 +405,7 @@ impl ::flatbuffers::Verifiable for RetryLater<'_> {
      .visit_field::<bool>("dead_letter", Self::VT_DEAD_LETTER, false)?
      .visit_field::<bool>("unplaced", Self::VT_UNPLACED, false)?
      .visit_field::<bool>("own_limit", Self::VT_OWN_LIMIT, false)?
+     .visit_field::<bool>("in_place", Self::VT_IN_PLACE, false)?
      .finish();
     Ok(())
   }
@@ -412,6 +423,7 @@ pub struct RetryLaterArgs {
     pub dead_letter: bool,
     pub unplaced: bool,
     pub own_limit: bool,
+    pub in_place: bool,
 }
 impl<'a> Default for RetryLaterArgs {
   #[inline]
@@ -429,6 +441,7 @@ impl<'a> Default for RetryLaterArgs {
       dead_letter: false,
       unplaced: false,
       own_limit: false,
+      in_place: false,
     }
   }
 }
@@ -487,6 +500,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RetryLaterBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<bool>(RetryLater::VT_OWN_LIMIT, own_limit, false);
   }
   #[inline]
+  pub fn add_in_place(&mut self, in_place: bool) {
+    self.fbb_.push_slot::<bool>(RetryLater::VT_IN_PLACE, in_place, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RetryLaterBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RetryLaterBuilder {
@@ -516,6 +533,7 @@ impl ::core::fmt::Debug for RetryLater<'_> {
       ds.field("dead_letter", &self.dead_letter());
       ds.field("unplaced", &self.unplaced());
       ds.field("own_limit", &self.own_limit());
+      ds.field("in_place", &self.in_place());
       ds.finish()
   }
 }

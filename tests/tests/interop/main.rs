@@ -6,8 +6,11 @@
 mod compare;
 mod devices;
 mod jms;
+mod migration;
 mod mirrored;
+mod priority;
 mod reference;
+mod rocketmq;
 mod stock;
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};

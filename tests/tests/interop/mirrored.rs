@@ -1,162 +1,190 @@
-//! `ringmq mirror` copies from a real RocketMQ.
+//! `ringmq mirror` and `mirror check` with a real RocketMQ that has bad luck.
 
+use super::rocketmq::{RocketMq, built};
+use ringmq::{Message, Queue, Record};
+use ringmq_tests::cli::{Ran, ringmq};
+use ringmq_tests::elections::free_address;
 use ringmq_tests::remoting::Remoting;
-use ringmq_tests::server::{PATIENCE, binary};
-use ringmq_tests::site::{Site, read_topic};
-use ringmq_tests::wait::{eventually_ok, within};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use ringmq_tests::server::{Process, binary};
+use ringmq_tests::site::{Site, bounds, read_topic};
+use ringmq_tests::wait::{eventually, eventually_ok};
+use std::io::{Read, Write};
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::process::Command;
 
 const TOPIC: &str = "orders";
 const QUEUES: u64 = 4;
+const SETTINGS: &str = "autoCreateSubscriptionGroup=false\n";
 
-/// A name server and a broker of RocketMQ.
-struct RocketMq {
-    names: SocketAddr,
-    broker: SocketAddr,
-    programs: Vec<Child>,
+/// Starts `ringmq mirror` with these arguments.
+pub(super) fn start_mirror(site: &Site, line: &str) -> Process {
+    let mut command = Command::new(binary("ringmq"));
+    command.args(["--namesrv", &site.namesrv(), "mirror"]).args(line.split(' '));
+    Process::spawn("mirror", command).unwrap()
 }
 
-impl Drop for RocketMq {
-    fn drop(&mut self) {
-        for program in &mut self.programs {
-            // One that has ended already is none to end.
-            let _ = program.kill();
-            let _ = program.wait();
-        }
-    }
+#[track_caller]
+pub(super) fn expect(ran: &Ran, code: i32, words: &str) {
+    assert!(
+        ran.code == Some(code) && (ran.out.contains(words) || ran.err.contains(words)),
+        "{words}:\n{}{}",
+        ran.out,
+        ran.err
+    );
 }
 
-fn free() -> SocketAddr {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    listener.local_addr().unwrap()
-}
-
-fn java(folder: &Path, class: &str, settings: &str) -> Child {
-    let tools = std::env::var_os("INTEROP_TOOLS").expect("run this by cargo xtask interop");
-    let settings_file = folder.join(class);
-    std::fs::write(&settings_file, settings).unwrap();
-    let mut java = Command::new("java");
-    java.args(["-Xmx512m", "-XX:MaxDirectMemorySize=512m", "-XX:TieredStopAtLevel=1"]);
-    java.args(["--add-exports=java.base/sun.nio.ch=ALL-UNNAMED"]);
-    java.arg(format!("-Duser.home={}", folder.display())).arg("-cp");
-    java.arg(PathBuf::from(tools).join("lib/*")).arg(class).arg("-c").arg(settings_file);
-    java.env("ROCKETMQ_HOME", folder).stdout(Stdio::null()).stderr(Stdio::null());
-    java.spawn().unwrap()
-}
-
-impl RocketMq {
-    /// A broker ends if one of the ports beside its own is taken. Then others are tried.
-    fn start(folder: &Path) -> RocketMq {
-        let attempt = |number: u32| {
-            let folder = folder.join(number.to_string());
-            std::fs::create_dir(&folder).unwrap();
-            RocketMq::try_start(&folder)
-        };
-        (0..5).find_map(attempt).expect("RocketMQ ends at each start")
-    }
-
-    fn try_start(folder: &Path) -> Option<RocketMq> {
-        let (names, broker, folder_text) = (free(), free(), folder.display());
-        let settings = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
-        let name_server = java(folder, "org.apache.rocketmq.namesrv.NamesrvStartup", &settings);
-        let settings = format!(
-            "brokerName=old\nbrokerClusterName=Old\nnamesrvAddr={names}\nbrokerIP1=127.0.0.1\n\
-             bindAddress=127.0.0.1\nlistenPort={}\nstorePathRootDir={folder_text}/store\n\
-             storePathCommitLog={folder_text}/store/commitlog\nmappedFileSizeCommitLog=16777216\n\
-             diskMaxUsedSpaceRatio=99\n",
-            broker.port()
+/// Stores messages with these numbers, each in the queue of its number.
+fn fill(broker: SocketAddr, numbers: Range<u64>, flags: &str) {
+    let mut broker = Remoting::connect(broker);
+    for number in numbers {
+        let (queue, text) = ((number % QUEUES).to_string(), number.to_string());
+        let properties = format!(
+            "KEYS\u{1}k{number}\u{2}region\u{1}eu\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}__SHARDINGKEY\u{1}s{}\u{2}",
+            number % 8
         );
-        let programs =
-            vec![name_server, java(folder, "org.apache.rocketmq.broker.BrokerStartup", &settings)];
-        let mut started = RocketMq { names, broker, programs };
-        let mut has_ended = false;
-        // On a busy machine two Java programs take minutes to start.
-        within(4 * PATIENCE, "RocketMQ has a broker", || {
-            has_ended = started.programs.iter_mut().any(|one| one.try_wait().unwrap().is_some());
-            if has_ended {
-                return Ok(());
-            }
-            // Nobody listens at first.
-            std::net::TcpStream::connect(names).map_err(|error| error.to_string())?;
-            let route = Remoting::connect(names).call(105, &[("topic", "TBW102")], b"");
-            if route.code == 0 { Ok(()) } else { Err(route.remark) }
-        });
-        (!has_ended).then_some(started)
+        let fields = [
+            ("a", "p"),
+            ("b", TOPIC),
+            ("c", "TBW102"),
+            ("d", "4"),
+            ("e", &*queue),
+            ("f", flags),
+            ("g", "1700000000000"),
+            ("h", "0"),
+            ("i", &*properties),
+            ("j", "0"),
+        ];
+        let sent = broker.call(310, &fields, text.as_bytes());
+        assert_eq!(sent.code, 0, "{sent:?}");
     }
+}
 
-    /// Stores messages with these numbers, each in the queue of its number.
-    fn fill(&self, numbers: std::ops::Range<u64>) {
-        self.fill_with(numbers, "");
-    }
+fn create_group(broker: SocketAddr, name: &str) {
+    let group = format!(r#"{{"groupName":"{name}","retryMaxTimes":3}}"#);
+    assert_eq!(Remoting::connect(broker).call(200, &[], group.as_bytes()).code, 0);
+}
 
-    /// The same with more keys.
-    fn fill_with(&self, numbers: std::ops::Range<u64>, keys: &str) {
-        let mut broker = Remoting::connect(self.broker);
-        for number in numbers {
-            let (queue, text) = ((number % QUEUES).to_string(), number.to_string());
-            let properties = format!(
-                "KEYS\u{1}k{number}{keys}\u{2}region\u{1}eu\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}"
-            );
-            let fields = [
-                ("a", "p"),
-                ("b", TOPIC),
-                ("c", "TBW102"),
-                ("d", "4"),
-                ("e", &*queue),
-                ("f", "0"),
-                ("g", "1700000000000"),
-                ("h", "0"),
-                ("i", &*properties),
-                ("j", "0"),
-                ("k", "false"),
-            ];
-            let sent = broker.call(310, &fields, text.as_bytes());
-            assert_eq!(sent.code, 0, "{sent:?}");
-        }
-    }
+fn commit(broker: SocketAddr, queue: &str, offset: &str) {
+    let fields =
+        [("consumerGroup", "g"), ("topic", TOPIC), ("queueId", queue), ("commitOffset", offset)];
+    assert_eq!(Remoting::connect(broker).call(15, &fields, b"").code, 0);
+}
+
+fn number(record: &Record) -> u64 {
+    String::from_utf8_lossy(record.body()).parse().unwrap()
 }
 
 #[test]
-fn a_mirror_copies_each_message_once_however_often_it_is_killed() {
+fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_some() {
     let folder = tempfile::tempdir().unwrap();
-    let old = RocketMq::start(folder.path());
+    let mut old = RocketMq::start(built("INTEROP_TOOLS"), &folder.path().join("old"), None);
+    old.start_broker("old", SETTINGS);
     let site = Site::new(&folder.path().join("new"), &["--shards=2"]);
-    let mirror = |arguments: &[&str]| {
-        let mut command = Command::new(binary("ringmq"));
-        command.args(["--namesrv", &site.namesrv(), "mirror", &old.names.to_string()]);
-        command.args(arguments).spawn().unwrap()
+    let (source, broker) = (format!("{} --topic {TOPIC}", old.names), old.brokers["old"].0);
+    let run = |line: &str| ringmq(&site.namesrv(), &line.replace("SOURCE", &source));
+    let copied = || {
+        site.run(async |client| bounds(&client, TOPIC).await.values().map(|it| it.1).sum::<u64>())
     };
-    let copies = || site.run(async |client| read_topic(&client, TOPIC).await);
-    old.fill(0..1000);
+    // The message with which the group continues in a queue.
+    let next_of = |id: u32| {
+        site.run(async |client| {
+            let queue = Queue::new(TOPIC, "broker-a", id);
+            let offset = client.group_access("g").committed(&queue).await.unwrap()?;
+            client.admin().pull(&queue, offset, 1).await.unwrap().records.first().map(number)
+        })
+    };
+    fill(broker, 0..1000, "0");
+    expect(&run("mirror check SOURCE"), 1, "no mirror has run");
+    expect(&run("mirror SOURCE --topic absent"), 1, "the source has no topic absent");
+    expect(&run("mirror SOURCE --until-end"), 1, "create the group ringmq-mirror in the source");
+    create_group(broker, "ringmq-mirror");
     std::thread::scope(|scope| {
-        scope.spawn(|| old.fill(1000..3000));
-        for kill in 1..=5_usize {
-            let mut running = mirror(&["--topic", TOPIC]);
-            eventually_ok("messages are copied", || {
-                let copied = site.run(async |client| {
-                    let stats = client.admin().topic_stats(TOPIC).await;
-                    stats.map(|all| all.iter().map(|queue| queue.max_offset).sum::<u64>())
-                });
-                let copied = copied.map_err(|error| error.to_string())?;
-                if copied >= 150 * kill as u64 { Ok(()) } else { Err(copied.to_string()) }
-            });
-            running.kill().unwrap();
-            running.wait().unwrap();
+        scope.spawn(|| fill(broker, 1000..3000, "0"));
+        for kill in 1..=5 {
+            let running = start_mirror(&site, &source);
+            eventually("messages are copied", || copied() >= 150 * kill);
+            running.kill();
         }
     });
-    old.fill_with(5000..5001, &" k".repeat(40));
-    old.fill(3000..3010);
-    assert!(!mirror(&["--until-end"]).wait().unwrap().success(), "a message has too many keys");
-    assert!(mirror(&["--until-end", "--skip-invalid"]).wait().unwrap().success());
-    let copies = copies();
+    // Its flags say that it is compressed, and it is not.
+    fill(broker, 5000..5001, "1");
+    fill(broker, 3000..3012, "0");
+    create_group(broker, "g");
+    commit(broker, "0", "752");
+    commit(broker, "1", "400");
+    expect(&run("mirror SOURCE --until-end"), 1, "--skip-invalid");
+    expect(&run("mirror check SOURCE --before consumers --wait 1ms"), 1, "are not copied yet");
+    expect(&run("mirror SOURCE --until-end --skip-invalid"), 0, TOPIC);
+    assert_eq!([0, 1, 2].map(next_of), [Some(3004), Some(1601), Some(2)]);
+    let settings =
+        site.run(async |client| client.admin().describe_group("g").await.unwrap().settings);
+    assert_eq!(settings.max_attempts, 4);
+    expect(
+        &run("mirror check SOURCE --before consumers"),
+        0,
+        "1 messages of topic orders were skipped",
+    );
+    expect(&run("mirror check SOURCE --before producers --wait 1ms"), 1, "may go to another queue");
+
+    let http = free_address(55);
+    let running = start_mirror(&site, &format!("{source} --http-listen {http}"));
+    commit(broker, "1", "10");
+    eventually("a reset in the source arrives", || next_of(1) == Some(41));
+    // An offset never passes a message that was sent here.
+    site.run(async |client| {
+        let message = Message::new(TOPIC, "9000").queue(Queue::new(TOPIC, "broker-a", 2));
+        let _ = client.producer("p").build().await.unwrap().send(message).await.unwrap();
+    });
+    fill(broker, 3012..3020, "0");
+    commit(broker, "2", "755");
+    eventually("the offset arrives", || next_of(2) == Some(9000));
+
+    // A slave that is behind takes over: it has the same name, another address, and not the last messages.
+    let (store, slave) = (old.store("old"), old.store("slave"));
+    old.stop_broker("old");
+    expect(
+        &run("mirror check SOURCE --before consumers --wait 1ms"),
+        1,
+        "broker old of the source",
+    );
+    eventually("the mirror says that it does not know", || {
+        let (mut socket, mut text) = (std::net::TcpStream::connect(http).unwrap(), String::new());
+        socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        socket.read_to_string(&mut text).unwrap();
+        text.contains("ringmq_mirror_offline_brokers 1")
+            && text.contains("ringmq_mirror_unknown_queues{topic=\"orders\"} 4")
+    });
+    assert!(
+        Command::new("cp")
+            .args(["-a", "--sparse=always"])
+            .args([&store, &slave])
+            .status()
+            .unwrap()
+            .success()
+    );
+    old.start_broker("old", SETTINGS);
+    fill(old.brokers["old"].0, 3020..3040, "0");
+    eventually("the mirror follows", || copied() == 3041);
+    old.stop_broker("old");
+    std::fs::remove_dir_all(&store).unwrap();
+    std::fs::rename(&slave, &store).unwrap();
+    old.start_broker("old", SETTINGS);
+    fill(old.brokers["old"].0, 3040..3080, "0");
+    eventually_ok("the clusters agree", || {
+        let ran = run("mirror check SOURCE");
+        let is_safe = ran.code == Some(0)
+            && ran
+                .out
+                .contains("20 messages of topic orders are here, and the source has lost them");
+        if is_safe { Ok(()) } else { Err(ran.out + &ran.err) }
+    });
+    assert_eq!(running.terminate(), Some(0));
+
     let mut all = Vec::new();
-    for records in copies.values() {
-        let number = |record: &ringmq::Record| {
-            String::from_utf8_lossy(record.body()).parse::<u64>().unwrap()
-        };
-        let numbers: Vec<u64> = records.iter().map(number).collect();
+    for records in site.run(async |client| read_topic(&client, TOPIC).await).values() {
+        let numbers: Vec<u64> =
+            records.iter().map(number).filter(|number| *number != 9000).collect();
         assert!(numbers.is_sorted(), "each queue keeps its order");
         let first = &records[0];
         assert_eq!(first.id(), format!("{:032X}", number(first)));
@@ -165,5 +193,5 @@ fn a_mirror_copies_each_message_once_however_often_it_is_killed() {
         all.extend(numbers);
     }
     all.sort_unstable();
-    assert_eq!(all, (0..3010).collect::<Vec<_>>());
+    assert_eq!(all, Vec::from_iter(0..3080));
 }

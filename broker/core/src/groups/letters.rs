@@ -71,7 +71,9 @@ pub(crate) fn retry_letter<M: Memory>(
                 cx.answer(asker, out, answer(Retried::NeedsOriginal));
                 return Ok(());
             }
-            Route::Original(queue, offset) => pop_again(cx, group, queue, offset, out)?,
+            Route::Original(queue, offset) => {
+                pop_again(cx, group, (queue, offset), Flight::held_back(0), out)?
+            }
         }
     }
     // Also if it is handled: the earlier mark may not be durable yet.
@@ -169,12 +171,12 @@ fn route<M: Memory>(cx: &Context<M>, group: u32, run: &[u8]) -> Result<Route, Re
     if reads_retries { Ok(Route::RetryTopic) } else { Err(unread("the group does not consume")) }
 }
 
-/// Makes a message available to a group that pops, with all its attempts.
-fn pop_again<M: Memory>(
+/// Makes a message available to a group that pops, when and with the attempts that `flight` says.
+pub(super) fn pop_again<M: Memory>(
     cx: &mut Context<M>,
     group: u32,
-    id: QueueId,
-    offset: u64,
+    (id, offset): (QueueId, u64),
+    flight: Flight,
     out: &mut Outbox<M::Block>,
 ) -> Handled {
     let is_readable = |slot: &u32| {
@@ -198,7 +200,7 @@ fn pop_again<M: Memory>(
         );
         return Err(Refuse { retry_after_ms: 200, ..refuse(Status::Busy, text) });
     }
-    let op = Op::Out { offset, flight: Flight::held_back(0) };
+    let op = Op::Out { offset, flight };
     let mut ops = OpWriter::new(group, cx.state.pops.now_ms(cx.now));
     cx.state.pops.apply(group, id, op);
     ops.add(id, op);

@@ -10,10 +10,12 @@
 //!   shards.
 
 use crate::context::Context;
+use crate::groups::letters::pop_again;
 use crate::peer::{PeerMessage, QueueId};
 use crate::produce::check_payloads;
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
+use crate::state::flights::Flight;
 use crate::timers::Timers;
 use crate::timers::set::Delays;
 use ringmq_schema::error::Status;
@@ -61,6 +63,9 @@ pub(crate) fn retry_later<M: Memory>(
     cx.check_writing()?;
     cx.check_room(frame.run.len())?;
     let _day = cx.delays_go_by();
+    if request.in_place() {
+        return retry_in_place(cx, asker, &request, from, out);
+    }
     let group = cx.state.registry.group(request.group()).expect("checked a moment ago");
     let attempts = request.attempts().max(1);
     let most = group.settings.max_attempts;
@@ -98,6 +103,26 @@ pub(crate) fn retry_later<M: Memory>(
     } else {
         cx.figures.retries += 1;
     }
+    Ok(())
+}
+
+/// Has a group that pops get a message again, as if its last attempt had failed here.
+fn retry_in_place<M: Memory>(
+    cx: &mut Context<M>,
+    asker: ReplyTo,
+    request: &RetryLater<'_>,
+    from: QueueId,
+    out: &mut Outbox<M::Block>,
+) -> Handled {
+    let deliver_ms = deliver_ms(cx, request.delay_ms())?;
+    let until_ms = cx.state.pops.now_ms(cx.now).saturating_add_unsigned(request.delay_ms());
+    let flight =
+        Flight { until_ms, nonce: cx.state.pops.new_nonce(), attempt: request.attempts(), lane: 0 };
+    pop_again(cx, request.group(), (from, request.offset()), flight, out)?;
+    // promise: ack-is-durable
+    cx.answer_at(cx.log.appended(), true, asker, |fbb| {
+        RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered: false, deliver_ms })
+    });
     Ok(())
 }
 

@@ -35,7 +35,7 @@ pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
 pub use log::{Copy, Dump, LogVerb, Truncated, TruncatedKind};
 pub use message::{Find, Get, MessageVerb, Print};
 #[cfg(target_os = "linux")]
-pub use mirror::Mirror;
+pub use mirror::{Mirror, MirrorStep, MirrorVerb};
 pub use operate::{Bundle, ConfigVerb, Top};
 pub use server::{Dev, Flush, Quickstart, ServerFlags};
 pub use timer::{Pending, Recall, TimerVerb};
@@ -207,7 +207,7 @@ pub enum Noun {
     Tune(TuneVerb),
     /// Serve the web dashboard: consumer lag and its causes, topics, messages and brokers
     Dashboard(Dashboard),
-    /// Copy topics of a RocketMQ cluster into this one, while both are in use
+    /// Copy a RocketMQ cluster into this one, while both are in use
     #[cfg(target_os = "linux")]
     #[command(after_help = "Run it again after an interruption: it resumes where it stopped.")]
     Mirror(Mirror),

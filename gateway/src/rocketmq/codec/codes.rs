@@ -27,7 +27,10 @@ pub(crate) mod request {
     pub(crate) const NOTIFY_CONSUMER_IDS_CHANGED: i32 = 40;
     pub(crate) const LOCK_BATCH_MQ: i32 = 41;
     pub(crate) const UNLOCK_BATCH_MQ: i32 = 42;
+    pub(crate) const GET_ALL_CONSUMER_OFFSET: i32 = 43;
+    pub(crate) const GET_ALL_DELAY_OFFSET: i32 = 45;
     pub(crate) const CHECK_CLIENT_CONFIG: i32 = 46;
+    pub(crate) const GET_TIMER_CHECK_POINT: i32 = 60;
     pub(crate) const PUT_KV_CONFIG: i32 = 100;
     pub(crate) const GET_KV_CONFIG: i32 = 101;
     pub(crate) const DELETE_KV_CONFIG: i32 = 102;

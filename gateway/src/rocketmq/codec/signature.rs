@@ -3,9 +3,12 @@
 //! They sign the values of all fields, in the order of the names, and the body. A few fields are added
 //! after that.
 
+use super::fields::Fields;
 use super::frame::Header;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use ring::hmac;
+use ringmq::access::AccessKey;
 
 /// Fields with the access key and the signature.
 const ACCESS_KEY: &str = "AccessKey";
@@ -42,10 +45,17 @@ pub(crate) fn of<'a>(header: &'a Header, body: &'a [u8]) -> Option<Signed<'a>> {
     Some(Signed { access_key, signature, parts: values.chain([body]).collect() })
 }
 
+/// Signs a request without a body.
+pub(crate) fn sign(fields: Fields, key: &AccessKey) -> Fields {
+    let header = Header::request(0, 0, fields.with(ACCESS_KEY, key.name()));
+    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key.secret().as_bytes());
+    let signed = of(&header, b"").map(|signed| signed.parts.concat()).unwrap_or_default();
+    header.fields.with(SIGNATURE, STANDARD.encode(hmac::sign(&secret, &signed)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rocketmq::codec::fields::Fields;
 
     #[test]
     fn the_values_are_signed_in_the_order_of_their_names() {

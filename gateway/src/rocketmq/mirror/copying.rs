@@ -1,219 +1,381 @@
-//! Copies one queue.
+//! Copies the messages of one queue.
+//!
+//! Invariant: after a start, an error or a change of master, copying continues behind the last copy whose
+//! original the source still has. A master that was elected without the latest messages gives their offsets
+//! to others, and those are copied too.
 
-use super::progress::Counts;
-use super::records::{self, Original};
-use super::resume::{From, Place, mark};
-use super::source::{Servers, check};
-use crate::rocketmq::codec::codes::{answer, request};
-use crate::rocketmq::codec::fields::Fields;
-use crate::rocketmq::codec::frame::Frame;
+use super::context::Context;
+use super::copies::{self, Backwards, Mark};
+use super::delayed::Standbys;
+use super::errors::{Outage, Permanent, code_of};
+use super::ledger::{Assignment, Key};
+use super::progress::{Board, Position};
+use super::records::Original;
+use super::requests::{MOST, Pulled};
+use super::source::Link;
+use crate::base::time::{now_ms, unix_ms};
+use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::stored::MIRRORED;
-use anyhow::{Context, anyhow};
-use ringmq::{Client, ErrorKind, Message, Producer};
-use std::fmt::Display;
-use std::sync::Arc;
+use anyhow::Context as _;
+use futures_util::future::join;
+use ringmq::{ErrorKind, Message, Producer, Queue};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
-/// The group that RocketMQ lists as the reader.
-const GROUP: &str = "ringmq-mirror";
-/// Flags of a request: it may wait for messages, and says which ones it wants.
-const MAY_WAIT: u32 = 2;
-const HAS_FILTER: u32 = 4;
-/// Longest wait for new messages there.
-const WAIT_MS: u64 = 15_000;
-/// Messages of one request. RocketMQ returns at most 32 unless it is set otherwise.
-const MOST: u32 = 1024;
-/// Pause after an error that may pass.
-const PAUSE: Duration = Duration::from_secs(1);
 /// A batch has at most 4 MiB with its headers.
 const BATCH_BYTES: usize = 2 << 20;
 /// Bytes that are gathered for a batch.
 const GATHERED_BYTES: usize = 256 << 10;
+/// Queues that read a backlog at the same time. Each holds two batches.
+pub(super) const BACKLOGS: usize = 32;
+/// Batches of a backlog that a queue copies before the next one has its turn.
+const BATCHES_A_TURN: usize = 16;
+/// How often a source queue is compared that has fewer messages than were copied.
+const SHORTER_PAUSE: Duration = Duration::from_secs(1);
 
-/// Copies queues of one topic.
-pub(super) struct Copier {
-    servers: Arc<Servers>,
-    producer: Producer,
-    counts: Arc<Counts>,
-    skips_invalid: bool,
+/// What all queues are copied with.
+pub(super) struct Copying<'a> {
+    pub(super) cx: &'a Context,
+    pub(super) producer: &'a Producer,
+    pub(super) board: &'a Board,
+    pub(super) standbys: &'a Standbys,
+    pub(super) backlogs: Semaphore,
 }
 
-impl Copier {
-    pub(super) async fn new(
-        client: &Client,
-        servers: Arc<Servers>,
-        counts: Arc<Counts>,
-        skips_invalid: bool,
-    ) -> anyhow::Result<Copier> {
-        // What is sent again is stored once. While a broker is away, copying waits for it.
-        let producer = client.producer(GROUP).idempotent(true).timeout(Duration::from_secs(60));
-        Ok(Copier {
-            servers,
-            producer: producer.accept_weaker(true).build().await?,
-            counts,
-            skips_invalid,
-        })
+/// Copies one queue.
+struct Copier<'a> {
+    with: &'a Copying<'a>,
+    from: &'a Queue,
+    name: String,
+    to: Assignment,
+    queue: Queue,
+    /// The source offset behind the last copy, if there is one, and the `gaps` of its mark.
+    after_last: Option<u64>,
+    gaps: u64,
+    /// The end of the queue here after the last batch.
+    end_here: u64,
+}
+
+impl Copying<'_> {
+    /// Copies a queue until the source no longer has it; with `until_end`, up to its present end.
+    pub(super) async fn copy(&self, from: &Queue, to: Assignment) -> anyhow::Result<()> {
+        let (name, queue) = (copies::name(from), to.queue(from));
+        let mut copier =
+            Copier { with: self, from, name, to, queue, after_last: None, gaps: 0, end_here: 0 };
+        let (mut outage, mut end) = (self.cx.outage(), None);
+        loop {
+            let is_listed =
+                self.cx.brokers().iter().any(|on| on.queues(&from.topic).contains(from));
+            let followed = match is_listed {
+                true => copier.follow(&mut outage, &mut end).await,
+                false => break,
+            };
+            match followed {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) if code_of(&error) == Some(answer::TOPIC_NOT_EXIST) => break,
+                Err(error) => {
+                    let known = self.board.position(from).unwrap_or_default();
+                    self.board.set(from, Some(Position { is_known: false, ..known }));
+                    outage.after(error.context(format!("copying {from}"))).await?;
+                }
+            }
+        }
+        tracing::warn!("the source no longer has {from}, or lets nobody read it; its copies stay");
+        self.board.set(from, None);
+        Ok(())
+    }
+}
+
+impl Copier<'_> {
+    /// Copies over one connection. Returns whether it is done; otherwise it must begin again.
+    async fn follow(&mut self, outage: &mut Outage, end: &mut Option<u64>) -> anyhow::Result<bool> {
+        let (with, from) = (self.with, self.from);
+        let (link, until_end) = (with.cx.link(&from.broker).await?, with.cx.options.until_end);
+        let bounds = link.bounds(from).await?;
+        let end = *end.get_or_insert(bounds.end);
+        let mut at = self.resume(&link, bounds.clone()).await?;
+        self.report(at, bounds.end, None);
+        if at > bounds.end && !until_end {
+            outage.end();
+            tokio::time::sleep(SHORTER_PAUSE).await;
+            return Ok(false);
+        }
+        let mut is_behind = at < bounds.end;
+        while !until_end || at < end.min(bounds.end) {
+            let cluster = with.cx.cluster();
+            let master = cluster.brokers.get(&*from.broker).and_then(|on| on.master.as_ref().ok());
+            if master.is_some_and(|master| *master != link.address) {
+                return Ok(false);
+            }
+            let _turn = if is_behind { Some(with.backlogs.acquire().await?) } else { None };
+            let mut pulled = gather(&link, from, at, !is_behind).await?;
+            // A turn lasts for some batches, so that the next one is read while one is stored.
+            for left in (0..BATCHES_A_TURN).rev() {
+                if pulled.next < at {
+                    return Ok(false);
+                }
+                let reads_on =
+                    is_behind && left > 0 && pulled.next > at && pulled.next < pulled.max;
+                let reading = async {
+                    if reads_on {
+                        Some(gather(&link, from, pulled.next, false).await)
+                    } else {
+                        None
+                    }
+                };
+                // Both end before an error counts: a batch in flight must not be sent again.
+                let (stored, read) = join(self.store(at, &pulled), reading).await;
+                stored?;
+                outage.end();
+                anyhow::ensure!(
+                    pulled.next > at || at >= pulled.max || !is_behind,
+                    "the source cannot read offset {at}"
+                );
+                at = pulled.next;
+                self.report(at, pulled.max, pulled.originals.last());
+                let Some(read) = read else { break };
+                pulled = read?;
+            }
+            is_behind = at < pulled.max;
+        }
+        Ok(true)
     }
 
-    /// Copies a queue from this place on. With `until_end`, up to its end at the start.
-    pub(super) async fn copy(
-        self: Arc<Copier>,
-        from: From,
-        mut place: Place,
-        until_end: bool,
-    ) -> anyhow::Result<()> {
-        let mut end = None;
-        loop {
-            let pulled = match self.gather(&from, place.offset, end.is_some() && !until_end).await {
-                Ok(pulled) => pulled,
-                Err(error) => {
-                    tracing::warn!("{} is not being mirrored at the moment: {error:#}", from.queue);
-                    tokio::time::sleep(PAUSE).await;
-                    continue;
-                }
+    fn report(&self, next: u64, max: u64, last: Option<&Original>) {
+        let behind = max.saturating_sub(next);
+        let age_ms =
+            last.filter(|_| behind > 0).map_or(0, |last| now_ms().saturating_sub(last.stored_ms));
+        let position =
+            Position { next, behind, lag: Duration::from_millis(age_ms), is_known: true };
+        self.with.board.set(self.from, Some(position));
+    }
+
+    /// Returns the source offset at which copying continues. It is beyond `bounds` if the source has lost its
+    /// last messages and has got no others yet.
+    async fn resume(&mut self, link: &Link, bounds: std::ops::Range<u64>) -> anyhow::Result<u64> {
+        let (cx, queue) = (self.with.cx, self.queue.clone());
+        let mut records = Backwards::new(&cx.admin, &queue, self.to.floor).await?;
+        let (mut newest, mut agreed, mut first_orphan) = (None, None, records.end);
+        self.end_here = records.end;
+        while let Some(record) = records.next().await? {
+            let Some(mark) = Mark::of(&record).filter(|mark| mark.queue == self.name) else {
+                continue;
             };
-            let end = *end.get_or_insert(pulled.max);
-            anyhow::ensure!(
-                pulled.next >= place.offset,
-                "{} has messages up to {} in the source, but more were already mirrored: its topic \
-                 was recreated or lost messages. Delete the topic here to mirror it from the start",
-                from.queue,
-                pulled.max
+            // An orphan counts too: no later copy may look like its neighbour.
+            newest.get_or_insert((mark.offset + 1, mark.gaps));
+            if copies::own(&record, &self.name, &self.to).is_none() {
+                continue;
+            }
+            let is_there = mark.offset < bounds.start
+                || mark.offset < bounds.end
+                    && link.message(self.from, mark.offset).await?.is_none_or(|it| it.is(&record));
+            if is_there {
+                agreed = Some(mark.offset + 1);
+                break;
+            }
+            first_orphan = record.offset();
+        }
+        (self.after_last, self.gaps) =
+            (newest.map(|(after, _)| after), newest.map_or(0, |(_, gaps)| gaps));
+        let next = match agreed {
+            Some(next) => next,
+            None if newest.is_none() && records.min > self.to.floor => {
+                self.after_expired(link).await?.max(bounds.start)
+            }
+            None => bounds.start,
+        };
+        if first_orphan < records.end {
+            if next >= bounds.end {
+                return Ok(bounds.end + 1);
+            }
+            tracing::warn!(
+                "the source has lost messages of {} that were copied, from offset {next} on. Their copies \
+                 stay, and the messages that took their place follow",
+                self.from
             );
-            if pulled.next > place.offset && pulled.originals.is_empty() {
-                self.counts.missed(pulled.next - place.offset);
-                tracing::warn!(
-                    "{} is missing messages {} to {}: RocketMQ has deleted them",
-                    from.queue,
-                    place.offset,
-                    pulled.next - 1
-                );
+            self.to.orphans.push(first_orphan..records.end);
+            cx.ledger.put(Key::Queue(self.from), &self.to).await?;
+        }
+        Ok(next)
+    }
+
+    /// Where a queue begins whose copies may all have expired: what is older than the rest counts as expired too.
+    async fn after_expired(&self, link: &Link) -> anyhow::Result<u64> {
+        let admin = &self.with.cx.admin;
+        let oldest = match admin.pull(&self.queue, 0, 1).await?.records.first() {
+            Some(first) => Some(first.stored_at()),
+            None => {
+                let stats = admin.topic_stats(&self.queue.topic).await?;
+                stats
+                    .into_iter()
+                    .find(|stats| stats.queue == self.queue)
+                    .and_then(|it| it.last_stored_at)
             }
-            self.store(&from, &place, &pulled.originals).await?;
-            place.offset = pulled.next;
-            self.counts.is_behind(from.index, pulled.max.saturating_sub(place.offset));
-            if until_end && place.offset >= end {
-                return Ok(());
-            }
+        };
+        match oldest {
+            Some(oldest) => link.offset_at(self.from, unix_ms(oldest)).await,
+            None => Ok(0),
         }
     }
 
-    async fn store(&self, from: &From, to: &Place, originals: &[Original]) -> anyhow::Result<()> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        for original in originals {
-            let mark = mark(&from.queue, original.offset);
-            let copy = match original.copy(&to.to, (MIRRORED, &mark)) {
-                Ok(copy) => copy,
-                Err(why) => {
-                    self.send(from, std::mem::take(&mut batch)).await?;
-                    self.leave_out(from, original.offset, &why)?;
-                    continue;
-                }
-            };
+    /// Stores what was pulled from `at` on.
+    async fn store(&mut self, mut at: u64, pulled: &Pulled) -> anyhow::Result<()> {
+        let (mut first, mut bytes) = (0, 0);
+        let mut copies = Vec::with_capacity(pulled.originals.len());
+        for (number, original) in pulled.originals.iter().enumerate() {
+            self.note_deleted(at..original.offset).await?;
+            at = original.offset + 1;
+            if original.was_held() {
+                self.with.standbys.recall(&self.with.cx.admin, &self.from.topic, original).await?;
+            }
+            let copy = original.copy(&self.queue, &[]);
             // The copy of a compressed body is larger.
-            let size = copy.body().len() + original.bytes();
+            let size = original.bytes() + copy.as_ref().map_or(0, |copy| copy.body().len());
             if bytes + size > BATCH_BYTES {
-                self.send(from, std::mem::take(&mut batch)).await?;
-                bytes = 0;
+                self.send(&pulled.originals[first..number], std::mem::take(&mut copies)).await?;
+                (first, bytes) = (number, 0);
             }
             bytes += size;
-            batch.push((original.offset, copy));
+            copies.push(copy);
         }
-        self.send(from, batch).await
+        self.send(&pulled.originals[first..], copies).await?;
+        self.note_deleted(at..pulled.next).await
     }
 
-    /// Stores copies, each with the offset of its original.
-    async fn send(&self, from: &From, batch: Vec<(u64, Message)>) -> anyhow::Result<()> {
-        if batch.is_empty() {
-            return Ok(());
-        }
-        let failed = || format!("copying {}; start again to continue there", from.queue);
-        let is_invalid = |error: &ringmq::Error| error.kind() == ErrorKind::Invalid;
-        // A batch that may have been stored must not be sent by another producer. After an error, the next
-        // run finds out.
-        match self.producer.send_batch(batch.iter().map(|(_, copy)| copy.clone())).await {
-            // Nothing of it was stored.
-            Err(error) if is_invalid(&error) => {}
-            sent => return sent.map(|_| self.counts.copied(batch.len())).with_context(failed),
-        }
-        for (offset, copy) in batch {
-            match self.producer.send(copy).await {
-                Err(error) if is_invalid(&error) => self.leave_out(from, offset, &error)?,
-                sent => sent.map(|_| self.counts.copied(1)).with_context(failed)?,
+    /// Stores the copies of these originals.
+    async fn send(
+        &mut self,
+        originals: &[Original],
+        copies: Vec<Result<Message, String>>,
+    ) -> anyhow::Result<()> {
+        let (mut all, mut rest) = (copies.into_iter(), originals);
+        while !rest.is_empty() {
+            let valid = all.as_slice().iter().take_while(|copy| copy.is_ok()).count();
+            let (batch, after) = rest.split_at(valid);
+            let copies: Vec<Message> = all.by_ref().take(valid).flatten().collect();
+            if let Err(error) = self.send_batch(batch, copies).await {
+                // Nothing of it was stored. Single sends find the message that is invalid.
+                anyhow::ensure!(is_invalid(&error), error);
+                for original in batch {
+                    let copy = original.copy(&self.queue, &[]).into_iter().collect();
+                    match self.send_batch(std::slice::from_ref(original), copy).await {
+                        Err(error) if is_invalid(&error) => {
+                            self.skip(original, &format!("{error:#}")).await?
+                        }
+                        sent => sent?,
+                    }
+                }
             }
+            let (Some((invalid, after)), Some(Err(why))) = (after.split_first(), all.next()) else {
+                break;
+            };
+            self.skip(invalid, &why).await?;
+            rest = after;
+        }
+        Ok(())
+    }
+
+    async fn send_batch(
+        &mut self,
+        originals: &[Original],
+        copies: Vec<Message>,
+    ) -> anyhow::Result<()> {
+        let (mut after_last, mut gaps) = (self.after_last, self.gaps);
+        let marked = originals.iter().zip(copies).map(|(original, copy)| {
+            let offset = original.offset;
+            gaps += u64::from(
+                after_last.replace(offset + 1).is_some_and(|expected| expected != offset),
+            );
+            copy.property(MIRRORED, Mark { queue: &self.name, offset, gaps }.text())
+        });
+        let receipts = match self.with.producer.send_batch(marked.collect::<Vec<_>>()).await {
+            // It may still be stored, so only a new run can find out where to continue.
+            Err(error) if error.kind() == ErrorKind::Unknown => {
+                return Err(Permanent(error.to_string()).into());
+            }
+            sent => sent?,
+        };
+        (self.after_last, self.gaps) = (after_last, gaps);
+        self.with.board.count(&self.from.topic, |of| of.copied += receipts.len() as u64);
+        let Some(offset) = receipts.first().and_then(ringmq::SendReceipt::offset) else {
+            return Ok(());
+        };
+        let expected = std::mem::replace(&mut self.end_here, offset + receipts.len() as u64);
+        if offset > expected {
+            self.check_alone(expected..offset).await?;
+        }
+        Ok(())
+    }
+
+    /// Others have sent to the queue. Fails if the last of their messages is a copy from the same source queue.
+    async fn check_alone(&self, others: std::ops::Range<u64>) -> anyhow::Result<()> {
+        let last = self.with.cx.admin.pull(&self.queue, others.end - 1, 1).await?.records.pop();
+        if last.is_some_and(|last| Mark::of(&last).is_some_and(|mark| mark.queue == self.name)) {
+            let text = format!("another mirror copies topic {} too: run only one", self.from.topic);
+            return Err(Permanent(text).into());
         }
         Ok(())
     }
 
     /// A message cannot be stored here.
-    fn leave_out(&self, from: &From, offset: u64, why: &dyn Display) -> anyhow::Result<()> {
-        let text = format!("message {offset} of {} cannot be copied: {why}", from.queue);
-        anyhow::ensure!(self.skips_invalid, "{text}. --skip-invalid leaves such messages out");
+    async fn skip(&mut self, original: &Original, why: &str) -> anyhow::Result<()> {
+        let text = format!("message {} of {} cannot be copied: {why}", original.offset, self.from);
+        if self.to.skipped.contains(&original.offset) {
+            return Ok(());
+        }
+        if !self.with.cx.options.skip_invalid {
+            return Err(Permanent(format!("{text}. --skip-invalid skips such messages")).into());
+        }
         tracing::warn!("{text}");
-        self.counts.missed(1);
-        Ok(())
+        self.to.skipped.insert(original.offset);
+        self.note_missed(1).await
     }
 
-    /// Pulls until there is enough for a batch. RocketMQ returns few messages at once.
-    async fn gather(&self, from: &From, offset: u64, waits: bool) -> anyhow::Result<Pulled> {
-        let mut pulled = self.pull(from, offset, waits).await?;
-        let (mut last, mut bytes) = (0, 0);
-        while pulled.originals.len() > last && pulled.next < pulled.max && bytes < GATHERED_BYTES {
-            last = pulled.originals.len();
-            let more = self.pull(from, pulled.next, false).await?;
-            bytes += more.originals.iter().map(Original::bytes).sum::<usize>();
-            pulled.originals.extend(more.originals);
-            (pulled.next, pulled.max) = (more.next, more.max);
+    async fn note_deleted(&mut self, offsets: std::ops::Range<u64>) -> anyhow::Result<()> {
+        if offsets.is_empty()
+            || self.to.deleted.iter().any(|known| known.contains(&(offsets.end - 1)))
+        {
+            return Ok(());
         }
-        Ok(pulled)
+        let (first, last) = (offsets.start, offsets.end - 1);
+        tracing::warn!(
+            "{} is missing messages {first} to {last}: RocketMQ has deleted them",
+            self.from
+        );
+        // After a restart, the same messages are found missing again, with more behind them.
+        self.to.deleted.retain(|known| known.start != first);
+        self.to.deleted.push(offsets);
+        self.note_missed(last - first + 1).await
     }
 
-    async fn pull(&self, from: &From, offset: u64, waits: bool) -> anyhow::Result<Pulled> {
-        let fields = Fields::default()
-            .with("consumerGroup", GROUP)
-            .with("topic", &*from.queue.topic)
-            .with("queueId", from.queue.id)
-            .with("queueOffset", offset)
-            .with("maxMsgNums", MOST)
-            .with("sysFlag", HAS_FILTER | if waits { MAY_WAIT } else { 0 })
-            .with("commitOffset", 0)
-            .with("suspendTimeoutMillis", WAIT_MS)
-            .with("subscription", "*")
-            .with("expressionType", "TAG")
-            .with("subVersion", 0);
-        let found = self.servers.ask(&from.address, request::PULL_MESSAGE, fields).await?;
-        let codes = [
-            answer::SUCCESS,
-            answer::PULL_NOT_FOUND,
-            answer::PULL_RETRY_IMMEDIATELY,
-            answer::PULL_OFFSET_MOVED,
-        ];
-        check(&found, &codes)?;
-        Pulled::read(found, offset)
+    async fn note_missed(&self, messages: u64) -> anyhow::Result<()> {
+        self.with.board.count(&self.from.topic, |of| of.missed += messages);
+        self.with
+            .cx
+            .ledger
+            .put(Key::Queue(self.from), &self.to)
+            .await
+            .context("noting a missed message")
     }
 }
 
-/// The answer to a pull.
-struct Pulled {
-    originals: Vec<Original>,
-    next: u64,
-    max: u64,
+fn is_invalid(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ringmq::Error>().is_some_and(|error| error.kind() == ErrorKind::Invalid)
 }
 
-impl Pulled {
-    fn read(answer: Frame, offset: u64) -> anyhow::Result<Pulled> {
-        let number = |name| {
-            let found = answer.header.fields.number::<u64>(name);
-            found.map_err(|error| anyhow!("invalid pull response: {error:?}"))
-        };
-        let (next, max) = (number("nextBeginOffset")?, number("maxOffset")?);
-        let (mut originals, mut body) = (Vec::new(), answer.body.clone());
-        while let Some(original) = records::take(&mut body).map_err(|error| anyhow!(error))? {
-            // RocketMQ may begin with a batch that was read in part.
-            if original.offset >= offset {
-                originals.push(original);
-            }
+/// Pulls until there is enough for a batch. RocketMQ returns few messages at once.
+async fn gather(link: &Link, from: &Queue, offset: u64, waits: bool) -> anyhow::Result<Pulled> {
+    let mut pulled = link.pull(from, offset, MOST, waits).await?;
+    let mut bytes: usize = pulled.originals.iter().map(Original::bytes).sum();
+    while !waits && bytes > 0 && bytes < GATHERED_BYTES && pulled.next < pulled.max {
+        let more = link.pull(from, pulled.next, MOST, false).await?;
+        if more.originals.is_empty() {
+            break;
         }
-        Ok(Pulled { originals, next, max })
+        bytes += more.originals.iter().map(Original::bytes).sum::<usize>();
+        pulled.originals.extend(more.originals);
+        (pulled.next, pulled.max) = (more.next, more.max);
     }
+    Ok(pulled)
 }

@@ -1,101 +1,85 @@
-//! Copies topics of a RocketMQ cluster while both clusters are in use.
+//! Moves a RocketMQ cluster to this one while both are in use: topics, messages, groups with their offsets,
+//! delayed messages, retries and dead letters.
 //!
 //! Invariants:
-//! - a queue there has one queue here, in which its messages keep their order;
-//! - each copy says which message it is a copy of. So the copies themselves say where the next run
-//!   continues: none is missing and none is there twice, however a run ended.
+//! - the copies of a source queue are in one queue, in their order;
+//! - each copy names its original, so the copies themselves say where the next run continues: none is
+//!   missing and none is there twice, however a run ended;
+//! - a broker of the source that cannot be asked holds up no other, and counts as unknown, never as empty.
+//!
+//! | | |
+//! |---|---|
+//! | `source`, `requests`, `records`, `cluster`, `waiting`, `failures` | read the source |
+//! | `ledger`, `copies` | read what has been copied |
+//! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
+//! | `check` | compares both clusters |
 
+mod check;
+mod cluster;
+mod context;
+mod copies;
 mod copying;
+mod delayed;
+mod errors;
+mod failures;
+mod groups;
+mod handover;
+mod ledger;
 mod progress;
 pub(crate) mod records;
-mod resume;
-mod routes;
+mod requests;
 mod source;
+mod tasks;
+mod topics;
+mod waiting;
 
-pub use progress::Progress;
+pub use check::{Comparison, Finding, GroupComparison, Step, TopicComparison};
+pub use progress::{Board, Progress};
+pub use source::Source;
 
-use anyhow::{Context, bail};
-use copying::Copier;
-use ringmq::{Client, ErrorKind, MessageType, Queue, TopicSpec};
-use routes::Route;
-use source::Servers;
-use std::sync::Arc;
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use ringmq::Client;
 use std::time::Duration;
-use tokio::time::Instant;
 
-/// What is copied.
+/// What is copied, and how.
 #[derive(Debug, Clone)]
 pub struct Mirror {
-    /// Name servers of the RocketMQ cluster: `host:port`, separated by `;`.
-    pub from: String,
+    /// The RocketMQ cluster.
+    pub source: Source,
     /// Which topics; empty: all but those that RocketMQ keeps for itself.
     pub topics: Vec<String>,
+    /// Brokers that were removed from the source for good.
+    pub removed_brokers: Vec<String>,
     /// Ends when everything is copied that was there at the start.
     pub until_end: bool,
-    /// Leaves out messages that are beyond the limits of this cluster, instead of ending at them.
+    /// Skips messages that are beyond the limits of this cluster, instead of ending at them.
     pub skip_invalid: bool,
+    /// Ends when an error that may pass has lasted this long.
+    pub max_outage: Option<Duration>,
+    /// The retries of a group are copied after it has had no consumer in the source for this long, even if it
+    /// has none here.
+    pub idle_group: Duration,
 }
-
-/// How often progress is reported.
-const REPORTS: Duration = Duration::from_secs(1);
 
 impl Mirror {
-    /// Copies to the cluster of `client`, and reports how far each topic is. Without `until_end` this
-    /// returns only if something is wrong that does not pass by itself.
-    pub async fn run(self, client: &Client, report: impl Fn(&[Progress])) -> anyhow::Result<()> {
-        let servers = Arc::new(Servers::new(&self.from));
-        let names = match self.topics.is_empty() {
-            true => routes::topics(&servers).await?,
-            false => self.topics.clone(),
-        };
-        let mut copies = tokio::task::JoinSet::new();
-        let mut all = Vec::new();
-        for topic in names {
-            let from = routes::route(&servers, &topic).await?;
-            let to = create(client, &topic, &from).await?;
-            let progress = Arc::new(progress::Counts::new(&topic, from.queues.len()));
-            let copier =
-                Copier::new(client, Arc::clone(&servers), Arc::clone(&progress), self.skip_invalid)
-                    .await?;
-            let copier = Arc::new(copier);
-            all.push(progress);
-            let places = resume::places(client, &servers, &from, &to).await?;
-            for (queue, place) in places {
-                copies.spawn(Arc::clone(&copier).copy(queue, place, self.until_end));
-            }
-        }
-        let mut reports = tokio::time::interval_at(Instant::now() + REPORTS, REPORTS);
-        let shown = || all.iter().map(|counts| counts.now()).collect::<Vec<_>>();
-        loop {
-            tokio::select! {
-                ended = copies.join_next() => match ended {
-                    Some(ended) => ended.context("a task that copies a queue ended")??,
-                    None => break,
-                },
-                _ = reports.tick() => report(&shown()),
-            }
-        }
-        report(&shown());
-        Ok(())
+    /// Copies to the cluster of `client`. Without `until_end` this returns only if something is wrong that does
+    /// not pass by itself.
+    pub fn run<'a>(
+        &'a self,
+        client: &'a Client,
+        board: &'a Board,
+    ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+        tasks::run(self, client, board).boxed_local()
     }
-}
 
-/// The queues that take the copies of a topic. Creates it with at least as many as the other one has.
-async fn create(client: &Client, topic: &str, from: &Route) -> anyhow::Result<Vec<Queue>> {
-    let admin = client.admin();
-    let brokers = admin.brokers().await?.len().max(1);
-    let each = from.queues.len().div_ceil(brokers).max(1) as u32;
-    // Producers that move here may send delayed messages and transactions.
-    let spec = TopicSpec::new(topic).queues(each).message_type(MessageType::Unspecified);
-    match admin.create_topic(spec).await {
-        Err(error) if error.kind() != ErrorKind::Exists => return Err(error.into()),
-        _ => {}
+    /// Compares both clusters until it is safe to take the step, or `wait` is over. Changes nothing.
+    pub fn check<'a>(
+        &'a self,
+        client: &'a Client,
+        step: Step,
+        wait: Duration,
+    ) -> LocalBoxFuture<'a, anyhow::Result<Comparison>> {
+        check::run(self, client, step, wait).boxed_local()
     }
-    let producer = client.producer("ringmq-mirror").build().await?;
-    let mut queues = producer.queues(topic).await?;
-    queues.sort_by_key(|queue| (queue.broker.clone(), queue.id));
-    if queues.is_empty() {
-        bail!("topic {topic} accepts no messages here: see `ringmq topic describe {topic}`");
-    }
-    Ok(queues)
 }

@@ -4,8 +4,11 @@
 
 use crate::rocketmq::codec::compressed::unpack;
 use crate::rocketmq::codec::properties as names;
+use crate::rocketmq::codec::stored::MIRRORED;
 use bytes::{Buf, Bytes};
-use ringmq::{Message, Queue};
+use ringmq::gateway::lenient;
+use ringmq::{Flush, Message, Queue, Record};
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,7 +19,12 @@ const MAGIC_LONG_TOPIC: u32 = 0xDAA3_20AB;
 const BORN_IPV6: i32 = 16;
 const STORE_IPV6: i32 = 32;
 
-/// A message as it is there.
+/// Properties of a message that RocketMQ holds back: where it goes, and when a timer is due.
+pub(super) const REAL_TOPIC: &str = "REAL_TOPIC";
+pub(super) const REAL_QUEUE: &str = "REAL_QID";
+pub(super) const TIMER_OUT_MS: &str = "TIMER_OUT_MS";
+
+/// A message as it is in the source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Original {
     pub(super) queue: u32,
@@ -25,7 +33,10 @@ pub(crate) struct Original {
     flags: i32,
     born_ms: i64,
     born_host: SocketAddr,
-    body: Bytes,
+    pub(super) stored_ms: u64,
+    /// How often it was delivered before.
+    pub(super) attempts: u32,
+    pub(super) body: Bytes,
     pub(super) topic: String,
     properties: String,
 }
@@ -59,9 +70,9 @@ fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
     let flags = record.try_get_i32().ok()?;
     let born_ms = record.try_get_i64().ok()?;
     let born_host = host(record, flags & BORN_IPV6 != 0)?;
-    let _stored_ms = record.try_get_i64().ok()?;
+    let stored_ms = record.try_get_i64().ok()?.max(0).unsigned_abs();
     host(record, flags & STORE_IPV6 != 0)?;
-    let (_attempts, _prepared) = (record.try_get_u32().ok()?, record.try_get_u64().ok()?);
+    let (attempts, _prepared) = (record.try_get_u32().ok()?, record.try_get_u64().ok()?);
     let length = record.try_get_u32().ok()?;
     let body = part(record, length as usize)?;
     let length = match magic {
@@ -77,7 +88,19 @@ fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
             "message {offset} of queue {queue} has text that is not valid UTF-8"
         )));
     };
-    Some(Ok(Original { queue, offset, flag, flags, born_ms, born_host, body, topic, properties }))
+    Some(Ok(Original {
+        queue,
+        offset,
+        flag,
+        flags,
+        born_ms,
+        born_host,
+        stored_ms,
+        attempts,
+        body,
+        topic,
+        properties,
+    }))
 }
 
 fn part(record: &mut Bytes, length: usize) -> Option<Bytes> {
@@ -99,22 +122,47 @@ impl Original {
         self.body.len() + self.properties.len() + 256
     }
 
-    /// The same message for this cluster. It is delivered at once: a delayed one arrives here when it is
-    /// due there.
-    pub(super) fn copy(&self, to: &Queue, mark: (&str, &str)) -> Result<Message, String> {
+    pub(super) fn property(&self, name: &str) -> Option<&str> {
+        names::get(&self.properties, name)
+    }
+
+    /// Its ID. If its producer set none, one that stays the same when RocketMQ moves the message.
+    pub(super) fn id(&self) -> Cow<'_, str> {
+        let made = || format!("{:016X}{:08X}", self.born_ms, crc32fast::hash(&self.body)).into();
+        self.property(names::UNIQ_KEY).map_or_else(made, Cow::from)
+    }
+
+    /// Whether RocketMQ has held it back before it got into its queue: it was delayed or transactional.
+    pub(super) fn was_held(&self) -> bool {
+        self.properties.contains(REAL_TOPIC) || self.properties.contains(TIMER_OUT_MS)
+    }
+
+    /// Whether a record has its ID and its body.
+    pub(super) fn is(&self, record: &Record) -> bool {
+        self.property(names::UNIQ_KEY).is_none_or(|id| record.id() == id)
+            && unpack(self.flags, self.body.clone()).is_ok_and(|body| body == record.body())
+    }
+
+    /// The same message for a queue of this cluster, without a delay and without these properties.
+    pub(super) fn copy(&self, to: &Queue, without: &[&str]) -> Result<Message, String> {
         let body = unpack(self.flags, self.body.clone())?;
         let born = UNIX_EPOCH + Duration::from_millis(self.born_ms.max(0) as u64);
-        let mut message = Message::new(to.topic.clone(), body)
+        let mut message = lenient(Message::new(to.topic.clone(), body))
             .queue(to.clone())
             .flag(self.flag)
             .born(born)
             .born_host(self.born_host.to_string());
-        for (key, value) in names::read(&self.properties) {
+        if self.property(names::UNIQ_KEY).is_none() {
+            message = message.id(self.id());
+        }
+        // With `WAIT`, a copy could be acknowledged before it is durable.
+        let is_kept = |key: &str| key != names::WAIT && key != MIRRORED && !without.contains(&key);
+        for (key, value) in names::read(&self.properties).filter(|(key, _)| is_kept(key)) {
             message = names::add(message, key, value);
         }
-        Ok(message.property(mark.0, mark.1))
+        Ok(message.flush(Flush::Sync))
     }
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -41,6 +41,10 @@ fn written(topic: &str, body: &[u8], properties: &str, flags: i32) -> Vec<u8> {
     out
 }
 
+pub(in super::super) fn original(body: &[u8], properties: &str) -> Original {
+    take(&mut written("t", body, properties, 0).into()).unwrap().unwrap()
+}
+
 #[test]
 fn records_are_read_one_after_the_other() {
     let properties = "TAGS\u{1}paid\u{2}KEYS\u{1}a b\u{2}UNIQ_KEY\u{1}7F\u{2}region\u{1}eu\u{2}";
@@ -59,7 +63,7 @@ fn records_are_read_one_after_the_other() {
         );
         assert_eq!(original.born_host.port(), 10911);
         let to = Queue::new("orders", "b", 0);
-        assert_eq!(&original.copy(&to, ("k", "v")).unwrap().body()[..], b"hello");
+        assert_eq!(&original.copy(&to, &[]).unwrap().body()[..], b"hello");
     }
     assert_eq!(take(&mut input), Ok(None));
 }

@@ -1,0 +1,158 @@
+//! Checks a consumer group: its offsets, its retries and dead letters, and where its consumers are.
+
+use super::super::context::Context;
+use super::super::copies::{self, Mark, translate};
+use super::super::failures::Failure;
+use super::super::groups::{AllOffsets, committed};
+use super::super::handover;
+use super::super::ledger::Key;
+use super::report::{ANY, Comparison, GroupComparison, LATER, NONE, STOP, Step};
+use super::topics::Topic;
+use ringmq::Queue;
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+/// What a group has left in the source, on all brokers.
+#[derive(Debug, Default)]
+pub(super) struct Left {
+    /// Retries by ID and attempts, since one may be seen twice.
+    pub(super) retries: HashSet<(String, u32)>,
+    pub(super) letters: u64,
+    /// Those that were skipped as invalid, or whose topic the source no longer has.
+    pub(super) abandoned: HashSet<(String, u32)>,
+    /// Popped messages on their way to a retry topic.
+    pub(super) reviving: u64,
+}
+
+impl Left {
+    /// Counts a failure unless it has been copied. Returns whether it is settled.
+    pub(super) fn count(
+        &mut self,
+        cx: &Context,
+        group: &str,
+        topics: &BTreeSet<&str>,
+        failure: &Failure,
+    ) -> anyhow::Result<bool> {
+        let id = failure.original.id();
+        let key = handover::key(group, &id, failure);
+        let copied = match failure.topic.as_deref() {
+            Some(topic) if !topics.contains(topic) => return Ok(true),
+            Some(_) => cx.ledger.get::<bool>(key)?,
+            None => cx.ledger.get::<bool>(key)?.or(Some(false)),
+        };
+        match (copied, key) {
+            (Some(true), _) => {}
+            (Some(false), _) => _ = self.abandoned.insert((id.to_string(), failure.attempts)),
+            (None, Key::Letter(..)) => self.letters += 1,
+            (None, _) => _ = self.retries.insert((id.to_string(), failure.attempts)),
+        }
+        Ok(copied.is_some())
+    }
+
+    pub(super) fn report(&self, row: &mut GroupComparison, out: &mut Comparison) {
+        (row.retries_pending, row.dead_letters_pending) =
+            (self.retries.len() as u64 + self.reviving, self.letters);
+        let GroupComparison {
+            group, retries_pending: retries, dead_letters_pending: letters, ..
+        } = &*row;
+        let text = format!(
+            "{retries} retries of group {group} are only in the source. They are copied when its consumers have \
+             moved here, or after the mirror's --idle-group"
+        );
+        out.add(STOP, "retries", *retries, text);
+        out.add(
+            STOP,
+            "dead_letters",
+            *letters,
+            format!("{letters} dead letters of group {group} are not copied yet"),
+        );
+        let count = self.abandoned.len() as u64;
+        let text = format!(
+            "{count} retries or dead letters of group {group} are invalid here, or their topic was deleted"
+        );
+        out.add(NONE, "abandoned", count, text);
+    }
+}
+
+/// The source offset of each group and queue when the check began.
+pub(super) type Goals = HashMap<(String, Queue), u64>;
+
+/// Checks the offsets of a group in a topic.
+pub(super) async fn offsets(
+    cx: &Context,
+    (name, topic): (&str, &Topic),
+    (offsets, goals): (&AllOffsets<'_>, &mut Goals),
+    row: &mut GroupComparison,
+    out: &mut Comparison,
+) -> anyhow::Result<()> {
+    let group = row.group.clone();
+    let source =
+        |from: &Queue| offsets.get(&*from.broker).and_then(|it| it.get(&group, from)).unwrap_or(0);
+    let consumed: HashMap<_, _> =
+        topic.queues.iter().map(|(from, _)| (copies::name(from), source(from))).collect();
+    let [mut old, mut late, mut ahead, mut behind, mut unread] = [0; 5];
+    for (from, to) in &topic.queues {
+        row.queues += 1;
+        let Some(to) = to else { continue };
+        let (queue, now) = (to.queue(from), source(from));
+        // An offset beyond the end of its queue is translated as that end.
+        let now = now.min(cx.link(&from.broker).await?.end(from).await?);
+        let goal = *goals.entry((group.clone(), from.clone())).or_insert(now);
+        let translated = cx.ledger.get::<u64>(Key::Offset(&group, from, to.topic_id))?;
+        let here = match translated {
+            Some(_) => committed(cx, &group, &queue).await?,
+            None => None,
+        };
+        let (Some(translated), Some(here)) = (translated, here) else {
+            old += 1;
+            continue;
+        };
+        if translated == now {
+            row.offsets_current += 1;
+        } else if row.is_in_source && translated >= goal {
+            late += 1;
+        } else {
+            old += 1;
+        }
+        let around = cx.admin.pull(&queue, here.saturating_sub(1), 1).await?;
+        let last = around.records.first().filter(|last| last.offset() < here).and_then(Mark::of);
+        let is_unconsumed = |mark: Mark<'_>| {
+            consumed.get(mark.queue).is_some_and(|it| mark.offset >= (*it).max(translated))
+        };
+        ahead += u64::from(last.is_some_and(is_unconsumed));
+        behind += u64::from(
+            translated == now && translate(&cx.admin, &queue, here, &consumed).await? > here,
+        );
+        if topic.moves_keys {
+            let all = consumed.keys().map(|queue| (queue.clone(), u64::MAX)).collect();
+            unread += u64::from(
+                translate(&cx.admin, &queue, here, &all).await? > here.max(around.min_offset),
+            );
+        }
+    }
+    let what = |count: u64| format!("in {count} queues of topic {name}, group {group}");
+    out.add(
+        ANY,
+        "offsets",
+        old,
+        format!("{} has no translated offset, or an old one: is the mirror running?", what(old)),
+    );
+    out.add(LATER, "offsets", late, format!("{} has moved on in the source", what(late)));
+    let text = format!(
+        "{} is further here than in the source, and would miss messages. If it has not consumed them here, stop the \
+         mirror, run `ringmq group rm {group}`, and start the mirror",
+        what(ahead)
+    );
+    out.add(ANY, "ahead", if row.is_in_source && !row.is_here { ahead } else { 0 }, text);
+    out.add(
+        NONE,
+        "repeats",
+        behind,
+        format!("{} gets messages again that it has consumed in the source", what(behind)),
+    );
+    let text = format!(
+        "{} has copies left to consume. New messages of a key may go to another queue and overtake them",
+        what(unread)
+    );
+    out.add(&[Step::Producers], "order", unread, text);
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Checks the topics: their messages, their delayed messages, and whether keys stay in their queues.
+
+use super::super::cluster::Cluster;
+use super::super::context::Context;
+use super::super::delayed::Standbys;
+use super::super::ledger::Assignment;
+use super::super::topics::{kind, writable};
+use super::super::waiting::Waiting;
+use super::messages::Compared;
+use super::report::{ANY, Comparison, LATER, NONE, STOP, TopicComparison};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ringmq::{MessageType, Queue, TopicRoute};
+use std::collections::BTreeMap;
+
+/// Queues that are compared at the same time.
+const AT_ONCE: usize = 8;
+
+/// A topic as one round has found it.
+#[derive(Debug, Default)]
+pub(super) struct Topic {
+    /// Its source queues on brokers that respond, and where their copies are.
+    pub(super) queues: Vec<(Queue, Option<Assignment>)>,
+    /// A producer that moves here may send a key to another queue than the one with its copies.
+    pub(super) moves_keys: bool,
+}
+
+/// Compares a topic. `compared` has the state of its queues, and `waiting` that of the brokers that respond.
+pub(super) async fn check(
+    (cx, cluster, topic): (&Context, &Cluster, &str),
+    compared: &mut BTreeMap<Queue, Compared>,
+    waiting: &BTreeMap<&str, &Waiting>,
+    out: &mut Comparison,
+) -> anyhow::Result<Topic> {
+    let (route, mut queues) = (cx.route(topic).await?, Vec::new());
+    for from in cluster.queues(topic).into_iter().filter(|from| waiting.contains_key(&*from.broker))
+    {
+        let to = route.as_ref().map(|route| cx.assignment(&from, route)).transpose()?.flatten();
+        compared.entry(from.clone()).or_default();
+        queues.push((from, to));
+    }
+    let assigned: BTreeMap<_, _> = queues.iter().map(|(from, to)| (from, to.as_ref())).collect();
+    compared.retain(|from, _| assigned.contains_key(from));
+    let comparing = stream::iter(compared.iter_mut())
+        .map(|(from, state)| state.advance(cx, from, assigned[from]));
+    comparing.buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+
+    let sum = |value: fn(&Compared) -> u64| compared.values().map(value).sum::<u64>();
+    let mut row = TopicComparison {
+        topic: topic.to_owned(),
+        queues: cluster.queues(topic).len() as u64,
+        messages: sum(|it| it.bounds.end.max(it.next).saturating_sub(it.bounds.start)),
+        equal: sum(|it| it.equal),
+        behind: sum(|it| it.bounds.end.saturating_sub(it.next)),
+        ..TopicComparison::default()
+    };
+    let closed = cluster.configs(topic).filter(|(_, config)| !config.is_readable()).count() as u64;
+    out.add(ANY, "unreadable", closed, format!("topic {topic} is not readable on {closed} brokers of the source: set its `perm` to 4 or 6"));
+    let new = queues.iter().filter(|(_, to)| to.is_none()).count() as u64;
+    out.add(
+        ANY,
+        "queues",
+        new,
+        format!("{new} queues of topic {topic} are not mirrored: is the mirror running?"),
+    );
+    // Under traffic the mirror is always a little behind, which consumers can wait for.
+    let blocks = if sum(|it| it.goal.unwrap_or(0).min(it.bounds.end).saturating_sub(it.next)) > 0 {
+        ANY
+    } else {
+        LATER
+    };
+    out.add(
+        blocks,
+        "behind",
+        row.behind,
+        format!("{} messages of topic {topic} are not copied yet", row.behind),
+    );
+    losses(topic, &queues, compared, out);
+    if route.is_some() {
+        delayed(cx, waiting, &mut row, out).await?;
+    }
+    out.topics.push(row);
+    let is_hashed = kind(cluster, topic).is_ok_and(|kind| kind == MessageType::Fifo)
+        || compared.values().any(|it| it.has_sharding_keys);
+    let moves_keys =
+        is_hashed || !route.is_some_and(|route| keeps_places(cluster, &route, &queues));
+    Ok(Topic { queues, moves_keys })
+}
+
+/// Reports messages without an equal copy.
+fn losses(
+    topic: &str,
+    queues: &[(Queue, Option<Assignment>)],
+    compared: &BTreeMap<Queue, Compared>,
+    out: &mut Comparison,
+) {
+    const AGAIN: &str = "delete the topic here, and restart the mirror";
+    for (from, Compared { missing, different, .. }) in compared {
+        let (count, first) = (missing.count, missing.first);
+        out.add(
+            ANY,
+            "missing",
+            count,
+            format!("{count} messages of {from} have no copy, from offset {first} on: {AGAIN}"),
+        );
+        let (count, first) = (different.count, different.first);
+        let text = format!(
+            "{count} messages of {from} differ from their copies, from offset {first} on: start the mirror. If that does not help, {AGAIN}"
+        );
+        out.add(ANY, "different", count, text);
+    }
+    let assigned = || queues.iter().filter_map(|(_, to)| to.as_ref());
+    let length =
+        |ranges: &[std::ops::Range<u64>]| ranges.iter().map(|it| it.end - it.start).sum::<u64>();
+    let all: [(_, u64, _); 5] = [
+        ("skipped", assigned().map(|to| to.skipped.len() as u64).sum(), "were skipped as invalid"),
+        (
+            "deleted",
+            assigned().map(|to| length(&to.deleted)).sum(),
+            "were deleted in the source before they were copied",
+        ),
+        (
+            "orphans",
+            assigned().map(|to| length(&to.orphans)).sum(),
+            "are here, and the source has lost them",
+        ),
+        (
+            "expired",
+            compared.values().map(|it| it.expired).sum(),
+            "have expired or were purged here",
+        ),
+        ("repeated", compared.values().map(|it| it.repeated).sum(), "were copied twice"),
+    ];
+    for (kind, count, what) in all {
+        out.add(NONE, kind, count, format!("{count} messages of topic {topic} {what}"));
+    }
+}
+
+async fn delayed(
+    cx: &Context,
+    waiting: &BTreeMap<&str, &Waiting>,
+    row: &mut TopicComparison,
+    out: &mut Comparison,
+) -> anyhow::Result<()> {
+    let topic = &*row.topic;
+    let held: Vec<_> =
+        waiting.values().flat_map(|it| it.held.keys()).filter(|due| *due.topic == *topic).collect();
+    let recalled: Vec<_> =
+        waiting.values().flat_map(|it| &it.recalled).filter(|due| *due.topic == *topic).collect();
+    if held.is_empty() && recalled.is_empty() {
+        return Ok(());
+    }
+    let standbys = Standbys::default();
+    standbys.load(&cx.admin, topic).await?;
+    row.delayed = held.len() as u64;
+    row.delayed_copied = held.iter().filter(|due| standbys.of(due).is_some()).count() as u64;
+    let count = row.delayed - row.delayed_copied;
+    out.add(
+        STOP,
+        "delayed",
+        count,
+        format!("{count} delayed messages of topic {topic} wait only in the source"),
+    );
+    let count = recalled.iter().filter(|due| standbys.of(due).is_some()).count() as u64;
+    out.add(STOP, "recalled", count, format!("{count} delayed messages of topic {topic} were recalled in the source, and still wait here"));
+    Ok(())
+}
+
+/// Whether each writable queue of the source has its copies at the same place in the list of queues here.
+fn keeps_places(
+    cluster: &Cluster,
+    route: &TopicRoute,
+    queues: &[(Queue, Option<Assignment>)],
+) -> bool {
+    let is_writable = |from: &Queue| {
+        let config =
+            cluster.brokers.get(&*from.broker).and_then(|on| on.has.topics.get(&*from.topic));
+        config.is_some_and(|config| from.id < config.write_queue_nums)
+    };
+    let there = queues.iter().filter(|(from, _)| is_writable(from));
+    there
+        .map(|(from, to)| to.as_ref().map(|to| to.queue(from)))
+        .eq(writable(route).into_keys().map(Some))
+}

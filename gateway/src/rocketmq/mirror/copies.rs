@@ -1,0 +1,166 @@
+//! Finds the copies in a queue of this cluster. Each names its original in a property, so no index is kept.
+
+use super::ledger::Assignment;
+use crate::rocketmq::codec::stored::MIRRORED;
+use ringmq::{Admin, Queue, Record};
+use std::collections::HashMap;
+
+/// Messages that are read in one step.
+pub(super) const PAGE: u64 = 256;
+/// The mark of a delayed message that was copied while it waited.
+pub(super) const STANDBY: &str = "timer";
+
+/// What a copy says of its original.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Mark<'a> {
+    /// The [`name`] of its queue.
+    pub(super) queue: &'a str,
+    pub(super) offset: u64,
+    /// How often the offsets of this queue's copies did not follow each other so far. Between two copies
+    /// with the same number, no original is missing.
+    pub(super) gaps: u64,
+}
+
+/// A source queue within its topic.
+pub(super) fn name(queue: &Queue) -> String {
+    format!("{}/{}", queue.broker, queue.id)
+}
+
+impl Mark<'_> {
+    pub(super) fn of(record: &Record) -> Option<Mark<'_>> {
+        Mark::read(record.property(MIRRORED)?)
+    }
+
+    fn read(text: &str) -> Option<Mark<'_>> {
+        let (queue, place) = text.rsplit_once('/')?;
+        let (offset, gaps) = place.split_once('+').unwrap_or((place, "0"));
+        Some(Mark { queue, offset: offset.parse().ok()?, gaps: gaps.parse().ok()? })
+    }
+
+    pub(super) fn text(self) -> String {
+        match self {
+            Mark { queue, offset, gaps: 0 } => format!("{queue}/{offset}"),
+            Mark { queue, offset, gaps } => format!("{queue}/{offset}+{gaps}"),
+        }
+    }
+}
+
+/// The mark of a record if it is a copy from the queue with this name, and no orphan.
+pub(super) fn own<'a>(record: &'a Record, from: &str, to: &Assignment) -> Option<Mark<'a>> {
+    let is_orphan = to.orphans.iter().any(|orphans| orphans.contains(&record.offset()));
+    Mark::of(record).filter(|mark| mark.queue == from && !is_orphan)
+}
+
+/// Reads a queue backwards.
+pub(super) struct Backwards<'a> {
+    admin: &'a Admin,
+    queue: &'a Queue,
+    /// The first offset that the queue has, and its end.
+    pub(super) min: u64,
+    pub(super) end: u64,
+    unread: std::ops::Range<u64>,
+    step: u64,
+    page: Vec<Record>,
+}
+
+impl<'a> Backwards<'a> {
+    /// From the end of the queue down to `floor`.
+    pub(super) async fn new(
+        admin: &'a Admin,
+        queue: &'a Queue,
+        floor: u64,
+    ) -> ringmq::Result<Backwards<'a>> {
+        let ends = admin.pull(queue, u64::MAX, 1).await?;
+        let (min, end) = (ends.min_offset, ends.max_offset);
+        Ok(Backwards {
+            admin,
+            queue,
+            min,
+            end,
+            unread: min.max(floor)..end,
+            step: 1,
+            page: Vec::new(),
+        })
+    }
+
+    /// Leaves out the messages from this offset on.
+    pub(super) fn skip_to(&mut self, end: u64) {
+        self.unread.end = self.unread.end.min(end);
+    }
+
+    pub(super) async fn next(&mut self) -> ringmq::Result<Option<Record>> {
+        while self.page.is_empty() && !self.unread.is_empty() {
+            let end = self.unread.end;
+            let mut at = end.saturating_sub(self.step).max(self.unread.start);
+            // Usually the last message is the one that is looked for.
+            (self.unread.end, self.step) = (at, (self.step * 4).min(PAGE));
+            while at < end {
+                let pulled = self.admin.pull(self.queue, at, (end - at) as usize).await?;
+                self.page.extend(pulled.records.into_iter().filter(|record| record.offset() < end));
+                at = if pulled.next_offset > at { pulled.next_offset } else { end };
+            }
+        }
+        Ok(self.page.pop())
+    }
+}
+
+/// Returns the offset in `queue` at which a group continues that has consumed each source queue up to
+/// `consumed`. It is never beyond a message that the group has not had. The search begins at `start`.
+pub(super) async fn translate(
+    admin: &Admin,
+    queue: &Queue,
+    start: u64,
+    consumed: &HashMap<String, u64>,
+) -> ringmq::Result<u64> {
+    let left = |mark: &Mark<'_>| consumed.get(mark.queue)?.checked_sub(mark.offset)?.checked_sub(1);
+    let (mut at, mut done, mut step) = (start, start, 1);
+    loop {
+        let pulled = admin.pull(queue, at, step).await?;
+        done = done.max(pulled.min_offset);
+        for record in &pulled.records {
+            match Mark::of(record) {
+                Some(mark) if left(&mark).is_some() => done = record.offset() + 1,
+                // The source delivers this message too, and that one has a copy of its own.
+                None if record.property(MIRRORED) == Some(STANDBY) => {}
+                _ => return Ok(done),
+            }
+        }
+        if pulled.next_offset <= at {
+            return Ok(done);
+        }
+        (at, step) = (pulled.next_offset, PAGE as usize);
+        let last = pulled.records.last().and_then(|last| Some((last.offset(), Mark::of(last)?)));
+        let Some((offset, mark)) = last else { continue };
+        // If a later copy is as far from this one as its original is, only copies lie between them.
+        let mut distance =
+            left(&mark).unwrap_or(0).min(pulled.max_offset.saturating_sub(offset + 1));
+        while distance > 0 {
+            let probe = admin.pull(queue, offset + distance, 1).await?.records.pop();
+            let probe = probe.filter(|probe| probe.offset() == offset + distance);
+            if probe.as_ref().and_then(Mark::of)
+                == Some(Mark { offset: mark.offset + distance, ..mark })
+            {
+                (at, done, step) = (offset + distance + 1, offset + distance + 1, 1);
+                break;
+            }
+            distance = if distance > PAGE { distance / 2 } else { 0 };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_names_its_original() {
+        let queue = name(&Queue::new("t", "a/b", 7));
+        for (gaps, text) in [(0, "a/b/7/12"), (3, "a/b/7/12+3")] {
+            let mark = Mark { queue: &queue, offset: 12, gaps };
+            assert_eq!((&*mark.text(), Mark::read(text)), (text, Some(mark)));
+        }
+        for wrong in ["", "a", "a/1/x", "a/1/2+", STANDBY] {
+            assert_eq!(Mark::read(wrong), None, "{wrong}");
+        }
+    }
+}
