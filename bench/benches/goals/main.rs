@@ -42,6 +42,7 @@ mod subjects {
     mod load;
     mod lookup;
     mod memory;
+    mod mirror;
     mod noise;
     mod one;
     mod padding;
@@ -129,6 +130,8 @@ mod subjects {
         Access(access::Options),
         /// RocketMQ's Java client on RingMQ with a gateway, against RocketMQ
         Rocketmq(rocketmq::Options),
+        /// `ringmq mirror`, against RocketMQ's own consumer
+        Mirror(mirror::Options),
         /// The client crate on RingMQ, against Kafka, NATS JetStream and RocketMQ with their clients
         Peers(peers::Options),
         /// A name server of 100 000 topics
@@ -173,6 +176,7 @@ mod subjects {
                 Subject::Replicas(options) => replicas::run(place, options),
                 Subject::Access(options) => access::run(place, options),
                 Subject::Rocketmq(options) => rocketmq::run(place, options),
+                Subject::Mirror(options) => mirror::run(place, options),
                 Subject::Peers(options) => peers::run(place, options),
                 Subject::Routes(options) => routes::run(options),
                 Subject::Devices(options) => devices::run(place, options),

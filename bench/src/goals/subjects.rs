@@ -25,7 +25,7 @@ const DISK: &str = "the disk is the limit";
 const UNKNOWN: &str = "the cause has not been profiled";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 34] = [
+pub const SUBJECTS: [Subject; 35] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
@@ -101,6 +101,7 @@ pub const SUBJECTS: [Subject; 34] = [
         why_missed: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
+    subject("mirror", "Copying from RocketMQ"),
     Subject {
         why_missed: "the host stalls a busy machine every 100 ms, the disk takes no writes while it \
                      flushes, and the client shares two cores with the broker",

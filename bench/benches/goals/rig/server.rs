@@ -52,14 +52,15 @@ const SERVERS: &str = "BENCH_SERVERS";
 
 /// Only some subjects need it, and it takes long to build.
 const GATEWAY: &str = "ringmq-gateway";
+pub const CLI: &str = "ringmq";
 
 /// Path of a server. It is built first, with the profile for hosts.
-fn binary(name: &str) -> anyhow::Result<PathBuf> {
+pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
     if let Some(folder) = std::env::var_os(SERVERS) {
         return Ok(Path::new(&folder).join(name));
     }
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    if FOLDER.get().is_none() || name == GATEWAY {
+    if FOLDER.get().is_none() || name == GATEWAY || name == CLI {
         let bench = std::env::current_exe()?;
         let target = bench.ancestors().nth(3).context("target/PROFILE/deps/bench")?;
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -67,6 +68,8 @@ fn binary(name: &str) -> anyhow::Result<PathBuf> {
         build.args(["build", "--quiet", "-p", "ringmq-broker", "-p", "ringmq-namesrv", "--bins"]);
         if name == GATEWAY {
             build.args(["-p", GATEWAY]);
+        } else if name == CLI {
+            build.args(["-p", "ringmq-cli"]);
         }
         build.args(["--profile", "dist", "--target-dir"]).arg(target);
         build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));

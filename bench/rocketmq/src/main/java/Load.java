@@ -19,11 +19,12 @@ import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
 
 /**
- * Measures a cluster with RocketMQ's client. Each line of its input is an order, {@code WAY TOPIC COUNT PARALLEL durable|written},
+ * Measures a cluster with RocketMQ's client. Each line of its input is an order, {@code WAY TOPIC COUNT PARALLEL durable|written [BYTES]},
  * and is answered with {@code RATE}, messages a second, and the median time of a send in microseconds.
  */
 public final class Load {
     private static final int BODY = 1024;
+    private static int bodyBytes = BODY;
     private static final int BATCH = 100;
     private final String names;
     private final DefaultMQProducer producer;
@@ -47,6 +48,7 @@ public final class Load {
             int count = Integer.parseInt(order[2]);
             int parallel = Integer.parseInt(order[3]);
             boolean durable = order[4].equals("durable");
+            bodyBytes = order.length > 5 ? Integer.parseInt(order[5]) : BODY;
             long begun = System.nanoTime();
             double p50 = 0;
             long taken = 0;
@@ -80,7 +82,7 @@ public final class Load {
     }
 
     private static Message message(String topic, boolean durable) {
-        byte[] body = new byte[BODY];
+        byte[] body = new byte[bodyBytes];
         Arrays.fill(body, (byte) 'x');
         Message message = new Message(topic, "tag", body);
         message.setWaitStoreMsgOK(durable);
