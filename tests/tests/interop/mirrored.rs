@@ -195,3 +195,153 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
     all.sort_unstable();
     assert_eq!(all, Vec::from_iter(0..3080));
 }
+
+/// Sends one request with a message, or with the bytes of a batch.
+fn send(
+    broker: SocketAddr,
+    (topic, queue): (&str, &str),
+    properties: &str,
+    (code, body): (i64, &[u8]),
+) {
+    let batch = (code == 320).to_string();
+    let fields = [
+        ("a", "p"),
+        ("b", topic),
+        ("c", "TBW102"),
+        ("d", "4"),
+        ("e", queue),
+        ("f", "0"),
+        ("g", "1700000000000"),
+        ("h", "0"),
+        ("i", properties),
+        ("j", "0"),
+        ("m", &*batch),
+    ];
+    let sent = Remoting::connect(broker).call(code, &fields, body);
+    assert_eq!(sent.code, 0, "{sent:?}");
+}
+
+fn set_queues(broker: SocketAddr, topic: &str, queues: &str) {
+    let fields = [
+        ("topic", topic),
+        ("defaultTopic", "TBW102"),
+        ("readQueueNums", queues),
+        ("writeQueueNums", queues),
+        ("perm", "6"),
+        ("topicFilterType", "SINGLE_TAG"),
+        ("order", "false"),
+    ];
+    assert_eq!(Remoting::connect(broker).call(17, &fields, b"").code, 0);
+}
+
+#[test]
+fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_passed_over() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut old = RocketMq::start(built("INTEROP_TOOLS"), &folder.path().join("old"), None);
+    old.start_broker("old", "");
+    let mut site = Site::of(folder.path(), &["a", "b"], &[]).keeping_ports();
+    let (names, broker, here) = (old.names, old.brokers["old"].0, site.namesrv());
+    let mirror = |topic: &str| {
+        ringmq(&here, &format!("mirror {names} --topic {topic} --until-end --max-outage 3s"))
+    };
+    let check =
+        |topic: &str| ringmq(&here, &format!("mirror check {names} --topic {topic} --wait 1ms"));
+    let stored =
+        |site: &Site, topic: &str| site.run(async |client| read_topic(&client, topic).await);
+    let id = |id: &str| format!("UNIQ_KEY\u{1}{id}\u{2}");
+    create_group(broker, "g");
+
+    // Java's client gives each message an ID, and the batch another. Its consumers see the last.
+    set_queues(broker, "batches", "1");
+    let of_batch = |body: &str| {
+        let properties = id(body);
+        let numbers = [22 + body.len() + properties.len(), 0, 0, 0, body.len()];
+        let head = numbers.map(|number| (number as u32).to_be_bytes()).concat();
+        [&head, body.as_bytes(), &(properties.len() as u16).to_be_bytes(), properties.as_bytes()]
+            .concat()
+    };
+    send(broker, ("batches", "0"), &id("BATCH"), (320, &["1", "2", "3"].map(of_batch).concat()));
+    // Each of them fails once.
+    let pop = [
+        ("consumerGroup", "g"),
+        ("topic", "batches"),
+        ("queueId", "0"),
+        ("maxMsgNums", "3"),
+        ("invisibleTime", "3600000"),
+        ("pollTime", "0"),
+        ("bornTime", &*std::time::UNIX_EPOCH.elapsed().unwrap().as_millis().to_string()),
+        ("initMode", "0"),
+    ];
+    assert_eq!(Remoting::connect(broker).call(200_050, &pop, b"").code, 0);
+    let commit_in = |topic: &str, offset: &str| {
+        let fields =
+            [("consumerGroup", "g"), ("topic", topic), ("queueId", "0"), ("commitOffset", offset)];
+        assert_eq!(Remoting::connect(broker).call(15, &fields, b"").code, 0);
+    };
+    commit_in("batches", "3");
+    let running = start_mirror(&site, &format!("{names} --topic batches --idle-group 1s"));
+    eventually("each retry is copied", || {
+        let ran = check("batches");
+        ran.code == Some(0) && ran.out.contains("pops in the source")
+    });
+    running.kill();
+    (0..2).for_each(|_| expect(&mirror("batches"), 0, "batches"));
+    assert_eq!(stored(&site, "batches").into_values().flatten().count(), 3);
+    let positions =
+        site.run(async |client| client.admin().positions("g", Some("batches")).await.unwrap());
+    let ledger = stored(&site, "ringmq-mirror").into_values().flatten();
+    let retries = ledger.filter(|it| it.keys()[0].starts_with("retry/"));
+    assert_eq!(retries.count(), 3, "{positions:?}");
+    assert!(!ringmq(&here, "dlq ls").out.contains("batches"));
+
+    set_queues(broker, "fewer", "4");
+    send(broker, ("fewer", "3"), &id("A"), (310, b"1"));
+    set_queues(broker, "fewer", "1");
+    expect(&mirror("fewer"), 0, "fewer");
+    expect(&check("fewer"), 1, "set its `readQueueNums` to 4");
+    set_queues(broker, "fewer", "4");
+    expect(&mirror("fewer"), 0, "fewer");
+    set_queues(broker, "fewer", "1");
+    expect(&check("fewer"), 0, "safe");
+
+    set_queues(broker, "again", "1");
+    (0..6).for_each(|at| send(broker, ("again", "0"), &id(&format!("OLD{at}")), (310, b"0")));
+    expect(&mirror("again"), 0, "again");
+    assert_eq!(Remoting::connect(broker).call(215, &[("topic", "again")], b"").code, 0);
+    set_queues(broker, "again", "1");
+    ["1", "2", "3"]
+        .iter()
+        .for_each(|it| send(broker, ("again", "0"), &id(it), (310, it.as_bytes())));
+    commit_in("again", "2");
+    expect(&mirror("again"), 0, "again");
+    let positions =
+        site.run(async |client| client.admin().positions("g", Some("again")).await.unwrap());
+    assert_eq!(
+        Vec::from_iter(positions.iter().map(|it| (it.next_offset, it.max_offset))),
+        [(8, 9)]
+    );
+    expect(&check("again"), 0, "6 messages of topic again are here, and the source has lost them");
+
+    // One queue on each broker here.
+    set_queues(broker, "timers", "2");
+    let due_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() + 3_600_000;
+    let timer = |name: &str| format!("{}TIMER_DELIVER_MS\u{1}{due_ms}\u{2}", id(name));
+    send(broker, ("timers", "0"), &timer("A"), (310, b"1"));
+    send(broker, ("timers", "1"), &timer("B"), (310, b"2"));
+    eventually("both are copied", || {
+        mirror("timers").code == Some(0) && check("timers").out.contains("2 of 2")
+    });
+    // The ledger is on the first broker.
+    site.stop(1);
+    expect(&mirror("timers"), 1, "broker b is offline here");
+    site.start(1);
+    let waiting = || {
+        site.run(async |client| client.admin().pending_messages(Some("timers"), 9).await.unwrap())
+    };
+    eventually("it is copied again", || mirror("timers").code == Some(0));
+    assert_eq!(waiting().messages.len(), 2);
+    send(broker, ("timers", "0"), &timer("A"), (310, b"3"));
+    eventually("the twin is listed", || {
+        check("timers").out.contains("1 delayed messages of topic timers wait only")
+    });
+}

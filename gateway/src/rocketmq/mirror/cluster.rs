@@ -2,9 +2,9 @@
 //!
 //! Invariant: a broker that cannot be asked keeps what was known of it, and says why.
 
-use super::errors::is_permanent;
+use super::errors::{code_of, is_permanent};
 use super::source::{Link, Servers};
-use crate::rocketmq::codec::codes::request;
+use crate::rocketmq::codec::codes::{answer, request};
 use crate::rocketmq::codec::configs::GroupConfig;
 use crate::rocketmq::codec::fields::Fields;
 use anyhow::anyhow;
@@ -197,7 +197,17 @@ impl Cluster {
 /// The brokers that any name server lists: one that has just started may know none.
 async fn listed(servers: &Servers) -> anyhow::Result<BTreeMap<String, BrokerData>> {
     let asking = servers.name_servers().map(async |address| {
-        servers.link(address).await?.json::<ClusterInfo>(request::GET_BROKER_CLUSTER_INFO).await
+        let listed = servers
+            .link(address)
+            .await?
+            .json::<ClusterInfo>(request::GET_BROKER_CLUSTER_INFO)
+            .await;
+        listed.map_err(|error| match code_of(&error) {
+            Some(answer::REQUEST_CODE_NOT_SUPPORTED) => {
+                error.context(format!("{address} is no name server of RocketMQ"))
+            }
+            _ => error,
+        })
     });
     let (mut all, mut failed) = (None::<BTreeMap<String, BrokerData>>, None);
     for found in join_all(asking).await {

@@ -4,6 +4,7 @@ use super::ledger::Assignment;
 use crate::rocketmq::codec::stored::MIRRORED;
 use ringmq::{Admin, Queue, Record};
 use std::collections::HashMap;
+use std::ops::Range;
 
 /// Messages that are read in one step.
 pub(super) const PAGE: u64 = 256;
@@ -47,8 +48,22 @@ impl Mark<'_> {
 
 /// The mark of a record if it is a copy from the queue with this name, and no orphan.
 pub(super) fn own<'a>(record: &'a Record, from: &str, to: &Assignment) -> Option<Mark<'a>> {
-    let is_orphan = to.orphans.iter().any(|orphans| orphans.contains(&record.offset()));
-    Mark::of(record).filter(|mark| mark.queue == from && !is_orphan)
+    Mark::of(record).filter(|mark| mark.queue == from && !to.is_orphan(record.offset()))
+}
+
+/// Reads the messages that a queue has at these offsets.
+pub(super) async fn read(
+    admin: &Admin,
+    queue: &Queue,
+    offsets: Range<u64>,
+) -> ringmq::Result<Vec<Record>> {
+    let (Range { start: mut at, end }, mut records) = (offsets, Vec::new());
+    while at < end {
+        let pulled = admin.pull(queue, at, (end - at) as usize).await?;
+        records.extend(pulled.records.into_iter().filter(|record| record.offset() < end));
+        at = if pulled.next_offset > at { pulled.next_offset } else { end };
+    }
+    Ok(records)
 }
 
 /// Reads a queue backwards.
@@ -58,7 +73,7 @@ pub(super) struct Backwards<'a> {
     /// The first offset that the queue has, and its end.
     pub(super) min: u64,
     pub(super) end: u64,
-    unread: std::ops::Range<u64>,
+    unread: Range<u64>,
     step: u64,
     page: Vec<Record>,
 }
@@ -91,28 +106,32 @@ impl<'a> Backwards<'a> {
     pub(super) async fn next(&mut self) -> ringmq::Result<Option<Record>> {
         while self.page.is_empty() && !self.unread.is_empty() {
             let end = self.unread.end;
-            let mut at = end.saturating_sub(self.step).max(self.unread.start);
+            let at = end.saturating_sub(self.step).max(self.unread.start);
             // Usually the last message is the one that is looked for.
             (self.unread.end, self.step) = (at, (self.step * 4).min(PAGE));
-            while at < end {
-                let pulled = self.admin.pull(self.queue, at, (end - at) as usize).await?;
-                self.page.extend(pulled.records.into_iter().filter(|record| record.offset() < end));
-                at = if pulled.next_offset > at { pulled.next_offset } else { end };
-            }
+            self.page = read(self.admin, self.queue, at..end).await?;
         }
         Ok(self.page.pop())
     }
 }
 
+/// By the [`name`] of a source queue: a group's offset there, and where the copies are.
+pub(super) type Consumed<'a> = HashMap<String, (u64, &'a Assignment)>;
+
 /// Returns the offset in `queue` at which a group continues that has consumed each source queue up to
-/// `consumed`. It is never beyond a message that the group has not had. The search begins at `start`.
+/// `consumed`. It is never beyond a message that the source would still deliver to the group. The search begins
+/// at `start`.
 pub(super) async fn translate(
     admin: &Admin,
     queue: &Queue,
     start: u64,
-    consumed: &HashMap<String, u64>,
+    consumed: &Consumed<'_>,
 ) -> ringmq::Result<u64> {
-    let left = |mark: &Mark<'_>| consumed.get(mark.queue)?.checked_sub(mark.offset)?.checked_sub(1);
+    let left =
+        |mark: &Mark<'_>| consumed.get(mark.queue)?.0.checked_sub(mark.offset)?.checked_sub(1);
+    let is_orphan = |mark: &Mark<'_>, offset| {
+        consumed.get(mark.queue).is_some_and(|(_, to)| to.is_orphan(offset))
+    };
     let (mut at, mut done, mut step) = (start, start, 1);
     loop {
         let pulled = admin.pull(queue, at, step).await?;
@@ -120,6 +139,8 @@ pub(super) async fn translate(
         for record in &pulled.records {
             match Mark::of(record) {
                 Some(mark) if left(&mark).is_some() => done = record.offset() + 1,
+                // The group is past it once it has had a message that took its place.
+                Some(mark) if is_orphan(&mark, record.offset()) => {}
                 // The source delivers this message too, and that one has a copy of its own.
                 None if record.property(MIRRORED) == Some(STANDBY) => {}
                 _ => return Ok(done),
@@ -130,7 +151,9 @@ pub(super) async fn translate(
         }
         (at, step) = (pulled.next_offset, PAGE as usize);
         let last = pulled.records.last().and_then(|last| Some((last.offset(), Mark::of(last)?)));
-        let Some((offset, mark)) = last else { continue };
+        let Some((offset, mark)) = last.filter(|(offset, mark)| !is_orphan(mark, *offset)) else {
+            continue;
+        };
         // If a later copy is as far from this one as its original is, only copies lie between them.
         let mut distance =
             left(&mark).unwrap_or(0).min(pulled.max_offset.saturating_sub(offset + 1));

@@ -42,9 +42,30 @@ fn due_ms(handle: &RecallHandle) -> u64 {
 }
 
 impl Standbys {
-    /// Reads those of a topic.
-    pub(super) async fn load(&self, admin: &Admin, topic: &str) -> ringmq::Result<()> {
+    /// Reads those of a topic. Fails while a broker is offline that has the topic, or one of these copies.
+    pub(super) async fn load(
+        &self,
+        admin: &Admin,
+        topic: &str,
+        assigned: &[(Queue, Assignment)],
+    ) -> anyhow::Result<()> {
+        let check = async || {
+            let route = admin.route(topic).await?;
+            let away = route.away.iter().filter(|on| on.broker_id == 0).map(|on| &*on.broker);
+            let mut needed = away.chain(assigned.iter().map(|(_, to)| &*to.broker));
+            match needed.find(|name| {
+                !route.brokers.iter().any(|on| on.broker_id == 0 && *on.broker == **name)
+            }) {
+                Some(name) => anyhow::bail!(
+                    "broker {name} is offline here, so its delayed messages are unknown"
+                ),
+                None => Ok(()),
+            }
+        };
+        check().await?;
         let pending = admin.pending_messages(Some(topic), usize::MAX).await?.messages;
+        // The list leaves out a broker that has gone offline meanwhile.
+        check().await?;
         pending.into_iter().for_each(|message| self.add(message.handle));
         Ok(())
     }

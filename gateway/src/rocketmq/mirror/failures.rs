@@ -22,6 +22,14 @@ pub(super) struct Failure {
     pub(super) kind: Kind,
 }
 
+impl Failure {
+    /// Names its message in every stage. The ID alone does not: see [`Original::property`].
+    pub(super) fn name(&self) -> String {
+        let topic = self.topic.as_deref().unwrap_or_default();
+        format!("{topic}/{:08X}/{}", self.original.checksum(), self.original.id())
+    }
+}
+
 /// What happens to it next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {

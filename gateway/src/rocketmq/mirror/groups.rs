@@ -72,15 +72,16 @@ type Consumed = (Queue, Assignment, u64);
 pub(super) struct Groups {
     /// The settings in the source, as they were copied in this run.
     settings: HashMap<String, GroupSettings>,
-    /// By group and source queue: the offset there, as it was translated in this run.
-    translated: HashMap<(String, Queue), u64>,
+    /// By group and source queue: the offset there as it was translated in this run, and the ranges of orphans then.
+    translated: HashMap<(String, Queue), (u64, usize)>,
 }
 
 impl Groups {
     /// Whether the offset of a group in this source queue has been translated.
     pub(super) fn is_current(&self, group: &str, from: &Queue, offsets: &Offsets) -> bool {
         let translated = self.translated.get(&(group.to_owned(), from.clone()));
-        translated.is_some_and(|translated| *translated >= offsets.get(group, from).unwrap_or(0))
+        translated
+            .is_some_and(|(translated, _)| *translated >= offsets.get(group, from).unwrap_or(0))
     }
 
     pub(super) async fn copy(
@@ -111,8 +112,9 @@ impl Groups {
                     .or_default()
                     .extend(offset.map(|offset| (from, to, offset)));
             }
-            let is_new = |(from, _, offset): &Consumed| {
-                self.translated.get(&(group.to_owned(), from.clone())) != Some(offset)
+            let is_new = |(from, to, offset): &Consumed| {
+                self.translated.get(&(group.to_owned(), from.clone()))
+                    != Some(&(*offset, to.orphans.len()))
             };
             changed.extend(
                 by_target
@@ -126,8 +128,11 @@ impl Groups {
         });
         for copied in copying.buffer_unordered(AT_ONCE).collect::<Vec<_>>().await {
             let Some((group, of)) = errors.note(copied) else { continue };
-            self.translated
-                .extend(of.into_iter().map(|(from, _, offset)| ((group.to_owned(), from), offset)));
+            self.translated.extend(
+                of.into_iter().map(|(from, to, offset)| {
+                    ((group.to_owned(), from), (offset, to.orphans.len()))
+                }),
+            );
         }
         errors.result()
     }
@@ -172,7 +177,9 @@ async fn copy_offset(cx: &Context, group: &str, to: &Queue, of: &[Consumed]) -> 
     let known = of.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
     let pairs = || of.iter().map(|(_, _, offset)| Some(*offset)).zip(known.iter().copied());
     let committed = committed(cx, group, to).await?;
-    if committed.is_some() && pairs().all(|(offset, known)| offset == known) {
+    // With orphans, the same offset may mean a later message.
+    let has_orphans = of.iter().any(|(_, to, _)| !to.orphans.is_empty());
+    if committed.is_some() && !has_orphans && pairs().all(|(offset, known)| offset == known) {
         return Ok(());
     }
     let rewinds =
@@ -181,7 +188,8 @@ async fn copy_offset(cx: &Context, group: &str, to: &Queue, of: &[Consumed]) -> 
         Some(committed) => committed,
         None => cx.admin.find_offset(to, SeekTo::First).await?,
     };
-    let consumed = of.iter().map(|(from, _, offset)| (copies::name(from), *offset)).collect();
+    let consumed =
+        of.iter().map(|(from, to, offset)| (copies::name(from), (*offset, to))).collect();
     let offset = translate(&cx.admin, to, start, &consumed).await?;
     if committed != Some(offset) {
         let access = cx.client.group_access(group);

@@ -5,6 +5,7 @@
 
 use super::cluster::Broker;
 use super::context::Context;
+use super::copies::{self, PAGE};
 use super::errors::Permanent;
 use super::failures::{Failure, Failures, Group, Kind};
 use super::groups::{self, Groups};
@@ -39,12 +40,12 @@ const OF_DELIVERY: [&str; 6] = [
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The key under which the ledger notes that a failure has been copied.
-pub(super) fn key<'a>(group: &'a str, id: &'a str, failure: &'a Failure) -> Key<'a> {
+pub(super) fn key<'a>(group: &'a str, name: &'a str, failure: &'a Failure) -> Key<'a> {
     match failure.kind {
         Kind::DeadLetter => {
             Key::Letter(&failure.place, failure.original.offset, failure.original.stored_ms)
         }
-        Kind::Retry(_) | Kind::Pop(_) => Key::Retry(group, id, failure.attempts),
+        Kind::Retry(_) | Kind::Pop(_) => Key::Retry(group, name, failure.attempts),
     }
 }
 
@@ -139,7 +140,8 @@ impl Copier<'_> {
     /// Returns `false` if its topic is not here yet.
     async fn copy(&mut self, failure: &Failure, topics: &BTreeSet<&str>) -> anyhow::Result<bool> {
         let (cx, id) = (self.cx, failure.original.id());
-        let key = key(self.group, &id, failure);
+        let name = failure.name();
+        let key = key(self.group, &name, failure);
         let Some(topic) = failure.topic.as_deref().filter(|topic| topics.contains(topic)) else {
             return Ok(true);
         };
@@ -257,8 +259,32 @@ struct Invalid(String);
 
 /// The message in a topic here with the ID and the body of a failure.
 async fn find(cx: &Context, topic: &str, failure: &Failure) -> anyhow::Result<Option<Record>> {
-    match cx.admin.message(Some(topic), MessageId::of(&failure.original.id())).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => Ok(Some(found?).filter(|found| failure.original.is(found))),
+    let found = match cx.admin.message(Some(topic), MessageId::of(&failure.original.id())).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        found => found?,
+    };
+    if failure.original.is(&found) {
+        return Ok(Some(found));
     }
+    // The other messages of a batch are next to it, unless a page of others lies between them.
+    for is_forward in [true, false] {
+        let mut at = found.offset();
+        loop {
+            let from = if is_forward { at + 1 } else { at.saturating_sub(PAGE) };
+            let mut page = copies::read(
+                &cx.admin,
+                found.queue(),
+                from..if is_forward { from + PAGE } else { at },
+            )
+            .await?;
+            page.retain(|record| record.id() == found.id());
+            let next = if is_forward { page.last() } else { page.first() };
+            let Some(next) = next.map(Record::offset) else { break };
+            if let Some(same) = page.into_iter().find(|record| failure.original.is(record)) {
+                return Ok(Some(same));
+            }
+            at = next;
+        }
+    }
+    Ok(None)
 }

@@ -40,6 +40,10 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
+    pub(super) fn is_orphan(&self, offset: u64) -> bool {
+        self.orphans.iter().any(|orphans| orphans.contains(&offset))
+    }
+
     pub(super) fn queue(&self, from: &Queue) -> Queue {
         Queue::new(Arc::clone(&from.topic), &*self.broker, self.id)
     }
@@ -56,7 +60,7 @@ pub(super) enum Key<'a> {
     Group(&'a str),
     /// A group's offset in a source queue when it was translated, for the topic with this ID here.
     Offset(&'a str, &'a Queue, u32),
-    /// A group's retry, by the message's ID and its deliveries so far.
+    /// A group's retry, by the message's name and its deliveries so far.
     Retry(&'a str, &'a str, u32),
     /// A dead letter, by its queue, its offset and when it was stored.
     Letter(&'a Queue, u64, u64),

@@ -122,13 +122,20 @@ impl Original {
         self.body.len() + self.properties.len() + 256
     }
 
+    /// RocketMQ appends the properties of a batch to those of each message, and its consumers take the last
+    /// value. So all messages of a batch can have one ID.
     pub(super) fn property(&self, name: &str) -> Option<&str> {
-        names::get(&self.properties, name)
+        names::read(&self.properties).filter(|(key, _)| *key == name).last().map(|(_, value)| value)
+    }
+
+    /// Tells apart messages with one ID, and stays the same when RocketMQ moves the message.
+    pub(super) fn checksum(&self) -> u32 {
+        crc32fast::hash(&self.body)
     }
 
     /// Its ID. If its producer set none, one that stays the same when RocketMQ moves the message.
     pub(super) fn id(&self) -> Cow<'_, str> {
-        let made = || format!("{:016X}{:08X}", self.born_ms, crc32fast::hash(&self.body)).into();
+        let made = || format!("{:016X}{:08X}", self.born_ms, self.checksum()).into();
         self.property(names::UNIQ_KEY).map_or_else(made, Cow::from)
     }
 

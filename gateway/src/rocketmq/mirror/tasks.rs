@@ -144,7 +144,7 @@ impl Tasks<'_> {
             let assigning = async {
                 let assigned = topics::assign(cx, &cluster, topic).await?;
                 if !self.loaded.borrow().contains(topic) {
-                    standbys.load(&cx.admin, topic).await?;
+                    standbys.load(&cx.admin, topic, &assigned).await?;
                     self.loaded.borrow_mut().insert(topic.to_owned());
                 }
                 anyhow::Ok(assigned)

@@ -47,6 +47,8 @@ pub(super) struct Held {
     pub(super) queue: u32,
     /// It has been copied, or need not be.
     pub(super) is_done: bool,
+    /// The checksums of all messages with this [`Due`]. Only one gets a standby.
+    pub(super) bodies: BTreeSet<u32>,
 }
 
 /// A message that was popped.
@@ -226,7 +228,11 @@ impl Waiting {
             self.recalled.insert(due(id));
         } else if !self.recalled.contains(&due(&original.id())) {
             let (place, offset) = (place.clone(), original.offset);
-            self.held.insert(due(&original.id()), Held { place, offset, queue, is_done: false });
+            let mut new = Held { place, offset, queue, is_done: false, bodies: BTreeSet::new() };
+            let key = due(&original.id());
+            new.bodies = self.held.remove(&key).map(|known| known.bodies).unwrap_or_default();
+            new.bodies.insert(original.checksum());
+            self.held.insert(key, new);
         }
         Ok(())
     }

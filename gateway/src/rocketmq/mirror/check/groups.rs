@@ -1,8 +1,8 @@
 //! Checks a consumer group: its offsets, its retries and dead letters, and where its consumers are.
 
 use super::super::context::Context;
-use super::super::copies::{self, Mark, translate};
-use super::super::failures::Failure;
+use super::super::copies::{self, Consumed, Mark, translate};
+use super::super::failures::{Failure, Kind};
 use super::super::groups::{AllOffsets, committed};
 use super::super::handover;
 use super::super::ledger::Key;
@@ -14,13 +14,15 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 /// What a group has left in the source, on all brokers.
 #[derive(Debug, Default)]
 pub(super) struct Left {
-    /// Retries by ID and attempts, since one may be seen twice.
+    /// Retries by name and attempts, since one may be seen twice.
     pub(super) retries: HashSet<(String, u32)>,
     pub(super) letters: u64,
     /// Those that were skipped as invalid, or whose topic the source no longer has.
     pub(super) abandoned: HashSet<(String, u32)>,
     /// Popped messages on their way to a retry topic.
     pub(super) reviving: u64,
+    /// It has left popped messages behind.
+    pub(super) has_popped: bool,
 }
 
 impl Left {
@@ -32,13 +34,14 @@ impl Left {
         topics: &BTreeSet<&str>,
         failure: &Failure,
     ) -> anyhow::Result<bool> {
-        let id = failure.original.id();
+        let id = failure.name();
         let key = handover::key(group, &id, failure);
         let copied = match failure.topic.as_deref() {
             Some(topic) if !topics.contains(topic) => return Ok(true),
             Some(_) => cx.ledger.get::<bool>(key)?,
             None => cx.ledger.get::<bool>(key)?.or(Some(false)),
         };
+        self.has_popped |= matches!(failure.kind, Kind::Pop(_));
         match (copied, key) {
             (Some(true), _) => {}
             (Some(false), _) => _ = self.abandoned.insert((id.to_string(), failure.attempts)),
@@ -70,6 +73,10 @@ impl Left {
             "{count} retries or dead letters of group {group} are invalid here, or their topic was deleted"
         );
         out.add(NONE, "abandoned", count, text);
+        let text = format!(
+            "group {group} pops in the source, and gets those retries only if it pops here too"
+        );
+        out.add(NONE, "pops", self.has_popped.into(), text);
     }
 }
 
@@ -87,8 +94,9 @@ pub(super) async fn offsets(
     let group = row.group.clone();
     let source =
         |from: &Queue| offsets.get(&*from.broker).and_then(|it| it.get(&group, from)).unwrap_or(0);
-    let consumed: HashMap<_, _> =
-        topic.queues.iter().map(|(from, _)| (copies::name(from), source(from))).collect();
+    let assigned = topic.queues.iter().filter_map(|(from, to)| Some((from, to.as_ref()?)));
+    let consumed: Consumed<'_> =
+        assigned.map(|(from, to)| (copies::name(from), (source(from), to))).collect();
     let [mut old, mut late, mut ahead, mut behind, mut unread] = [0; 5];
     for (from, to) in &topic.queues {
         row.queues += 1;
@@ -116,14 +124,17 @@ pub(super) async fn offsets(
         let around = cx.admin.pull(&queue, here.saturating_sub(1), 1).await?;
         let last = around.records.first().filter(|last| last.offset() < here).and_then(Mark::of);
         let is_unconsumed = |mark: Mark<'_>| {
-            consumed.get(mark.queue).is_some_and(|it| mark.offset >= (*it).max(translated))
+            consumed.get(mark.queue).is_some_and(|(it, to)| {
+                mark.offset >= (*it).max(translated) && !to.is_orphan(here - 1)
+            })
         };
         ahead += u64::from(last.is_some_and(is_unconsumed));
         behind += u64::from(
             translated == now && translate(&cx.admin, &queue, here, &consumed).await? > here,
         );
         if topic.moves_keys {
-            let all = consumed.keys().map(|queue| (queue.clone(), u64::MAX)).collect();
+            let all =
+                consumed.iter().map(|(queue, (_, to))| (queue.clone(), (u64::MAX, *to))).collect();
             unread += u64::from(
                 translate(&cx.admin, &queue, here, &all).await? > here.max(around.min_offset),
             );
@@ -134,7 +145,7 @@ pub(super) async fn offsets(
         ANY,
         "offsets",
         old,
-        format!("{} has no translated offset, or an old one: is the mirror running?", what(old)),
+        format!("{} has no translated offset, or an old one: start the mirror, or restart it if the group was deleted here", what(old)),
     );
     out.add(LATER, "offsets", late, format!("{} has moved on in the source", what(late)));
     let text = format!(

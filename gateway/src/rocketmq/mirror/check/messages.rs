@@ -35,7 +35,9 @@ pub(super) struct Compared {
     next_here: u64,
     copies: VecDeque<Record>,
     /// The queue here has lost messages from its beginning.
-    has_expired: bool,
+    pub(super) has_expired: bool,
+    /// The ranges of orphans that were known.
+    orphans: usize,
     pub(super) equal: u64,
     pub(super) different: Wrong,
     pub(super) missing: Wrong,
@@ -55,6 +57,10 @@ impl Compared {
         to: Option<&Assignment>,
     ) -> anyhow::Result<()> {
         let link = cx.link(&from.broker).await?;
+        if let Some(orphans) = to.map(|to| to.orphans.len()).filter(|it| *it != self.orphans) {
+            // The mirror has found that the source has other messages at offsets that may have been compared.
+            *self = Compared { orphans, goal: self.goal, ..Compared::default() };
+        }
         self.bounds = link.bounds(from).await?;
         let goal = *self.goal.get_or_insert(self.bounds.end);
         self.next = self.next.max(self.bounds.start);

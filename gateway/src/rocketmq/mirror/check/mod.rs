@@ -221,7 +221,11 @@ impl Rounds {
         out: &mut Comparison,
     ) -> anyhow::Result<()> {
         for left in self.left.values_mut() {
-            *left = Left { abandoned: std::mem::take(&mut left.abandoned), ..Left::default() };
+            *left = Left {
+                abandoned: std::mem::take(&mut left.abandoned),
+                has_popped: left.has_popped,
+                ..Left::default()
+            };
         }
         for (broker, link) in online {
             let Some((waiting, failures)) = self.brokers.get_mut(&broker.name) else { continue };

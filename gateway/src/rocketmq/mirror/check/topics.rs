@@ -2,6 +2,7 @@
 
 use super::super::cluster::Cluster;
 use super::super::context::Context;
+use super::super::copies::{self, Backwards};
 use super::super::delayed::Standbys;
 use super::super::ledger::Assignment;
 use super::super::topics::{kind, writable};
@@ -14,6 +15,9 @@ use std::collections::BTreeMap;
 
 /// Queues that are compared at the same time.
 const AT_ONCE: usize = 8;
+/// The search for queues beyond the readable ones ends after this many empty ones.
+const EMPTY_QUEUES: u32 = 16;
+const AGAIN: &str = "delete the topic here, and restart the mirror";
 
 /// A topic as one round has found it.
 #[derive(Debug, Default)]
@@ -60,8 +64,12 @@ pub(super) async fn check(
         ANY,
         "queues",
         new,
-        format!("{new} queues of topic {topic} are not mirrored: is the mirror running?"),
+        format!("{new} queues of topic {topic} are not mirrored: start the mirror, or restart it if the topic was deleted here"),
     );
+    let purged = match compared.values().any(|it| it.has_expired) {
+        true => format!(", or their copies have expired or were purged. In that case, {AGAIN}"),
+        false => String::new(),
+    };
     // Under traffic the mirror is always a little behind, which consumers can wait for.
     let blocks = if sum(|it| it.goal.unwrap_or(0).min(it.bounds.end).saturating_sub(it.next)) > 0 {
         ANY
@@ -72,8 +80,9 @@ pub(super) async fn check(
         blocks,
         "behind",
         row.behind,
-        format!("{} messages of topic {topic} are not copied yet", row.behind),
+        format!("{} messages of topic {topic} are not copied yet{purged}", row.behind),
     );
+    hidden((cx, cluster, topic), (route.as_ref(), waiting), out).await?;
     losses(topic, &queues, compared, out);
     if route.is_some() {
         delayed(cx, waiting, &mut row, out).await?;
@@ -86,6 +95,49 @@ pub(super) async fn check(
     Ok(Topic { queues, moves_keys })
 }
 
+/// Reports messages without a copy in queues that the source lets nobody read, as after it has got fewer queues.
+async fn hidden(
+    (cx, cluster, topic): (&Context, &Cluster, &str),
+    (route, waiting): (Option<&TopicRoute>, &BTreeMap<&str, &Waiting>),
+    out: &mut Comparison,
+) -> anyhow::Result<()> {
+    for (broker, config) in cluster.configs(topic).filter(|(on, _)| waiting.contains_key(&*on.name))
+    {
+        let link = broker.link(&cx.servers).await?;
+        let (mut id, mut count, mut needed) = (config.read_queue_nums, 0, 0);
+        let mut end = id.max(config.write_queue_nums).saturating_add(EMPTY_QUEUES);
+        while id < end {
+            let from = Queue::new(topic, &*broker.name, id);
+            id += 1;
+            let to = route.map(|route| cx.assignment(&from, route)).transpose()?.flatten();
+            if link.end(&from).await? == 0 && to.is_none() {
+                continue;
+            }
+            end = end.max(id.saturating_add(EMPTY_QUEUES));
+            let mut left = link.bounds(&from).await?;
+            if let Some(to) = to {
+                let (queue, name) = (to.queue(&from), copies::name(&from));
+                let mut records = Backwards::new(&cx.admin, &queue, to.floor).await?;
+                while let Some(record) = records.next().await? {
+                    let Some(mark) = copies::own(&record, &name, &to) else { continue };
+                    left.start = left.start.max(mark.offset + 1);
+                    break;
+                }
+            }
+            if !left.is_empty() {
+                (count, needed) = (count + left.end - left.start, id);
+            }
+        }
+        let text = format!(
+            "{count} messages of topic {topic} are in queues that nobody can read on broker {}: set its `readQueueNums` \
+             to {needed}",
+            broker.name
+        );
+        out.add(STOP, "unreadable", count, text);
+    }
+    Ok(())
+}
+
 /// Reports messages without an equal copy.
 fn losses(
     topic: &str,
@@ -93,7 +145,6 @@ fn losses(
     compared: &BTreeMap<Queue, Compared>,
     out: &mut Comparison,
 ) {
-    const AGAIN: &str = "delete the topic here, and restart the mirror";
     for (from, Compared { missing, different, .. }) in compared {
         let (count, first) = (missing.count, missing.first);
         out.add(
@@ -104,7 +155,7 @@ fn losses(
         );
         let (count, first) = (different.count, different.first);
         let text = format!(
-            "{count} messages of {from} differ from their copies, from offset {first} on: start the mirror. If that does not help, {AGAIN}"
+            "{count} messages of {from} differ from their copies, from offset {first} on: let the mirror run for a minute. If that does not help, {AGAIN}"
         );
         out.add(ANY, "different", count, text);
     }
@@ -150,8 +201,9 @@ async fn delayed(
         return Ok(());
     }
     let standbys = Standbys::default();
-    standbys.load(&cx.admin, topic).await?;
-    row.delayed = held.len() as u64;
+    standbys.load(&cx.admin, topic, &[]).await?;
+    let twins = waiting.values().flat_map(|it| &it.held).filter(|(due, _)| *due.topic == *topic);
+    row.delayed = twins.map(|(_, held)| held.bodies.len() as u64).sum();
     row.delayed_copied = held.iter().filter(|due| standbys.of(due).is_some()).count() as u64;
     let count = row.delayed - row.delayed_copied;
     out.add(

@@ -95,3 +95,9 @@ fn damaged_records_are_refused_within_their_bounds() {
     }
     assert!(read > 1_000 && refused > 1_000, "{read} read, {refused} refused");
 }
+
+#[test]
+fn a_message_of_a_batch_has_the_id_that_its_consumers_see() {
+    let of_batch = original(b"x", "UNIQ_KEY\u{1}own\u{2}WAIT\u{1}true\u{2}UNIQ_KEY\u{1}batch\u{2}");
+    assert_eq!(of_batch.id(), "batch");
+}
