@@ -83,6 +83,8 @@ pub struct Message {
     pub(crate) reply: Option<Arc<ReplyAddress>>,
     /// It has the higher limits of keys and properties that messages from RocketMQ's clients have.
     pub(crate) lenient: bool,
+    /// Its producer would not learn of an error.
+    pub(crate) unattended: bool,
 }
 
 impl Message {
@@ -113,6 +115,7 @@ impl Message {
             born_host: None,
             reply: None,
             lenient: false,
+            unattended: false,
         }
     }
 

@@ -42,6 +42,7 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
         lenient: false,
         any_type: false,
         fences: None,
+        unattended: false,
     })
 }
 

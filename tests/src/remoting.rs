@@ -122,6 +122,13 @@ impl Remoting {
         self.send_raw(&request);
     }
 
+    /// Sends a request that gets no answer.
+    pub fn send_one_way(&mut self, code: i64, fields: &[(&str, &str)], body: &[u8]) {
+        let fields: BTreeMap<_, _> = fields.iter().copied().collect();
+        let header = json!({"code": code, "extFields": fields, "flag": 2, "language": "JAVA", "opaque": 0, "version": 479});
+        self.send_raw(&Remoting::frame(&header, body));
+    }
+
     /// Sends a request and waits for its answer. Requests of the server go to `asked`. `None`: the
     /// connection has failed, or was silent for too long.
     pub fn try_call(

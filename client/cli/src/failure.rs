@@ -188,7 +188,7 @@ fn of_kind(kind: ErrorKind) -> (Exit, &'static str) {
         ),
         K::Busy | K::WindowFull => (
             Exit::Failed,
-            "repeat the command in a moment; `ringmq cluster status` shows the reason",
+            "repeat the command in a moment; if the error names no reason, see `ringmq cluster status`",
         ),
         // The message names the rule or the limit.
         K::Invalid | K::Exists => (Exit::Failed, ""),

@@ -149,6 +149,10 @@ fn no_consumer(known: &Known<'_>) -> Option<Cause> {
             "No consumer is connected".to_owned(),
             format!("The last one to finish a message did so at {at}. Its offsets are kept."),
         ),
+        // Brokers do not note when a message that was popped is acknowledged.
+        (None, None) if known.group.queues.iter().any(|queue| queue.committed > 0) => {
+            ("No consumer is connected".to_owned(), "Its offsets are kept.".to_owned())
+        }
         (None, None) => {
             ("No consumer is connected".to_owned(), "It has never finished a message.".to_owned())
         }

@@ -18,7 +18,7 @@ use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::record;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Default for the number of records of a query.
 const MOST: usize = 32;
@@ -309,7 +309,20 @@ impl Admin {
     /// Returns at most `max` messages of a queue from `offset` on, without waiting. No group is
     /// affected.
     pub async fn pull(&self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled> {
-        self.asker().pull(&self.routes(), Pull::new(queue, &Filter::all(), offset, max)).await
+        self.pull_within(queue, offset, max, Duration::ZERO).await
+    }
+
+    pub(crate) async fn pull_within(
+        &self,
+        queue: &Queue,
+        offset: u64,
+        max: usize,
+        wait: Duration,
+    ) -> Result<Pulled> {
+        let filter = Filter::all();
+        self.asker()
+            .pull(&self.routes(), Pull { wait, ..Pull::new(queue, &filter, offset, max) })
+            .await
     }
 
     /// Returns the offset of a position in a queue.

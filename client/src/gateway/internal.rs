@@ -7,8 +7,8 @@ use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
 use crate::fence::Fence;
 use crate::{
-    Admin, Client, Message, MessageId, Producer, ProducerBuilder, Queue, Received, Record, Result,
-    SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
+    Admin, Client, Message, MessageId, Producer, ProducerBuilder, Pulled, Queue, Received, Record,
+    Result, SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
 };
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::opcode::Opcode;
@@ -19,6 +19,28 @@ use std::time::Duration;
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
 pub fn lenient(message: Message) -> Message {
     Message { lenient: true, ..message }
+}
+
+/// Says whether the producer of a message would not learn of an error, so that no rate limit may reject it.
+pub fn unattended(message: Message, unattended: bool) -> Message {
+    Message { unattended, ..message }
+}
+
+/// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. `None`: it holds the messages back.
+pub async fn pull_limited(
+    admin: &Admin,
+    queue: &Queue,
+    offset: u64,
+    max: usize,
+) -> Result<Option<Pulled>> {
+    // Brokers limit the reads that wait.
+    let pulled = admin.pull_within(queue, offset, max, Duration::from_millis(1)).await?;
+    if pulled.next_offset != offset {
+        return Ok(Some(pulled));
+    }
+    // To such a read, a queue that is held back looks as if it ended here.
+    let next = admin.pull(queue, offset, 1).await?;
+    Ok(next.records.is_empty().then_some(next))
 }
 
 /// Lets a producer send any kind of message to a topic of any type, as RocketMQ's brokers do.

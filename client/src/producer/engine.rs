@@ -153,6 +153,7 @@ impl Engine {
         let (topic_id, queue) = open.addressed;
         (open.delayed, open.relative) = (message.deliver_ms != 0, message.relative);
         open.lenient |= message.lenient;
+        open.unattended |= message.unattended;
         let at = open.building.len() as u64;
         let (builder, building) = (&mut state.builder, &mut open.building);
         let built = message.with_spec(message_id, born_ms, flush, |spec| {
@@ -225,6 +226,7 @@ impl Engine {
         buffer.reserve(messages.iter().map(estimate).sum());
         let mut batch = Batch::new(buffer, flush, addressed, now, deadline);
         batch.relative = messages.iter().all(|message| message.relative);
+        batch.unattended = messages.iter().any(|message| message.unattended);
         batch.lenient = messages.iter().any(|message| message.lenient);
         let now_ms = unix_ms(SystemTime::now());
         let mut deliveries = Vec::with_capacity(messages.len());
@@ -445,6 +447,7 @@ impl Engine {
             lenient: batch.lenient,
             any_type: self.settings.any_type,
             fences: None,
+            unattended: batch.unattended,
         };
         let build = |fbb: &mut FlatBufferBuilder<'static>| {
             let fences = batch.fences.iter().map(|(fence, _)| fence.wire);

@@ -70,6 +70,8 @@ pub(super) struct Batch {
     pub(super) relative: bool,
     /// Whether one of its messages is lenient.
     pub(super) lenient: bool,
+    /// The same for `Message::unattended`.
+    pub(super) unattended: bool,
     /// How far the clock for these times is ahead of ours, in ms.
     pub(super) ahead_ms: i64,
     pub(super) opened: Instant,
@@ -108,6 +110,7 @@ impl Batch {
             delayed: false,
             relative: false,
             lenient: false,
+            unattended: false,
             ahead_ms: 0,
             opened,
             deadline,

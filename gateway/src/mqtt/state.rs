@@ -27,6 +27,9 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
+/// Pause of a client that catches up, while the rate limit of a topic holds its messages back.
+const THROTTLED_PAUSE: Duration = Duration::from_millis(200);
+
 /// How often it is looked whether all clients have left.
 const CLOSING_STEP: Duration = Duration::from_millis(10);
 
@@ -503,7 +506,7 @@ impl Mqtt {
     /// Reads the log for a client that was offline, or too slow for the shared reader.
     pub(crate) async fn catch_up(
         mqtt: &Mqtt,
-        mailbox: &Mailbox,
+        mailbox: &Arc<Mailbox>,
         queue: &Queue,
         mut offset: u64,
     ) -> ringmq::Result<()> {
@@ -528,7 +531,7 @@ impl Mqtt {
         // The semaphore is never closed.
         let _place = mqtt.catching_up.acquire().await;
         let (records, (next_offset, end), dropped) =
-            match mqtt.admin.pull(queue, offset, count).await {
+            match ringmq::gateway::pull_limited(&mqtt.admin, queue, offset, count).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     let Ok(Some(gone)) = mqtt.admin.gone(queue).await else { return Err(error) };
                     mailbox.give_up(gone.queue());
@@ -538,7 +541,11 @@ impl Mqtt {
                     let next = crate::base::corrupt::skip(queue, error)?;
                     (Vec::new(), (next, u64::MAX), next - offset)
                 }
-                Ok(pulled) => {
+                Ok(None) => {
+                    mailbox.pause(&queue.broker, THROTTLED_PAUSE);
+                    return Ok(());
+                }
+                Ok(Some(pulled)) => {
                     let offsets = (pulled.next_offset, pulled.max_offset);
                     (pulled.records, offsets, pulled.min_offset.saturating_sub(offset))
                 }

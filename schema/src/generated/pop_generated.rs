@@ -1400,6 +1400,7 @@ impl<'a> ::flatbuffers::Follow<'a> for PopAnswer<'a> {
 impl<'a> PopAnswer<'a> {
   pub const VT_RECORDS: ::flatbuffers::VOffsetT = 4;
   pub const VT_MISSED: ::flatbuffers::VOffsetT = 6;
+  pub const VT_THROTTLED_MS: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1411,6 +1412,7 @@ impl<'a> PopAnswer<'a> {
     args: &'args PopAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<PopAnswer<'bldr>> {
     let mut builder = PopAnswerBuilder::new(_fbb);
+    builder.add_throttled_ms(args.throttled_ms);
     if let Some(x) = args.missed { builder.add_missed(x); }
     if let Some(x) = args.records { builder.add_records(x); }
     builder.finish()
@@ -1433,6 +1435,14 @@ impl<'a> PopAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, PopMissed>>>(PopAnswer::VT_MISSED, None)}
   }
+  /// A rate limit holds back messages of these queues for this long, ms; 0: none does.
+  #[inline]
+  pub fn throttled_ms(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(PopAnswer::VT_THROTTLED_MS, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PopAnswer<'_> {
@@ -1443,6 +1453,7 @@ impl ::flatbuffers::Verifiable for PopAnswer<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Popped>>>("records", Self::VT_RECORDS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, PopMissed>>>("missed", Self::VT_MISSED, false)?
+     .visit_field::<u32>("throttled_ms", Self::VT_THROTTLED_MS, false)?
      .finish();
     Ok(())
   }
@@ -1450,6 +1461,7 @@ impl ::flatbuffers::Verifiable for PopAnswer<'_> {
 pub struct PopAnswerArgs<'a> {
     pub records: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Popped>>>,
     pub missed: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, PopMissed>>>,
+    pub throttled_ms: u32,
 }
 impl<'a> Default for PopAnswerArgs<'a> {
   #[inline]
@@ -1457,6 +1469,7 @@ impl<'a> Default for PopAnswerArgs<'a> {
     PopAnswerArgs {
       records: None,
       missed: None,
+      throttled_ms: 0,
     }
   }
 }
@@ -1473,6 +1486,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PopAnswerBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_missed(&mut self, missed: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , PopMissed>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(PopAnswer::VT_MISSED, missed);
+  }
+  #[inline]
+  pub fn add_throttled_ms(&mut self, throttled_ms: u32) {
+    self.fbb_.push_slot::<u32>(PopAnswer::VT_THROTTLED_MS, throttled_ms, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PopAnswerBuilder<'a, 'b, A> {
@@ -1494,6 +1511,7 @@ impl ::core::fmt::Debug for PopAnswer<'_> {
     let mut ds = f.debug_struct("PopAnswer");
       ds.field("records", &self.records());
       ds.field("missed", &self.missed());
+      ds.field("throttled_ms", &self.throttled_ms());
       ds.finish()
   }
 }

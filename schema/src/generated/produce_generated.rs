@@ -344,6 +344,7 @@ impl<'a> Produce<'a> {
   pub const VT_LENIENT: ::flatbuffers::VOffsetT = 14;
   pub const VT_ANY_TYPE: ::flatbuffers::VOffsetT = 16;
   pub const VT_FENCES: ::flatbuffers::VOffsetT = 18;
+  pub const VT_UNATTENDED: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -360,6 +361,7 @@ impl<'a> Produce<'a> {
     builder.add_records(args.records);
     builder.add_queue(args.queue);
     builder.add_topic(args.topic);
+    builder.add_unattended(args.unattended);
     builder.add_any_type(args.any_type);
     builder.add_lenient(args.lenient);
     builder.add_flush(args.flush);
@@ -429,6 +431,14 @@ impl<'a> Produce<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Fence>>>(Produce::VT_FENCES, None)}
   }
+  /// A producer of these messages would not learn of an error: like a one-way request, it is not rejected for a rate limit.
+  #[inline]
+  pub fn unattended(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Produce::VT_UNATTENDED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Produce<'_> {
@@ -445,6 +455,7 @@ impl ::flatbuffers::Verifiable for Produce<'_> {
      .visit_field::<bool>("lenient", Self::VT_LENIENT, false)?
      .visit_field::<bool>("any_type", Self::VT_ANY_TYPE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Fence>>>("fences", Self::VT_FENCES, false)?
+     .visit_field::<bool>("unattended", Self::VT_UNATTENDED, false)?
      .finish();
     Ok(())
   }
@@ -458,6 +469,7 @@ pub struct ProduceArgs<'a> {
     pub lenient: bool,
     pub any_type: bool,
     pub fences: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Fence>>>,
+    pub unattended: bool,
 }
 impl<'a> Default for ProduceArgs<'a> {
   #[inline]
@@ -471,6 +483,7 @@ impl<'a> Default for ProduceArgs<'a> {
       lenient: false,
       any_type: false,
       fences: None,
+      unattended: false,
     }
   }
 }
@@ -513,6 +526,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ProduceBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Produce::VT_FENCES, fences);
   }
   #[inline]
+  pub fn add_unattended(&mut self, unattended: bool) {
+    self.fbb_.push_slot::<bool>(Produce::VT_UNATTENDED, unattended, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ProduceBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ProduceBuilder {
@@ -538,6 +555,7 @@ impl ::core::fmt::Debug for Produce<'_> {
       ds.field("lenient", &self.lenient());
       ds.field("any_type", &self.any_type());
       ds.field("fences", &self.fences());
+      ds.field("unattended", &self.unattended());
       ds.finish()
   }
 }

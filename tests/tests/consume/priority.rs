@@ -64,3 +64,23 @@ fn the_highest_priority_comes_first_from_all_shards_and_brokers() {
         assert_eq!(receive(&consumer(&client).await, 5).await, [4, 4, 2, 0, 0]);
     });
 }
+
+#[test]
+fn a_rate_limit_goes_to_the_highest_priority() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["a"], &["--shards=3"]);
+    site.run(async |client| {
+        let spec = TopicSpec::new("jobs").queues(5).message_type(MessageType::Priority);
+        client.admin().create_topic(spec.max_consume_rate(20)).await.unwrap();
+        let producer = client.producer("p").build().await.unwrap();
+        send_all(&producer, jobs((0..70).map(|at| at % 5))).await;
+        let queues = receive(&consumer(&client).await, 70).await;
+        assert!(queues.is_sorted_by(|a, b| a >= b), "{queues:?}");
+    });
+    // The command goes on while messages are only held back.
+    let ran = ringmq_tests::cli::ringmq(
+        &site.namesrv(),
+        "group pop other --topic jobs -n 50 --ack -o json",
+    );
+    assert_eq!((ran.code, ran.out.lines().count()), (Some(0), 50), "{ran:?}");
+}

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::gateway_site;
+use super::mqtt_sessions::resumed;
 use super::remoting::{beat, connect, pull};
 use crate::consume::rate_limits::{Limited, RATE};
 use ringmq::{Message, MessageType, TopicSpec};
@@ -11,6 +12,7 @@ use ringmq_tests::grpc::{Fields, Grpc};
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::stored;
 use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::wait::eventually;
 
 const GRPC_OK: u64 = 20_000;
 const GRPC_PRIORITY: u64 = 6;
@@ -81,6 +83,47 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
             assert_eq!(to.arrived().unwrap().body, [number]);
             limited.add(1);
         }
+    });
+}
+
+#[test]
+fn an_mqtt_session_catches_up_within_the_limit_and_misses_nothing() {
+    let site = gateway_site(&[]);
+    json(&site.namesrv(), &format!("topic create mqtt --queues 1 --max-consume-rate {RATE}"));
+    let mut device = resumed(site.gateway(), Version::V5_0, "device", false);
+    assert_eq!(device.subscribe("a", 1), 1);
+    device.leave();
+    let address = site.gateway().value("mqtt").parse().unwrap();
+    let mut from = Mqtt::connect(address, Version::V5_0, "from");
+    (0..120).for_each(|number| from.publish("a", &[number]));
+    // A gateway that has read nothing yet.
+    let other = ringmq_tests::remoting::gateway(&site.namesrv(), &[]);
+    let mut limited = Limited::new();
+    let mut device = resumed(&other, Version::V5_0, "device", true);
+    for number in 0..120 {
+        assert_eq!(device.arrived().unwrap().body, [number]);
+        limited.add(1);
+    }
+}
+
+#[test]
+fn one_way_sends_of_rocketmq_beyond_a_limit_are_stored() {
+    let site = gateway_site(&[]);
+    json(&site.namesrv(), "topic create events --queues 1 --max-send-rate 1");
+    let mut remoting = connect(&site).of_topic("events");
+    let fields = [("a", "p"), ("b", "events"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
+    for count in 1..=40 {
+        remoting.send_one_way(310, &fields, b"x");
+        eventually("it is stored", || {
+            site.run(async |client| read_topic(&client, "events").await).values().flatten().count()
+                == count
+        });
+    }
+    let throttled = || site.broker().metric("ringmq_throttled_sends_total");
+    assert_eq!(throttled(), 0.0, "no one-way send was rejected");
+    eventually("another send is rejected", || {
+        remoting.call(310, &fields, b"x");
+        throttled() > 0.0
     });
 }
 

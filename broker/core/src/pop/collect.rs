@@ -164,7 +164,7 @@ impl<B: Block> Poppers<B> {
         let group = cx.state.registry.group(taking.parked.group);
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
         is_limited |= group.is_some_and(|group| group.settings.consume_rate > 0);
-        taking.parked.resume_us = None;
+        (taking.parked.resume_us, taking.parked.is_throttled) = (None, false);
         if is_limited {
             taking.most = taking.most.min(allowed(cx, taking.parked, now_ms));
         }
@@ -378,7 +378,8 @@ fn allowed<M: Memory>(cx: &mut Context<M>, parked: &mut Parked<M::Block>, now_ms
                 || flights.earliest_ms().is_some_and(|until_ms| until_ms <= now_ms)
         })
     };
-    if parked.queues.iter().any(has_ready) {
+    parked.is_throttled = parked.queues.iter().any(has_ready);
+    if parked.is_throttled {
         cx.note_throttled(parked.group, limit);
     }
     parked.resume_us = Some(resume_us);

@@ -84,6 +84,7 @@ impl<B: Block> Poppers<B> {
             may_wait: false,
             due_us: u64::MAX,
             resume_us: None,
+            is_throttled: false,
             block: None,
             reading: None,
             first: None,

@@ -68,6 +68,7 @@ pub(crate) struct Answer<B> {
     missed: Vec<PopMissed>,
     records: Vec<Popped>,
     pieces: Vec<Piece<B>>,
+    throttled_ms: u32,
 }
 
 /// Where the bytes of a message are that is handed out.
@@ -168,6 +169,7 @@ impl<B: Block> Poppers<B> {
             may_wait: request.wait_ms() > 0,
             due_us: now.mono_us + u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,
             resume_us: None,
+            is_throttled: false,
             block: None,
             reading: None,
             first: None,
@@ -235,13 +237,16 @@ impl<B: Block> Poppers<B> {
             _ => {
                 let (asker, missed) = (parked.asker, parked.missed.take());
                 let failed = parked.queues.iter().filter(|wanted| wanted.failed).count();
+                let resume_us = parked.resume_us.filter(|_| parked.is_throttled);
+                let throttled_ms =
+                    resume_us.map_or(0, |at| (at.saturating_sub(now.mono_us) / 1000 + 1) as u32);
                 let all_failed = failed > 0 && failed == parked.queues.len();
                 self.end(cx, pop, parked);
                 if records.is_empty() && all_failed {
                     let text = "the next messages of these queues cannot be read from disk";
                     return cx.refuse(asker, &refuse(Status::ReadFailed, text), out);
                 }
-                let answer = Answer { asker, missed, records, pieces };
+                let answer = Answer { asker, missed, records, pieces, throttled_ms };
                 if is_later {
                     if !durable {
                         cx.sync_wanted = end;
@@ -400,7 +405,7 @@ fn send_popped<M: Memory>(
     mut answer: Answer<M::Block>,
     out: &mut Outbox<M::Block>,
 ) {
-    let asker = answer.asker;
+    let (asker, throttled_ms) = (answer.asker, answer.throttled_ms);
     let missed = std::mem::take(&mut answer.missed);
     let (records, slices) = bytes_of_answer(cx, answer);
     let run_bytes: usize = slices.iter().map(|slice| slice.range.len()).sum();
@@ -412,7 +417,7 @@ fn send_popped<M: Memory>(
     cx.frames.answer(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
         let records = Some(fbb.create_vector(&records));
         let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));
-        PopAnswer::create(fbb, &PopAnswerArgs { records, missed })
+        PopAnswer::create(fbb, &PopAnswerArgs { records, missed, throttled_ms })
     });
     let first = out.slices.len();
     slices.into_iter().for_each(|slice| push_slice(slice, first, out));

@@ -51,6 +51,8 @@ pub(crate) struct Parked<B> {
     pub(crate) due_us: u64,
     /// A rate limit holds it back until this time.
     pub(super) resume_us: Option<u64>,
+    /// Its queues have messages that wait for that time.
+    pub(super) is_throttled: bool,
     /// The block that was read for it last, with its position.
     pub(crate) block: Option<(u64, Rc<B>)>,
     /// Index of the queue for which something is read.

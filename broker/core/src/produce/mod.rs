@@ -182,7 +182,7 @@ pub(crate) fn produce<M: Memory>(
         return Ok(());
     }
     if is_limited {
-        cx.admit_send(id.topic, records, asker.one_way)?;
+        cx.admit_send(id.topic, records, asker.one_way || has(Produce::VT_UNATTENDED))?;
     }
     if cx.reader.is_some() {
         let delayed = if is_delayed { records.into() } else { 0 };

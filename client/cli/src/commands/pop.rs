@@ -59,7 +59,7 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
         away.warn("messages there are not received");
     }
     let mut interrupt = Interrupt::listen()?;
-    let popped = pop(&consumer, args, global, &mut interrupt).await;
+    let popped = pop(&client, &consumer, args, global, &mut interrupt).await;
     if let Ok(unacknowledged) = &popped
         && !global.quiet
     {
@@ -73,6 +73,7 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
 
 /// Prints messages. Returns the delivery attempts of those that it did not acknowledge.
 async fn pop(
+    client: &Client,
     consumer: &SimpleConsumer,
     args: &Pop,
     global: &Global,
@@ -104,7 +105,11 @@ async fn pop(
             received => received.unwrap_or_default(),
         };
         if received.is_empty() {
-            if !may_wait || is_interrupted {
+            let is_throttled = async || {
+                let group = client.admin().describe_group(&args.group).await;
+                group.is_ok_and(|group| group.throttled.is_some())
+            };
+            if is_interrupted || !(may_wait || is_throttled().await) {
                 break;
             }
             tokio::select! {

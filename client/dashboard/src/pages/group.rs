@@ -10,6 +10,7 @@ use crate::table::{Cell, ROWS, Table};
 use crate::text;
 use askama::Template;
 use ringmq::{ConnectedClient, GroupDescription, RetryPauses};
+use ringmq_inspect::cause;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Most lines of the chart with a name.
@@ -70,8 +71,15 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         (Err(_), None) => return Err(described.err().map(Trouble::from).unwrap_or_else(gone)),
     };
     let described = described.ok();
-    let cause = group.cause.as_ref();
     let limit = context.app.config.late_after;
+    // The snapshot has the causes of only a few groups.
+    let cause = match group.cause.clone() {
+        None if group.is_late() => {
+            Some(cause::of(&admin, &group, &context.cluster.away(), limit).await)
+        }
+        cause => cause,
+    };
+    let cause = cause.as_ref();
     let (topics, pager) = topics(context, &group, described.as_ref());
     let page = Page {
         f: context.frame(name, &format!("group describe {name}")).with_charts(),

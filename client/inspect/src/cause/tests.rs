@@ -57,7 +57,11 @@ fn said(known: &Known<'_>) -> String {
 fn nobody_consumes() {
     let group = GroupRow { consumers: Default::default(), ..late() };
     let cause = find(&Known { members: Some(Vec::new()), ..known(&group) });
-    assert_eq!(cause.to_string(), "No consumer is connected. It has never finished a message.");
+    assert_eq!(cause.to_string(), "No consumer is connected. Its offsets are kept.");
+    let mut new = group.clone();
+    new.queues.iter_mut().for_each(|queue| queue.committed = 0);
+    let never = said(&Known { members: Some(Vec::new()), ..known(&new) });
+    assert_eq!(never, "No consumer is connected. It has never finished a message.");
     assert_eq!(cause.summary, "has no consumer");
     assert_ne!(find(&Known { members: None, ..known(&group) }).summary, cause.summary);
 }

@@ -137,6 +137,11 @@ impl Requests {
         at.polls + at.brief > 0
     }
 
+    /// Whether any place is late.
+    pub(super) fn has_silent(&self) -> bool {
+        self.places.values().any(|at| at.is_silent)
+    }
+
     /// Whether any place has a brief request.
     pub(super) fn has_brief(&self) -> bool {
         self.places.values().any(|at| at.brief > 0)

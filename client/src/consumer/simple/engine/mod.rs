@@ -53,6 +53,8 @@ const AT_BEGIN: i64 = -3;
 const BEGIN_PAUSE: Duration = Duration::from_millis(20);
 /// Pause after a failed long poll, and while a topic has no queues.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How long lower priorities wait for a place that does not respond, unless another one is late already.
+const PRIORITY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// See the module.
 pub(super) struct Engine {
@@ -91,6 +93,9 @@ struct State {
     /// Places where the group has begun.
     begun: HashMap<TopicShardKey, Begun>,
     requests: Requests,
+    /// Until when a rate limit holds back a priority topic on a broker. Nobody asks for it meanwhile: a lower
+    /// priority would get what the limit allows next.
+    throttled: HashMap<(Arc<str>, u32), Instant>,
     rotation: usize,
     tasks: JoinSet<()>,
     is_closed: bool,
@@ -422,6 +427,10 @@ impl Engine {
         // The invisible time began when the broker recorded it, just before it answered.
         let until = Instant::now() + self.settings.invisible;
         let table = answer.read::<PopAnswer<'_>>("receive")?;
+        if place.priority.is_some() && table.throttled_ms() > 0 {
+            let resume = Instant::now() + Duration::from_millis(table.throttled_ms().into());
+            self.lock().throttled.insert((Arc::clone(&place.broker), place.topic_id), resume);
+        }
         let run = answer.run();
         let is_full = table.records().is_some_and(|records| records.len() >= max.max(1))
             || run.len() >= BYTES as usize / 2;
@@ -503,6 +512,13 @@ impl Engine {
         taken
     }
 
+    /// When the place may be asked again, if a rate limit holds it back. That time may have passed: only the
+    /// next round, which begins with the highest priority, forgets it.
+    fn resume_of(&self, place: &TopicShard) -> Option<Instant> {
+        place.priority?;
+        self.lock().throttled.get(&(Arc::clone(&place.broker), place.topic_id)).copied()
+    }
+
     /// Counts on, for the next place in turn.
     fn turn(&self) -> usize {
         let mut state = self.lock();
@@ -524,6 +540,7 @@ impl Engine {
             let has_priorities = places.iter().any(|place| place.priority.is_some());
             let ranked =
                 if has_priorities { by_priority(&places, self.turn()) } else { Vec::new() };
+            self.lock().throttled.retain(|_, resume| *resume > Instant::now());
             for at in 0..places.len() {
                 let taken = self.take(max);
                 if !taken.is_empty() {
@@ -536,11 +553,13 @@ impl Engine {
                     brought += 1;
                     continue;
                 }
-                if !self.lock().requests.may_ask(&key) {
+                if self.resume_of(place).is_some() || !self.lock().requests.may_ask(&key) {
                     continue;
                 }
                 let popping = self.spawn_pop(place, max, Duration::ZERO);
-                match tokio::time::timeout(HEAD_START, popping).await {
+                let is_ranked = place.priority.is_some() && !self.lock().requests.has_silent();
+                let patience = if is_ranked { PRIORITY_PATIENCE } else { HEAD_START };
+                match tokio::time::timeout(patience, popping).await {
                     Ok(Ok(Ok(count))) => brought += count,
                     Ok(Ok(Err(error))) => failed.push(error),
                     Ok(Err(_)) => return Err(self.closed()),
@@ -564,7 +583,13 @@ impl Engine {
                 _ if brought > 0 => continue,
                 _ => {}
             }
-            let taken = self.wait(&places, max, deadline).await?;
+            let until = places
+                .iter()
+                .filter_map(|place| self.resume_of(place))
+                .fold(deadline, Instant::min);
+            let open: Vec<_> =
+                places.iter().filter(|place| self.resume_of(place).is_none()).cloned().collect();
+            let taken = self.wait(&open, max, until).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }

@@ -13,7 +13,7 @@ use crate::rocketmq::codec::stored::{offset_id, offset_ids};
 use crate::rocketmq::queue;
 use crate::rocketmq::recall;
 use bytes::{Buf, Bytes};
-use ringmq::gateway::lenient;
+use ringmq::gateway::{lenient, unattended};
 use ringmq::{ErrorKind, Message, Queue, SendReceipt, SendStatus};
 use ringmq_schema::names::RETRY_PREFIX;
 use std::str::FromStr;
@@ -141,7 +141,10 @@ impl<'a> Header<'a> {
 /// The message without what the properties say.
 fn plain(call: &Call, queue: &Queue, body: Bytes, (flag, born): (i32, SystemTime)) -> Message {
     let message = Message::new(queue.topic.clone(), body).queue(queue.clone());
-    lenient(message).flag(flag).born(born).born_host(&call.link.born_host)
+    unattended(lenient(message), call.header.is_one_way())
+        .flag(flag)
+        .born(born)
+        .born_host(&call.link.born_host)
 }
 
 /// Adds the properties of RocketMQ to a message, and delays it as they say.
