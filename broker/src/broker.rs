@@ -10,12 +10,11 @@ use crate::advertise::advertised;
 use crate::config::live::{self, Live};
 use crate::config::{BrokerConfig, Layers, Role, Value as _};
 use crate::control::{Control, ControlConfig, Shared, set};
-use crate::data_dir::{DataDir, Owner, random_id};
+use crate::data_dir::{DataDir, Owner, new_logs, random_id};
 use crate::disk;
 use crate::disk::beside::{self, Beside, Job};
 use crate::disk::recovery::{check_folder, last_page};
 use crate::disk::removal::{Removals, Remover};
-use crate::disk::room::{Found, Room};
 use crate::executor::accept::surplus_max;
 use crate::executor::audit::Audit;
 use crate::executor::loans::loans_max;
@@ -34,9 +33,7 @@ use ringmq_core::elect::{Me, Next};
 use ringmq_service::MetricsToken;
 use ringmq_service::tls::{Dial, Tls};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -102,18 +99,23 @@ impl Broker {
         metrics_token: Option<MetricsToken>,
     ) -> anyhow::Result<BrokerHandle> {
         let machine = Machine::look();
-        let (default_shards, why) = machine.shards();
+        let directories = u16::try_from(config.extra_data_dirs.len() + 1).unwrap_or(u16::MAX);
+        let (default_shards, why) = match machine.shards() {
+            (shards, _) if shards < directories => {
+                (directories, "one for each directory".to_owned())
+            }
+            fitting => fitting,
+        };
         let owner =
             Owner { cluster: &config.cluster, broker: &config.broker, broker_id: config.broker_id };
         let shards = config.shards.unwrap_or(default_shards);
         let follows = config.role == Role::Slave;
-        let data = match follows && !DataDir::exists(&config.data_dir) {
-            true => {
-                let logs = set::logs(&config, &dial)?;
-                DataDir::open_with(&config.data_dir, owner, logs, config.shards)?
-            }
-            false => DataDir::open(&config.data_dir, owner, shards, config.shards)?,
+        let logs = match follows && !DataDir::exists(&config.data_dir) {
+            true => set::logs(&config, &dial)?,
+            false => new_logs(shards),
         };
+        let extra = &config.extra_data_dirs;
+        let data = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
         let shards = data.shards();
         // All folders are checked before the first shard is opened, because opening one may write.
         for shard in 0..shards {
@@ -125,6 +127,7 @@ impl Broker {
         let files = files_wanted(&config, usize::from(shards), executors);
         let possible =
             preflight::check(&data.probe_path(), config.runtime, executors, files as u64)?;
+        preflight::check_extra(&config.extra_data_dirs);
         // Any earlier, the allocator would keep the ring memory of the check's executor.
         sys::keep_freed_blocks();
         let executors = possible.executors;
@@ -136,8 +139,8 @@ impl Broker {
             config.max_connections = most;
         }
         config.fit_memory(machine.memory, shards, executors);
-        // If the size of the disk is unknown, it counts as large.
-        if let Ok(Found { total: disk, .. }) = Room::new(&config).look() {
+        let rooms = data.rooms(&config)?;
+        if let Some((disk, shards)) = rooms.tightest() {
             config.fit_disk(disk, shards);
         }
         let why = match config.shards {
@@ -195,8 +198,7 @@ impl Broker {
         let control = Control::start(control, Arc::clone(&shared))?;
         let ready_bytes = config.memory().ready;
         let (mesh, ears) = Mesh::new(executors).context("cannot connect the executors")?;
-        let disks = (0..shards).map(|shard| device_of(&data.shard_path(shard)));
-        let disks = disks.collect::<anyhow::Result<Vec<_>>>()?;
+        let disks = data.disks()?;
         let threads = usize::from(config.transfer_threads);
         let (transfers, desks) = Transfers::new(threads, config.transfer_pause, &disks)
             .context("cannot create the channels to the transfer threads")?;
@@ -206,7 +208,7 @@ impl Broker {
         let live = live.start(&config, most);
         let state = Arc::new(BrokerState::new(
             (config, live, term, Checks { guard, audit }),
-            data,
+            (data, rooms),
             executors,
             instance,
             (shared, dial),
@@ -538,12 +540,6 @@ fn files_wanted(config: &BrokerConfig, shards: usize, executors: usize) -> usize
     connections + loans + files_of_log(shards)
 }
 
-/// Returns the system's number of the disk that a folder is on.
-fn device_of(path: &Path) -> anyhow::Result<u64> {
-    let found = std::fs::metadata(path).with_context(|| format!("looking at {}", path.display()));
-    Ok(found?.dev())
-}
-
 /// Returns a number for this start. Later starts have larger numbers, unless the clock goes back.
 /// When name servers contradict each other about a broker, clients believe the one that knows its
 /// newest start.
@@ -559,12 +555,13 @@ fn instance_now() -> u64 {
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
 const LOOK_AT_MEMORY_EVERY: Duration = Duration::from_secs(1);
 
-/// Checks regularly whether the data directory is in its place, and whether the free space is above
-/// the watermark. Counts the files of truncated messages too, because operators delete them, and
+/// Checks regularly whether the data directory is in its place, and whether each disk has free space above
+/// its watermark. Counts the files of truncated messages too, because operators delete them, and
 /// notes the available memory.
 fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle<()>)> {
     let (stop, stopped) = mpsc::channel();
     let mut memory_seen = Instant::now();
+    let mut is_readable = vec![true; state.rooms.all().len()];
     let mut look = move || {
         if memory_seen.elapsed() >= LOOK_AT_MEMORY_EVERY {
             memory_seen = Instant::now();
@@ -578,24 +575,20 @@ fn watch_disk(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, JoinHandle
         }
         let truncated = disk::truncated::count(&state.data.truncated_path());
         state.control.truncated_files.store(truncated as i64, Ordering::Relaxed);
-        match state.room.look() {
-            Ok(Found { total, free, wanted }) => {
-                state.control.disk_has(total, free, wanted);
-                if state.set_disk_has_room(free >= wanted) {
-                    let (free, wanted) = (free >> 20, wanted >> 20);
-                    let room = free >= wanted;
+        let found =
+            state.rooms.all().iter().zip(&mut is_readable).filter_map(|(room, is_readable)| {
+                let found = room.note();
+                if let (true, Err(error)) = (std::mem::replace(is_readable, found.is_ok()), &found)
+                {
                     tracing::warn!(
-                        free_mib = free,
-                        watermark_mib = wanted,
-                        room,
-                        "free disk space crossed the configured minimum"
+                        "cannot read the free space of {}: {error}",
+                        room.path.display()
                     );
                 }
-            }
-            Err(error) => {
-                let path = state.config.data_dir.display();
-                tracing::warn!("cannot read the free space of {path}: {error}");
-            }
+                found.ok()
+            });
+        if let Some(fullest) = found.min_by_key(|it| i128::from(it.free) - i128::from(it.wanted)) {
+            state.control.disk_has(fullest.free, fullest.wanted);
         }
     };
     look();

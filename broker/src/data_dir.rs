@@ -6,6 +6,7 @@
 //! DIR/lock                    held locked for the life of the process
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
 //! DIR/shard-0000/<base>.log   segments: position of the first byte, 20 digits
+//! DIR/shard-0001              may be a link to another disk; see `shard_folders.rs`
 //! ```
 //!
 //! Invariants:
@@ -14,15 +15,17 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`Format`]).
 
-use crate::directory::{replace_file, sync_directory};
+use crate::config::BrokerConfig;
+use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
 use crate::disk::file_check::{is_gone, leads_to};
+use crate::disk::room::Rooms;
+use crate::shard_folders::{self, Places};
 use anyhow::{Context, bail};
 use ringmq_core::{DiskError, Format};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -55,6 +58,7 @@ pub(crate) struct DataDir {
     format: Mutex<Format>,
     log_ids: Vec<u64>,
     lock: File,
+    _shard_locks: Vec<File>,
 }
 
 /// The broker that the directory belongs to.
@@ -66,37 +70,39 @@ pub(crate) struct Owner<'a> {
 }
 
 impl DataDir {
-    /// Opens the directory, or makes it with `shards` shards. `wanted` is a number of shards that
-    /// was set explicitly: it must match the directory.
+    /// Opens the directory, or makes it with `shards` shards on one disk. `wanted` is a number of
+    /// shards that was set explicitly: it must match the directory.
     pub(crate) fn open(
         path: &Path,
         owner: Owner<'_>,
         shards: u16,
         wanted: Option<u16>,
     ) -> anyhow::Result<DataDir> {
-        DataDir::open_with(path, owner, (0..shards).map(|_| random_id()).collect(), wanted)
+        DataDir::open_with(path, &[], owner, new_logs(shards), wanted)
     }
 
-    /// As [`DataDir::open`], but a new directory is for a copy of these logs.
+    /// As [`DataDir::open`], but a new directory is for these logs, which are spread over it and the
+    /// extra ones.
     pub(crate) fn open_with(
         path: &Path,
+        extra: &[PathBuf],
         owner: Owner<'_>,
         logs: Vec<u64>,
         wanted: Option<u16>,
     ) -> anyhow::Result<DataDir> {
-        // Other users of the host could read every message. A directory that exists keeps its mode.
-        let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
-        parent
-            .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o750).create(path))
-            .with_context(|| format!("cannot make the data directory {}", path.display()))?;
+        make_private(path)?;
         // glommio opens what a relative path names, but not what a later one beside it names.
         let path = &fs::canonicalize(path)
             .with_context(|| format!("cannot find the data directory {}", path.display()))?;
+        let places = Places::new(path, extra)?;
         let lock = lock(path)?;
         let file = path.join(IDENTITY);
         let identity = match fs::read_to_string(&file) {
             Ok(text) => parse(&text, &file)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => make(path, owner, &logs)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                places.check_unused()?;
+                make(path, owner, &logs)?
+            }
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot read {}", file.display()));
             }
@@ -104,13 +110,8 @@ impl DataDir {
         check(&identity, owner, wanted, path)?;
         let log_ids = log_ids(&identity, &file)?;
         let format = Mutex::new(Format(identity.format).max(Format::FIRST));
-        let dir = DataDir { path: path.to_owned(), identity, format, log_ids, lock };
-        for shard in 0..dir.shards() {
-            let path = dir.shard_path(shard);
-            fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
-        }
-        sync_directory(path)?;
-        Ok(dir)
+        let _shard_locks = places.open(identity.shards)?;
+        Ok(DataDir { path: path.to_owned(), identity, format, log_ids, lock, _shard_locks })
     }
 
     /// Whether a broker has made its directory here.
@@ -162,7 +163,22 @@ impl DataDir {
 
     /// Returns the folder of a shard's segments.
     pub(crate) fn shard_path(&self, shard: u16) -> PathBuf {
-        self.path.join(format!("shard-{shard:04}"))
+        self.path.join(shard_folders::name(shard))
+    }
+
+    /// Returns the system's number of each shard's disk.
+    pub(crate) fn disks(&self) -> anyhow::Result<Vec<u64>> {
+        let of = |path: PathBuf| {
+            let found = fs::metadata(&path).map(|found| found.dev());
+            found.with_context(|| format!("looking at {}", path.display()))
+        };
+        (0..self.shards()).map(|shard| of(self.shard_path(shard))).collect()
+    }
+
+    /// Returns the accounts of free space on these disks.
+    pub(crate) fn rooms(&self, config: &BrokerConfig) -> anyhow::Result<Rooms> {
+        let folders = (0..self.shards()).map(|shard| self.shard_path(shard));
+        Ok(Rooms::new(config, folders.zip(self.disks()?)))
     }
 
     /// Returns the folder for the messages that shards truncate.
@@ -322,29 +338,14 @@ fn log_ids(identity: &Identity, file: &Path) -> anyhow::Result<Vec<u64>> {
     Ok(ids)
 }
 
+/// Identities for the logs of a new broker.
+pub(crate) fn new_logs(shards: u16) -> Vec<u64> {
+    (0..shards).map(|_| random_id()).collect()
+}
+
 /// 64 random bits.
 pub(crate) fn random_id() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0.rotate_left(17) ^ uuid::Uuid::new_v4().as_u64_pair().1
-}
-
-/// Makes the name of a directory durable, and the names of all directories above it: an earlier
-/// start may have made them and failed before it synced them.
-fn sync_names_above(path: &Path) -> anyhow::Result<()> {
-    for folder in path.ancestors().skip(1) {
-        match File::open(folder).and_then(|folder| folder.sync_all()) {
-            // A broker can read and sync the directories that it made. One that it cannot read
-            // existed before.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::PermissionDenied | ErrorKind::InvalidInput
-                ) => {}
-            synced => {
-                synced.with_context(|| format!("cannot sync the directory {}", folder.display()))?
-            }
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

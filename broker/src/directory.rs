@@ -3,7 +3,8 @@
 
 use anyhow::Context;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 /// Writes a file durably, so that a crash leaves the old one or the new one.
@@ -24,4 +25,32 @@ pub(crate) fn sync_directory(path: &Path) -> anyhow::Result<()> {
     File::open(path)
         .and_then(|dir| dir.sync_all())
         .with_context(|| format!("cannot sync the directory {}", path.display()))
+}
+
+/// Makes the name of a directory durable, and the names of all directories above it: an earlier
+/// start may have made them and failed before it synced them.
+pub(crate) fn sync_names_above(path: &Path) -> anyhow::Result<()> {
+    for folder in path.ancestors().skip(1) {
+        match File::open(folder).and_then(|folder| folder.sync_all()) {
+            // A broker can read and sync the directories that it made. One that it cannot read
+            // existed before.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::PermissionDenied | ErrorKind::InvalidInput
+                ) => {}
+            synced => {
+                synced.with_context(|| format!("cannot sync the directory {}", folder.display()))?
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes a data directory that other users of the host cannot read. One that exists keeps its mode.
+pub(crate) fn make_private(path: &Path) -> anyhow::Result<()> {
+    let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
+    parent
+        .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o750).create(path))
+        .with_context(|| format!("cannot make the data directory {}", path.display()))
 }

@@ -27,6 +27,7 @@ mod machine;
 mod net;
 mod preflight;
 pub mod program;
+mod shard_folders;
 mod signal;
 mod sys;
 mod visitor;

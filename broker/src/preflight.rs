@@ -6,7 +6,7 @@ use crate::sys;
 use crate::sys::runtime::choice::{Choice, Refusal, WantedRuntime, choose};
 use anyhow::{Context, anyhow, bail};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Length of the probe file: at least one block of the device.
 const PROBE_BYTES: usize = 4096;
@@ -28,9 +28,15 @@ pub(crate) fn check(
         );
     }
     open_files(files);
-    place(probe);
+    place(probe.parent().unwrap_or(probe));
     disk(probe)?;
     Ok(choice)
+}
+
+/// Checks the extra data directories. They get no probe: a full disk must not keep the shards on the others
+/// from starting.
+pub(crate) fn check_extra(folders: &[PathBuf]) {
+    folders.iter().for_each(|folder| place(folder));
 }
 
 /// The runtime that a broker gets on this host.
@@ -53,8 +59,7 @@ pub fn runtime_here() -> RuntimeHere {
 }
 
 /// Warns if the data directory does not survive a restart of the machine, or the container.
-fn place(probe: &Path) {
-    let folder = probe.parent().unwrap_or(probe);
+fn place(folder: &Path) {
     let Ok(found) = rustix::fs::statfs(folder) else { return };
     if let Some(fate) = fate(found.f_type as u64) {
         tracing::warn!("{} {fate}", folder.display());

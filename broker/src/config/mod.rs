@@ -129,10 +129,13 @@ ringmq_service::settings! {
     /// Interval between DNS lookups of name server host names. The broker registers with every
     /// resolved address, and disconnects from one that is missing from six consecutive lookups.
     namesrv_lookup: Duration = Duration::from_secs(5);
-    /// Directory in which the logs of all shards are stored.
+    /// Directory with the broker's identity and the logs of its shards.
     data_dir: PathBuf = PathBuf::from("ringmq-data");
+    /// Directories on further disks, separated by `;` or `,`. When the data directory is created, the
+    /// shards are spread over it and these. `ringmq log move` moves a shard later.
+    extra_data_dirs: Vec<PathBuf> as List = Vec::new();
     /// Number of shards, each with its own log. Fixed when the data directory is created (auto: one
-    /// per available CPU, but at most one per 256 MiB of memory).
+    /// per available CPU, but at most one per 256 MiB of memory, and at least one per directory).
     shards: Option<u16> = None;
     /// Number of threads that run the shards (auto: one per shard, but at most one per CPU).
     cores: Option<u16> = None;

@@ -3,6 +3,7 @@
 use crate::sys::runtime::choice::WantedRuntime;
 use ringmq_core::FlushMode;
 use ringmq_service::settings::{Format, Value};
+use std::path::PathBuf;
 
 /// `sync` or `async`.
 pub(super) struct Flush;
@@ -101,7 +102,7 @@ impl Value for Role {
     }
 }
 
-/// Several addresses, separated by `;` or `,`, or one URL, which may have these characters.
+/// Several paths or addresses, separated by `;` or `,`, or one URL, which may have these characters.
 pub(super) struct List;
 
 impl Format<Vec<String>> for List {
@@ -114,5 +115,16 @@ impl Format<Vec<String>> for List {
 
     fn show(list: &Vec<String>) -> String {
         list.join(";")
+    }
+}
+
+impl Format<Vec<PathBuf>> for List {
+    fn parse(text: &str) -> Result<Vec<PathBuf>, String> {
+        let paths = text.split([';', ',']).map(str::trim).filter(|path| !path.is_empty());
+        Ok(paths.map(PathBuf::from).collect())
+    }
+
+    fn show(list: &Vec<PathBuf>) -> String {
+        list.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(";")
     }
 }

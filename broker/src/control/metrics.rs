@@ -488,9 +488,11 @@ pub const METRICS: &[Metric] = &[
                unreachable.",
         source: Source::Flags(Shared::refusing),
     },
-    broker("ringmq_disk_free_bytes", "Bytes free on the disk of the data directory.", |s| {
-        s.disk.0.load(Ordering::Relaxed)
-    }),
+    broker(
+        "ringmq_disk_free_bytes",
+        "Bytes free on the disk of the data directory, or on the fullest of several.",
+        |s| s.disk.0.load(Ordering::Relaxed),
+    ),
     broker(
         "ringmq_disk_watermark_bytes",
         "Minimum free disk space, in bytes. Below it, messages are rejected.",

@@ -75,9 +75,8 @@ pub struct Shared {
     settled: AtomicBool,
     connections: AtomicI64,
     links: AtomicI64,
-    /// Free bytes on the data directory's disk, and its watermark.
+    /// Free bytes on the fullest disk, and its watermark.
     pub(crate) disk: (AtomicI64, AtomicI64),
-    disk_bytes: AtomicU64,
     /// Files with messages that shards have truncated.
     pub(crate) truncated_files: AtomicI64,
     /// Bytes sent from file to socket.
@@ -108,7 +107,6 @@ impl Shared {
             connections: AtomicI64::new(0),
             links: AtomicI64::new(0),
             disk: Default::default(),
-            disk_bytes: AtomicU64::new(0),
             truncated_files: AtomicI64::new(0),
             transferred: AtomicU64::new(0),
             recycled: AtomicU64::new(0),
@@ -233,15 +231,8 @@ impl Shared {
         has_changed
     }
 
-    /// Returns the size of the disk, its free bytes, and the watermark.
-    pub(crate) fn disk(&self) -> (u64, u64, u64) {
-        let figure = |bytes: &AtomicI64| u64::try_from(bytes.load(Ordering::Relaxed)).unwrap_or(0);
-        (self.disk_bytes.load(Ordering::Relaxed), figure(&self.disk.0), figure(&self.disk.1))
-    }
-
-    /// Sets the size of the disk, its free bytes, and the watermark.
-    pub(crate) fn disk_has(&self, total: u64, free: u64, wanted: u64) {
-        self.disk_bytes.store(total, Ordering::Relaxed);
+    /// Sets the free bytes of the fullest disk, and its watermark.
+    pub(crate) fn disk_has(&self, free: u64, wanted: u64) {
         let figure = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         self.disk.0.store(figure(free), Ordering::Relaxed);
         self.disk.1.store(figure(wanted), Ordering::Relaxed);

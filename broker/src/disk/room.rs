@@ -1,4 +1,4 @@
-//! Free space above the disk's watermark, less what is promised to files that are being made.
+//! Free space above each disk's watermark, less what is promised to files that are being made.
 //!
 //! Invariant: a whole segment is made only if the free space then stays above the watermark, also
 //! when several executors ask at the same time.
@@ -6,13 +6,62 @@
 use super::names::failed;
 use crate::config::BrokerConfig;
 use ringmq_core::DiskError;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
-/// See the module.
+/// The disks of a broker's shards.
+#[derive(Debug)]
+pub(crate) struct Rooms {
+    disks: Vec<Room>,
+    /// For each shard, the index of its disk.
+    of_shard: Vec<usize>,
+}
+
+impl Rooms {
+    /// Takes the folder of each shard, with the system's number of its disk.
+    pub(crate) fn new(
+        config: &BrokerConfig,
+        shards: impl Iterator<Item = (PathBuf, u64)>,
+    ) -> Rooms {
+        let (mut disks, mut indexes) = (Vec::new(), BTreeMap::new());
+        let of_shard = shards.map(|(folder, disk)| {
+            *indexes.entry(disk).or_insert_with(|| {
+                disks.push(Room::new(config, folder));
+                disks.len() - 1
+            })
+        });
+        Rooms { of_shard: of_shard.collect(), disks }
+    }
+
+    /// Returns the disk of a shard.
+    pub(crate) fn of(&self, shard: u16) -> &Room {
+        &self.disks[self.of_shard[usize::from(shard)]]
+    }
+
+    pub(crate) fn all(&self) -> &[Room] {
+        &self.disks
+    }
+
+    /// Returns the size and the number of shards of the disk that has the least space for each.
+    /// A disk of unknown size counts as large.
+    pub(crate) fn tightest(&self) -> Option<(u64, u16)> {
+        let sizes = self.disks.iter().enumerate().filter_map(|(index, room)| {
+            let shards = self.of_shard.iter().filter(|of| **of == index).count() as u16;
+            Some((room.look().ok().filter(|found| found.total > 0)?.total, shards))
+        });
+        sizes.min_by_key(|(total, shards)| total / u64::from(*shards))
+    }
+}
+
+/// The free space of one disk.
 #[derive(Debug)]
 pub(crate) struct Room {
-    path: PathBuf,
+    /// A folder on the disk.
+    pub(crate) path: PathBuf,
+    /// What [`Room::note`] found last.
+    noted: Mutex<Found>,
     free_bytes: AtomicU64,
     free_percent: AtomicU64,
     /// Bytes of files that are being made, which the system may not count yet.
@@ -22,12 +71,18 @@ pub(crate) struct Room {
 }
 
 /// Space on the disk, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) total: u64,
     pub(crate) free: u64,
     /// The watermark: this much is to stay free.
     pub(crate) wanted: u64,
+}
+
+impl Found {
+    pub(crate) fn has_room(&self) -> bool {
+        self.free >= self.wanted
+    }
 }
 
 /// Held while a file is being made.
@@ -44,9 +99,10 @@ impl Drop for Promise<'_> {
 }
 
 impl Room {
-    pub(crate) fn new(config: &BrokerConfig) -> Room {
+    fn new(config: &BrokerConfig, path: PathBuf) -> Room {
         Room {
-            path: config.data_dir.clone(),
+            path,
+            noted: Mutex::default(),
             free_bytes: AtomicU64::new(config.disk_free_bytes.0),
             free_percent: AtomicU64::new(config.disk_free_percent.into()),
             promised: AtomicU64::new(0),
@@ -60,8 +116,36 @@ impl Room {
         self.free_percent.store(config.disk_free_percent.into(), Ordering::Relaxed);
     }
 
-    /// Reads the free space.
-    pub(crate) fn look(&self) -> std::io::Result<Found> {
+    /// Reads the free space for [`Room::noted`], and logs if it has crossed the watermark.
+    pub(crate) fn note(&self) -> std::io::Result<Found> {
+        let found = self.look()?;
+        let before = std::mem::replace(
+            &mut *self.noted.lock().unwrap_or_else(PoisonError::into_inner),
+            found,
+        );
+        if before.has_room() != found.has_room() {
+            tracing::warn!(
+                free_mib = found.free >> 20,
+                watermark_mib = found.wanted >> 20,
+                room = found.has_room(),
+                disk_of = %self.path.display(),
+                "free disk space crossed the configured minimum"
+            );
+        }
+        Ok(found)
+    }
+
+    /// Returns the space without asking the disk.
+    pub(crate) fn noted(&self) -> Found {
+        *self.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether retired segments may be kept for later.
+    pub(crate) fn is_plenty(&self) -> bool {
+        self.noted().has_room() && !self.is_wanted()
+    }
+
+    fn look(&self) -> std::io::Result<Found> {
         let found = rustix::fs::statvfs(&self.path)?;
         let total = found.f_blocks.saturating_mul(found.f_frsize);
         let percent = total / 100 * self.free_percent.load(Ordering::Relaxed);
@@ -108,12 +192,8 @@ mod tests {
     #[test]
     fn nothing_is_promised_below_the_watermark_or_twice() {
         let folder = tempfile::tempdir().unwrap();
-        let config = BrokerConfig {
-            data_dir: folder.path().to_owned(),
-            disk_free_bytes: Bytes(4096),
-            ..BrokerConfig::default()
-        };
-        let room = Room::new(&config);
+        let config = BrokerConfig { disk_free_bytes: Bytes(4096), ..BrokerConfig::default() };
+        let room = Room::new(&config, folder.path().to_owned());
         let found = room.look().unwrap();
         assert_eq!(found.wanted, 4096);
         let most = found.free / 4 * 3;

@@ -98,9 +98,10 @@ pub fn run<T>(mut config: BrokerConfig, work: impl AsyncFnOnce(&Alone) -> T) -> 
     let (shared, threads) = (Arc::new(Shared::new(1)), Threads { beside, removals, transfers });
     let term = RoleState::new(config.role, config.role, None);
     let live = Live::open(&mut config, Layers::default())?;
+    let rooms = data.rooms(&config)?;
     let state = Arc::new(BrokerState::new(
         (config, live, term, Checks::default()),
-        data,
+        (data, rooms),
         1,
         1,
         (shared, Dial::default()),

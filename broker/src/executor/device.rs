@@ -84,7 +84,8 @@ impl Executor {
             // A short segment is the reserve for work that frees space. The watermark keeps room
             // for it.
             let is_whole = bytes >= slot.shard.borrow().config().segment_bytes_at(base);
-            let promise = if is_whole && !slot.disk.has_spare() { executor.state.room.promise(bytes).map(Some) } else { Ok(None) };
+            let room = executor.state.rooms.of(slot.number);
+            let promise = if is_whole && !slot.disk.has_spare() { room.promise(bytes).map(Some) } else { Ok(None) };
             let made = match &promise {
                 Ok(_) => slot.disk.make_segment(base, bytes).await,
                 Err(error) => Err(error.clone()),
@@ -96,7 +97,7 @@ impl Executor {
                     executor.state.control.recycled.fetch_add(recycled, Ordering::Relaxed);
                     if is_whole {
                         slot.lacks_segments.set(false);
-                        executor.state.room.was_found();
+                        room.was_found();
                     }
                 }
                 Err(error) if !slot.lacks_segments.replace(true) => tracing::error!(
@@ -145,7 +146,7 @@ impl Executor {
         let executor = Rc::clone(self);
         self.tasks.spawn(async move {
             let slot = &executor.slots[at];
-            let has_room = || executor.state.disk_has_room() && !executor.state.room.is_wanted();
+            let has_room = || executor.state.rooms.of(slot.number).is_plenty();
             slot.disk.retire(slot.number, base, has_room, |job| executor.beside(at, job)).await;
         });
     }
@@ -214,7 +215,7 @@ impl Executor {
             Done::Looked(Err(error)) => self.complete(at, Input::DiskFailed { error }),
             Done::Retired { segment, is_spare, was_to_keep } => {
                 slot.disk.retired(segment, is_spare, was_to_keep);
-                if !self.state.disk_has_room() || self.state.room.is_wanted() {
+                if !self.state.rooms.of(slot.number).is_plenty() {
                     self.drop_spares(at);
                 }
             }
@@ -424,9 +425,10 @@ mod tests {
         let (shared, threads) = (Arc::new(Shared::new(2)), Threads { beside, removals, transfers });
         let term = RoleState::new(config.role, config.role, None);
         let live = Live::open(&mut config, Layers::default()).unwrap();
+        let rooms = data.rooms(&config).unwrap();
         let state = Arc::new(BrokerState::new(
             (config, live, term, Default::default()),
-            data,
+            (data, rooms),
             2,
             1,
             (shared, Default::default()),

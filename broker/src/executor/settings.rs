@@ -22,7 +22,8 @@ impl BrokerState {
 
     /// Tells everything that reads settings.
     pub(super) fn settings_changed(&self) {
-        self.room.set(&self.live.config());
+        let config = self.live.config();
+        self.rooms.all().iter().for_each(|room| room.set(&config));
         (0..self.executors).for_each(|executor| self.mesh.ring(executor));
     }
 

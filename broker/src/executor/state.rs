@@ -12,7 +12,7 @@ use crate::control;
 use crate::data_dir::{DataDir, random_id};
 use crate::disk::beside::Beside;
 use crate::disk::removal::Removals;
-use crate::disk::room::Room;
+use crate::disk::room::Rooms;
 use crate::net::transfer::Transfers;
 use ringmq_access::quotas::Usages;
 use ringmq_access::rates::Rates;
@@ -94,7 +94,7 @@ pub(crate) struct BrokerState {
     pub(crate) dial: Dial,
     pub(crate) mesh: Mesh,
     pub(crate) threads: Threads,
-    pub(crate) room: Room,
+    pub(crate) rooms: Rooms,
     pub(crate) clock: Clock,
     /// Checks names and passwords.
     pub(crate) guard: Guard,
@@ -108,7 +108,6 @@ pub(crate) struct BrokerState {
     /// See [`crate::machine::available_memory`].
     pub(crate) available_memory: AtomicU64,
     stopping: AtomicBool,
-    disk_has_room: AtomicBool,
     lost: OnceLock<DiskError>,
     ready_shards: AtomicU32,
     stopped_shards: AtomicU32,
@@ -122,7 +121,7 @@ pub(crate) struct BrokerState {
 impl BrokerState {
     pub(crate) fn new(
         (config, live, term, checks): (BrokerConfig, Live, RoleState, Checks),
-        data: DataDir,
+        (data, rooms): (DataDir, Rooms),
         executors: usize,
         instance: u64,
         (control, dial): (Arc<control::Shared>, Dial),
@@ -130,7 +129,7 @@ impl BrokerState {
         threads: Threads,
     ) -> BrokerState {
         BrokerState {
-            room: Room::new(&config),
+            rooms,
             certificates: config.certificates(),
             config,
             live: Arc::new(live),
@@ -149,7 +148,6 @@ impl BrokerState {
             rates: Arc::default(),
             available_memory: AtomicU64::new(crate::machine::available_memory()),
             stopping: AtomicBool::new(false),
-            disk_has_room: AtomicBool::new(true),
             lost: OnceLock::new(),
             ready_shards: AtomicU32::new(0),
             stopped_shards: AtomicU32::new(0),
@@ -205,14 +203,6 @@ impl BrokerState {
 
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_disk_has_room(&self, room: bool) -> bool {
-        self.disk_has_room.swap(room, Ordering::Relaxed) != room
-    }
-
-    pub(crate) fn disk_has_room(&self) -> bool {
-        self.disk_has_room.load(Ordering::Relaxed)
     }
 
     /// A restart would not find the data directory, for this reason.

@@ -22,7 +22,7 @@ const SECOND_US: u64 = 1_000_000;
 pub(crate) async fn run(executor: Rc<Executor>) {
     let (mut next_second, mut next_minute) = (0, 0);
     let mut stop_seen = None;
-    let (mut had_room, mut was_confirmed) = (true, false);
+    let (mut had_room, mut was_confirmed) = (vec![true; executor.slots.len()], false);
     let mut faults_logged_us = None;
     while !executor.has_finished() {
         let now = executor.state.now();
@@ -42,16 +42,15 @@ pub(crate) async fn run(executor: Rc<Executor>) {
                 executor.drive(at, now, Input::Routes(routes));
             }
         }
-        let has_room = executor.state.disk_has_room();
-        if std::mem::replace(&mut had_room, has_room) != has_room {
-            for at in 0..executor.slots.len() {
+        for (at, had_room) in had_room.iter_mut().enumerate() {
+            let room = executor.state.rooms.of(executor.slots[at].number);
+            let has_room = room.noted().has_room();
+            if std::mem::replace(had_room, has_room) != has_room {
                 if !has_room {
                     executor.drop_spares(at);
                 }
                 executor.drive(at, now, Input::DiskHasRoom(has_room));
             }
-        }
-        for at in 0..executor.slots.len() {
             executor.report_overdue(at);
             if let Some(error) = executor.state.lost()
                 && executor.slots[at].shard.borrow().failure().is_none()
@@ -59,7 +58,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
                 executor.drive(at, now, Input::DiskFailed { error: error.clone() });
             }
             // Another shard may need the space now, while this one keeps files for later.
-            if executor.state.room.is_wanted() && executor.slots[at].disk.has_spare() {
+            if room.is_wanted() && executor.slots[at].disk.has_spare() {
                 executor.drop_spares(at);
             }
         }
@@ -141,12 +140,12 @@ fn each_second(executor: &Rc<Executor>) {
         let mut shard = slot.shard.borrow_mut();
         let latency = slot.latency.borrow();
         let p99_us = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) / 1000;
-        let (disk_bytes, disk_free, disk_reserve) = executor.state.control.disk();
+        let disk = executor.state.rooms.of(slot.number).noted();
         shard.set_host(Host {
             connections: executor.connections.count_of(slot.number),
-            disk_bytes,
-            disk_free,
-            disk_reserve,
+            disk_bytes: disk.total,
+            disk_free: disk.free,
+            disk_reserve: disk.wanted,
             append_p99_us: p99_us(&latency.append),
             flush_p99_us: p99_us(&latency.flush),
             busy_us,

@@ -624,11 +624,11 @@ pub struct ShardStatus {
     pub follows: bool,
     /// Slaves that replicate this shard's log.
     pub slaves: Vec<SlaveStatus>,
-    /// Size of the disk with the broker's data directory, in bytes; 0 from brokers of 0.1.0.
+    /// Size of the disk with the shard's log, in bytes; 0 from brokers of 0.1.0.
     pub disk_bytes: u64,
     /// Free space on this disk.
     pub disk_free_bytes: u64,
-    /// The broker refuses messages while less than this is free.
+    /// The shard refuses messages while less than this is free.
     pub disk_reserve_bytes: u64,
     /// 99 of 100 messages were stored and acknowledged within this time since the start.
     pub append_p99: Duration,

@@ -70,11 +70,13 @@ pub(super) struct Faults {
     /// Whether a broker is avoided after it answered late. Otherwise its answer ends that.
     avoids_slow: bool,
     known: HashMap<Arc<str>, (Fault, Instant)>,
+    /// Shards whose disk is full or has failed, and until when they are avoided. Others may have another disk.
+    shards: HashMap<(Arc<str>, u16), Instant>,
 }
 
 impl Faults {
     pub(super) fn new(avoids_slow: bool) -> Faults {
-        Faults { avoids_slow, known: HashMap::new() }
+        Faults { avoids_slow, known: HashMap::new(), shards: HashMap::new() }
     }
 
     /// Notes that an answer took this long.
@@ -106,6 +108,17 @@ impl Faults {
         self.known.insert(Arc::clone(broker), (Fault::Failed, now + AVOID_FAILED));
     }
 
+    /// Notes that the shard of a target cannot write.
+    pub(super) fn shard_failed(&mut self, target: &Target, now: Instant) {
+        self.shards.retain(|_, until| *until > now);
+        self.shards.insert((Arc::clone(&target.queue.broker), target.shard), now + AVOID_FAILED);
+    }
+
+    pub(super) fn avoids_shard(&self, target: &Target, now: Instant) -> bool {
+        let until = || self.shards.get(&(Arc::clone(&target.queue.broker), target.shard));
+        !self.shards.is_empty() && until().is_some_and(|until| *until > now)
+    }
+
     /// The fault for which a broker is avoided, and until when.
     fn avoided(&self, broker: &str, now: Instant) -> Option<(Fault, Instant)> {
         self.known.get(broker).filter(|(_, until)| *until > now).copied()
@@ -132,17 +145,23 @@ impl Faults {
         let count = targets.len();
         let order = (0..count).map(|step| (*cursor + step) % count);
         let faults = |index: &usize| {
-            let Target { queue, is_here, .. } = &targets[*index];
+            let target @ Target { queue, is_here, .. } = &targets[*index];
             let avoided = self.avoided(&queue.broker, now);
             // A message that already failed on another broker goes rather to a slow one than to one
             // that failed, too.
             let fault = besides.and(avoided).map(|(fault, _)| fault);
             let until = avoided.map(|(_, until)| until);
-            (!is_here, besides == Some(&*queue.broker), fault, until)
+            (
+                !is_here,
+                self.avoids_shard(target, now),
+                besides == Some(&*queue.broker),
+                fault,
+                until,
+            )
         };
         let chosen = order
             .clone()
-            .find(|index| faults(index) == (false, false, None, None))
+            .find(|index| faults(index) == (false, false, false, None, None))
             .or_else(|| order.min_by_key(faults))?;
         *cursor = (chosen + 1) % count;
         Some(chosen)

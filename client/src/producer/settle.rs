@@ -87,6 +87,11 @@ impl Engine {
             return end(state, lane, batch, error);
         }
         let queue = Arc::clone(&state.lanes[lane].queue);
+        if let (Some(Status::DiskFull | Status::ShardFailed), Some(target)) =
+            (error.status(), &state.lanes[lane].target)
+        {
+            state.faults.shard_failed(target, now);
+        }
         match (retry, error.status()) {
             (Retry::Elsewhere, Some(Status::Busy)) => {
                 state.faults.waited(&queue.broker, LATE, now);

@@ -218,15 +218,20 @@ impl State {
         topic.next_lane(lanes, faults, (lanes[lane].class, queue.id), Some(&queue.broker), now)
     }
 
-    /// Returns a lane on another broker that works, or works at least better than this lane's.
+    /// Returns a lane on another broker that works, or works at least better than this lane's. Or one on the
+    /// same broker, if only this lane's shard cannot write.
     pub(super) fn better_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
         let other = self.other_lane(lane, now)?;
         let (broker, own) = (&self.lanes[other].queue.broker, &self.lanes[lane].queue.broker);
         let fault = self.faults.of(broker, now);
-        let is_better = broker != own
-            && self.lanes[other].is_here()
-            && (fault == Fault::None || fault < self.faults.of(own, now));
-        is_better.then_some(other)
+        let is_avoided = |lane: usize| {
+            self.lanes[lane].target.as_ref().is_some_and(|it| self.faults.avoids_shard(it, now))
+        };
+        let is_better = match broker == own {
+            true => is_avoided(lane) && !is_avoided(other),
+            false => fault == Fault::None || fault < self.faults.of(own, now),
+        };
+        (is_better && self.lanes[other].is_here()).then_some(other)
     }
 
     /// Whether its messages can only go to a broker that is away, failed or does not answer.

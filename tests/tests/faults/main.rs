@@ -16,5 +16,6 @@ mod packages;
 mod partitions;
 mod power_loss;
 mod secure_cluster;
+mod several_disks;
 mod small_disk;
 mod templates;

@@ -358,6 +358,18 @@ fn a_master_with_a_full_disk_is_replaced() {
     assert_stored(&mut set, 400);
 }
 
+#[test]
+fn a_master_that_loses_one_of_its_disks_is_replaced() {
+    let folder = folder();
+    let (mut set, extra) = (patient_set(folder.path()), folder.path().join("extra"));
+    set.add_flags(Replica(0), &[&format!("--extra-data-dirs={}", extra.display())]);
+    start(&mut set);
+    std::fs::rename(&extra, folder.path().join("unmounted")).unwrap();
+    next_master(&mut set);
+    send(&set, numbers(200..400));
+    assert_stored(&mut set, 400);
+}
+
 /// A library that sets the wall clock of a process four days ahead.
 const CLOCK_AHEAD: &str = "
 #define _GNU_SOURCE

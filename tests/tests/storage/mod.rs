@@ -7,4 +7,5 @@ mod kill_nine;
 mod lost_files;
 mod readable_offsets;
 mod retention;
+mod several_disks;
 mod stored;

@@ -21,6 +21,8 @@ pub enum LogVerb {
     },
     /// Back up and verify a broker's data directory, even while the broker is running
     Copy(Copy),
+    /// Move a shard of a stopped broker to a directory on another disk
+    Move(MoveShard),
     /// Compare the logs of two brokers of a replica set; exits with 1 if they differ
     Diff {
         /// Data directory of one broker, or one shard's folder in it
@@ -76,6 +78,19 @@ pub struct Copy {
     /// A broker's data directory
     pub from: PathBuf,
     /// Destination directory; must be new or empty
+    pub to: PathBuf,
+}
+
+/// `log move`.
+#[derive(Debug, Args)]
+pub struct MoveShard {
+    /// The broker's data directory
+    pub dir: PathBuf,
+    /// Number of the shard
+    #[arg(long, value_name = "N")]
+    pub shard: u16,
+    /// Directory that gets the shard's folder: one of the broker's `extra_data_dirs`, or its data directory
+    #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
 }
 

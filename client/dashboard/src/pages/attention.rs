@@ -2,6 +2,7 @@
 
 use super::Context;
 use crate::cluster::BrokerRow;
+use ringmq_inspect::cluster::fullest;
 use ringmq_inspect::findings::{self, Finding, Kind, Urgency};
 
 /// Most findings on the first page.
@@ -13,9 +14,9 @@ pub(super) struct Note {
     pub(super) link: String,
 }
 
-/// How full a broker's disk is, and from where on it refuses messages, in percent.
+/// How full a broker's fullest disk is, and from where on it refuses messages, in percent.
 pub(super) fn disk(broker: &BrokerRow) -> Option<(u64, u64, u64)> {
-    let status = &broker.shards.first()?.status;
+    let status = fullest(broker.shards.iter().map(|shard| &shard.status))?;
     let all = status.disk_bytes;
     let percent = |free: u64| all.saturating_sub(free).saturating_mul(100) / all.max(1);
     // Some file systems have no size.

@@ -10,7 +10,15 @@ const PAST_MIN: Duration = Duration::from_secs(600);
 /// Pause between two remembered values.
 const STEP: Duration = Duration::from_secs(60);
 
-/// Free space of a disk over time.
+/// The shard whose disk has the least space above its watermark.
+pub fn fullest<'a>(shards: impl IntoIterator<Item = &'a ShardStatus>) -> Option<&'a ShardStatus> {
+    let left =
+        |it: &&ShardStatus| i128::from(it.disk_free_bytes) - i128::from(it.disk_reserve_bytes);
+    // A shard that has not measured its disk yet comes last.
+    shards.into_iter().min_by_key(|it| (it.disk_bytes == 0, left(it)))
+}
+
+/// Free space of a broker's fullest disk over time.
 #[derive(Debug, Default)]
 pub(super) struct Disk(VecDeque<(Instant, u64)>);
 

@@ -19,6 +19,7 @@ pub(crate) mod unread;
 mod upkeep;
 
 pub use dead_letters::DeadLetters;
+pub use disk::fullest;
 pub use groups::{Expiry, GroupRow, QueueRow, State};
 pub(crate) use groups::{GroupRows, add_clients};
 pub use health::{Health, Probe, Replication};

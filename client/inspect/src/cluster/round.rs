@@ -1,7 +1,7 @@
 //! One look at the cluster: what all brokers say, joined.
 
 use super::dead_letters;
-use super::disk::Disk;
+use super::disk::{Disk, fullest};
 use super::groups::{Expiry, GroupRow, GroupRows, State, add_clients};
 use super::health::{Health, Prober};
 use super::rate::Rate;
@@ -236,7 +236,7 @@ impl Looker {
                 address: told.address.clone(),
                 silent_since: told.silent_since,
                 shards: shards.collect(),
-                full_in: told.shards.first().filter(|_| told.silent_since.is_none()).and_then(
+                full_in: fullest(&told.shards).filter(|_| told.silent_since.is_none()).and_then(
                     |status| self.disks.entry(name.clone()).or_default().note(status, now),
                 ),
                 retention: told.retention,

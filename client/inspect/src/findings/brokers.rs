@@ -2,7 +2,7 @@
 
 use super::Urgency::{Critical, Note, Warning};
 use super::{Finding, Kind, Urgency, age, broker_name, bytes, count};
-use crate::cluster::{Health, Probe, Replication, Snapshot, Upkeep};
+use crate::cluster::{Health, Probe, Replication, Snapshot, Upkeep, fullest};
 use crate::text::{about, quoted};
 use crate::thresholds::{
     CERTIFICATE_LEFT, CLOCK_JUMP, CLOCK_SKEW, DISK_FULL_IN, SLAVE_LAG, WATERMARKS_FREE,
@@ -50,9 +50,9 @@ pub fn full_slave(probe: &Probe) -> Option<String> {
     Some(format!("its disk is full: {free} are free, and its next log segment needs {needs}"))
 }
 
-/// Free bytes on a broker's disk, and the minimum. Shards are newer than the report.
+/// Free bytes on a broker's fullest disk, and the minimum. Shards are newer than the report.
 fn disk_space(probe: &Probe) -> Option<(u64, u64)> {
-    match probe.known_shards().first() {
+    match fullest(probe.known_shards()) {
         Some(shard) => Some((shard.disk_free_bytes, shard.disk_reserve_bytes)),
         None => probe.report.as_ref().ok()?.disk,
     }

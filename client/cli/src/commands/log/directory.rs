@@ -15,6 +15,7 @@ use crate::failure::{Exit, Failure};
 /// The newest known format of a data directory.
 const FORMAT: u32 = ringmq_core::Format::NEWEST.0;
 pub(super) const IDENTITY: &str = "ringmq.toml";
+pub(super) const LOCK: &str = "lock";
 /// What `ringmq config set` changed, if it did.
 pub(super) const CHANGES: &str = "config-set.toml";
 const ADVICE: &str =
@@ -71,7 +72,11 @@ impl Directory {
         if !is_dir {
             return Err(Failure::usage(format!("{} is a file", path.display()), ADVICE));
         }
-        let path = &fs::canonicalize(path).map_err(|error| failure(path, &error))?;
+        // A shard on another disk belongs to the data directory that has the link.
+        let is_linked_shard = path.is_symlink() && path.with_file_name(IDENTITY).exists();
+        let found =
+            if is_linked_shard { std::path::absolute(path) } else { fs::canonicalize(path) };
+        let path = &found.map_err(|error| failure(path, &error))?;
         if let Some(identity) = identity(path)? {
             let shards = (0..identity.shards)
                 .map(|shard| {
@@ -98,7 +103,7 @@ impl Directory {
             );
             None
         });
-        let in_use = is_in_use(parent);
+        let in_use = is_in_use(parent) || is_locked(path);
         let log = identity.as_ref().and_then(|identity| identity.log(folder.shard));
         Ok(Directory { identity, shards: vec![ShardFolder { log, ..folder }], in_use })
     }
@@ -205,9 +210,14 @@ pub(super) fn identity(path: &Path) -> Result<Option<Identity>, Failure> {
     Ok(Some(identity))
 }
 
-/// Whether a broker uses the directory. Releases the shared lock at once.
+/// Whether a broker uses the directory.
 fn is_in_use(path: &Path) -> bool {
-    let Ok(lock) = File::open(path.join("lock")) else { return false };
+    is_locked(&path.join(LOCK))
+}
+
+/// Whether a broker holds the lock of a file, or of a shard's folder on another disk. Releases the shared lock at once.
+pub(super) fn is_locked(path: &Path) -> bool {
+    let Ok(lock) = File::open(path) else { return false };
     let taken = flock(&lock, FlockOperation::NonBlockingLockShared);
     taken == Err(rustix::io::Errno::WOULDBLOCK)
 }

@@ -1,12 +1,13 @@
 //! `log`: reads a broker's files without the broker.
 //!
-//! Invariant: a broker's files are opened for reading only, and nothing is created beside them.
+//! Invariant: only `repair` and `move` change a broker's files, and only while it is stopped.
 
 mod copy;
 mod diff;
 mod directory;
 mod dump;
 mod inspect;
+mod move_shard;
 mod repair;
 mod scan;
 mod shard_copy;
@@ -22,6 +23,7 @@ pub(super) fn run(verb: &LogVerb, global: &Global) -> Result<(), Failure> {
         LogVerb::Inspect { dir } => inspect::run(dir, global),
         LogVerb::Verify { dir } => verify::run(dir, global),
         LogVerb::Copy(args) => copy::run(args, global),
+        LogVerb::Move(args) => move_shard::run(args, global),
         LogVerb::Diff { first, second } => diff::run(first, second, global),
         LogVerb::Repair { dir, from } => with_client(repair::run(dir, from, global)),
         LogVerb::Dump(args) => dump::run(args, global),

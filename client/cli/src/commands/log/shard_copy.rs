@@ -300,18 +300,18 @@ fn cut(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
 }
 
 /// A file of the copy.
-struct Target {
+pub(super) struct Target {
     file: File,
     /// End of the last write.
     end: u64,
 }
 
 impl Target {
-    fn create(path: &Path) -> io::Result<Target> {
+    pub(super) fn create(path: &Path) -> io::Result<Target> {
         Ok(Target { file: File::create(path)?, end: 0 })
     }
 
-    fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         for (part, at) in bytes.chunks(ZEROS).zip((at..).step_by(ZEROS)) {
             // Beyond the last write the file reads as zeros and needs no disk space.
             if at >= self.end && part.iter().all(|byte| *byte == 0) {
@@ -323,7 +323,7 @@ impl Target {
         Ok(())
     }
 
-    fn finish(self, bytes: u64) -> io::Result<()> {
+    pub(super) fn finish(self, bytes: u64) -> io::Result<()> {
         self.file.set_len(bytes)?;
         self.file.sync_all()
     }

@@ -66,6 +66,8 @@ struct Totals {
 impl Totals {
     fn of(shards: &[ShardStatus]) -> Totals {
         let sum = |of: fn(&ShardStatus) -> u64| shards.iter().map(of).sum();
+        let measured = shards.iter().filter(|shard| shard.disk_bytes > 0);
+        let fullest = measured.min_by_key(|shard| shard.disk_free_bytes);
         Totals {
             messages_in: sum(|shard| shard.messages_in),
             messages_out: sum(|shard| shard.messages_out),
@@ -73,12 +75,8 @@ impl Totals {
             appended: sum(|shard| shard.appended),
             flushed: sum(|shard| shard.flushed),
             log_bytes: sum(|shard| shard.log_bytes),
-            disk_bytes: shards.iter().map(|shard| shard.disk_bytes).max().unwrap_or_default(),
-            disk_free_bytes: shards
-                .iter()
-                .map(|shard| shard.disk_free_bytes)
-                .max()
-                .unwrap_or_default(),
+            disk_bytes: fullest.map_or(0, |shard| shard.disk_bytes),
+            disk_free_bytes: fullest.map_or(0, |shard| shard.disk_free_bytes),
             uptime: shards.iter().map(|shard| shard.uptime).max().unwrap_or_default(),
             is_active: shards.iter().all(|shard| shard.failed.is_none()),
         }

@@ -1,0 +1,109 @@
+//! A broker on two real disks, and moves between them that are killed.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::disk_watermark::Mount;
+use ringmq::TopicSpec;
+use ringmq_tests::cli::ringmq;
+use ringmq_tests::durability::Load;
+use ringmq_tests::server::binary;
+use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+const QUEUES: [u32; 4] = [0, 1, 2, 3];
+
+#[test]
+fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
+    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let small = Mount::new(other.path());
+    let extra = format!("--extra-data-dirs={}", small.0.display());
+    let site =
+        Site::new(folder.path(), &[&extra, "--disk-free-bytes=70 MiB", "--disk-free-percent=99"]);
+    let (broker, load) = (site.broker(), Load::new(site.broker(), 4, false));
+    let producers = load.start(broker.address());
+    eventually("messages are refused", || load.refusals() > 100);
+    load.wait_for_queues(&load.queues_on(0), 500);
+    load.verify(broker.address());
+    assert!(broker.metric("ringmq_disk_free_bytes") < f64::from(96 << 20));
+    eventually("each shard reports its disk", || {
+        let shards = site.run(async |client| client.admin().shards("broker-a").await.unwrap());
+        shards[0].refuses.is_none()
+            && shards[1].refuses.is_some()
+            && (1..=96 << 20).contains(&shards[1].disk_bytes)
+            && shards[0].disk_bytes > shards[1].disk_bytes
+    });
+    let doctor = ringmq(&site.namesrv(), "doctor");
+    assert!(doctor.code == Some(1) && doctor.out.contains("free"), "{doctor:?}");
+    site.run(async |client| {
+        let spec = TopicSpec::new("orders").queues(4).retention(Duration::from_secs(1));
+        client.admin().alter_topic(spec).await.unwrap();
+    });
+    load.wait_for_queues(&load.queues_on(1), 500);
+    site.end();
+    producers.join();
+}
+
+/// Name, owner and content of each file of a shard.
+fn files(shard: &Path) -> BTreeMap<std::ffi::OsString, (u32, Vec<u8>)> {
+    let entries = fs::read_dir(shard).unwrap().map(Result::unwrap);
+    entries
+        .map(|it| (it.file_name(), (it.metadata().unwrap().uid(), fs::read(it.path()).unwrap())))
+        .collect()
+}
+
+/// promise: ack-is-durable
+#[test]
+fn a_move_that_is_killed_at_any_step_leaves_the_shard_whole_in_one_place() {
+    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let disk = Mount::new(other.path());
+    let mut site = Site::new(folder.path(), &[]);
+    let load = Load::new(site.broker(), 4, false);
+    let producers = load.start(site.broker().address());
+    load.wait_for_queues(&QUEUES, 20);
+    site.stop(0);
+    producers.join();
+    let data = site.options[0].data_dir.canonicalize().unwrap();
+    assert!(Command::new("chown").args(["-R", "65534"]).arg(&data).status().unwrap().success());
+    let (entry, places) =
+        (data.join("shard-0001"), [disk.0.join("a"), disk.0.join("b"), data.clone()]);
+    let (original, mut kills) = (files(&entry), 0);
+    let mv = |command: &mut Command, to: &Path| {
+        command.args(["-q", "log", "move", "--shard=1", "--to"]).args([to, &data]).output().unwrap()
+    };
+    // Between two calls that change a name there is a sync, or the link is made.
+    for call in ["renameat2", "fsync", "unlinkat"] {
+        for number in 1.. {
+            let before = kills;
+            for to in &places {
+                let mut strace = Command::new("strace");
+                let inject = format!("--inject={call}:signal=KILL:when={number}");
+                strace.args(["-f", "-o", "/dev/null", &format!("--trace={call}"), &inject]);
+                kills += usize::from(mv(strace.arg(binary("ringmq")), to).status.code().is_none());
+                assert!(files(&entry) == original, "killed at {call} {number}");
+                // As the broker's warning and the command's error advise.
+                let unused = places.iter().map(|place| place.join("shard-0001"));
+                for unused in
+                    unused.filter(|it| *it != entry && *it != entry.canonicalize().unwrap())
+                {
+                    let _ = fs::remove_dir_all(unused.with_added_extension("moving"));
+                    let _ = fs::remove_dir_all(unused);
+                }
+                let again = mv(&mut Command::new(binary("ringmq")), to);
+                assert!(again.status.success(), "after {call} {number}: {again:?}");
+                assert!(files(&to.join("shard-0001")) == original && files(&entry) == original);
+            }
+            if kills == before {
+                break;
+            }
+        }
+    }
+    assert!(kills > 30, "{kills}");
+    site.start(0);
+    load.verify_all(site.broker().address());
+    site.end();
+}
