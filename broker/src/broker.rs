@@ -233,6 +233,10 @@ impl Broker {
         handle.start_executors(listener, ears, &machine, possible.kind)?;
         handle.watch = Some(watch_disk(Arc::clone(&handle.state))?);
         handle.wait_until_ready()?;
+        if let Err(error) = handle.state.data.note_complete() {
+            // A full disk must not keep the broker from starting.
+            tracing::warn!("{error:#}");
+        }
         handle.state.control.set_ready(handle.state.all_ready());
         // This comes last, because programs that wait for the broker need the CPU more.
         ringmq_blocks::keep_ready(executors * ready_bytes);

@@ -4,6 +4,7 @@
 //! DIR/ringmq.toml             format, identity, number of shards, identity of each log
 //! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
 //! DIR/lock                    held locked for the life of the process
+//! DIR/complete                empty; every shard has had a log
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
 //! DIR/shard-0000/<base>.log   segments: position of the first byte, 20 digits
 //! DIR/shard-0001              may be a link to another disk; see `shard_folders.rs`
@@ -164,6 +165,11 @@ impl DataDir {
     /// Returns the folder of a shard's segments.
     pub(crate) fn shard_path(&self, shard: u16) -> PathBuf {
         self.path.join(shard_folders::name(shard))
+    }
+
+    /// From here on, a shard without files keeps the broker from starting.
+    pub(crate) fn note_complete(&self) -> anyhow::Result<()> {
+        shard_folders::note_complete(&self.path, self.shards())
     }
 
     /// Returns the system's number of each shard's disk.

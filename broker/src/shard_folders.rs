@@ -3,15 +3,28 @@
 //! new shards, and every tool and release that reads a data directory finds all of them.
 //!
 //! Invariants:
-//! - a shard whose disk is offline is not made again, and no shard is made beside a folder with its name;
+//! - a shard whose disk is offline or empty is not made again, and no shard is made beside a folder with its name;
 //! - a folder is durable before its link;
 //! - a folder outside the data directory is locked, because a copy of the directory has the same links.
 
-use crate::directory::{make_private, sync_directory, sync_names_above};
+use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
 use anyhow::{Context, bail};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+
+/// This file says that every shard has had a log, so a folder without files has lost it.
+const COMPLETE: &str = "complete";
+
+/// Creates that file if it is true, and nothing less could be found after a power loss.
+pub(crate) fn note_complete(home: &Path, shards: u16) -> anyhow::Result<()> {
+    let mut folders = (0..shards).map(|shard| home.join(name(shard)));
+    if home.join(COMPLETE).exists() || !folders.clone().all(|folder| has_files(&folder)) {
+        return Ok(());
+    }
+    folders.try_for_each(|folder| sync_directory(&folder))?;
+    replace_file(&home.join(COMPLETE), "")
+}
 
 /// The name of a shard's folder, or of the link to it.
 pub(crate) fn name(shard: u16) -> String {
@@ -70,6 +83,16 @@ impl<'a> Places<'a> {
         for shard in 0..shards {
             if !self.has(shard)? {
                 new.push(shard);
+            }
+            let (entry, complete) = (self.home.join(name(shard)), self.home.join(COMPLETE));
+            if !has_files(&entry) && complete.exists() {
+                bail!(
+                    "shard {shard} has lost its log: {} is missing or empty. Mount its disk, or restore a \
+                     backup. In a replica set, empty all directories of this broker. Otherwise, to start \
+                     without these messages, remove {}",
+                    entry.display(),
+                    complete.display()
+                );
             }
         }
         for shard in new {
@@ -221,6 +244,19 @@ mod tests {
         fs::remove_file(host.home.join(name(2))).unwrap();
         let error = host.open().unwrap_err();
         assert!(error.contains("ln -s"), "{error}");
+    }
+
+    #[test]
+    fn a_folder_may_be_empty_only_until_all_had_files() {
+        let host = host();
+        let file = host.home.join(name(1)).join("file");
+        fs::remove_file(&file).unwrap();
+        note_complete(&host.home, 5).unwrap();
+        host.open().unwrap();
+        fs::write(&file, "").unwrap();
+        note_complete(&host.home, 5).unwrap();
+        fs::remove_file(&file).unwrap();
+        assert!(host.open().unwrap_err().contains("shard 1 has lost its log"));
     }
 
     #[test]

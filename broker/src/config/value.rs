@@ -120,6 +120,9 @@ impl Format<Vec<String>> for List {
 
 impl Format<Vec<PathBuf>> for List {
     fn parse(text: &str) -> Result<Vec<PathBuf>, String> {
+        if text.contains(":/") {
+            return Err(format!("{text:?} has a colon between paths: separate them by `;`"));
+        }
         let paths = text.split([';', ',']).map(str::trim).filter(|path| !path.is_empty());
         Ok(paths.map(PathBuf::from).collect())
     }

@@ -38,7 +38,10 @@ fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
             && shards[0].disk_bytes > shards[1].disk_bytes
     });
     let doctor = ringmq(&site.namesrv(), "doctor");
-    assert!(doctor.code == Some(1) && doctor.out.contains("free"), "{doctor:?}");
+    assert!(
+        doctor.code == Some(1) && doctor.out.contains("rejects messages on shard 1"),
+        "{doctor:?}"
+    );
     site.run(async |client| {
         let spec = TopicSpec::new("orders").queues(4).retention(Duration::from_secs(1));
         client.admin().alter_topic(spec).await.unwrap();

@@ -63,6 +63,12 @@ fn a_lost_disk_stops_only_its_shards_and_is_not_taken_for_an_empty_one() {
     let text = refusal(&site.options[0]);
     assert!(text.contains("shard 1 is in") && text.contains("Mount its disk"), "{text}");
     assert_eq!(fs::read_dir(&extra).unwrap().count(), 0);
+    let (data, backup) = (&site.options[0].data_dir, folder.path().join("backup"));
+    let ran = ringmq(&site.namesrv(), &format!("log copy {} {}", data.display(), backup.display()));
+    assert!(ran.err.contains("would lack its messages") && !backup.exists(), "{ran:?}");
+    fs::create_dir(extra.join("shard-0001")).unwrap();
+    assert!(refusal(&site.options[0]).contains("shard 1 has lost its log"));
+    fs::remove_dir_all(&extra).unwrap();
     fs::rename(&unmounted, &extra).unwrap();
     // The same with the first disk.
     let empty = BrokerOptions { data_dir: folder.path().join("empty"), ..site.options[0].clone() };

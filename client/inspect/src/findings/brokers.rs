@@ -104,7 +104,12 @@ impl Check<'_> {
                           whether name servers are missing"
                     .to_owned(),
             };
-            let text = format!("rejects all messages: {why}");
+            let rejecting = shards.iter().filter(|shard| shard.refuses.is_some());
+            let numbers: Vec<String> = rejecting.map(|shard| shard.shard.to_string()).collect();
+            let text = match numbers.len() == shards.len() {
+                true => format!("rejects all messages: {why}"),
+                false => format!("rejects messages on shard {}: {why}", numbers.join(", ")),
+            };
             self.add(Kind::RejectsMessages, Critical, &text, &advice);
         }
         if shards.iter().any(|shard| shard.drained) {

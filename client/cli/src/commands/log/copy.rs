@@ -30,6 +30,11 @@ pub(super) fn run(args: &Copy, global: &Global) -> Result<(), Failure> {
         let message = format!("{} has no {IDENTITY}", args.from.display());
         return Err(Failure::usage(message, "name the whole data directory of a broker"));
     }
+    if let Some(folder) = from.shards.iter().find(|folder| folder.missing) {
+        let message =
+            format!("{} is missing, so a copy would lack its messages", folder.path.display());
+        return Err(Failure::new(message, "mount its disk; `cp -aL` copies what is left"));
+    }
     prepare(&args.from, &args.to)?;
     let begun = Instant::now();
     let copied = copy(&from, args, global).inspect_err(|_| {

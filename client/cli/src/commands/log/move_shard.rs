@@ -44,12 +44,21 @@ pub(super) fn run(args: &MoveShard, global: &Global) -> Result<(), Failure> {
     }
     let name = format!("shard-{:04}", args.shard);
     let entry = home.join(&name);
-    let from = fs::canonicalize(&entry).map_err(|error| failure(&entry, &error))?;
+    let from = fs::canonicalize(&entry).map_err(|error| {
+        Failure::new(
+            format!("cannot read {}: {error}", entry.display()),
+            "mount the disk of the shard",
+        )
+    })?;
     let _lock = lock(&home, &from)?;
     let to = destination(&args.to, &home)?.join(&name);
     let steps = Move { entry, from, to };
     steps.clean_up()?;
-    if steps.from != steps.to {
+    // A bind mount gives one folder two paths.
+    let inode = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let is_there =
+        steps.from == steps.to || steps.to != steps.entry && inode(&steps.from) == inode(&steps.to);
+    if !is_there {
         let moved = steps.copy(global).and_then(|()| steps.switch());
         moved.and(steps.clean_up())?;
     }
