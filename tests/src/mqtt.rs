@@ -279,6 +279,11 @@ impl Mqtt {
 
     /// The same with other options.
     pub fn subscribe_as(&mut self, filter: &str, options: SubOpts) -> u8 {
+        self.try_subscribe(filter, options).unwrap_or_else(|other| panic!("no SUBACK, but {other}"))
+    }
+
+    /// The same if the gateway may respond otherwise. `Err`: what it did.
+    pub fn try_subscribe(&mut self, filter: &str, options: SubOpts) -> Result<u8, String> {
         let entries = vec![SubEntry::new(filter, options).expect("a filter")];
         let id = self.connection.acquire_packet_id().expect("an id is free");
         if self.is_5() {
@@ -289,9 +294,9 @@ impl Mqtt {
             self.send(subscribe.build().expect("a packet"));
         }
         match self.answer() {
-            Some(Packet::V3_1_1Suback(suback)) => suback.return_codes()[0] as u8,
-            Some(Packet::V5_0Suback(suback)) => suback.reason_codes()[0] as u8,
-            other => panic!("no SUBACK, but {other:?}"),
+            Some(Packet::V3_1_1Suback(suback)) => Ok(suback.return_codes()[0] as u8),
+            Some(Packet::V5_0Suback(suback)) => Ok(suback.reason_codes()[0] as u8),
+            other => Err(format!("{other:?}")),
         }
     }
 

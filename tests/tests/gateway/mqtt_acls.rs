@@ -6,7 +6,8 @@ use crate::access::teams::{connect, start};
 use crate::access::users::{Guarded, password};
 use ringmq::{ErrorKind, Message};
 use ringmq_tests::amqp::Amqp;
-use ringmq_tests::mqtt::{Mqtt, Version, packet::Packet};
+use ringmq_tests::mqtt::packet::{Packet, SubOpts};
+use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::server::Process;
 use ringmq_tests::wait::eventually;
 
@@ -87,9 +88,10 @@ fn a_deny_rule_of_either_kind_overrides_and_ends_subscriptions() {
     assert_eq!(narrow.arrived().unwrap().name, "cars/1/place");
     cluster.ok(&["acl", "create", "cars", "--deny=all", "--topic=mqtt"]);
     assert_eq!(publishes(&mut car, "cars/1/place", 1, false), DENIED);
+    // A subscription that the gateway accepts just before it learns of the rule ends with a DISCONNECT.
     eventually("it may not subscribe", || {
         publishes(&mut device(&second, "cars", "2"), "cars/2/a", 1, false) == DENIED
-            && device(&second, "cars", "3").subscribe("cars/3/a", 1) != 1
+            && device(&second, "cars", "3").try_subscribe("cars/3/a", SubOpts::new()) == Ok(DENIED)
     });
 
     for (rule, why) in [
