@@ -27,20 +27,22 @@ pub fn unattended(message: Message, unattended: bool) -> Message {
 }
 
 /// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. `None`: it holds the messages back.
-pub async fn pull_limited(
-    admin: &Admin,
-    queue: &Queue,
+pub fn pull_limited<'a>(
+    admin: &'a Admin,
+    queue: &'a Queue,
     offset: u64,
     max: usize,
-) -> Result<Option<Pulled>> {
-    // Brokers limit the reads that wait.
-    let pulled = admin.pull_within(queue, offset, max, Duration::from_millis(1)).await?;
-    if pulled.next_offset != offset {
-        return Ok(Some(pulled));
-    }
-    // To such a read, a queue that is held back looks as if it ended here.
-    let next = admin.pull(queue, offset, 1).await?;
-    Ok(next.records.is_empty().then_some(next))
+) -> BoxFuture<'a, Result<Option<Pulled>>> {
+    Box::pin(async move {
+        // Brokers limit the reads that wait.
+        let pulled = admin.pull_within(queue, offset, max, Duration::from_millis(1)).await?;
+        if pulled.next_offset != offset {
+            return Ok(Some(pulled));
+        }
+        // To such a read, a queue that is held back looks as if it ended here.
+        let next = admin.pull(queue, offset, 1).await?;
+        Ok(next.records.is_empty().then_some(next))
+    })
 }
 
 /// Lets a producer send any kind of message to a topic of any type, as RocketMQ's brokers do.
