@@ -190,6 +190,7 @@ public final class Traffic {
             consumer.setAwaitTerminationMillisWhenShutdown(PATIENCE_MS);
             consumer.setClientRebalance(!group.equals("pop"));
             consumer.setPopInvisibleTime(10_000);
+            consumer.setMaxReconsumeTimes(1000);
             // The backoff of POP has no setting, and grows to hours.
             var backoff = consumer.getDefaultMQPushConsumerImpl().getClass().getDeclaredField("popDelayLevel");
             backoff.setAccessible(true);
@@ -221,6 +222,8 @@ public final class Traffic {
             return ConsumeConcurrentlyStatus.RECONSUME_LATER;
         }
         if (isInSource && number % 30 == 7) {
+            // Otherwise the backoff grows to hours in a long run.
+            context.setDelayLevelWhenNextConsume(4);
             return ConsumeConcurrentlyStatus.RECONSUME_LATER;
         }
         note(group, isInSource, message);
