@@ -109,7 +109,8 @@ impl Handover {
         sum: Option<i64>,
         connected: &mut Option<HashSet<String>>,
     ) -> anyhow::Result<bool> {
-        let Some(sum) = sum else { return Ok(true) };
+        // A group that has just begun on this broker has no offsets there yet.
+        let sum = sum.unwrap_or(0);
         let (known, since) =
             self.active.entry(group.name.to_owned()).or_insert((sum, Instant::now()));
         if *known != sum || group.link.has_consumers(group.name).await? {
