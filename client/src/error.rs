@@ -31,8 +31,8 @@ pub enum ErrorKind {
     Unreachable,
     /// The deadline passed, and the request had no effect.
     Timeout,
-    /// The connection broke or the deadline passed after the request was sent. The request may have
-    /// been executed.
+    /// The connection broke, the deadline passed or the broker's disk failed after the request was sent.
+    /// The request may have been executed.
     Unknown,
     /// The server has too many requests, or cannot store messages at the moment.
     Busy,
@@ -132,6 +132,9 @@ impl Error {
                 error.inner.retry_after = Some(pause);
             }
             error.inner.fence = refusal.fence();
+            if refusal.maybe_stored() {
+                error.inner.kind = ErrorKind::Unknown;
+            }
             // Offsets that the server omits are read as 0.
             if status == Status::OffsetOutOfRange && refusal.max_offset() > 0 {
                 error.inner.bounds = Some((refusal.min_offset(), refusal.max_offset()));

@@ -104,10 +104,7 @@ impl FrameBuilder {
         let parts = (opcode, FLAG_ANSWER, frame::ANY_SHARD, status, correlation);
         self.frame(out, parts, 0, |fbb| {
             let message = Some(fbb.create_string(message));
-            let RefusalArgs { retry_after_ms, shard, min_offset, max_offset, fence, .. } = *more;
-            let args =
-                RefusalArgs { message, retry_after_ms, shard, min_offset, max_offset, fence };
-            Refusal::create(fbb, &args)
+            Refusal::create(fbb, &RefusalArgs { message, ..*more })
         });
     }
 

@@ -39,11 +39,19 @@ pub(crate) struct Refuse {
     pub(crate) retry_after_ms: u32,
     pub(crate) shard: u16,
     pub(crate) fence: u32,
+    pub(crate) maybe_stored: bool,
 }
 
 pub(crate) fn refuse(status: Status, message: impl Into<String>) -> Refuse {
     let shard = ringmq_schema::frame::ANY_SHARD;
-    Refuse { status, message: message.into(), retry_after_ms: 0, shard, fence: 0 }
+    Refuse {
+        status,
+        message: message.into(),
+        retry_after_ms: 0,
+        shard,
+        fence: 0,
+        maybe_stored: false,
+    }
 }
 
 pub(crate) type Handled = Result<(), Refuse>;

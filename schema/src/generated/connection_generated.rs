@@ -1138,6 +1138,7 @@ impl<'a> Refusal<'a> {
   pub const VT_MIN_OFFSET: ::flatbuffers::VOffsetT = 10;
   pub const VT_MAX_OFFSET: ::flatbuffers::VOffsetT = 12;
   pub const VT_FENCE: ::flatbuffers::VOffsetT = 14;
+  pub const VT_MAYBE_STORED: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1155,6 +1156,7 @@ impl<'a> Refusal<'a> {
     builder.add_retry_after_ms(args.retry_after_ms);
     if let Some(x) = args.message { builder.add_message(x); }
     builder.add_shard(args.shard);
+    builder.add_maybe_stored(args.maybe_stored);
     builder.finish()
   }
 
@@ -1206,6 +1208,14 @@ impl<'a> Refusal<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Refusal::VT_FENCE, Some(0)).unwrap()}
   }
+  /// With `ShardFailed`: the request was being written when the shard failed, so a restart or a replica may have it.
+  #[inline]
+  pub fn maybe_stored(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Refusal::VT_MAYBE_STORED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Refusal<'_> {
@@ -1220,6 +1230,7 @@ impl ::flatbuffers::Verifiable for Refusal<'_> {
      .visit_field::<u64>("min_offset", Self::VT_MIN_OFFSET, false)?
      .visit_field::<u64>("max_offset", Self::VT_MAX_OFFSET, false)?
      .visit_field::<u32>("fence", Self::VT_FENCE, false)?
+     .visit_field::<bool>("maybe_stored", Self::VT_MAYBE_STORED, false)?
      .finish();
     Ok(())
   }
@@ -1231,6 +1242,7 @@ pub struct RefusalArgs<'a> {
     pub min_offset: u64,
     pub max_offset: u64,
     pub fence: u32,
+    pub maybe_stored: bool,
 }
 impl<'a> Default for RefusalArgs<'a> {
   #[inline]
@@ -1242,6 +1254,7 @@ impl<'a> Default for RefusalArgs<'a> {
       min_offset: 0,
       max_offset: 0,
       fence: 0,
+      maybe_stored: false,
     }
   }
 }
@@ -1276,6 +1289,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RefusalBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u32>(Refusal::VT_FENCE, fence, 0);
   }
   #[inline]
+  pub fn add_maybe_stored(&mut self, maybe_stored: bool) {
+    self.fbb_.push_slot::<bool>(Refusal::VT_MAYBE_STORED, maybe_stored, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RefusalBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RefusalBuilder {
@@ -1299,6 +1316,7 @@ impl ::core::fmt::Debug for Refusal<'_> {
       ds.field("min_offset", &self.min_offset());
       ds.field("max_offset", &self.max_offset());
       ds.field("fence", &self.fence());
+      ds.field("maybe_stored", &self.maybe_stored());
       ds.finish()
   }
 }

@@ -1,14 +1,15 @@
 //! promise: ack-is-durable. A broker with its shards in two directories. `faults/several_disks.rs` has real disks.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::Message;
+use ringmq::{ErrorKind, Message, Queue, TopicSpec};
 use ringmq_tests::cli::{Ran, ringmq};
 use ringmq_tests::durability::Load;
 use ringmq_tests::server::{BrokerOptions, Process};
-use ringmq_tests::site::Site;
+use ringmq_tests::site::{Site, read_topic};
 use ringmq_tests::wait::eventually;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const QUEUES: [u32; 4] = [0, 1, 2, 3];
 
@@ -41,7 +42,7 @@ fn refusal(options: &BrokerOptions) -> String {
 fn a_lost_disk_stops_only_its_shards_and_is_not_taken_for_an_empty_one() {
     let folder = tempfile::tempdir().unwrap();
     let (mut site, load, extra) = site(folder.path());
-    let payments = ringmq::TopicSpec::new("payments").queues(4);
+    let payments = TopicSpec::new("payments").queues(4);
     site.run(async |client| client.admin().create_topic(payments).await.unwrap());
     let producers = load.start(site.broker().address());
     load.wait_for_queues(&QUEUES, 200);
@@ -79,6 +80,47 @@ fn a_lost_disk_stops_only_its_shards_and_is_not_taken_for_an_empty_one() {
     );
     site.restart(0);
     load.verify_all(site.broker().address());
+    site.end();
+}
+
+#[test]
+fn a_send_in_flight_when_its_disk_fails_has_an_unknown_outcome() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut site, _, extra) = site(folder.path());
+    let unmounted = folder.path().join("unmounted");
+    let outcomes = site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("payments").queues(4)).await.unwrap();
+        let producer = client.producer("p").idempotent(true).timeout(Duration::from_secs(2));
+        let (producer, mut outcomes) = (producer.build().await.unwrap(), Vec::new());
+        for round in 0..30 {
+            if round == 20 {
+                fs::rename(&extra, &unmounted).unwrap();
+            }
+            let sends = (0..8).map(|at| {
+                let message = Message::new("payments", (round * 8 + at).to_string());
+                match at < 4 && round <= 20 {
+                    true => producer.send(message.queue(Queue::new("payments", "broker-a", at))),
+                    false => producer.send(message),
+                }
+            });
+            outcomes.extend(futures_util::future::join_all(sends).await);
+        }
+        outcomes
+    });
+    site.stop(0);
+    fs::rename(&unmounted, &extra).unwrap();
+    site.restart(0);
+    let stored = site.run(async |client| read_topic(&client, "payments").await);
+    for (number, outcome) in outcomes.iter().enumerate() {
+        let body = number.to_string();
+        let count = stored.values().flatten().filter(|it| it.body() == body.as_bytes()).count();
+        let allowed = match outcome.as_ref().map_err(ringmq::Error::kind) {
+            Ok(_) => 1..=1,
+            Err(ErrorKind::Unknown) => 0..=1,
+            Err(_) => 0..=0,
+        };
+        assert!(allowed.contains(&count), "{number} is stored {count} times: {outcome:?}");
+    }
     site.end();
 }
 

@@ -66,11 +66,12 @@ impl<M: Memory> Context<M> {
         if asker.one_way {
             return;
         }
-        let Refuse { status, message, retry_after_ms, shard, fence } = refused;
+        let Refuse { status, message, retry_after_ms, shard, fence, maybe_stored } = refused;
         let more = RefusalArgs {
             retry_after_ms: *retry_after_ms,
             shard: *shard,
             fence: *fence,
+            maybe_stored: *maybe_stored,
             ..RefusalArgs::default()
         };
         let start = out.heads.len();

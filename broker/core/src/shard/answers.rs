@@ -2,7 +2,7 @@
 
 use crate::context::waiting::{Reached, Then, Waits};
 use crate::peer::PeerMessage;
-use crate::request::push_answer;
+use crate::request::{Refuse, push_answer};
 use crate::seam::{Memory, Outbox};
 use crate::shard::Shard;
 
@@ -55,9 +55,12 @@ impl<M: Memory> Shard<M> {
     pub(super) fn refuse_waiting(&mut self, out: &mut Outbox<M::Block>) {
         let waiting = std::mem::take(&mut self.cx.waiting);
         let Err(refused) = self.cx.check_writing() else { return };
+        // Its record may have reached the disk or a slave.
+        let message = format!("the request may be stored, but {}", refused.message);
+        let unknown = Refuse { message, maybe_stored: true, ..refused };
         for waits in waiting.give_up() {
             match waits {
-                Waits::Request(asker) => self.cx.refuse(asker, &refused, out),
+                Waits::Request(asker) => self.cx.refuse(asker, &unknown, out),
                 Waits::Popped(number) => {
                     self.poppers.refuse_popped(&mut self.cx, number, &refused, out);
                 }

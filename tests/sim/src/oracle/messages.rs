@@ -247,8 +247,7 @@ impl Messages {
         // After these the messages may be stored all the same.
         let unknown = matches!(
             status,
-            Status::ShardFailed
-                | Status::Internal
+            Status::Internal
                 | Status::FlushDiskTimeout
                 | Status::FlushSlaveTimeout
                 | Status::SlaveNotAvailable

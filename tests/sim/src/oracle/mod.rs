@@ -140,7 +140,14 @@ impl Oracle {
             self.pops.heard();
         }
         self.ready.check_time(pending, when.0)?;
-        if let Reply::Refused { status, message } = reply {
+        if let Reply::Refused { status, message, maybe_stored } = reply {
+            let is_send = matches!(
+                pending.intent,
+                Intent::Produce { .. } | Intent::Begin { .. } | Intent::Retry { .. }
+            );
+            if is_send && *maybe_stored {
+                return Ok(());
+            }
             return self.refused(pending, *status, message, when);
         }
         let summary = &mut self.summary;

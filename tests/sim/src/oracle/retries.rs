@@ -81,9 +81,7 @@ impl Retries {
 
     /// The broker refused it.
     pub fn refused(&mut self, id: &[u8; 16], status: Status) -> Verdict {
-        // After these it may be stored all the same.
-        let unknown = matches!(status, Status::ShardFailed | Status::Internal);
-        if let Some(returned) = self.of(id).filter(|_| !unknown) {
+        if let Some(returned) = self.of(id) {
             if returned.delivered.is_some() {
                 return violation(format!("refused with {status}, but stored: {returned:?}"));
             }

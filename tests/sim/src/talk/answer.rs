@@ -30,7 +30,7 @@ pub fn parse(frame: &Frame<'_>, intent: &Intent) -> Verdict<Reply> {
         if message.is_empty() {
             return violation(format!("a refusal {status} without a message"));
         }
-        return Ok(Reply::Refused { status, message });
+        return Ok(Reply::Refused { status, message, maybe_stored: refusal.maybe_stored() });
     }
     if !matches!(
         intent,

@@ -288,6 +288,7 @@ pub enum Reply {
     Refused {
         status: Status,
         message: String,
+        maybe_stored: bool,
     },
     Done,
     Produced {

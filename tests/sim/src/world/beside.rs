@@ -153,7 +153,8 @@ impl World {
             return;
         };
         let (status, message) = (Status::ReadFailed, "an unreadable run".to_owned());
-        link.replies.push_back((pending.intent, Reply::Refused { status, message }));
+        link.replies
+            .push_back((pending.intent, Reply::Refused { status, message, maybe_stored: false }));
         let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
         self.events.at(at_us, Event::Answer { life: self.life, connection });
     }
