@@ -28,7 +28,7 @@ const RETENTION: Duration = Duration::from_secs(3_600);
 /// How often a gateway looks whether a topic is still where it was.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The masters that have a topic, online or not, each with the topic's ID and number of queues there.
+/// The masters with queues of a topic, online or not, each with the topic's ID and number of queues there.
 /// There are two only if a broker that was given up returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Home(BTreeSet<(Arc<str>, u32, u32)>);
@@ -36,6 +36,8 @@ pub(super) struct Home(BTreeSet<(Arc<str>, u32, u32)>);
 impl Home {
     fn of(route: &TopicRoute) -> Home {
         let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
+        // Every broker has a fixed topic, most of them without a queue.
+        let masters = masters.filter(|on| on.read_queues > 0);
         Home(masters.map(|on| (Arc::clone(&on.broker), on.topic_id, on.read_queues)).collect())
     }
 
