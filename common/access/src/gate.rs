@@ -204,6 +204,12 @@ pub fn check(
                     if is_hidden(topic) { unnamed(action, topic, what) } else { refused }
                 });
             }
+            // The gateway chooses the settings of a shared subscription, not its client.
+            Need::Of(Action::Create, group @ Resource::Group(_))
+                if caller.via == Via::MqttGateway =>
+            {
+                return judge(user, from, opcode, Need::Of(Action::Subscribe, group));
+            }
             need => return judge(user, from, opcode, need),
         };
         if known.allow(action, numbered, from) {

@@ -535,6 +535,7 @@ async fn subscribe(
         let subscribed = async {
             let mut wanted = wanted?;
             permissions::check_filter(&mqtt, (&identity, mailbox.client()), &wanted.filter).await?;
+            shared::admit(&identity, &wanted).await?;
             let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
             wanted.start = start;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);

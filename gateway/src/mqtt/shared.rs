@@ -16,9 +16,11 @@ use super::rules::Rules;
 use crate::base::NAME;
 use crate::base::invisible::{INVISIBLE, until_settled};
 use crate::base::metrics::Figures;
+use crate::base::users::Identity;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
 use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received, SimpleConsumer};
+use ringmq_schema::error::Status;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -166,11 +168,30 @@ pub(crate) async fn resume(mqtt: &Arc<Mqtt>, mailbox: &Arc<Mailbox>, wanted: Wan
     feeder
 }
 
+/// The group for a member with this QoS.
+fn spec(group: &str, qos: u8) -> GroupSpec {
+    let spec = GroupSpec::new(group).max_attempts(u16::MAX);
+    if qos == 0 { spec.note(NO_BACKLOG) } else { spec }
+}
+
+/// Creates the group of a shared subscription as its user, so that brokers apply the user's limit on groups.
+pub(crate) async fn admit(identity: &Identity, wanted: &Wanted) -> Result<(), Refusal> {
+    let Some((name, filter)) = parts(&wanted.filter).filter(|_| !identity.user.is_empty()) else {
+        return Ok(());
+    };
+    let spec = spec(&group(name, filter), wanted.qos);
+    let Err(error) = Box::pin(identity.agent.admin.create_group(spec)).await else { return Ok(()) };
+    match error.status() {
+        // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
+        Some(Status::GroupExists | Status::Denied) => Ok(()),
+        Some(Status::TooMany) => Err(Refusal::new(Reason::QuotaExceeded, error.to_string())),
+        _ => Err(Refusal::new(Reason::Unspecified, error.to_string())),
+    }
+}
+
 /// Creates the group if it is new. Returns the offsets before which a new member gets nothing.
 async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq::Result<Begin> {
-    let spec = GroupSpec::new(group).max_attempts(u16::MAX);
-    let first = if qos == 0 { spec.clone().note(NO_BACKLOG) } else { spec.clone() };
-    match mqtt.admin.create_group(first).await {
+    match mqtt.admin.create_group(spec(group, qos)).await {
         Err(error) if error.kind() != ErrorKind::Exists => return Err(error),
         _ => {}
     }
@@ -181,7 +202,7 @@ async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq:
         return Ok(Begin::new());
     }
     if qos > 0 {
-        mqtt.admin.alter_group(spec).await?;
+        mqtt.admin.alter_group(spec(group, qos)).await?;
     }
     Ok(ends.into_iter().flatten().flatten().map(|of| (of.queue, of.max_offset)).collect())
 }

@@ -103,3 +103,25 @@ fn a_deny_rule_of_either_kind_overrides_and_ends_subscriptions() {
         assert!(code != Some(0) && error.contains(why), "{error}");
     }
 }
+
+/// promise: bounded
+#[test]
+fn shared_subscriptions_count_against_the_limit_on_groups() {
+    let ([first, second], _brokers, cluster) = fleet();
+    cluster.ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
+    cluster.ok(&["user", "alter", "cars", "--max-groups=1"]);
+    assert_eq!(device(&first, "cars", "1").subscribe("$share/cars/cars/1/a", 0), 0);
+    let mut again = device(&second, "cars", "1");
+    assert_eq!(again.subscribe("$share/cars/cars/1/b", 1), 0x97);
+    assert_eq!(again.subscribe("$share/cars/cars/1/a", 1), 1);
+    assert_eq!(device(&second, "root", "all").subscribe("$share/other/cars/#", 1), 1);
+    cluster.site.runtime().block_on(async {
+        let spec = ringmq::GroupSpec::new("MQTT-cars-own").max_attempts(1);
+        let created = connect(&cluster, "cars").await.admin().create_group(spec).await;
+        assert_eq!(
+            created.unwrap_err().kind(),
+            ErrorKind::Denied,
+            "its other clients choose no settings"
+        );
+    });
+}
