@@ -1,4 +1,4 @@
-//! Tells a queue that was deleted from one whose broker is offline.
+//! Tells what was deleted from what is on an offline broker.
 
 use super::Admin;
 use crate::connection::Request;
@@ -6,6 +6,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::types::Queue;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
+use std::collections::HashMap;
 
 /// Proof that a queue does not exist: its own broker has said so. See [`Admin::gone`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,11 +29,9 @@ impl Admin {
     /// it fails with [`ErrorKind::Unreachable`], as for any other that is offline.
     pub async fn gone(&self, queue: &Queue) -> Result<Option<Gone>> {
         let operation = "find queue";
-        if !self.masters(operation).await?.iter().any(|master| master.broker == *queue.broker) {
-            let text =
-                format!("broker {} is offline, or unknown to the name servers", queue.broker);
-            return Err(Error::new(ErrorKind::Unreachable, operation, text).on(queue.to_string()));
-        }
+        self.check_online(operation, &queue.broker)
+            .await
+            .map_err(|error| error.on(queue.to_string()))?;
         let request = Request::new(Opcode::DescribeTopic, operation);
         let answer = self.ask(&queue.broker, request, |fbb| {
             let name = Some(fbb.create_string(&queue.topic));
@@ -47,5 +46,45 @@ impl Admin {
             }
         };
         Ok((!exists).then(|| Gone { queue: queue.clone() }))
+    }
+
+    pub(crate) async fn topic_ids(
+        &self,
+        broker: &str,
+        prefix: &str,
+    ) -> Result<HashMap<String, u32>> {
+        let operation = "list topics";
+        self.check_online(operation, broker).await?;
+        let answer = self.ask(broker, Request::new(Opcode::ListTopics, operation), |fbb| {
+            let prefix = Some(fbb.create_string(prefix));
+            wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
+        });
+        let answer = answer.await?;
+        let topics = answer.read::<wire::ListTopicsAnswer<'_>>(operation)?.topics();
+        Ok(topics.into_iter().flatten().map(|it| (it.name().to_owned(), it.id())).collect())
+    }
+
+    pub(crate) async fn group_ids(
+        &self,
+        broker: &str,
+        prefix: &str,
+    ) -> Result<HashMap<String, u32>> {
+        let operation = "list groups";
+        self.check_online(operation, broker).await?;
+        let answer = self.ask(broker, Request::new(Opcode::ListGroups, operation), |fbb| {
+            let prefix = Some(fbb.create_string(prefix));
+            wire::ListGroups::create(fbb, &wire::ListGroupsArgs { prefix })
+        });
+        let answer = answer.await?;
+        let groups = answer.read::<wire::ListGroupsAnswer<'_>>(operation)?.groups();
+        Ok(groups.into_iter().flatten().map(|it| (it.name().to_owned(), it.id())).collect())
+    }
+
+    async fn check_online(&self, operation: &'static str, broker: &str) -> Result<()> {
+        if self.masters(operation).await?.iter().any(|master| master.broker == broker) {
+            return Ok(());
+        }
+        let text = format!("broker {broker} is offline, or unknown to the name servers");
+        Err(Error::new(ErrorKind::Unreachable, operation, text))
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::opcode::Opcode;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,6 +79,24 @@ pub fn changed_users<'a>(
     after: u64,
 ) -> BoxFuture<'a, Result<ChangedUsers>> {
     Box::pin(admin.changed_users(broker, after))
+}
+
+/// The IDs of a broker's topics with this prefix, by name. Fails while the broker is offline.
+pub fn topic_ids<'a>(
+    admin: &'a Admin,
+    broker: &'a str,
+    prefix: &'a str,
+) -> BoxFuture<'a, Result<HashMap<String, u32>>> {
+    Box::pin(admin.topic_ids(broker, prefix))
+}
+
+/// The same for its consumer groups.
+pub fn group_ids<'a>(
+    admin: &'a Admin,
+    broker: &'a str,
+    prefix: &'a str,
+) -> BoxFuture<'a, Result<HashMap<String, u32>>> {
+    Box::pin(admin.group_ids(broker, prefix))
 }
 
 /// Verifies a record that was read from a broker's file.

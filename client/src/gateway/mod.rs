@@ -34,6 +34,6 @@ pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
 pub use internal::{
     acting_for_mqtt, any_type, binds_by, changed_users, checks, clock_ahead_ms, drain,
-    end_transaction, fenced, known_queues, lenient, ordered_topics, ping, placed_by, pull_limited,
-    raise, routed_topic_id, stored_record, topic_id, unattended,
+    end_transaction, fenced, group_ids, known_queues, lenient, ordered_topics, ping, placed_by,
+    pull_limited, raise, routed_topic_id, stored_record, topic_id, topic_ids, unattended,
 };

@@ -289,10 +289,33 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
     assert_eq!(stored(&site, "batches").into_values().flatten().count(), 3);
     let positions =
         site.run(async |client| client.admin().positions("g", Some("batches")).await.unwrap());
-    let ledger = stored(&site, "ringmq-mirror").into_values().flatten();
-    let retries = ledger.filter(|it| it.keys()[0].starts_with("retry/"));
-    assert_eq!(retries.count(), 3, "{positions:?}");
+    let retries = || {
+        let ledger = stored(&site, "ringmq-mirror").into_values().flatten();
+        ledger.filter(|it| it.keys()[0].starts_with("retry/")).count()
+    };
+    assert_eq!(retries(), 3, "{positions:?}");
     assert!(!ringmq(&here, "dlq ls").out.contains("batches"));
+
+    // That was a rehearsal. What is deleted here is copied again, the retries too.
+    let delete = |kind: &str| {
+        site.run(async |client| match kind {
+            "group g" => client.admin().delete_group("g").await.unwrap(),
+            _ => client.admin().delete_topic("batches").await.unwrap(),
+        });
+    };
+    for kind in ["group g", "topic batches"] {
+        let before = retries();
+        delete(kind);
+        expect(&check("batches"), 1, "3 retries of group g are only in the source");
+        let mut running = start_mirror(&site, &format!("{names} --topic batches --idle-group 1s"));
+        eventually("the retries are copied again", || retries() == before + 3);
+        delete(kind);
+        eventually("the mirror ends", || running.has_left());
+        assert!(running.end().contains(&format!("{kind} was deleted here")));
+        expect(&mirror("batches"), 0, "batches");
+        assert_eq!(stored(&site, "batches").into_values().flatten().count(), 3);
+        assert_eq!(retries(), before + 6);
+    }
 
     set_queues(broker, "fewer", "4");
     send(broker, ("fewer", "3"), &id("A"), (310, b"1"));
@@ -333,7 +356,7 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
     });
     // The ledger is on the first broker.
     site.stop(1);
-    expect(&mirror("timers"), 1, "broker b is offline here");
+    expect(&mirror("timers"), 1, "broker b is offline");
     site.start(1);
     let waiting = || {
         site.run(async |client| client.admin().pending_messages(Some("timers"), 9).await.unwrap())

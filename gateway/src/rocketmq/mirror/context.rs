@@ -3,8 +3,9 @@
 use super::Mirror;
 use super::cluster::{Broker, Cluster};
 use super::errors::{Logged, Outage};
-use super::ledger::{Assignment, Key, Ledger};
+use super::ledger::{Assignment, Key, Ledger, Outcome};
 use super::source::{Link, Servers};
+use super::targets::Targets;
 use anyhow::{Context as _, anyhow};
 use ringmq::{Admin, Client, ErrorKind, Queue, TopicRoute};
 use std::cell::RefCell;
@@ -17,6 +18,7 @@ pub(super) struct Context {
     pub(super) admin: Admin,
     pub(super) servers: Servers,
     pub(super) ledger: Ledger,
+    pub(super) targets: Targets,
     cluster: RefCell<Rc<Cluster>>,
     logged: Logged,
 }
@@ -43,6 +45,7 @@ impl Context {
             admin: client.admin(),
             ledger: outage.outlast(async || Ledger::open(client).await).await?,
             cluster: RefCell::new(Rc::new(cluster)),
+            targets: Targets::new(client.admin()),
             servers,
             logged,
         };
@@ -92,6 +95,21 @@ impl Context {
             .get(broker)
             .with_context(|| format!("the source has no broker {broker}"))?;
         known.link(&self.servers).await
+    }
+
+    /// Whether a retry or dead letter was copied or skipped. `None`: neither, or its copy was deleted.
+    pub(super) async fn is_copied(&self, key: Key<'_>) -> anyhow::Result<Option<bool>> {
+        let targets = match self.ledger.get(key)? {
+            None => return Ok(None),
+            Some(Outcome::Final(is_copied)) => return Ok(Some(is_copied)),
+            Some(Outcome::CopiedTo(targets)) => targets,
+        };
+        for it in targets {
+            if self.targets.id(&it.broker, it.kind, &it.name).await? != Some(it.id) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(true))
     }
 
     /// The route of a topic here, if it exists.

@@ -11,6 +11,7 @@ use super::errors::Errors;
 use super::ledger::{Assignment, Key};
 use super::progress::Board;
 use super::requests::Offsets;
+use super::targets::TargetKind;
 use crate::rocketmq::codec::configs::GroupConfig;
 use futures_util::{StreamExt, stream};
 use ringmq::{ErrorKind, GroupSettings, GroupSpec, Queue, SeekTo};
@@ -176,6 +177,7 @@ async fn copy_offset(cx: &Context, group: &str, to: &Queue, of: &[Consumed]) -> 
         |(from, to, _): &'_ Consumed| cx.ledger.get::<u64>(Key::Offset(group, from, to.topic_id));
     let known = of.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
     let pairs = || of.iter().map(|(_, _, offset)| Some(*offset)).zip(known.iter().copied());
+    cx.targets.note(&to.broker, TargetKind::Group, group).await?;
     let committed = committed(cx, group, to).await?;
     // With orphans, the same offset may mean a later message.
     let has_orphans = of.iter().any(|(_, to, _)| !to.orphans.is_empty());

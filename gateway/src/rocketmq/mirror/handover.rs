@@ -9,10 +9,11 @@ use super::copies::{self, PAGE};
 use super::errors::Permanent;
 use super::failures::{Failure, Failures, Group, Kind};
 use super::groups::{self, Groups};
-use super::ledger::{Assignment, Key};
+use super::ledger::{Assignment, Key, Outcome};
 use super::progress::Board;
 use super::records::{REAL_QUEUE, REAL_TOPIC};
 use super::source::Link;
+use super::targets::{Target, TargetKind};
 use super::waiting::Waiting;
 use crate::base::time::now_ms;
 use crate::rocketmq::codec::properties as names;
@@ -146,7 +147,7 @@ impl Copier<'_> {
         let Some(topic) = failure.topic.as_deref().filter(|topic| topics.contains(topic)) else {
             return Ok(true);
         };
-        if cx.ledger.has(key) {
+        if cx.is_copied(key).await?.is_some() {
             return Ok(true);
         }
         let queues = cx.cluster().queues(topic);
@@ -175,21 +176,42 @@ impl Copier<'_> {
                 }
                 tracing::warn!("{text}");
                 self.board.count(&queue.topic, |of| of.missed += 1);
-                cx.ledger.put(key, &false).await?;
+                cx.ledger.put(key, &Outcome::Final(false)).await?;
             }
             delivered => {
-                delivered?;
+                let targets = delivered?;
                 let is_dead = failure.kind == Kind::DeadLetter;
                 self.board.count(&queue.topic, |of| {
                     *(if is_dead { &mut of.dead_letters } else { &mut of.retries }) += 1
                 });
-                cx.ledger.put(key, &true).await?;
+                cx.ledger.put(key, &Outcome::CopiedTo(targets)).await?;
             }
         }
         Ok(true)
     }
 
+    /// Returns what holds the copy.
     async fn deliver(
+        &mut self,
+        failure: &Failure,
+        queue: &Queue,
+        original: Option<&Record>,
+    ) -> anyhow::Result<Vec<Target>> {
+        let (targets, broker) = (&self.cx.targets, &*queue.broker);
+        if failure.kind == Kind::DeadLetter {
+            self.store(failure, queue, original).await?;
+            // The first letter creates the topic. After an error, the next attempt looks for the letter.
+            let letters =
+                targets.note(broker, TargetKind::Topic, &dead_letter_topic(self.group)).await;
+            return Ok(vec![letters.inspect_err(|_| _ = self.buried.remove(self.group))?]);
+        }
+        let group = targets.note(broker, TargetKind::Group, self.group).await?;
+        let topic = targets.note(broker, TargetKind::Topic, &queue.topic).await?;
+        self.store(failure, queue, original).await?;
+        Ok(vec![group, topic])
+    }
+
+    async fn store(
         &mut self,
         failure: &Failure,
         queue: &Queue,

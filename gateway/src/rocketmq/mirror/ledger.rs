@@ -5,6 +5,7 @@
 //! - an offset, a retry or a dead letter is noted after it has arrived. After a crash in between, it is
 //!   copied again.
 
+use super::targets::Target;
 use crate::base::compacted::Table;
 use crate::base::homes;
 use anyhow::Context;
@@ -47,6 +48,16 @@ impl Assignment {
     pub(super) fn queue(&self, from: &Queue) -> Queue {
         Queue::new(Arc::clone(&from.topic), &*self.broker, self.id)
     }
+}
+
+/// What became of a retry or a dead letter.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Outcome {
+    /// Its copy lasts as long as all of these do.
+    CopiedTo(Vec<Target>),
+    /// Whether it was copied, or skipped as invalid.
+    Final(bool),
 }
 
 /// What an entry is about.

@@ -10,7 +10,7 @@
 //! | | |
 //! |---|---|
 //! | `source`, `requests`, `records`, `cluster`, `waiting`, `failures` | read the source |
-//! | `ledger`, `copies` | read what has been copied |
+//! | `ledger`, `copies`, `targets` | read what has been copied |
 //! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
 //! | `check` | compares both clusters |
 
@@ -29,6 +29,7 @@ mod progress;
 pub(crate) mod records;
 mod requests;
 mod source;
+mod targets;
 mod tasks;
 mod topics;
 mod waiting;

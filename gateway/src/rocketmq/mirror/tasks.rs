@@ -4,11 +4,12 @@ use super::Mirror;
 use super::context::Context;
 use super::copying::{BACKLOGS, Copying};
 use super::delayed::{Delayed, Standbys};
-use super::errors::{Errors, Outage};
+use super::errors::{Errors, Outage, Permanent};
 use super::groups::Groups;
 use super::handover::Handover;
 use super::ledger::{Assignment, Key};
 use super::progress::{Board, Position};
+use super::targets::TargetKind;
 use super::topics;
 use super::waiting::Waiting;
 use anyhow::Context as _;
@@ -16,6 +17,7 @@ use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture, join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use ringmq::{Client, Queue};
+use ringmq_schema::names::group_of;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -59,6 +61,7 @@ impl Tasks<'_> {
         running.push(
             self.every(DISCOVERY, async || self.discover(&|found| _ = sender.send(found)).await),
         );
+        running.push(self.every(DISCOVERY, async || self.check_targets().await));
         running.push(self.every(OFFSETS, async || self.copy_offsets().await));
         running.push(self.every(HELD, async move || self.copy_held(&mut brokers).await));
         loop {
@@ -161,6 +164,28 @@ impl Tasks<'_> {
         if !cx.options.until_end {
             // A source with many topics spends at most a fifth of its time on listing them.
             tokio::time::sleep(took * 4).await;
+        }
+        Ok(())
+    }
+
+    /// Ends the mirror if copies were deleted here whose originals the source still has.
+    async fn check_targets(&self) -> anyhow::Result<()> {
+        let cx = self.copying.cx;
+        let (deleted, cluster) = (cx.targets.deleted().await, cx.cluster());
+        let has_group = |name: &str| cluster.groups(&cx.options.source.group).contains_key(name);
+        for (kind, name) in deleted {
+            let (kind, is_in_source) = match (kind, group_of(&name)) {
+                (TargetKind::Group, _) => ("group", has_group(&name)),
+                (TargetKind::Topic, Some(group)) => ("topic", has_group(group)),
+                (TargetKind::Topic, None) => ("topic", cluster.configs(&name).next().is_some()),
+            };
+            if is_in_source {
+                let text = format!(
+                    "{kind} {name} was deleted here, with its copies. Start the mirror again to copy it \
+                     from the beginning, or choose the other topics with --topic"
+                );
+                return Err(Permanent(text).into());
+            }
         }
         Ok(())
     }

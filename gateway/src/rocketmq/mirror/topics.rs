@@ -10,6 +10,7 @@ use super::context::Context;
 use super::copies::{self, Backwards, Mark};
 use super::errors::Permanent;
 use super::ledger::{Assignment, Key};
+use super::targets::TargetKind;
 use crate::rocketmq::codec::configs::{MESSAGE_TYPE, message_type};
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
@@ -48,10 +49,11 @@ pub(super) async fn assign(
         None => create(cx, cluster, topic, sources.len()).await?,
     };
     let (mut assigned, mut new) = (Vec::new(), Vec::new());
+    let id_on = async |broker: &str| cx.targets.id(broker, TargetKind::Topic, topic).await;
     for from in sources {
-        match cx.assignment(&from, &route)? {
-            Some(to) => assigned.push((from, to)),
-            None => new.push(from),
+        match cx.ledger.get::<Assignment>(Key::Queue(&from))? {
+            Some(to) if id_on(&to.broker).await? == Some(to.topic_id) => assigned.push((from, to)),
+            _ => new.push(from),
         }
     }
     if new.is_empty() {
@@ -66,6 +68,13 @@ pub(super) async fn assign(
     let mut made = Vec::new();
     for from in new {
         let was_found = copied.contains_key(&copies::name(&from));
+        if was_found && cx.ledger.has(Key::Queue(&from)) {
+            let text = format!(
+                "topic {topic} was created again here while a mirror ran, and has only the later \
+                 messages. Delete it once more, and then start the mirror"
+            );
+            return Err(Permanent(text).into());
+        }
         let (to, floor) = match copied.remove(&copies::name(&from)) {
             Some(to) => (to, 0),
             None => {
@@ -77,6 +86,7 @@ pub(super) async fn assign(
             }
         };
         let (broker, id, topic_id) = (to.broker.to_string(), to.id, targets[&to]);
+        anyhow::ensure!(id_on(&broker).await? == Some(topic_id), "its route is outdated");
         made.push((
             from,
             Assignment { broker, id, topic_id, floor, was_found, ..Assignment::default() },

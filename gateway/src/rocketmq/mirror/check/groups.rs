@@ -27,7 +27,7 @@ pub(super) struct Left {
 
 impl Left {
     /// Counts a failure unless it has been copied. Returns whether it is settled.
-    pub(super) fn count(
+    pub(super) async fn count(
         &mut self,
         cx: &Context,
         group: &str,
@@ -38,8 +38,8 @@ impl Left {
         let key = handover::key(group, &id, failure);
         let copied = match failure.topic.as_deref() {
             Some(topic) if !topics.contains(topic) => return Ok(true),
-            Some(_) => cx.ledger.get::<bool>(key)?,
-            None => cx.ledger.get::<bool>(key)?.or(Some(false)),
+            Some(_) => cx.is_copied(key).await?,
+            None => cx.is_copied(key).await?.or(Some(false)),
         };
         self.has_popped |= matches!(failure.kind, Kind::Pop(_));
         match (copied, key) {

@@ -237,7 +237,8 @@ impl Rounds {
                 );
                 left.reviving +=
                     reviving.keys().filter(|popped| popped.group == *name).count() as u64;
-                let mut count = async |failure: Failure| left.count(cx, name, chosen, &failure);
+                let mut count =
+                    async |failure: Failure| left.count(cx, name, chosen, &failure).await;
                 failures.retries(group, waiting, &mut count).await?;
                 failures.letters(group, &mut count).await?;
                 let letters = dead_letter_topic(name);

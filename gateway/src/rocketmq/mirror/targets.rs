@@ -1,0 +1,88 @@
+//! The topics and groups of this cluster that hold copies. One that is deleted takes its copies with it, and
+//! has another ID if it is created again.
+//!
+//! Invariant: only its own broker says that one is deleted. An offline broker says nothing.
+
+use anyhow::Context as _;
+use ringmq::Admin;
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum TargetKind {
+    Topic,
+    Group,
+}
+
+/// A topic or group on one broker.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Target {
+    pub(super) kind: TargetKind,
+    pub(super) name: String,
+    pub(super) broker: String,
+    pub(super) id: u32,
+}
+
+/// IDs by name.
+type Ids = HashMap<String, u32>;
+
+/// The targets that this run has used, as it first saw them.
+pub(super) struct Targets {
+    admin: Admin,
+    seen: RefCell<BTreeMap<(String, TargetKind), Ids>>,
+}
+
+impl Targets {
+    pub(super) fn new(admin: Admin) -> Targets {
+        Targets { admin, seen: RefCell::default() }
+    }
+
+    async fn list(&self, broker: &str, kind: TargetKind, prefix: &str) -> ringmq::Result<Ids> {
+        match kind {
+            TargetKind::Topic => ringmq::gateway::topic_ids(&self.admin, broker, prefix).await,
+            TargetKind::Group => ringmq::gateway::group_ids(&self.admin, broker, prefix).await,
+        }
+    }
+
+    /// The ID of a topic or group, unless the broker does not have it.
+    pub(super) async fn id(
+        &self,
+        broker: &str,
+        kind: TargetKind,
+        name: &str,
+    ) -> anyhow::Result<Option<u32>> {
+        let key = (broker.to_owned(), kind);
+        if let Some(id) = self.seen.borrow().get(&key).and_then(|ids| ids.get(name)) {
+            return Ok(Some(*id));
+        }
+        let found = self.list(broker, kind, name).await?.remove(name);
+        let mut seen = self.seen.borrow_mut();
+        Ok(found.map(|id| *seen.entry(key).or_default().entry(name.to_owned()).or_insert(id)))
+    }
+
+    /// Notes a target that must exist.
+    pub(super) async fn note(
+        &self,
+        broker: &str,
+        kind: TargetKind,
+        name: &str,
+    ) -> anyhow::Result<Target> {
+        let id = self.id(broker, kind, name).await?;
+        let id = id.with_context(|| format!("{name} does not exist on broker {broker} here"))?;
+        Ok(Target { kind, name: name.to_owned(), broker: broker.to_owned(), id })
+    }
+
+    /// The targets that were deleted since this run first saw them.
+    pub(super) async fn deleted(&self) -> Vec<(TargetKind, String)> {
+        // A copy, because a list need not have what is first seen while it is in flight.
+        let seen = self.seen.borrow().clone();
+        let comparing = seen.into_iter().map(async |((broker, kind), ids)| {
+            let Ok(present) = self.list(&broker, kind, "").await else { return Vec::new() };
+            let gone = ids.into_iter().filter(|(name, id)| present.get(name) != Some(id));
+            gone.map(|(name, _)| (kind, name)).collect()
+        });
+        futures_util::future::join_all(comparing).await.concat()
+    }
+}
