@@ -83,6 +83,11 @@ impl Accounts {
         known.unwrap_or_else(|| watch::channel(None).1)
     }
 
+    /// Follows the time from before which the copy has every change.
+    pub(crate) fn current_at(&self) -> watch::Receiver<Option<Instant>> {
+        self.asked.subscribe()
+    }
+
     /// The user who has an access key, and what checks its signatures.
     pub(crate) fn signer(&self, access_key: &str) -> Option<(Arc<User>, SigningKey)> {
         self.users().by_access_key.get(access_key).cloned()

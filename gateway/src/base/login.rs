@@ -1,6 +1,8 @@
 //! A connection that has logged in as a user, and counts against its quotas.
 //!
-//! Invariant: it is revoked when the user is deleted, or gets another password than it came with.
+//! Invariants:
+//! - it is revoked when the user is deleted, or gets another password than it came with;
+//! - messages that no broker has judged for the user wait while the gateway may have missed a change.
 
 use super::accounts::{Accounts, Changes};
 use ringmq_access::User;
@@ -8,10 +10,17 @@ use ringmq_access::quotas::{Seat, Usage};
 use ringmq_access::scram::Keys;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// Access ends this long after a change at the latest.
+const REVOCATION: Duration = Duration::from_secs(2);
+/// Messages that wait for current users are looked at again after this time.
+const STALE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The user of an open connection.
 pub(crate) struct Login {
     changes: Changes,
+    current_at: watch::Receiver<Option<Instant>>,
     /// Of the password that it came with, if it did.
     keys: Option<Keys>,
     usage: Arc<Usage>,
@@ -30,7 +39,13 @@ impl Login {
         // The user may have changed since it was looked up.
         changes.mark_changed();
         let keys = has_password.then(|| user.keys.clone());
-        Ok(Login { changes, keys, usage: seat.usage(), _seat: seat })
+        Ok(Login {
+            changes,
+            current_at: accounts.current_at(),
+            keys,
+            usage: seat.usage(),
+            _seat: seat,
+        })
     }
 
     /// Waits until the user has changed. Returns at once after its deletion.
@@ -55,8 +70,13 @@ impl Login {
         }
     }
 
-    /// How long further messages have to wait, if the user is over its quota.
+    /// How long further messages have to wait, if the user may have changed or is over its quota.
     pub(crate) fn pause(&self) -> Option<Duration> {
+        // In this order, because the time is set after the changes.
+        let is_current = self.current_at.borrow().is_some_and(|at| at.elapsed() < REVOCATION);
+        if !is_current || self.changes.has_changed().unwrap_or(true) {
+            return Some(STALE_PAUSE);
+        }
         self.usage.received.limit()?;
         self.usage.received.pause_ms(now_us()).map(|ms| Duration::from_millis(ms.into()))
     }

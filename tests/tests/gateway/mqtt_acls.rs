@@ -125,3 +125,22 @@ fn shared_subscriptions_count_against_the_limit_on_groups() {
         );
     });
 }
+
+/// promise: teams
+#[test]
+fn a_gateway_that_was_frozen_delivers_nothing_to_a_user_who_was_deleted_meanwhile() {
+    let ([first, second], _brokers, cluster) = fleet();
+    let (mut car, mut stays) = (device(&first, "cars", "1"), device(&first, "root", "stays"));
+    assert_eq!([car.subscribe("cars/1/#", 1), stays.subscribe("cars/1/#", 1)], [1, 1]);
+    let mut root = device(&second, "root", "sender");
+    assert_eq!(publishes(&mut root, "cars/1/early", 1, false), 0);
+    assert_eq!([&mut car, &mut stays].map(|it| it.arrived().unwrap().name), ["cars/1/early"; 2]);
+    first.freeze();
+    cluster.ok(&["user", "rm", "cars"]);
+    // The time within which access must end.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    assert_eq!(publishes(&mut root, "cars/1/late", 1, false), 0);
+    first.thaw();
+    assert!(matches!(car.read(), Some(Packet::V5_0Disconnect(_))));
+    assert_eq!(stays.arrived().unwrap().name, "cars/1/late");
+}
