@@ -376,7 +376,8 @@ impl Service {
                     .learn(&told)?
                     .into_iter()
                     .for_each(|left| self.subscriptions.remove(left));
-                self.builder.done(out, code, correlation);
+                self.builder
+                    .answer(out, code, correlation, 0, |fbb| self.users.write_newer(fbb, &told));
                 Ok(())
             }
             Opcode::QueryRoute => self.query_route(peer, frame, now, out),

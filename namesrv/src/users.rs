@@ -13,7 +13,9 @@ use ringmq_access::guard::{Guard, Login, names_server};
 use ringmq_access::scram::Keys;
 use ringmq_access::{Action, Caller, Decisions, Resource, SERVER, User, gate, user};
 use ringmq_schema::access::ShareUsers;
+use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
 use ringmq_schema::error::Status;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{Frame, FrameHeader};
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, HashMap};
@@ -22,6 +24,8 @@ use std::sync::Arc;
 
 /// Most names, those of deleted users included. Brokers have the same limit.
 const USERS_MAX: usize = 10_000;
+/// A response with newer users ends after this many bytes.
+const NEWER_BYTES: usize = 256 << 10;
 /// Pause before a client that came too early tries again, ms.
 const RETRY_AFTER_MS: u32 = 200;
 
@@ -132,6 +136,40 @@ impl Users {
         }
         self.is_complete |= told.complete();
         Ok(left)
+    }
+
+    /// Writes the changes that a broker has missed, of the users that it has told.
+    pub(crate) fn write_newer(
+        &self,
+        fbb: &mut FlatBufferBuilder<'static>,
+        told: &ShareUsers<'_>,
+    ) -> WIPOffset<Definitions<'static>> {
+        let (mut newer, mut more) = (Vec::new(), false);
+        // Without access control, anybody could have told these users, and could read their keys.
+        for change in told.users().filter(|_| self.is_on).into_iter().flatten() {
+            let name = change.user().map(|user| user.name()).or(change.deleted());
+            let known = name.and_then(|name| self.all.get_key_value(name));
+            let Some((name, (changed, user))) = known.filter(|(_, it)| it.0 > change.changed())
+            else {
+                continue;
+            };
+            more = fbb.unfinished_data().len() >= NEWER_BYTES;
+            if more {
+                break;
+            }
+            let args = DefinitionArgs {
+                deleted_user: user.is_none().then(|| fbb.create_string(name)),
+                user: user.as_ref().map(|user| fbb.create_vector(&user.to_bytes())),
+                changed: *changed,
+                ..DefinitionArgs::default()
+            };
+            newer.push(Definition::create(fbb, &args));
+        }
+        let definitions = Some(fbb.create_vector(&newer));
+        Definitions::create(
+            fbb,
+            &DefinitionsArgs { definitions, more, ..DefinitionsArgs::default() },
+        )
     }
 
     /// Takes a message of an authentication. Returns the answer.

@@ -230,7 +230,7 @@ opcodes! {
     /// `ForgetBroker` → empty.
     ForgetBroker = 69, Delete, NameServer, true;
     // access.fbs
-    /// `ShareUsers` → empty: a broker tells a name server its users.
+    /// `ShareUsers` → `Definitions`: a broker tells a name server its users, and gets newer ones.
     ShareUsers = 70, Peer, NameServer, true;
     // route.fbs
     /// `RegisterGateway` → empty: the name server passes clients of RocketMQ on to the sender.

@@ -8,6 +8,7 @@
 //! Invariants:
 //! - a broker that starts asks all others before it registers at a name server, within [`SETTLE`].
 //!   So clients find no topic there that was deleted meanwhile;
+//! - it asks the name servers for newer users too, then and whenever one lists it again;
 //! - a broker that does not answer only delays this task, for the time of one request;
 //! - the lease for functions is granted when no function is left of all other brokers, or of one that has
 //!   the lease itself. The latter counts only while a name server responds: brokers that are cut off
@@ -16,7 +17,7 @@
 use super::peer::Peer;
 use super::roster::{Has, Roster};
 use super::shared::lock;
-use super::{ControlConfig, Shared, until_stopped};
+use super::{ControlConfig, Shared, missed_users, until_stopped};
 use anyhow::Context;
 use ringmq_schema::admin::{
     Definitions, QueryDefinitions, QueryDefinitionsArgs, TakeDefinitionsAnswer,
@@ -107,6 +108,7 @@ pub(super) async fn run(
         let (own, asked) = (None, BTreeMap::new());
         let mut exchange = Exchange { config, shared, roster, has_warned: false, own, asked };
         let known = exchange.list(&peers).await;
+        exchange.take_missed_users().await;
         if timeout(SETTLE, exchange.ask_all(&known)).await.is_err() {
             tracing::warn!(
                 "not all brokers reported their changes within {SETTLE:?}; the broker registers now and keeps asking"
@@ -142,6 +144,9 @@ impl Exchange {
         let mut last = String::new();
         loop {
             let doubted = timeout(PAUSE, self.shared.lease.doubted.notified()).await;
+            if doubted.is_ok() {
+                self.take_missed_users().await;
+            }
             let (known, lease) = (self.list(peers).await, &self.shared.lease);
             let is_in_doubt = doubted.is_ok() || !lease.is_valid() || !lease.is_heard();
             let begun = Instant::now();
@@ -153,6 +158,30 @@ impl Exchange {
             }
             if is_in_doubt || self.has_warned {
                 self.report_waiting(begun);
+            }
+        }
+    }
+
+    /// A slave gets its users from its master.
+    async fn take_missed_users(&mut self) {
+        let mut has_more = self.config.own.is_some();
+        while std::mem::take(&mut has_more) {
+            for page in missed_users::ask(&self.config, &self.shared).await {
+                let is_cut =
+                    frame::read_large_table::<Definitions<'_>>(&page).is_ok_and(|it| it.more());
+                let before = lock(&self.shared.users).last();
+                match self.give(&page).await {
+                    Ok(left) => {
+                        has_more |= (is_cut || left.definitions)
+                            && lock(&self.shared.users).last() > before;
+                    }
+                    Err(error) => {
+                        self.own = None;
+                        tracing::warn!(
+                            "a name server has newer users, which cannot be stored: {error:#}"
+                        );
+                    }
+                }
             }
         }
     }

@@ -16,7 +16,6 @@ use super::routes::Routes;
 use super::session::{Received, Session};
 use super::shared::lock;
 use super::topics::Topics;
-use super::users::Users;
 use super::{ControlConfig, Shared, until_stopped};
 use anyhow::{Context, bail};
 use bytes::{Buf, BytesMut};
@@ -52,7 +51,6 @@ const READ_BYTES: usize = 16 << 10;
 struct View {
     topics: Topics,
     routes: Routes,
-    users: Users,
     /// By link: the other brokers that its name server knows.
     peers: BTreeMap<usize, Vec<Known>>,
     /// The links whose list is from their present connection.
@@ -154,7 +152,6 @@ impl Links {
         for change in outgoing.topics {
             view.topics.apply(change);
         }
-        outgoing.users.into_iter().for_each(|change| view.users.apply(change));
         for (topic, shard) in outgoing.watches {
             if let Some(known) = view.routes.watch(&topic, shard) {
                 self.shared.give_routes(shard, known);
@@ -188,7 +185,7 @@ impl Links {
         session.update(&self.config, ready, (&view.topics, &view.routes), out);
         // A user may have been deleted while this broker was away.
         if self.shared.is_settled() {
-            session.share(&view.users, out);
+            session.share(&lock(&self.shared.users), out);
         }
     }
 

@@ -10,6 +10,7 @@
 
 use super::exchange::Known;
 use super::link::{Links, Name, PAUSE_MAX, PAUSE_MIN, Target, keep};
+use super::shared::lock;
 use super::{ControlConfig, Shared, members, until_stopped};
 use ringmq_addresses::Listed;
 use std::collections::BTreeMap;
@@ -96,7 +97,13 @@ pub(super) async fn follow(
             let (sender, left) = watch::channel(false);
             leave.insert(at, sender);
             let target = Target::new(at, found.len() == 1, name.clone());
-            tasks.spawn(keep(target, links.clone(), news.clone(), left));
+            let (shared, link) =
+                (links.shared.clone(), keep(target, links.clone(), news.clone(), left));
+            lock(&shared.name_servers).insert(at, spelt.clone());
+            tasks.spawn(async move {
+                link.await;
+                lock(&shared.name_servers).remove(&at);
+            });
         }
         for at in addresses.drop_missing(MISSING) {
             tracing::info!("name server {spelt} is no longer at {at}");

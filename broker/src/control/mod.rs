@@ -15,6 +15,7 @@ mod link;
 mod lookup;
 mod members;
 mod metrics;
+mod missed_users;
 mod peer;
 mod roster;
 mod routes;

@@ -7,10 +7,12 @@
 
 use super::elected::Elections;
 use super::lease::Lease;
+use super::users::Users;
 use hdrhistogram::Histogram;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
 use ringmq_core::{Figures, FunctionUsage, GroupLag};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -50,7 +52,6 @@ pub(crate) struct Published {
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     pub(crate) topics: Vec<TopicChange>,
-    pub(crate) users: Vec<UserChange>,
     pub(crate) watches: Vec<(String, u16)>,
 }
 
@@ -73,6 +74,9 @@ pub struct Shared {
     ready: AtomicBool,
     /// Other brokers were asked for their changes.
     settled: AtomicBool,
+    pub(super) users: Mutex<Users>,
+    /// The addresses of the name servers, each with the name that it was looked up by.
+    pub(super) name_servers: Mutex<BTreeMap<SocketAddr, String>>,
     connections: AtomicI64,
     links: AtomicI64,
     /// Free bytes on the fullest disk, and its watermark.
@@ -104,6 +108,8 @@ impl Shared {
             shards: (0..shards).map(|_| Shard::default()).collect(),
             ready: AtomicBool::new(false),
             settled: AtomicBool::new(false),
+            users: Mutex::default(),
+            name_servers: Mutex::default(),
             connections: AtomicI64::new(0),
             links: AtomicI64::new(0),
             disk: Default::default(),
@@ -186,7 +192,7 @@ impl Shared {
 
     /// A user was made, changed or deleted, which the name servers must learn.
     pub fn user(&self, change: UserChange) {
-        lock(&self.outgoing).users.push(change);
+        lock(&self.users).apply(change);
         self.changed.notify_one();
     }
 

@@ -207,3 +207,26 @@ fn a_new_password_on_a_broker_that_missed_a_deletion_does_not_bring_the_user_bac
     eventually("the deletion counts", || !logs_in(&b));
     assert!(!logs_in(&a));
 }
+
+/// promise: teams
+#[test]
+fn a_broker_that_returns_alone_gets_the_changes_of_its_users_from_a_name_server() {
+    let (mut brokers, cluster) = start(&["a", "b"]);
+    brokers.pop().unwrap().kill();
+    let new = cluster.file("new");
+    let logs_in = |at, user: &str, secret: &str| known(at, user, &password(secret)).1 == Status::Ok;
+    let names = cluster.site.namesrv().parse().unwrap();
+    eventually("the name server has both changes", || {
+        cluster.run("root", &["user", "rm", "alpha"]);
+        cluster
+            .run("root", &["user", "alter", "omega", "--new-password-file", new.to_str().unwrap()]);
+        logs_in(names, "omega", "new") && !logs_in(names, "alpha", "alpha")
+    });
+    brokers.pop().unwrap().kill();
+    let alone = cluster.broker("b").start();
+    let tried = [("omega", "new"), ("alpha", "alpha"), ("omega", "omega")];
+    assert_eq!(
+        tried.map(|(user, secret)| logs_in(alone.address(), user, secret)),
+        [true, false, false]
+    );
+}
