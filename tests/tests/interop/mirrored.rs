@@ -95,7 +95,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
         })
     };
     fill(broker, 0..1000, "0");
-    expect(&run("mirror check SOURCE"), 1, "no mirror has run");
+    expect(&run("mirror check SOURCE --wait 1ms"), 1, "no mirror has run");
     expect(&run("mirror SOURCE --topic absent"), 1, "the source has no topic absent");
     expect(&run("mirror SOURCE --until-end"), 1, "create the group ringmq-mirror in the source");
     create_group(broker, "ringmq-mirror");
@@ -111,6 +111,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
     fill(broker, 5000..5001, "1");
     fill(broker, 3000..3012, "0");
     create_group(broker, "g");
+    assert_eq!(run("group create g --max-consume-rate 1000000").code, Some(0));
     commit(broker, "0", "752");
     commit(broker, "1", "400");
     expect(&run("mirror SOURCE --until-end"), 1, "--skip-invalid");
@@ -284,6 +285,8 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
         let ran = check("batches");
         ran.code == Some(0) && ran.out.contains("pops in the source")
     });
+    // Broker b has taken over the ledger's topic, without a queue.
+    assert!(!running.log().contains("was replaced"));
     running.kill();
     (0..2).for_each(|_| expect(&mirror("batches"), 0, "batches"));
     assert_eq!(stored(&site, "batches").into_values().flatten().count(), 3);
@@ -326,6 +329,16 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
     expect(&mirror("fewer"), 0, "fewer");
     set_queues(broker, "fewer", "1");
     expect(&check("fewer"), 0, "safe");
+
+    assert_eq!(ringmq(&here, "topic create urgent --type priority --queues 2").code, Some(0));
+    set_queues(broker, "urgent", "3");
+    send(broker, ("urgent", "2"), &id("A"), (310, b"1"));
+    expect(&mirror("urgent"), 0, "urgent");
+    let filled = site.run(async |client| bounds(&client, "urgent").await);
+    assert_eq!(Vec::from_iter(filled.iter().filter(|it| it.1.1 > 0).map(|it| it.0.id)), [1]);
+    assert_eq!(ringmq(&here, "topic create prices --latest-per-key").code, Some(0));
+    set_queues(broker, "prices", "2");
+    expect(&check("prices"), 1, "create it with one queue");
 
     set_queues(broker, "again", "1");
     (0..6).for_each(|at| send(broker, ("again", "0"), &id(&format!("OLD{at}")), (310, b"0")));

@@ -153,10 +153,9 @@ impl Groups {
             }
             described => {
                 let mut settings = described?.settings;
-                if known
-                    .as_ref()
-                    .map_or(settings == GroupSettings::default(), |known| *known != summary)
-                {
+                let GroupSettings { max_attempts, retry, .. } = GroupSettings::default();
+                let has_defaults = settings.max_attempts == max_attempts && settings.retry == retry;
+                if known.as_ref().map_or(has_defaults, |known| *known != summary) {
                     (settings.max_attempts, settings.retry) =
                         (wanted.max_attempts, wanted.retry.clone());
                     cx.admin.alter_group(GroupSpec::new(name).settings(settings)).await?;

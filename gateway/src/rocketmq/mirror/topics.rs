@@ -59,6 +59,10 @@ pub(super) async fn assign(
     if new.is_empty() {
         return Ok(assigned);
     }
+    let is_priority = route
+        .brokers
+        .iter()
+        .any(|on| on.message_type == ringmq_schema::admin::MessageType::Priority.0);
     let targets = writable(&grow(cx, route, assigned.len() + new.len()).await?);
     let mut used: BTreeMap<&Queue, usize> = targets.keys().map(|queue| (queue, 0)).collect();
     let mut copied = unlisted_copies(cx, &new, &targets, &assigned).await?;
@@ -78,7 +82,9 @@ pub(super) async fn assign(
         let (to, floor) = match copied.remove(&copies::name(&from)) {
             Some(to) => (to, 0),
             None => {
-                let least = used.iter_mut().min_by_key(|(_, count)| **count);
+                // The number of a queue is its priority, on every broker.
+                let distance = |to: &Queue| if is_priority { to.id.abs_diff(from.id) } else { 0 };
+                let least = used.iter_mut().min_by_key(|(to, count)| (distance(to), **count));
                 let (to, count) =
                     least.with_context(|| format!("topic {topic} accepts no messages here"))?;
                 *count += 1;

@@ -23,6 +23,8 @@ pub(super) struct Left {
     pub(super) reviving: u64,
     /// It has left popped messages behind.
     pub(super) has_popped: bool,
+    /// It has left retries of consumers that own queues.
+    pub(super) has_returned: bool,
 }
 
 impl Left {
@@ -42,6 +44,7 @@ impl Left {
             None => cx.is_copied(key).await?.or(Some(false)),
         };
         self.has_popped |= matches!(failure.kind, Kind::Pop(_));
+        self.has_returned |= matches!(failure.kind, Kind::Retry(_));
         match (copied, key) {
             (Some(true), _) => {}
             (Some(false), _) => _ = self.abandoned.insert((id.to_string(), failure.attempts)),
@@ -77,6 +80,11 @@ impl Left {
             "group {group} pops in the source, and gets those retries only if it pops here too"
         );
         out.add(NONE, "pops", self.has_popped.into(), text);
+        let text = format!(
+            "group {group} has retries in %RETRY%{group}, which POP and gRPC consumers do not read here. Keep \
+             its push consumers until they are consumed"
+        );
+        out.add(NONE, "retry_topic", self.has_returned.into(), text);
     }
 }
 
@@ -145,7 +153,7 @@ pub(super) async fn offsets(
         ANY,
         "offsets",
         old,
-        format!("{} has no translated offset, or an old one: start the mirror, or restart it if the group was deleted here", what(old)),
+        format!("{} has no translated offset, or an old one: start the mirror", what(old)),
     );
     out.add(LATER, "offsets", late, format!("{} has moved on in the source", what(late)));
     let text = format!(

@@ -59,11 +59,16 @@ pub(super) async fn run(
     step: Step,
     wait: Duration,
 ) -> anyhow::Result<Comparison> {
-    anyhow::ensure!(
-        Ledger::exists(client).await?,
-        "no mirror has run in this cluster: it has no topic {}",
-        ledger::TOPIC
-    );
+    let called = Instant::now();
+    // A mirror may be starting.
+    while !Ledger::exists(client).await? {
+        anyhow::ensure!(
+            called.elapsed() < wait,
+            "no mirror has run in this cluster: it has no topic {}",
+            ledger::TOPIC
+        );
+        tokio::time::sleep(PAUSE).await;
+    }
     let (cx, mut rounds) = (Context::open(options, client).await?, Rounds::default());
     // The first round takes as long as reading all messages does, so the time counts after it.
     let mut begun = None;
@@ -224,6 +229,7 @@ impl Rounds {
             *left = Left {
                 abandoned: std::mem::take(&mut left.abandoned),
                 has_popped: left.has_popped,
+                has_returned: left.has_returned,
                 ..Left::default()
             };
         }

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 const AT_ONCE: usize = 8;
 /// The search for queues beyond the readable ones ends after this many empty ones.
 const EMPTY_QUEUES: u32 = 16;
-const AGAIN: &str = "delete the topic here, and restart the mirror";
+const AGAIN: &str = "stop the mirror, delete the topic here, and start the mirror";
 
 /// A topic as one round has found it.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ pub(super) async fn check(
         ANY,
         "queues",
         new,
-        format!("{new} queues of topic {topic} are not mirrored: start the mirror, or restart it if the topic was deleted here"),
+        format!("{new} queues of topic {topic} are not mirrored: start the mirror"),
     );
     let purged = match compared.values().any(|it| it.has_expired) {
         true => format!(", or their copies have expired or were purged. In that case, {AGAIN}"),
@@ -88,6 +88,14 @@ pub(super) async fn check(
         delayed(cx, waiting, &mut row, out).await?;
     }
     out.topics.push(row);
+    let is_split = |route: &TopicRoute| {
+        route.brokers.iter().any(|on| on.latest_per_key) && writable(route).len() > 1
+    };
+    let text = format!(
+        "topic {topic} is compacted here, and its keys stay in the queues that the source had. Producers other than \
+         RocketMQ's choose other queues, where new values do not replace them. For those, create it with one queue"
+    );
+    out.add(NONE, "compacted_queues", route.as_ref().is_some_and(is_split).into(), text);
     let is_hashed = kind(cluster, topic).is_ok_and(|kind| kind == MessageType::Fifo)
         || compared.values().any(|it| it.has_sharding_keys);
     let moves_keys =
