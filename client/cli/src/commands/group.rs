@@ -678,6 +678,11 @@ async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failu
         (Some(topic), None) => admin.reset_offsets(&args.group, topic, args.to.seek()).await?,
         (Some(_), Some(queues)) => admin.reset_queues(&args.group, queues, args.to.seek()).await?,
     };
+    if moved.is_empty() && args.topic.is_none() {
+        note(
+            "nothing was reset: the group has consumed no topic that you may see. Name one with --topic",
+        );
+    }
     let before: HashMap<&Queue, &QueueReset> =
         preview.iter().map(|reset| (&reset.queue, reset)).collect();
     let row = |(queue, to): &(Queue, u64)| reset_row(queue, *to, before.get(queue).copied());
