@@ -53,7 +53,7 @@ pub struct Broker;
 /// A broker that serves. Dropping it without [`BrokerHandle::stop`] stops it too.
 #[derive(Debug)]
 pub struct BrokerHandle {
-    address: SocketAddr,
+    port: listen::Reservation,
     advertised: String,
     http_address: Option<SocketAddr>,
     metrics_token: Option<MetricsToken>,
@@ -160,7 +160,8 @@ impl Broker {
         );
         let guard = Guard::new(dial.credentials().map(Credentials::password));
         let audit = Audit::start(config.audit_file.as_deref())?;
-        let (listener, address) = listen::bind(SocketAddr::new(config.listen, config.port))?;
+        let (listener, port) = listen::bind(SocketAddr::new(config.listen, config.port))?;
+        let address = port.address;
         let shared = Arc::new(Shared::new(shards));
         let instance = instance_now();
         let advertise = advertised(&config, address);
@@ -218,7 +219,7 @@ impl Broker {
         let bells = state.mesh.bells().context("cannot reach the executors")?;
         state.control.hear(bells);
         let mut handle = BrokerHandle {
-            address,
+            port,
             advertised: advertise,
             http_address: control.http_address(),
             metrics_token,
@@ -257,7 +258,7 @@ fn reached_from_here(address: SocketAddr) -> SocketAddr {
 impl BrokerHandle {
     /// Returns the address at which it accepts connections.
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.port.address
     }
 
     /// Returns the address that clients are told.
@@ -314,7 +315,7 @@ impl BrokerHandle {
     pub fn restart(self, stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
         // The rest of the state has to go: it holds the lock of the data directory.
         let live = Arc::clone(&self.state.live);
-        let (port, http_port) = (self.address.port(), self.http_address.map(|http| http.port()));
+        let (port, http_port) = (self.address().port(), self.http_address.map(|http| http.port()));
         let mut term = self.state.term.clone();
         // Files that were damaged meanwhile do not keep it from starting again.
         let (dial, metrics_token) = (self.state.dial.clone(), self.metrics_token);
@@ -334,6 +335,7 @@ impl BrokerHandle {
         if term.elected.is_none() {
             term.run = random_id();
         }
+        let _reserved = (self.port.clone(), self.control.as_ref().map(|it| it.http_port.clone()));
         self.stop()?;
         stopped();
         let mut config = BrokerConfig::clone(&live.config());

@@ -5,6 +5,7 @@
 
 use super::scrape::Scraper;
 use super::{ControlConfig, Shared, until_stopped};
+use crate::net::listen::{self, Reservation};
 use anyhow::Context as _;
 use ringmq_service::http::{self, Report};
 use std::net::SocketAddr;
@@ -12,14 +13,13 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-pub(super) fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
-    let listener = std::net::TcpListener::bind(address).with_context(|| {
+pub(super) fn bind(address: SocketAddr) -> anyhow::Result<(std::net::TcpListener, Reservation)> {
+    let (listener, port) = listen::open(address).with_context(|| {
         format!(
             "cannot serve metrics and health on {address} (is another broker running? set http_listen: port 0 picks one)"
         )
     })?;
-    listener.set_nonblocking(true).context("making the metrics listener non-blocking")?;
-    Ok(listener)
+    Ok((listener.into(), port))
 }
 
 /// Serves until the control plane stops. Returns at once if there is no listener.

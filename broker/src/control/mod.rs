@@ -31,6 +31,7 @@ pub use metrics::{Kind, METRICS, Metric};
 pub(crate) use scrape::Scraper;
 pub use shared::{Latency, Shared};
 
+use crate::net::listen::Reservation;
 use anyhow::{Context, anyhow, bail};
 use ringmq_addresses::Endpoint;
 use ringmq_core::config::Elected;
@@ -133,7 +134,7 @@ impl ControlConfig {
 /// reports no error.
 #[derive(Debug)]
 pub struct Control {
-    http_address: Option<SocketAddr>,
+    pub(crate) http_port: Option<Reservation>,
     stop: watch::Sender<bool>,
     ended: mpsc::Receiver<()>,
     thread: std::thread::JoinHandle<()>,
@@ -143,12 +144,7 @@ impl Control {
     /// Binds the port of metrics and health, then works on its own thread.
     pub fn start(config: ControlConfig, shared: Arc<Shared>) -> anyhow::Result<Control> {
         let roster = Roster::open(config.peers_file.clone())?;
-        let listener = config.http_listen.map(http::bind).transpose()?;
-        let http_address = listener
-            .as_ref()
-            .map(std::net::TcpListener::local_addr)
-            .transpose()
-            .context("reading the address of metrics and health")?;
+        let (listener, http_port) = config.http_listen.map(http::bind).transpose()?.unzip();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(4)
@@ -167,12 +163,12 @@ impl Control {
                 let _ = end.send(());
             })
             .context("starting the control plane's thread")?;
-        Ok(Control { http_address, stop, ended, thread })
+        Ok(Control { http_port, stop, ended, thread })
     }
 
     /// Returns the address of metrics and health.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http_address
+        self.http_port.as_ref().map(|port| port.address)
     }
 
     /// Leaves the name servers and ends the thread, within 2 s.

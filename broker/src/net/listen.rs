@@ -1,12 +1,15 @@
 //! The broker's port, and the options of its connections.
 //!
-//! Invariant: a port that is in use is an error. It is never shared.
+//! Invariants:
+//! - a port that is in use is an error. It is never shared;
+//! - a broker that changes its role keeps its ports reserved while it does not listen.
 
 use anyhow::{Context, bail};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Most connections that wait to be accepted.
@@ -19,21 +22,37 @@ const USER_TIMEOUT_MAX: Duration = Duration::from_millis(i32::MAX as u64);
 /// A silent peer is probed after this time.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Binds the broker's port.
-pub(crate) fn bind(address: SocketAddr) -> anyhow::Result<(Socket, SocketAddr)> {
-    let bound = || -> std::io::Result<(Socket, SocketAddr)> {
+/// Keeps the kernel from giving a port to an outgoing connection, or to a server that asks for any. Without a
+/// listener, connections to the port are refused.
+#[derive(Debug, Clone)]
+pub(crate) struct Reservation {
+    pub(crate) address: SocketAddr,
+    _socket: Option<Arc<Socket>>,
+}
+
+/// Listens at an address.
+pub(crate) fn open(address: SocketAddr) -> std::io::Result<(Socket, Reservation)> {
+    let bound = |address: SocketAddr| -> std::io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         // This allows a port with old connections of a broker that just ended. Two listeners still
         // exclude each other.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
-        socket.listen(BACKLOG)?;
-        // A connection may be closed before it is accepted.
-        socket.set_nonblocking(true)?;
-        let local = socket.local_addr()?.as_socket();
-        Ok((socket, local.ok_or(ErrorKind::AddrNotAvailable)?))
+        Ok(socket)
     };
-    match bound() {
+    let socket = bound(address)?;
+    let address = socket.local_addr()?.as_socket().ok_or(ErrorKind::AddrNotAvailable)?;
+    // Linux allows a second socket only until one listens. Where it is refused, the broker still serves.
+    let reservation = Reservation { address, _socket: bound(address).ok().map(Arc::new) };
+    socket.listen(BACKLOG)?;
+    // A connection may be closed before it is accepted.
+    socket.set_nonblocking(true)?;
+    Ok((socket, reservation))
+}
+
+/// Binds the broker's port.
+pub(crate) fn bind(address: SocketAddr) -> anyhow::Result<(Socket, Reservation)> {
+    match open(address) {
         Ok(bound) => Ok(bound),
         Err(error) if error.kind() == ErrorKind::AddrInUse => bail!(
             "{address} is in use by another process: choose another port with --port (0 picks one), or \
@@ -64,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_taken_port_is_refused_with_the_remedy() {
-        let (_first, address) = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let (_first, Reservation { address, .. }) = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         assert_ne!(address.port(), 0);
         let error = bind(address).unwrap_err().to_string();
         assert!(error.contains("in use") && error.contains("--port"), "{error}");
