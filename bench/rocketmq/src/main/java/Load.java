@@ -40,6 +40,11 @@ public final class Load {
     }
 
     public static void main(String[] arguments) throws Exception {
+        // The client's threads would keep the process alive, and the benchmark waiting.
+        Thread.currentThread().setUncaughtExceptionHandler((thread, error) -> {
+            error.printStackTrace();
+            System.exit(1);
+        });
         Load load = new Load(arguments[0]);
         load.waitForBroker();
         Scanner orders = new Scanner(System.in);
