@@ -535,11 +535,10 @@ async fn subscribe(
         let subscribed = async {
             let mut wanted = wanted?;
             permissions::check_filter(&mqtt, (&identity, mailbox.client()), &wanted.filter).await?;
-            shared::admit(&identity, &wanted).await?;
             let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
             wanted.start = start;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
-            let qos = Mqtt::subscribe(&mqtt, &mailbox, wanted.clone()).await?;
+            let qos = Mqtt::subscribe(&mqtt, &identity, &mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {
                 kept.finish(&mqtt, Wanted { qos, ..wanted }).await;
             }

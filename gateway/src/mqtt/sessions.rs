@@ -423,7 +423,7 @@ async fn resume(
             Err(refusal) => return Err(refusal),
         }
     }
-    Mqtt::resume(mqtt, &keeper.mailbox, allowed, places, is_unsure, at_ms).await?;
+    Mqtt::resume(mqtt, identity, &keeper.mailbox, allowed, places, is_unsure, at_ms).await?;
     keeper.run();
     keeper.save(mqtt).await?;
     if is_present {

@@ -123,6 +123,7 @@ impl Drop for Closing {
 /// Begins to take messages for a client.
 pub(crate) async fn subscribe(
     mqtt: &Arc<Mqtt>,
+    identity: &Identity,
     mailbox: &Arc<Mailbox>,
     wanted: &Wanted,
 ) -> Result<Feeder, Refusal> {
@@ -130,6 +131,7 @@ pub(crate) async fn subscribe(
     let (name, filter) = parts(&wanted.filter).unwrap_or_default();
     let group = group(name, filter);
     let rules = &mqtt.rules;
+    create(mqtt, identity, &group, wanted.qos).await?;
     let begin = join(mqtt, &group, &rules.topics(filter), wanted.qos).await.map_err(refused)?;
     let selected = selected(rules, filter);
     let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE);
@@ -146,13 +148,19 @@ pub(crate) async fn subscribe(
     Ok(Feeder(tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone(), begin)).abort_handle()))
 }
 
-/// Continues the subscription of a session. While its brokers are offline, the session goes on without it.
-pub(crate) async fn resume(mqtt: &Arc<Mqtt>, mailbox: &Arc<Mailbox>, wanted: Wanted) -> Feeder {
+/// Continues the subscription of a session. The session goes on without it while its brokers are offline, or
+/// its user may have no further group.
+pub(crate) async fn resume(
+    mqtt: &Arc<Mqtt>,
+    identity: Identity,
+    mailbox: &Arc<Mailbox>,
+    wanted: Wanted,
+) -> Feeder {
     let (mqtt, mailbox, (tell, told)) =
         (Arc::clone(mqtt), Arc::clone(mailbox), oneshot::channel::<()>());
     let task = tokio::spawn(async move {
         let _feeder = loop {
-            match subscribe(&mqtt, &mailbox, &wanted).await {
+            match subscribe(&mqtt, &identity, &mailbox, &wanted).await {
                 Ok(feeder) => break feeder,
                 Err(refusal) => {
                     tracing::info!(client = mailbox.client(), %refusal, "a shared subscription waits");
@@ -160,7 +168,7 @@ pub(crate) async fn resume(mqtt: &Arc<Mqtt>, mailbox: &Arc<Mailbox>, wanted: Wan
             }
             tokio::time::sleep(RESUMING).await;
         };
-        drop((mqtt, mailbox, tell));
+        drop((mqtt, identity, mailbox, tell));
         std::future::pending::<()>().await;
     });
     let feeder = Feeder(task.abort_handle());
@@ -174,27 +182,26 @@ fn spec(group: &str, qos: u8) -> GroupSpec {
     if qos == 0 { spec.note(NO_BACKLOG) } else { spec }
 }
 
-/// Creates the group of a shared subscription as its user, so that brokers apply the user's limit on groups.
-pub(crate) async fn admit(identity: &Identity, wanted: &Wanted) -> Result<(), Refusal> {
-    let Some((name, filter)) = parts(&wanted.filter).filter(|_| !identity.user.is_empty()) else {
-        return Ok(());
-    };
-    let spec = spec(&group(name, filter), wanted.qos);
-    let Err(error) = Box::pin(identity.agent.admin.create_group(spec)).await else { return Ok(()) };
-    match error.status() {
-        // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
-        Some(Status::GroupExists | Status::Denied) => Ok(()),
-        Some(Status::TooMany) => Err(Refusal::new(Reason::QuotaExceeded, error.to_string())),
-        _ => Err(Refusal::new(Reason::Unspecified, error.to_string())),
+/// Creates the group if it is new. The user does that, so that brokers apply its limit on groups.
+async fn create(mqtt: &Mqtt, identity: &Identity, group: &str, qos: u8) -> Result<(), Refusal> {
+    let mut created = identity.agent.admin.create_group(spec(group, qos)).await;
+    // Brokers of 0.2.0 deny it. They have no limits, and the gateway has checked the ACLs.
+    if created.as_ref().is_err_and(|error| error.status() == Some(Status::Denied)) {
+        created = mqtt.admin.create_group(spec(group, qos)).await;
+    }
+    match created {
+        Err(error) if error.status() == Some(Status::TooMany) => {
+            Err(Refusal::new(Reason::QuotaExceeded, error.to_string()))
+        }
+        Err(error) if error.kind() != ErrorKind::Exists => {
+            Err(Refusal::new(Reason::Unspecified, error.to_string()))
+        }
+        _ => Ok(()),
     }
 }
 
-/// Creates the group if it is new. Returns the offsets before which a new member gets nothing.
+/// Returns the offsets before which a new member gets nothing.
 async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq::Result<Begin> {
-    match mqtt.admin.create_group(spec(group, qos)).await {
-        Err(error) if error.kind() != ErrorKind::Exists => return Err(error),
-        _ => {}
-    }
     // Before the note is read: a member with QoS 1 that joins afterwards is owed only later messages.
     let ends = join_all(topics.iter().map(|topic| mqtt.admin.topic_stats(topic))).await;
     let settings = mqtt.admin.group_settings(group).await?;

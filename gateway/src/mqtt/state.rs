@@ -15,6 +15,7 @@ use super::shared;
 use super::start::{MARGIN, Since, Start};
 use crate::base::Base;
 use crate::base::time::unix_ms;
+use crate::base::users::Identity;
 use futures_util::future::try_join_all;
 use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
 use std::collections::hash_map::Entry;
@@ -213,6 +214,7 @@ impl Mqtt {
     /// Adds a subscription whose readers run.
     pub(crate) async fn subscribe(
         mqtt: &Arc<Mqtt>,
+        identity: &Identity,
         mailbox: &Arc<Mailbox>,
         wanted: Wanted,
     ) -> Result<u8, Refusal> {
@@ -229,7 +231,7 @@ impl Mqtt {
         let wanted = Wanted { qos, ..wanted };
         mailbox.subscribe(wanted.clone())?;
         if shared::parts(&filter).is_some() {
-            let feeder = shared::subscribe(mqtt, mailbox, &wanted).await;
+            let feeder = shared::subscribe(mqtt, identity, mailbox, &wanted).await;
             if feeder.is_err() {
                 mailbox.unsubscribe(&filter);
             }
@@ -324,6 +326,7 @@ impl Mqtt {
     /// been sent, too. `at_ms`: when the places were noted.
     pub(crate) async fn resume(
         mqtt: &Arc<Mqtt>,
+        identity: &Identity,
         mailbox: &Arc<Mailbox>,
         subscriptions: Vec<Wanted>,
         places: Places,
@@ -341,7 +344,8 @@ impl Mqtt {
         for mut wanted in subscriptions {
             if shared::parts(&wanted.filter).is_some() {
                 mailbox.subscribe(wanted.clone())?;
-                mailbox.feed(&wanted.filter, shared::resume(mqtt, mailbox, wanted.clone()).await);
+                let feeder = shared::resume(mqtt, identity.clone(), mailbox, wanted.clone()).await;
+                mailbox.feed(&wanted.filter, feeder);
                 continue;
             }
             let start = &mut wanted.start;
@@ -351,7 +355,7 @@ impl Mqtt {
                 places.keys().filter_map(|name| record::queue(name)).for_each(|it| start.know(&it));
             }
             let kept = wanted.is_owed_kept.then(|| Subscribing::new(mailbox));
-            Mqtt::subscribe(mqtt, mailbox, wanted.clone()).await?;
+            Mqtt::subscribe(mqtt, identity, mailbox, wanted.clone()).await?;
             if let Some(kept) = kept {
                 kept.finish(mqtt, wanted).await;
             }

@@ -7,9 +7,9 @@ use crate::access::users::{Guarded, password};
 use ringmq::{ErrorKind, Message};
 use ringmq_tests::amqp::Amqp;
 use ringmq_tests::mqtt::packet::{Packet, SubOpts};
-use ringmq_tests::mqtt::{Mqtt, Version};
+use ringmq_tests::mqtt::{Control, Mqtt, Socket, Version};
 use ringmq_tests::server::Process;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::wait::{PATIENCE, eventually};
 
 const DENIED: u8 = 0x87;
 
@@ -22,6 +22,10 @@ fn device(gateway: &Process, user: &str, id: &str) -> Mqtt {
 fn publishes(client: &mut Mqtt, topic: &str, qos: u8, retain: bool) -> u8 {
     client.begin(topic, qos, retain, topic.as_bytes(), Vec::new());
     client.acknowledged().unwrap()
+}
+
+fn next(socket: &mut Socket) -> Control {
+    socket.poll(PATIENCE).unwrap().remove(0)
 }
 
 /// Two gateways, and the user `cars` with one rule.
@@ -124,6 +128,39 @@ fn shared_subscriptions_count_against_the_limit_on_groups() {
             "its other clients choose no settings"
         );
     });
+}
+
+#[test]
+fn a_resumed_session_creates_no_group_beyond_the_limit() {
+    let ([first, second], _brokers, cluster) = fleet();
+    cluster.ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
+    cluster.ok(&["user", "alter", "cars", "--max-groups=1"]);
+    let session = |gateway: &Process, is_present| {
+        let address = gateway.value("mqtt").parse().unwrap();
+        let mut socket =
+            Socket::connect(address, Version::V5_0, "1", ("cars", &password("cars"))).unwrap();
+        assert_eq!(next(&mut socket), Control::Connack { code: 0, is_present });
+        socket
+    };
+    let mut car = session(&first, false);
+    car.send(&Control::Subscribe { id: 1, filter: "$share/cars/cars/1/a".to_owned(), qos: 1 });
+    assert_eq!(next(&mut car), Control::Suback { id: 1, code: 1 });
+    car.send(&Control::Disconnect { code: 0 });
+    while car.poll(PATIENCE).is_some() {}
+    drop(first);
+
+    let runtime = cluster.site.runtime();
+    let admin = runtime.block_on(connect(&cluster, "root")).admin();
+    let groups = || -> Vec<String> {
+        runtime.block_on(admin.group_settings("MQTT-cars-")).unwrap().into_keys().collect()
+    };
+    let [shared] = groups().try_into().unwrap();
+    eventually("it is deleted", || runtime.block_on(admin.delete_group(&shared)).is_ok());
+    cluster.ok(&["group", "create", "MQTT-cars-other"]);
+    let _car = session(&second, true);
+    assert_eq!(groups(), ["MQTT-cars-other"]);
+    cluster.ok(&["user", "alter", "cars", "--max-groups=2"]);
+    eventually("the subscription continues", || groups().contains(&shared));
 }
 
 /// promise: teams
