@@ -60,12 +60,29 @@ async fn ask_one(
             users::write(fbb, &changes, false)
         });
         let page = asking.await?;
-        // The response of 0.2.0 has no table.
-        let newer =
-            frame::read_large_table::<Definitions<'_>>(&page).ok().and_then(|it| it.definitions());
-        if newer.is_some_and(|newer| !newer.is_empty()) {
+        if has_users(&page)? {
             pages.push(page);
         }
     }
     Ok(pages)
+}
+
+fn has_users(page: &[u8]) -> anyhow::Result<bool> {
+    // The response of 0.2.0 has no table.
+    if page.is_empty() {
+        return Ok(false);
+    }
+    let newer = frame::read_large_table::<Definitions<'_>>(page)?.definitions();
+    Ok(newer.is_some_and(|newer| !newer.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_malformed_response_is_not_an_empty_one() {
+        assert!(has_users(&[]).is_ok_and(|has| !has));
+        assert!(has_users(&[0xff; 16]).is_err());
+    }
 }
