@@ -369,7 +369,9 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
     });
     // The ledger is on the first broker.
     site.stop(1);
-    expect(&mirror("timers"), 1, "broker b is offline");
+    let failed = mirror("timers");
+    expect(&failed, 1, "asking broker b of RingMQ");
+    expect(&failed, 1, "broker b is offline");
     site.start(1);
     let waiting = || {
         site.run(async |client| client.admin().pending_messages(Some("timers"), 9).await.unwrap())

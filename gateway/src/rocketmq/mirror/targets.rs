@@ -57,7 +57,9 @@ impl Targets {
         if let Some(id) = self.seen.borrow().get(&key).and_then(|ids| ids.get(name)) {
             return Ok(Some(*id));
         }
-        let found = self.list(broker, kind, name).await?.remove(name);
+        let listed = self.list(broker, kind, name).await;
+        let found =
+            listed.with_context(|| format!("asking broker {broker} of RingMQ"))?.remove(name);
         let mut seen = self.seen.borrow_mut();
         Ok(found.map(|id| *seen.entry(key).or_default().entry(name.to_owned()).or_insert(id)))
     }
