@@ -8,10 +8,11 @@ use super::context::Context;
 use super::copies::{self, Backwards, Mark};
 use super::delayed::Standbys;
 use super::errors::{Outage, Permanent, code_of};
+use super::gather::gather;
 use super::ledger::{Assignment, Key};
 use super::progress::{Board, Position};
 use super::records::Original;
-use super::requests::{MOST, Pulled};
+use super::requests::Pulled;
 use super::source::Link;
 use crate::base::time::{now_ms, unix_ms};
 use crate::rocketmq::codec::codes::answer;
@@ -24,8 +25,6 @@ use tokio::sync::Semaphore;
 
 /// A batch has at most 4 MiB with its headers.
 const BATCH_BYTES: usize = 2 << 20;
-/// Bytes that are gathered for a batch.
-const GATHERED_BYTES: usize = 256 << 10;
 /// Queues that read a backlog at the same time. Each holds two batches.
 pub(super) const BACKLOGS: usize = 32;
 /// Batches of a backlog that a queue copies before the next one has its turn.
@@ -362,20 +361,4 @@ impl Copier<'_> {
 
 fn is_invalid(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ringmq::Error>().is_some_and(|error| error.kind() == ErrorKind::Invalid)
-}
-
-/// Pulls until there is enough for a batch. RocketMQ returns few messages at once.
-async fn gather(link: &Link, from: &Queue, offset: u64, waits: bool) -> anyhow::Result<Pulled> {
-    let mut pulled = link.pull(from, offset, MOST, waits).await?;
-    let mut bytes: usize = pulled.originals.iter().map(Original::bytes).sum();
-    while !waits && bytes > 0 && bytes < GATHERED_BYTES && pulled.next < pulled.max {
-        let more = link.pull(from, pulled.next, MOST, false).await?;
-        if more.originals.is_empty() {
-            break;
-        }
-        bytes += more.originals.iter().map(Original::bytes).sum::<usize>();
-        pulled.originals.extend(more.originals);
-        (pulled.next, pulled.max) = (more.next, more.max);
-    }
-    Ok(pulled)
 }

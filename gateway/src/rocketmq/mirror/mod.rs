@@ -9,7 +9,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | `source`, `requests`, `records`, `cluster`, `waiting`, `failures` | read the source |
+//! | `source`, `requests`, `gather`, `records`, `cluster`, `waiting`, `failures` | read the source |
 //! | `ledger`, `copies`, `targets` | read what has been copied |
 //! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
 //! | `check` | compares both clusters |
@@ -22,6 +22,7 @@ mod copying;
 mod delayed;
 mod errors;
 mod failures;
+mod gather;
 mod groups;
 mod handover;
 mod ledger;
