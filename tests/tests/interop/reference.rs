@@ -56,7 +56,8 @@ impl Reference {
 /// Java with the classes and jars that Maven has put into a folder.
 pub(super) fn java(built: &Path, home: &Path) -> Command {
     let mut java = Command::new("java");
-    java.arg(format!("-Duser.home={}", home.display()));
+    // A JVM that is killed leaves its temporary files behind.
+    java.args(["user.home", "java.io.tmpdir"].map(|key| format!("-D{key}={}", home.display())));
     java.args([
         "-XX:TieredStopAtLevel=1",
         "-XX:+UseSerialGC",
