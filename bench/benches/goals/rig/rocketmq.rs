@@ -36,10 +36,12 @@ pub fn servers(
 ) -> anyhow::Result<(SocketAddr, Vec<Owned>)> {
     let (names, broker, shown) = (free_address()?, free_address()?, home.display());
     let of_names = format!("listenPort={}\nbindAddress=127.0.0.1\n", names.port());
+    // By default, it rejects sends that have waited for 200 ms.
     let of_broker = format!(
         "brokerName=b\nnamesrvAddr={names}\nbrokerIP1=127.0.0.1\nbindAddress=127.0.0.1\n\
          listenPort={}\nstorePathRootDir={shown}/store\nstorePathCommitLog={shown}/store/commitlog\n\
-         diskMaxUsedSpaceRatio=99\nautoCreateTopicEnable=true\n{settings}",
+         diskMaxUsedSpaceRatio=99\nautoCreateTopicEnable=true\n\
+         brokerFastFailureEnable=false\nosPageCacheBusyTimeOutMills=30000\n{settings}",
         broker.port()
     );
     let start = |name: &str, class: &str, memory: &str, settings: String| {

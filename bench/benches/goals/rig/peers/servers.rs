@@ -165,11 +165,8 @@ fn start_nats(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Ge
 
 fn start_rocketmq(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
     let flush = if is_durable { "SYNC_FLUSH" } else { "ASYNC_FLUSH" };
-    // By default, it rejects sends that have waited for 200 ms, and a pull gets 32 messages.
-    let settings = format!(
-        "flushDiskType={flush}\nbrokerFastFailureEnable=false\nosPageCacheBusyTimeOutMills=30000\n\
-         maxTransferCountOnMessageInMemory=256\n"
-    );
+    // By default, a pull gets 32 messages.
+    let settings = format!("flushDiskType={flush}\nmaxTransferCountOnMessageInMemory=256\n");
     let (names, servers) = rocketmq::servers(program, home, &settings)?;
     Generator::start(java(program, home, "1g", "RocketmqDriver").arg(names.to_string()), servers)
 }
