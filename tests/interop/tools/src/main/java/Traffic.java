@@ -32,6 +32,7 @@ import org.apache.rocketmq.common.message.MessageQueue;
 import org.apache.rocketmq.remoting.RPCHook;
 import org.apache.rocketmq.remoting.protocol.admin.OffsetWrapper;
 import org.apache.rocketmq.tools.admin.DefaultMQAdminExt;
+import org.apache.rocketmq.remoting.protocol.subscription.SubscriptionGroupConfig;
 
 /**
  * Applications that move from RocketMQ to RingMQ: producers, and a concurrent, an orderly and a POP group. Each line
@@ -40,6 +41,7 @@ import org.apache.rocketmq.tools.admin.DefaultMQAdminExt;
 public final class Traffic {
     private static final long PATIENCE_MS = 120_000;
     private static final int KEYS = 11;
+    private static final int RETRIES = 1000;
     private static final Map<String, String> TOPICS = Map.of("concurrent", "events", "pop", "events", "orderly", "orders");
     /** Messages that are due after the test. */
     private static final int LATE = -1;
@@ -102,6 +104,11 @@ public final class Traffic {
             admin.setNamesrvAddr(names);
             admin.start();
         }
+        // RingMQ applies the group's limit to POP, not the client's, and a slow run retries more than 16 times.
+        SubscriptionGroupConfig group = new SubscriptionGroupConfig();
+        group.setGroupName("pop");
+        group.setRetryMaxTimes(RETRIES);
+        admin.createAndUpdateSubscriptionGroupConfig(broker, group);
         TopicConfig config = new TopicConfig(topic, queues, queues, 6);
         config.setAttributes(new HashMap<>(type.equals("UNSPECIFIED") ? Map.of() : Map.of("+message.type", type)));
         admin.createAndUpdateTopicConfig(broker, config);
@@ -190,7 +197,7 @@ public final class Traffic {
             consumer.setAwaitTerminationMillisWhenShutdown(PATIENCE_MS);
             consumer.setClientRebalance(!group.equals("pop"));
             consumer.setPopInvisibleTime(10_000);
-            consumer.setMaxReconsumeTimes(1000);
+            consumer.setMaxReconsumeTimes(RETRIES);
             // The backoff of POP has no setting, and grows to hours.
             var backoff = consumer.getDefaultMQPushConsumerImpl().getClass().getDeclaredField("popDelayLevel");
             backoff.setAccessible(true);
