@@ -10,6 +10,7 @@ use ringmq::{
 };
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::site::Site;
+use ringmq_tests::wait::eventually;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -175,8 +176,9 @@ fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
         Site::empty(folder.path(), &["namesrv-a"]).with_brokers(&["broker-a", "broker-b"], &small);
     let runtime = Runtime::new();
     let mut world = runtime.block_on(async { World::fill(site.client().await).await });
+    // Indexes are written in the background.
+    eventually("most lies in sealed segments", || indexes(folder.path()).len() >= 8);
     let sealed = indexes(folder.path());
-    assert!(sealed.len() >= 8, "most lies in sealed segments: {sealed:?}");
     runtime.block_on(world.check());
     // Derived files may go.
     (0..2).for_each(|number| site.kill(number));
