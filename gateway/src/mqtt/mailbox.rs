@@ -147,13 +147,14 @@ impl Mailbox {
         &self.client
     }
 
-    /// Adds a subscription, or replaces the one with the same filter, whose beginning stays.
-    pub(crate) fn subscribe(&self, wanted: Wanted) -> Result<(), Refusal> {
+    /// Adds a subscription, or replaces the one with the same filter, whose beginning stays. Returns the
+    /// replaced one.
+    pub(crate) fn subscribe(&self, wanted: Wanted) -> Result<Option<Wanted>, Refusal> {
         let mut inner = self.lock();
         let same = inner.subscriptions.iter_mut().find(|known| known.filter == wanted.filter);
         if let Some(same) = same {
-            *same = Wanted { start: std::mem::take(&mut same.start), ..wanted };
-            return Ok(());
+            let wanted = Wanted { start: same.start.clone(), ..wanted };
+            return Ok(Some(std::mem::replace(same, wanted)));
         }
         let most = self.room.subscriptions;
         if inner.subscriptions.len() >= most {
@@ -161,7 +162,19 @@ impl Mailbox {
             return Err(Refusal::new(Reason::QuotaExceeded, text));
         }
         inner.subscriptions.push(wanted);
-        Ok(())
+        Ok(None)
+    }
+
+    /// Undoes [`Mailbox::subscribe`]. The subscription that it replaced goes on, unless it has ended meanwhile.
+    pub(crate) fn undo_subscribe(&self, filter: &str, replaced: Option<Wanted>) {
+        let Some(replaced) = replaced else {
+            self.unsubscribe(filter);
+            return;
+        };
+        let mut inner = self.lock();
+        if let Some(same) = inner.subscriptions.iter_mut().find(|known| known.filter == filter) {
+            *same = replaced;
+        }
     }
 
     /// Returns whether there was a subscription with this filter.

@@ -227,18 +227,17 @@ impl Mqtt {
                 format!("no mapping from MQTT topic filter {filter} to a topic: see mqtt_topics");
             return Err(Refusal::new(Reason::NotAuthorized, text));
         }
-        let had = mailbox.filters().contains(&filter);
         let wanted = Wanted { qos, ..wanted };
-        mailbox.subscribe(wanted.clone())?;
+        let replaced = mailbox.subscribe(wanted.clone())?;
         if shared::parts(&filter).is_some() {
             let feeder = shared::subscribe(mqtt, identity, mailbox, &wanted).await;
             if feeder.is_err() {
-                mailbox.unsubscribe(&filter);
+                mailbox.undo_subscribe(&filter, replaced);
             }
             mailbox.feed(&filter, feeder?);
             return Ok(qos);
         }
-        if had {
+        if replaced.is_some() {
             return Ok(qos);
         }
         mqtt.use_readers(topics);

@@ -25,7 +25,12 @@ fn publishes(client: &mut Mqtt, topic: &str, qos: u8, retain: bool) -> u8 {
 }
 
 fn next(socket: &mut Socket) -> Control {
-    socket.poll(PATIENCE).unwrap().remove(0)
+    let mut packets = Vec::new();
+    eventually("a packet comes", || {
+        packets = socket.poll(PATIENCE).unwrap();
+        !packets.is_empty()
+    });
+    packets.remove(0)
 }
 
 /// Two gateways, and the user `cars` with one rule.
@@ -131,7 +136,7 @@ fn shared_subscriptions_count_against_the_limit_on_groups() {
 }
 
 #[test]
-fn a_resumed_session_creates_no_group_beyond_the_limit() {
+fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limit() {
     let ([first, second], _brokers, cluster) = fleet();
     cluster.ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
     cluster.ok(&["user", "alter", "cars", "--max-groups=1"]);
@@ -143,10 +148,11 @@ fn a_resumed_session_creates_no_group_beyond_the_limit() {
         socket
     };
     let mut car = session(&first, false);
-    car.send(&Control::Subscribe { id: 1, filter: "$share/cars/cars/1/a".to_owned(), qos: 1 });
+    let subscribe = Control::Subscribe { id: 1, filter: "$share/cars/cars/1/a".to_owned(), qos: 1 };
+    car.send(&subscribe);
     assert_eq!(next(&mut car), Control::Suback { id: 1, code: 1 });
     car.send(&Control::Disconnect { code: 0 });
-    while car.poll(PATIENCE).is_some() {}
+    eventually("the gateway closes the connection", || car.poll(PATIENCE).is_none());
     drop(first);
 
     let runtime = cluster.site.runtime();
@@ -157,7 +163,10 @@ fn a_resumed_session_creates_no_group_beyond_the_limit() {
     let [shared] = groups().try_into().unwrap();
     eventually("it is deleted", || runtime.block_on(admin.delete_group(&shared)).is_ok());
     cluster.ok(&["group", "create", "MQTT-cars-other"]);
-    let _car = session(&second, true);
+    let mut car = session(&second, true);
+    // Many clients subscribe again after every CONNECT.
+    car.send(&subscribe);
+    assert_eq!(next(&mut car), Control::Suback { id: 1, code: 0x97 });
     assert_eq!(groups(), ["MQTT-cars-other"]);
     cluster.ok(&["user", "alter", "cars", "--max-groups=2"]);
     eventually("the subscription continues", || groups().contains(&shared));
