@@ -25,7 +25,7 @@ pub struct Options {
     #[arg(long, default_value_t = 2048)]
     mib: u64,
     /// Slices of each kind
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Milliseconds of a slice
     #[arg(long, default_value_t = 2000)]

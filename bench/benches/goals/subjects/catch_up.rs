@@ -36,7 +36,7 @@ pub struct Options {
     #[arg(long, default_value_t = 2048)]
     mib: u64,
     /// Measurements of each side
-    #[arg(long, default_value_t = 9)]
+    #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Numbers of queues to measure, separated by commas; their batches are interleaved
     #[arg(long, default_value = "1,64", value_delimiter = ',')]

@@ -50,7 +50,7 @@ pub struct Options {
     #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
     gateway: Vec<String>,
     /// Measurements
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 3)]
     rounds: usize,
 }
 

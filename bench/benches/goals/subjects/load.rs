@@ -44,7 +44,7 @@ const INDEX_NICE: i32 = 5;
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Slices of each kind
-    #[arg(long, default_value_t = 12)]
+    #[arg(long, default_value_t = 6)]
     rounds: usize,
     /// Milliseconds of a slice
     #[arg(long, default_value_t = 4000)]

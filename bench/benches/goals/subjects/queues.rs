@@ -21,7 +21,7 @@ pub struct Options {
     /// MiB of records in each round
     #[arg(long, default_value_t = 512)]
     mib: u64,
-    #[arg(long, default_value_t = 11)]
+    #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Messages in a batch
     #[arg(long, default_value_t = 100)]

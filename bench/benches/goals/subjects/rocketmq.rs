@@ -23,7 +23,7 @@ const CPU_US: f64 = 10.0;
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Turns of each side
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Percentage of the messages of a full measurement
     #[arg(long, default_value_t = 100)]

@@ -21,7 +21,7 @@ const IN_FLIGHT: u64 = 8;
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Turns of each side
-    #[arg(long, default_value_t = 12)]
+    #[arg(long, default_value_t = 6)]
     rounds: usize,
     /// Milliseconds of single messages in each
     #[arg(long, default_value_t = 1000)]

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Measurements of each side
-    #[arg(long, default_value_t = 15)]
+    #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Milliseconds of each
     #[arg(long, default_value_t = 1500)]

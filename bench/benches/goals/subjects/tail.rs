@@ -22,7 +22,7 @@ const AHEAD: usize = 8192;
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Measurements of each side
-    #[arg(long, default_value_t = 31)]
+    #[arg(long, default_value_t = 15)]
     rounds: usize,
     /// Times that everything is read in each
     #[arg(long, default_value_t = 50)]

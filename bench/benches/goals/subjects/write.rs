@@ -29,7 +29,7 @@ pub struct Options {
     #[arg(long, default_value_t = 1024)]
     mib: u64,
     /// Turns of each side
-    #[arg(long, default_value_t = 8)]
+    #[arg(long, default_value_t = 4)]
     rounds: usize,
     /// Bytes of a body
     #[arg(long, default_value_t = 1024)]
