@@ -140,6 +140,8 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
     fill(broker, 3012..3020, "0");
     commit(broker, "2", "755");
     eventually("the offset arrives", || next_of(2) == Some(9000));
+    let repeats = "in 1 queues of topic orders, group g gets messages again";
+    expect(&run("mirror check SOURCE --before consumers"), 0, repeats);
 
     // A slave that is behind takes over: it has the same name, another address, and not the last messages.
     let (store, slave) = (old.store("old"), old.store("slave"));

@@ -66,6 +66,26 @@ pub(super) async fn read(
     Ok(records)
 }
 
+/// The source offset of the first copy of `from` at these offsets.
+pub(super) async fn first_original(
+    admin: &Admin,
+    (from, to): (&Queue, &Assignment),
+    offsets: Range<u64>,
+) -> ringmq::Result<Option<u64>> {
+    let (queue, name) = (to.queue(from), name(from));
+    // Usually the first message is the one that is looked for.
+    let (mut at, mut step) = (offsets.start.max(to.floor), 1);
+    while at < offsets.end {
+        let pulled = admin.pull(&queue, at, step.min(offsets.end - at) as usize).await?;
+        let first = pulled.records.iter().find_map(|record| own(record, &name, to));
+        if first.is_some() || pulled.next_offset <= at {
+            return Ok(first.map(|mark| mark.offset));
+        }
+        (at, step) = (pulled.next_offset, PAGE);
+    }
+    Ok(None)
+}
+
 /// Reads a queue backwards.
 pub(super) struct Backwards<'a> {
     admin: &'a Admin,

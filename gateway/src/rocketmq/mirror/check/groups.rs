@@ -137,9 +137,12 @@ pub(super) async fn offsets(
             })
         };
         ahead += u64::from(last.is_some_and(is_unconsumed));
-        behind += u64::from(
-            translated == now && translate(&cx.admin, &queue, here, &consumed).await? > here,
-        );
+        if translated == now {
+            // A message that was sent here, or copied from another queue, can hold the offset back.
+            let end = topic.copies_ends.get(from).copied().unwrap_or(0).max(here + 1);
+            let next = copies::first_original(&cx.admin, (from, to), here..end).await?;
+            behind += u64::from(next.is_some_and(|next| next < now));
+        }
         if topic.moves_keys {
             let all =
                 consumed.iter().map(|(queue, (_, to))| (queue.clone(), (u64::MAX, *to))).collect();

@@ -34,6 +34,8 @@ pub(super) struct Compared {
     pub(super) next: u64,
     next_here: u64,
     copies: VecDeque<Record>,
+    /// The offset here behind the last copy that was compared.
+    pub(super) copies_end: u64,
     /// The queue here has lost messages from its beginning.
     pub(super) has_expired: bool,
     /// The ranges of orphans that were known.
@@ -122,7 +124,7 @@ impl Compared {
                     } else {
                         self.different.add(offset)
                     }
-                    self.has_expired = false;
+                    (self.has_expired, self.copies_end) = (false, copy.offset() + 1);
                     self.copies.pop_front();
                     return Ok(true);
                 }

@@ -24,6 +24,8 @@ const AGAIN: &str = "stop the mirror, delete the topic here, and start the mirro
 pub(super) struct Topic {
     /// Its source queues on brokers that respond, and where their copies are.
     pub(super) queues: Vec<(Queue, Option<Assignment>)>,
+    /// For each of them, [`Compared::copies_end`].
+    pub(super) copies_ends: BTreeMap<Queue, u64>,
     /// A producer that moves here may send a key to another queue than the one with its copies.
     pub(super) moves_keys: bool,
 }
@@ -100,7 +102,8 @@ pub(super) async fn check(
         || compared.values().any(|it| it.has_sharding_keys);
     let moves_keys =
         is_hashed || !route.is_some_and(|route| keeps_places(cluster, &route, &queues));
-    Ok(Topic { queues, moves_keys })
+    let copies_ends = compared.iter().map(|(from, it)| (from.clone(), it.copies_end)).collect();
+    Ok(Topic { queues, copies_ends, moves_keys })
 }
 
 /// Reports messages without a copy in queues that the source lets nobody read, as after it has got fewer queues.
