@@ -32,8 +32,7 @@ pub const SUBJECTS: [Subject; 35] = [
     },
     subject("padding", "Padding in the log"),
     Subject {
-        why_missed: "the client crate verifies and decodes every record on one thread, and bare \
-                     responses reach only 0.9 of sendfile",
+        why_missed: "the client crate verifies and decodes every record on one thread",
         ..subject("catch-up", "A consumer that reads everything from disk")
     },
     subject("beside", "Appending while a consumer catches up"),
@@ -72,16 +71,13 @@ pub const SUBJECTS: [Subject; 35] = [
         why_missed: DISK,
         ..subject("singles", "Single durable messages on many connections")
     },
-    subject("sending", "Ways to send with the client crate"),
-    subject("noise", "Beside a noisy client"),
+    Subject { why_missed: UNKNOWN, ..subject("sending", "Ways to send with the client crate") },
+    Subject { why_missed: UNKNOWN, ..subject("noise", "Beside a noisy client") },
     Subject { why_missed: LEAST_CODE, ..subject("tail", "A consumer of messages in memory") },
-    Subject {
-        why_missed: "with a thousand, RingMQ is still faster than a bare server",
-        ..subject("connections", "A thousand connections")
-    },
+    Subject { why_missed: UNKNOWN, ..subject("connections", "A thousand connections") },
     Subject { why_missed: LEAST_CODE, ..subject("small", "Messages of 64 bytes") },
     Subject {
-        why_missed: "half of it is new memory for the growing tail cache, and the bare server \
+        why_missed: "it includes new memory for the growing tail cache, and the bare server \
                      misses the goal too",
         ..subject("cpu", "CPU of the broker for each message")
     },
@@ -93,23 +89,24 @@ pub const SUBJECTS: [Subject; 35] = [
         ..subject("replicas", "Two replicas of each message")
     },
     Subject {
-        why_missed: "TLS encrypts and copies every byte; with access control, the rounds of one \
-                     side differ by more than the two sides do",
+        why_missed: "TLS encrypts and copies every byte",
         ..subject("access", "Access control and TLS")
     },
     Subject {
         why_missed: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
-    subject("mirror", "Copying from RocketMQ"),
+    Subject {
+        why_missed: "the mirror and both brokers share two cores, while the consumer only counts",
+        ..subject("mirror", "Copying from RocketMQ")
+    },
     Subject {
         why_missed: "the host stalls a busy machine every 100 ms, the disk takes no writes while it \
                      flushes, and the client shares two cores with the broker",
         ..subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream, RocketMQ and Iggy")
     },
     Subject {
-        why_missed: "queries take a whole core at this rate; the other misses have not been \
-                     profiled",
+        why_missed: "queries take a whole core at this rate; the memory has not been profiled",
         ..subject("routes", "A name server of 100 000 topics")
     },
     subject("devices", "Devices with MQTT at one gateway"),
