@@ -52,6 +52,7 @@ fn ready() -> Arc<Shared> {
 
 fn change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange {
     let settings = TopicSettings {
+        moves: None,
         name: name.to_owned(),
         read_queues: 8,
         write_queues: 8,

@@ -154,10 +154,11 @@ pub use admin::{
     Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,
     ConnectedClient, ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages,
     Function, FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings,
-    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageType, OpenTransaction,
-    OwnedQueue, PendingMessage, PendingMessages, Permission, QueueLag, QueuePosition,
-    QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RetryPauses, RunningMessage,
-    ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicFigures, TopicSpec,
+    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageType, MovePlan, MoveStage,
+    Obstacle, OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, Permission,
+    PlannedMove, QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats,
+    ReplicaStatus, ResetTo, RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled,
+    TopicDescription, TopicFigures, TopicSpec,
 };
 pub use client::{Client, ClientBuilder};
 pub use compression::Compression;

@@ -163,7 +163,7 @@ impl Record {
 
     /// Name of the broker that stores it.
     pub fn broker(&self) -> &str {
-        &self.queue.broker
+        self.queue.host()
     }
 
     /// Its offset in the queue.
@@ -179,7 +179,7 @@ impl Record {
     /// Its stored id, which says where it is stored. [`Admin::message`](crate::Admin::message)
     /// finds it by this id.
     pub fn stored_id(&self) -> StoredMessageId {
-        StoredMessageId::new(Arc::clone(&self.queue.broker), self.shard, self.position())
+        StoredMessageId::new(Arc::clone(self.queue.host()), self.shard, self.position())
     }
 
     /// Its unique id, given by the producer.

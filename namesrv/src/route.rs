@@ -13,6 +13,7 @@
 //!   that no broker has, connected or away, is not kept.
 
 use ringmq_schema::layout::Layout;
+use ringmq_schema::places::Places;
 use ringmq_schema::{names, placement};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -60,6 +61,8 @@ pub struct Topic {
     pub latest_per_key: bool,
     /// The queues of a fixed topic, on all brokers. `version` covers it in the hash.
     pub layout: Option<Layout>,
+    /// Where its queues are that have moved.
+    pub places: Places,
 }
 
 impl Topic {
@@ -96,6 +99,13 @@ impl TopicSnapshot {
             places.iter().filter_map(|(_, topic)| topic.layout.as_ref()).max()
         }
         greatest(&self.brokers).or_else(|| greatest(&self.away))
+    }
+
+    /// What the brokers that count for the layout know of moved queues.
+    pub fn places(&self) -> Places {
+        let is_fixed = self.brokers.iter().any(|(_, topic)| topic.layout.is_some());
+        let brokers = if is_fixed { &self.brokers } else { &self.away };
+        brokers.iter().fold(Places::default(), |all, (_, topic)| all.merged(&topic.places))
     }
 }
 

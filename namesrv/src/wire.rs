@@ -3,6 +3,7 @@
 use crate::route::{Broker, Place, Registered, Topic, TopicEntry, TopicSnapshot};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::layout::Layout;
+use ringmq_schema::places::Places;
 use ringmq_schema::route::{
     BrokerEntry, BrokerEntryArgs, BrokerRoute, BrokerRouteArgs, RegisterBroker, RouteAnswer,
     RouteAnswerArgs, TopicRegistration, TopicRoute, TopicRouteArgs,
@@ -89,6 +90,7 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
         message_type: entry.message_type(),
         latest_per_key: entry.latest_per_key(),
         layout: layout.map_err(|error| format!("topic {name}: {error}"))?,
+        places: Places::read(entry.places()).map_err(|error| format!("topic {name}: {error}"))?,
     };
     Ok((name, Some(topic)))
 }
@@ -97,7 +99,8 @@ fn topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
 pub fn route_bytes(snapshot: &TopicSnapshot) -> usize {
     // Measured on the tables: 36 for a topic, and 96 for a broker without its strings, which are
     // shared.
-    let layout = snapshot.layout().map_or(0, |layout| 16 + layout.encoded_bytes());
+    let layout = snapshot.layout().map_or(0, |layout| 16 + layout.encoded_bytes())
+        + snapshot.places().encoded_bytes();
     64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.away.len()) * 112
 }
 
@@ -117,7 +120,9 @@ pub fn routes<'a>(
         let away = Some(places(fbb, &snapshot.away, &mut shared));
         let topic = Some(fbb.create_string(&snapshot.topic));
         let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
-        let args = TopicRouteArgs { topic, version: snapshot.version, brokers, away, layout };
+        let places = snapshot.places().write(fbb);
+        let args =
+            TopicRouteArgs { topic, version: snapshot.version, brokers, away, layout, places };
         topics.push(TopicRoute::create(fbb, &args));
     }
     let topics = Some(fbb.create_vector(&topics));

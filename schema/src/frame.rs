@@ -57,6 +57,8 @@ pub const FEATURE_USER_LIMITS: u64 = 1 << 11;
 /// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the broker knows rate limits of
 /// topics and groups, and priority topics.
 pub const FEATURE_FLOW_CONTROL: u64 = 1 << 12;
+/// A server can move queues, and a client follows them.
+pub const FEATURE_MOVES: u64 = 1 << 13;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

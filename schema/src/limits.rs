@@ -98,6 +98,10 @@ pub const LONG_POLL_MS_MAX: u32 = 60_000;
 pub const QUEUES_PER_TOPIC_MAX: u32 = 65_536;
 /// Longest layout of a fixed topic. Each broker takes 6 bytes and its name.
 pub const LAYOUT_BYTES_MAX: usize = 16 << 10;
+/// Most queues of one topic that have moved. Each route of the topic lists them.
+pub const MOVED_QUEUES_MAX: usize = 1_024;
+/// Longest name of a broker.
+pub const BROKER_NAME_BYTES_MAX: usize = 127;
 /// Largest module of a filter function that a broker can be set to accept. It must fit into a table.
 pub const FUNCTION_BYTES_MAX: usize = 768 << 10;
 /// Deepest nesting of tables in a flatbuffer. With the defaults of the flatbuffers crate, verifying

@@ -157,6 +157,11 @@ fn check(kind: &'static str, name: &str, max: usize) -> Result<(), NameError> {
     Ok(())
 }
 
+/// Whether only brokers write to a topic, each shard to a queue of its own.
+pub fn is_per_shard(topic: &str) -> bool {
+    group_of(topic).is_some() || topic == GIVEN_UP_TRANSACTIONS
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

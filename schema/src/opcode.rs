@@ -260,6 +260,28 @@ opcodes! {
     ReplicateEpochs = 81, Peer, Shard, true;
     /// `ReplicateRead` → `ReplicateReadAnswer` + write units: reads a range of the log.
     ReplicateRead = 82, Peer, Shard, true;
+
+    // moves.fbs
+    /// `BeginMoves` → `TopicAnswer`: moves queues of a topic to other brokers.
+    BeginMoves = 83, Update, Home, true;
+    /// `CancelMoves` → `TopicAnswer`.
+    CancelMoves = 84, Update, Home, true;
+    /// `ListMoves` → `ListMovesAnswer`.
+    ListMoves = 85, Get, Home, true;
+    /// `StepMove` → `TopicAnswer`.
+    StepMove = 86, Peer, Home, true;
+    /// `ReportMove` → empty.
+    ReportMove = 87, Peer, Home, true;
+    /// `AcceptMove` → `AcceptMoveAnswer`.
+    AcceptMove = 88, Peer, Home, true;
+    /// `InspectMove` → `InspectMoveAnswer`.
+    InspectMove = 89, Peer, Shard, true;
+    /// `ExportState` → `ExportStateAnswer`.
+    ExportState = 90, Peer, Shard, true;
+    /// `ExportTimers` → `ListTimersAnswer` + run.
+    ExportTimers = 91, Peer, Shard, true;
+    /// `ImportRun` + run → `ImportRunAnswer`.
+    ImportRun = 92, Peer, Shard, true;
     // controller.fbs
     /// `RegisterReplica` → `SetEntry`: a broker joins its set.
     RegisterReplica = 96, Peer, NameServer, true;

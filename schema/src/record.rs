@@ -21,7 +21,7 @@
 //!  80 u64 producer_id       0: no idempotence
 //!  88 u32 producer_sequence
 //!  92 u32 tag_hash          CRC-32 of the tag; 0: no tag
-//!  96 u16 flags             bits 0-1 flush, 2-3 compression, 4 transaction, 5 delayed, 6 kept
+//!  96 u16 flags             bits 0-1 flush, 2-3 compression, 4 transaction, 5 delayed, 6 kept, 7 moved
 //!  98 u16 property_count
 //! 100 u16 property_bytes
 //! 102 u16 attempts          broker: earlier deliveries, if a consumer sent the message back
@@ -67,6 +67,9 @@ pub const FLAG_DELAYED: u16 = 0b10_0000;
 /// The broker appended the message again because it is the newest of its key, in a topic that keeps
 /// such messages. `producer_id` is when it was first stored, ms since epoch.
 pub const FLAG_KEPT: u16 = 0b100_0000;
+/// The message came from another broker with its queue. `producer_id` and `store_ms` say nothing about
+/// this log.
+pub const FLAG_MOVED: u16 = 0b1000_0000;
 
 /// `base_offset` in the answer for delayed messages, which get their offsets when they are due.
 pub const NO_OFFSET: u64 = u64::MAX;

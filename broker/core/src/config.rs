@@ -272,6 +272,8 @@ pub struct ShardConfig {
     /// All shards of the broker together read this many bytes a second of full segments, to find damage;
     /// 0: only where damage was met.
     pub scrub_rate: u64,
+    /// How queues move to other brokers.
+    pub moves: MoveConfig,
     /// Most fetches waiting for messages. The same limit holds for pops.
     pub waiting_fetches: usize,
     /// Most fetches waiting for messages of one queue.
@@ -334,6 +336,21 @@ pub struct ShardConfig {
     pub replication: Replication,
 }
 
+/// How queues move to other brokers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MoveConfig {
+    /// Bytes a second, for the whole broker; 0: no limit.
+    pub rate: u64,
+    /// Queues that are copied at a time.
+    pub at_once: u32,
+    /// Longest wait for the owners of a queue.
+    pub release_ms: u64,
+    /// Longest time for which nobody serves it.
+    pub freeze_ms: u64,
+    /// Delayed messages that are due within this time are not copied.
+    pub timer_lead_ms: u64,
+}
+
 impl ShardConfig {
     /// Length of the segment that begins at `base`, if the disk has room for it. Each segment is up
     /// to twice as long as the one before, so an unused shard takes little of the disk.
@@ -347,6 +364,7 @@ impl ShardConfig {
         self.retention_ms = new.retention_ms;
         self.retention_bytes = new.retention_bytes;
         self.scrub_rate = new.scrub_rate;
+        self.moves = new.moves;
         self.request_wait_ms = new.request_wait_ms;
         self.latest_keys = new.latest_keys;
         self.deleted_keys_ms = new.deleted_keys_ms;
@@ -417,6 +435,13 @@ impl ShardConfig {
             pop_bindings: 100_000,
             pops_in_flight: 1_000_000,
             scrub_rate: 10 << 20,
+            moves: MoveConfig {
+                rate: 100 << 20,
+                at_once: 4,
+                release_ms: 10_000,
+                freeze_ms: 2_000,
+                timer_lead_ms: 600_000,
+            },
             waiting_fetches: 65_536,
             queue_fetches: 1024,
             connection_reads: 16,
@@ -628,6 +653,14 @@ pub struct Figures {
     pub latest_renewed: u64,
     /// See `latest_renewed`.
     pub latest_lost: u64,
+    /// On the home shard: queues that are moving away.
+    pub moves: u64,
+    /// Those whose last attempt failed.
+    pub moves_failing: u64,
+    /// Bytes that they have yet to copy.
+    pub move_left_bytes: u64,
+    /// Bytes that moves have copied to this shard.
+    pub moved_in_bytes: u64,
     /// As the runtime last set it.
     pub host: Host,
     /// Registered clients.

@@ -25,8 +25,10 @@ impl Format {
     pub const USER_LIMITS: Format = Format(5);
     /// Also rate limits of topics and groups, and priority topics.
     pub const FLOW_CONTROL: Format = Format(6);
+    /// Also queues that move between brokers.
+    pub const MOVES: Format = Format(7);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::FLOW_CONTROL;
+    pub const NEWEST: Format = Format::MOVES;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {

@@ -2,9 +2,11 @@
 
 use crate::format::Format;
 use crate::settings::SharedSettings;
+use crate::topic_moves::{Move, TopicMoves};
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
 use ringmq_schema::layout::Layout;
+use ringmq_schema::places::{Places, QueueName};
 use std::sync::Arc;
 
 /// A member of a group, 128 random bits chosen by the client.
@@ -67,6 +69,8 @@ pub struct TopicSettings {
     pub latest_per_key: bool,
     /// The queues of a fixed topic on all brokers. `write_queues` is this broker's number there.
     pub layout: Option<Layout>,
+    /// Set from its first move on. The numbers of queues then reach up to the last one that is here.
+    pub moves: Option<Arc<TopicMoves>>,
     /// Most messages a second that the broker accepts for it. 0: no limit.
     pub send_rate: u32,
     /// Most messages a second that the broker delivers from it. 0: no limit.
@@ -74,6 +78,26 @@ pub struct TopicSettings {
 }
 
 impl TopicSettings {
+    /// Where its queues are that have moved.
+    pub fn places(&self) -> Places {
+        self.moves.as_ref().map(|moves| moves.places.clone()).unwrap_or_default()
+    }
+
+    /// Its queues that are on their way from or to this broker.
+    pub fn moves(&self) -> impl Iterator<Item = &Move> {
+        self.moves.iter().flat_map(|moves| &moves.list).map(Arc::as_ref)
+    }
+
+    /// Whether the queue with this number is frozen, has left, or has not arrived.
+    pub(crate) fn is_closed(&self, number: u32) -> bool {
+        self.moves.as_ref().is_some_and(|moves| moves.is_closed(number))
+    }
+
+    /// The name of the queue with this number, if queues of the topic have moved.
+    pub(crate) fn moved_name(&self, number: u32) -> Option<QueueName> {
+        self.moves.as_ref()?.name(number)
+    }
+
     /// Whether a drained broker still accepts its messages, because message groups or keys must
     /// stay in their queues.
     pub(crate) fn ignores_drain(&self) -> bool {
@@ -232,6 +256,7 @@ impl Change {
             Change::Settings(_) => Format::OF_0_3,
             Change::Function { .. } => Format::FUNCTIONS,
             Change::User { user: Some(user), .. } if user.needs_0_3() => Format::USER_LIMITS,
+            Change::Topic { settings, .. } if settings.moves.is_some() => Format::MOVES,
             Change::Topic { settings, .. } if settings.has_flow_control() => Format::FLOW_CONTROL,
             Change::Group { settings, .. } if settings.consume_rate > 0 => Format::FLOW_CONTROL,
             Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,

@@ -143,6 +143,8 @@ pub struct Greeting<'a> {
     pub client: &'a str,
     /// host:port of the other side.
     pub address: &'a str,
+    /// What the client understands.
+    pub features: u64,
 }
 
 /// Part of a block.

@@ -88,7 +88,7 @@ fn list(desk: &mut Desk, max: u32) -> Vec<String> {
 }
 
 fn connect(desk: &mut Desk, connection: u64, name: &str) {
-    let greeting = Greeting { name, client: "", address: "10.0.0.7:4711" };
+    let greeting = Greeting { name, client: "", address: "10.0.0.7:4711", features: 0 };
     desk.handle(Input::Connected { connection, greeting });
 }
 

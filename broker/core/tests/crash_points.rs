@@ -172,7 +172,8 @@ fn delay(desk: &mut Desk, topic: u32, journal: &mut Journal, delay_ms: i64) {
 fn recall_last(desk: &mut Desk, topic: u32, journal: &mut Journal) {
     let Some((number, (due_ms, position))) = journal.delayed.last_key_value() else { return };
     let (number, due_ms, position) = (*number, *due_ms, *position);
-    let args = RecallArgs { topic, queue: 0, position, due_ms, id_high: 0, id_low: number };
+    let args =
+        RecallArgs { moved: false, topic, queue: 0, position, due_ms, id_high: 0, id_low: number };
     let sent = desk.send(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
     desk.handle(Input::TurnEnd);
     let done = desk.take(sent).is_some_and(|answer| answer.status == Status::Ok);

@@ -273,6 +273,19 @@ ringmq_service::settings! {
     /// broker; 0 scans only where corruption was detected. Corrupt ranges are repaired from another
     /// replica.
     scrub_rate: Bytes = Bytes::mib(10);
+    /// Rate at which queues are copied to other brokers, in bytes per second for the whole broker; 0
+    /// is no limit.
+    move_rate: Bytes = Bytes::mib(100);
+    /// Maximum number of queues that are copied to other brokers at a time.
+    max_moves: u32 = 4;
+    /// How long a move waits for consumers to commit and release its queue.
+    move_release: Duration = Duration::from_secs(10);
+    /// Maximum time for which a move freezes its queue. Then the queue is served again, and the move
+    /// is retried.
+    move_freeze: Duration = Duration::from_secs(2);
+    /// Delayed messages that are due within this time after a move wait on the old broker. Later
+    /// ones are copied, and can be delivered twice if that takes longer.
+    move_timer_lead: Duration = Duration::from_secs(600);
     /// Timeout for a disk write, sync or read. An operation that takes longer is treated as failed.
     disk_timeout: Duration = Duration::from_secs(30);
     /// Number of threads per disk for zero-copy transfers from file to socket; with 0, the shard
@@ -414,7 +427,10 @@ impl BrokerConfig {
         let refuse = |key: &'static str, reason: String| Err(ConfigError::Refused { key, reason });
         let name = |key: &'static str, text: &str| {
             let fine = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-            if !text.is_empty() && text.len() <= 127 && text.chars().all(fine) {
+            if !text.is_empty()
+                && text.len() <= ringmq_schema::limits::BROKER_NAME_BYTES_MAX
+                && text.chars().all(fine)
+            {
                 Ok(())
             } else {
                 refuse(key, format!("{text:?}: letters, digits, - _ and . are allowed"))
@@ -422,6 +438,12 @@ impl BrokerConfig {
         };
         name("cluster", &self.cluster)?;
         name("broker", &self.broker)?;
+        if self.max_moves == 0 {
+            return refuse("max_moves", "at least 1 is required".to_owned());
+        }
+        if self.move_freeze < Duration::from_millis(10) {
+            return refuse("move_freeze", "at least 10ms are required".to_owned());
+        }
         self.endpoint()?;
         if let Some(address) = self.name_servers().iter().find(|address| !is_address(address)) {
             let reason = match is_url(address) {
@@ -686,6 +708,13 @@ impl BrokerConfig {
             pop_bindings: self.max_pop_bindings,
             pops_in_flight: self.max_pops_in_flight,
             scrub_rate: self.scrub_rate.0,
+            moves: ringmq_core::config::MoveConfig {
+                rate: self.move_rate.0,
+                at_once: self.max_moves,
+                release_ms: ms(self.move_release),
+                freeze_ms: ms(self.move_freeze),
+                timer_lead_ms: ms(self.move_timer_lead),
+            },
             waiting_fetches: self.max_waiting_fetches,
             queue_fetches: self.max_queue_fetches,
             connection_reads: self.max_connection_reads,

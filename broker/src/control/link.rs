@@ -12,6 +12,7 @@
 use super::dial::{SILENCE, connect};
 use super::elections::{Asks, is_answered_by_controller};
 use super::exchange::Known;
+use super::moves;
 use super::routes::Routes;
 use super::session::{Received, Session};
 use super::shared::lock;
@@ -145,6 +146,7 @@ impl Links {
     /// Takes the changes from the executors.
     pub(super) fn gather(&self) {
         let outgoing = self.shared.take_outgoing();
+        outgoing.topics.iter().for_each(|change| moves::note(&self.shared, change));
         if self.config.is_alone() {
             return;
         }

@@ -428,6 +428,14 @@ pub const METRICS: &[Metric] = &[
     counter("ringmq_timers_lost_total", "Delayed messages that are corrupt on disk.", |p| {
         p.figures.timers_lost
     }),
+    gauge("ringmq_moves", "Queues that are moving away from this broker.", |p| p.figures.moves),
+    gauge("ringmq_moves_failing", "Moves whose last attempt failed.", |p| p.figures.moves_failing),
+    gauge("ringmq_move_left_bytes", "Bytes that moves have yet to copy.", |p| {
+        p.figures.move_left_bytes
+    }),
+    counter("ringmq_moved_in_bytes_total", "Bytes that moves have copied to this broker.", |p| {
+        p.figures.moved_in_bytes
+    }),
     gauge("ringmq_latest_keys", "Keys in compacted topics.", |p| p.figures.latest_keys),
     counter(
         "ringmq_latest_renewed_total",

@@ -1,7 +1,7 @@
 //! The control plane: one ordinary thread beside the executors.
 //!
 //! It registers at the name servers and takes their routes (`link`), compares topics and groups
-//! with other brokers (`exchange`), and serves metrics and health (`http`). Executors and this
+//! with other brokers (`exchange`), moves queues (`moves`), and serves metrics and health (`http`). Executors and this
 //! thread meet only in [`Shared`], which never makes an executor wait: a stalled executor does not
 //! block a scrape, and a stuck name server does not block an executor.
 
@@ -16,6 +16,7 @@ mod lookup;
 mod members;
 mod metrics;
 mod missed_users;
+mod moves;
 mod peer;
 mod roster;
 mod routes;
@@ -195,6 +196,7 @@ async fn run(
 ) {
     let (peers, news) = watch::channel(None);
     let links = lookup::run(config.clone(), shared.clone(), peers, stopped.clone());
+    let moves = moves::run(config.clone(), shared.clone(), news.clone(), stopped.clone());
     let exchange = exchange::run(config.clone(), shared.clone(), roster, news, stopped.clone());
     let (dial, mut ends) = (config.dial.clone(), stopped.clone());
     let certificates = async move {
@@ -203,7 +205,13 @@ async fn run(
             () = until_stopped(&mut ends) => {}
         }
     };
-    tokio::join!(links, exchange, certificates, http::run(listener, config, shared, stopped));
+    tokio::join!(
+        links,
+        exchange,
+        moves,
+        certificates,
+        http::run(listener, config, shared, stopped)
+    );
 }
 
 /// Returns when the control plane is to end.

@@ -33,10 +33,27 @@ impl Peer {
         known_as: &str,
         broker: &str,
     ) -> anyhow::Result<Peer> {
+        Peer::connect_shard(dial, (address, known_as), broker, frame::ANY_SHARD).await
+    }
+
+    /// As [`Peer::connect_as`]. The connection is served by this shard, and can carry its messages.
+    pub(super) async fn connect_shard(
+        dial: &Dial,
+        (address, known_as): (&str, &str),
+        broker: &str,
+        shard: u16,
+    ) -> anyhow::Result<Peer> {
         let stream = connect(dial, address, known_as).await?;
         let client = format!("ringmq-broker {} {broker}", env!("CARGO_PKG_VERSION"));
-        let (hello, credentials) = (ClientHello::new(&client), dial.credentials());
-        Ok(Peer(Connection::open(stream, hello, credentials, FRAME_BYTES_MAX, ANSWER).await?))
+        let hello = ClientHello { client: &client, shard, features: frame::FEATURE_MOVES };
+        let run_bytes = if shard == frame::ANY_SHARD { 0 } else { limits::FETCH_BYTES_MAX as u32 };
+        let most = FRAME_BYTES_MAX + run_bytes;
+        Ok(Peer(Connection::open(stream, hello, dial.credentials(), most, ANSWER).await?))
+    }
+
+    /// Sends a whole frame, and returns that of the response. The caller limits the time.
+    pub(super) async fn exchange(&mut self, frame: &[u8]) -> std::io::Result<Vec<u8>> {
+        self.0.exchange(frame).await
     }
 
     /// Returns who it is.

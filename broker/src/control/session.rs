@@ -79,7 +79,8 @@ impl Session {
         let features = frame::FEATURE_FIXED_TOPICS
             | frame::FEATURE_FUNCTIONS
             | frame::FEATURE_USER_LIMITS
-            | frame::FEATURE_FLOW_CONTROL;
+            | frame::FEATURE_FLOW_CONTROL
+            | frame::FEATURE_MOVES;
         let hello = ClientHello { features, ..ClientHello::new(&client) };
         Session {
             builder: FrameBuilder::new(),
@@ -329,7 +330,8 @@ fn split<'a>(topics: &'a [&'a TopicChange], bytes: usize) -> Vec<&'a [&'a TopicC
     for (at, topic) in topics.iter().enumerate() {
         // Vector slot, table, vtable, string with its length and padding: 64 is the most.
         let layout = topic.settings.layout.as_ref().map_or(0, |layout| 16 + layout.encoded_bytes());
-        let needs = 64 + topic.settings.name.len() + layout;
+        let needs =
+            64 + topic.settings.name.len() + layout + topic.settings.places().encoded_bytes();
         if taken + needs > bytes && at > start {
             frames.push(&topics[start..at]);
             (start, taken) = (at, 0);
@@ -360,6 +362,7 @@ fn registrations(
             deleted: change.deleted,
             latest_per_key: settings.latest_per_key,
             layout: settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes())),
+            places: settings.places().write(fbb),
         };
         list.push(TopicRegistration::create(fbb, &args));
     }

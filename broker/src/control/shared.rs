@@ -9,13 +9,14 @@ use super::elected::Elections;
 use super::lease::Lease;
 use super::users::Users;
 use hdrhistogram::Histogram;
+use ringmq_core::moves::Move;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
 use ringmq_core::{Figures, FunctionUsage, GroupLag};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// Latencies of one shard since it was opened, in nanoseconds.
 #[derive(Debug, Clone)]
@@ -91,6 +92,8 @@ pub struct Shared {
     pub(crate) over_quota: AtomicU64,
     outgoing: Mutex<Outgoing>,
     pub(crate) changed: Notify,
+    /// The moves away from this broker, by topic.
+    pub(super) moves: watch::Sender<BTreeMap<String, Vec<Move>>>,
     /// host:port of the broker that leads this broker's set.
     master: Mutex<Option<String>>,
     /// A name server has another master under this broker's name.
@@ -119,6 +122,7 @@ impl Shared {
             over_quota: AtomicU64::new(0),
             outgoing: Mutex::default(),
             changed: Notify::new(),
+            moves: watch::Sender::default(),
             master: Mutex::default(),
             rival: AtomicBool::new(false),
             elections: Elections::new(shards),

@@ -62,9 +62,13 @@ impl Topics {
         self.live.values()
     }
 
-    /// Whether a fixed topic has queues on this broker.
+    /// Whether a fixed topic has queues on this broker, or a move has not ended.
     pub(crate) fn has_fixed_queues(&self) -> bool {
-        self.all().any(|topic| topic.settings.layout.is_some() && topic.settings.write_queues > 0)
+        self.all().any(|topic| {
+            let settings = &topic.settings;
+            settings.layout.is_some() && settings.write_queues > 0
+                || settings.moves().next().is_some()
+        })
     }
 
     /// Returns the changes from number `from` on, or `None` if they are no longer kept.
@@ -100,6 +104,7 @@ pub(crate) mod tests {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            moves: None,
             send_rate: 0,
             consume_rate: 0,
         };

@@ -22,6 +22,7 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::function::ChangeFunction;
+use ringmq_schema::moves::{BeginMoves, CancelMoves};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry::{DiscardLetters, PurgeQueue};
 use std::fs::OpenOptions;
@@ -131,6 +132,8 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             | Opcode::AlterGroup
             | Opcode::DeleteGroup
             | Opcode::DrainBroker
+            | Opcode::BeginMoves
+            | Opcode::CancelMoves
             | Opcode::ChangeRole
             | Opcode::ChangeConfig
     );
@@ -159,6 +162,18 @@ fn details(
     find: impl Fn(&str) -> Option<User>,
 ) -> Option<String> {
     let text = match opcode {
+        Opcode::BeginMoves => {
+            let request = frame::read_table::<BeginMoves<'_>>(table).ok()?;
+            format!(
+                "move {} queues of topic {} from broker {broker}",
+                request.moves()?.len(),
+                request.topic()
+            )
+        }
+        Opcode::CancelMoves => {
+            let topic = frame::read_table::<CancelMoves<'_>>(table).ok()?.topic();
+            format!("cancel the moves of topic {topic} from broker {broker}")
+        }
         Opcode::DrainBroker => {
             let is_drained = frame::read_table::<DrainBroker<'_>>(table).ok()?.drained();
             format!("{} broker {broker}", if is_drained { "drain" } else { "undrain" })

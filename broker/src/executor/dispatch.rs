@@ -319,6 +319,7 @@ fn hello(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>)
             name: name.unwrap_or_default(),
             client: client.unwrap_or_default(),
             address: &connection.peer(),
+            features: hello.features(),
         };
         let connection = connection.id;
         executor.drive(at, executor.state.now(), Input::Connected { connection, greeting });
@@ -333,7 +334,8 @@ fn features(state: &BrokerState) -> u64 {
     let consumers =
         FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
     let users = FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_USER_LIMITS;
-    users | FEATURE_FIXED_TOPICS | frame::FEATURE_FLOW_CONTROL | consumers | creates | checks
+    let topics = FEATURE_FIXED_TOPICS | frame::FEATURE_FLOW_CONTROL | frame::FEATURE_MOVES;
+    users | topics | consumers | creates | checks
 }
 
 fn answer_hello(

@@ -104,7 +104,7 @@ impl RecordFormat {
             match part {
                 Part::Text(text) => to.extend(text.bytes()),
                 Part::Topic => to.extend(record.topic().bytes()),
-                Part::Broker => to.extend(record.broker().bytes()),
+                Part::Broker => to.extend(record.queue().broker.bytes()),
                 Part::Queue => to.extend(record.queue().id.to_string().bytes()),
                 Part::Offset => to.extend(record.offset().to_string().bytes()),
                 Part::Keys => to.extend(record.keys().join(" ").bytes()),

@@ -187,7 +187,7 @@ fn throttled(known: &Known<'_>) -> Option<Cause> {
 fn broker_away(known: &Known<'_>) -> Option<Cause> {
     let waits_for = |name: &str| {
         let queues = known.group.queues.iter();
-        queues.filter(|queue| *queue.queue.broker == *name && queue.delay > known.limit).count()
+        queues.filter(|queue| **queue.queue.host() == *name && queue.delay > known.limit).count()
     };
     let (broker, since) = known.away.iter().find(|(name, _)| waits_for(name) > 0)?;
     let title = format!("{broker} has not responded since {}", text::time(*since));

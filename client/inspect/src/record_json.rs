@@ -67,7 +67,7 @@ impl<'a> JsonRecord<'a> {
         let hex = || record.body().iter().map(|byte| format!("{byte:02x}")).collect();
         JsonRecord {
             topic: record.topic(),
-            broker: record.broker(),
+            broker: &record.queue().broker,
             queue: record.queue().id,
             offset: record.offset(),
             message_id: record.message_id().to_string(),

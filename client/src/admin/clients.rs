@@ -9,6 +9,7 @@ use super::groups::{filter_text, member_name};
 use super::types::BrokerStatus;
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
+use crate::route::read_places;
 use crate::types::Queue;
 use ringmq_schema::client as wire;
 use ringmq_schema::names;
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 const LIST: &str = "list clients";
 /// Name with which brokers connect to each other: they are no clients.
-const BROKER_NAME: &str = "ringmq-broker ";
+pub(super) const BROKER_NAME: &str = "ringmq-broker ";
 /// Name with which dashboards connect. They only look on, like the client that lists the others.
 const DASHBOARD_NAME: &str = "ringmq-dashboard/";
 
@@ -166,7 +167,7 @@ impl Admin {
     }
 
     /// All pages of a shard.
-    async fn list_clients(&self, broker: &str, shard: u16) -> Result<Vec<Answer>> {
+    pub(super) async fn list_clients(&self, broker: &str, shard: u16) -> Result<Vec<Answer>> {
         let mut pages: Vec<Answer> = Vec::new();
         loop {
             let last = pages.last().map(|page| page.read::<wire::ListClientsAnswer<'_>>(LIST));
@@ -263,7 +264,10 @@ fn join(broker: &str, pages: &[Answer], clients: &mut Clients) -> Result<()> {
         let queues = member.held().into_iter().flatten().flat_map(|held| {
             let topic: Arc<str> = held.topic().unwrap_or_default().into();
             let numbers = held.queues().into_iter().flatten();
-            numbers.map(move |queue| Queue::new(Arc::clone(&topic), broker, queue))
+            let (places, host) = (read_places(held.places(), &topic).ok(), broker.into());
+            numbers.filter_map(move |number| {
+                Queue::at(places.as_ref()?, &topic, (&host, u32::MAX), number)
+            })
         });
         match client.memberships.iter_mut().find(|known| known.member == id) {
             Some(known) => known.queues.extend(queues),

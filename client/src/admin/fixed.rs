@@ -30,10 +30,15 @@ impl Admin {
     /// accepts the topic's messages, and a new broker gets no queues of it. The topic's brokers must
     /// be online, and all servers must be of 0.3.0 or later.
     pub async fn fix_topic(&self, topic: &str) -> Result<()> {
-        self.fix_existing(topic).await
+        self.fix_existing(topic, false).await
     }
 
-    fn fix_existing<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<()>> {
+    /// `to_move`: also if the topic accepts no messages at the moment.
+    pub(super) fn fix_existing<'a>(
+        &'a self,
+        topic: &'a str,
+        to_move: bool,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let route = self.route(topic).await.map_err(|error| error.during(FIX))?;
             let layout = match route.layout.clone() {
@@ -46,7 +51,7 @@ impl Admin {
                             format!("{}, and may have queues of the topic", no_master(&unheard));
                         return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
                     }
-                    present_layout(&route)?
+                    present_layout(&route, to_move)?
                 }
             };
             let older = self.without_feature(FEATURE_FIXED_TOPICS).await?;
@@ -109,7 +114,7 @@ impl Admin {
 }
 
 /// The layout over which producers hash while the topic is not fixed.
-fn present_layout(route: &TopicRoute) -> Result<Layout> {
+fn present_layout(route: &TopicRoute, to_move: bool) -> Result<Layout> {
     let topic = &*route.topic;
     // What it has may have changed since the name servers heard of it.
     if let Some(offline) = route.away.iter().find(|broker| broker.broker_id == 0) {
@@ -120,7 +125,10 @@ fn present_layout(route: &TopicRoute) -> Result<Layout> {
         );
         return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
     }
-    let writable = route.writable();
+    let mut writable = route.writable();
+    if writable.is_empty() && to_move {
+        writable.extend(route.masters().map(|on| (on.broker.clone(), on.write_queues)));
+    }
     if writable.is_empty() {
         let text = "no queue accepts messages: the topic is read-only, or its brokers are drained";
         return Err(Error::invalid(FIX, text).on(topic));

@@ -29,6 +29,10 @@ impl Admin {
     /// it fails with [`ErrorKind::Unreachable`], as for any other that is offline.
     pub async fn gone(&self, queue: &Queue) -> Result<Option<Gone>> {
         let operation = "find queue";
+        let route = self.routes().known(&queue.topic);
+        if route.is_some_and(|route| route.queue(&queue.broker, queue.id).has_moved()) {
+            return Ok(None);
+        }
         self.check_online(operation, &queue.broker)
             .await
             .map_err(|error| error.on(queue.to_string()))?;
@@ -42,7 +46,7 @@ impl Admin {
             Err(error) => return Err(error.on(queue.to_string())),
             Ok(answer) => {
                 let topic = answer.read::<wire::TopicAnswer<'_>>(operation)?.topic();
-                topic.is_none_or(|topic| queue.id < topic.read_queues())
+                topic.is_none_or(|topic| queue.id < topic.read_queues() || topic.places().is_some())
             }
         };
         Ok((!exists).then(|| Gone { queue: queue.clone() }))

@@ -106,7 +106,10 @@ impl Admin {
                 if let Some((topic, queue, offset, lasts)) = running
                     && known.longest_running.as_ref().is_none_or(|known| known.lasts < lasts)
                 {
-                    let queue = Queue::new(topic, on.broker.broker.as_str(), queue);
+                    let route = self.routes().known(&topic);
+                    let named = route.and_then(|route| route.queue_at(&on.broker.broker, queue));
+                    let queue = named
+                        .unwrap_or_else(|| Queue::new(topic, on.broker.broker.as_str(), queue));
                     known.longest_running = Some(RunningMessage { queue, offset, lasts });
                 }
             }
@@ -120,18 +123,17 @@ impl Admin {
 
     /// Queues that a member owns on a broker.
     async fn owned(&self, broker: &BrokerStatus, member: &Member) -> Vec<OwnedQueue> {
-        let mut topics: HashMap<u32, Arc<str>> = HashMap::new();
+        let mut topics = HashMap::new();
         for (topic, _) in &member.subscriptions {
             // Queues of a deleted topic are left out.
             if let Ok(route) = self.routes().get(topic).await
                 && let Some(master) = route.master(&broker.broker)
             {
-                topics.insert(master.topic_id, Arc::clone(&route.topic));
+                topics.insert(master.topic_id, Arc::clone(&route));
             }
         }
         let named = member.queues.iter().filter_map(|(topic, queue, generation)| {
-            let topic = Arc::clone(topics.get(topic)?);
-            let queue = Queue::new(topic, broker.broker.as_str(), *queue);
+            let queue = topics.get(topic)?.queue_at(&broker.broker, *queue)?;
             Some(OwnedQueue { queue, generation: *generation })
         });
         named.collect()
@@ -334,7 +336,9 @@ impl Admin {
                 continue;
             };
             let mut by_shard: HashMap<u16, Vec<u32>> = HashMap::new();
-            for queue in (0..master.read_queues).filter(|queue| chosen(&master.broker, *queue)) {
+            for queue in
+                route.queues_on(master).filter(|it| chosen(&it.broker, it.id)).map(|it| it.number())
+            {
                 by_shard.entry(master.shard_of(queue)).or_default().push(queue);
             }
             for (shard, queues) in by_shard {
@@ -365,10 +369,9 @@ impl Admin {
                 self.reset_on(&master.broker, shard, on.group_id, &entries)
                     .await
                     .map_err(|error| error.on(format!("{group} on {topic}/{}", master.broker)))?;
-                reset.extend(offsets.into_iter().map(|(queue, offset)| {
-                    let (topic, broker) = (Arc::clone(&route.topic), Arc::clone(&master.broker));
-                    (Queue::new(topic, broker, queue), offset)
-                }));
+                let named =
+                    |(number, offset)| Some((route.queue_at(&master.broker, number)?, offset));
+                reset.extend(offsets.into_iter().filter_map(named));
             }
         }
         reset.sort();

@@ -9,6 +9,7 @@ use crate::clock::ServerClock;
 use crate::connection::Request;
 use crate::error::Result;
 use crate::filter::Filter;
+use crate::route::read_places;
 use crate::types::{Queue, time_of};
 use futures_util::stream::{self, StreamExt};
 use ringmq_schema::admin as wire;
@@ -132,12 +133,16 @@ impl Admin {
                 let found = all.find(|(name, _)| name == topic).map(|(_, filter)| filter.clone());
                 found.or_else(|| (topic == retry_topic).then(Filter::all))
             };
-            let mut topics: HashMap<u32, (Arc<str>, Option<Filter>)> = HashMap::new();
+            let mut topics = HashMap::new();
             let mut by_shard: HashMap<u16, Vec<(u32, u32)>> = HashMap::new();
             let is_asked = |name: &str| topic.is_none_or(|asked| asked == name);
             for topic in table.topics().into_iter().flatten().filter(|topic| is_asked(topic.name()))
             {
-                topics.insert(topic.id(), (topic.name().into(), subscribed(topic.name())));
+                let places = read_places(topic.places(), topic.name())?;
+                topics.insert(
+                    topic.id(),
+                    (Arc::from(topic.name()), subscribed(topic.name()), places),
+                );
                 for queue in 0..topic.read_queues() {
                     let shard = placement::shard_of_queue(topic.id(), queue, on.broker.shards);
                     by_shard.entry(shard).or_default().push((topic.id(), queue));
@@ -157,12 +162,13 @@ impl Admin {
                             queues.push((told.topic(), told.queue()));
                             continue;
                         }
-                        let Some((topic, subscribed)) = topics.get(&told.topic()) else { continue };
+                        let Some((topic, subscribed, places)) = topics.get(&told.topic()) else {
+                            continue;
+                        };
                         let counts =
                             subscribed.is_some() || told.committed() >= 0 || told.generation() > 0;
-                        if told.status() == 0 {
-                            let queue =
-                                Queue::new(Arc::clone(topic), Arc::clone(&broker), told.queue());
+                        let queue = Queue::at(places, topic, (&broker, u32::MAX), told.queue());
+                        if let Some(queue) = queue.filter(|_| told.status() == 0) {
                             let filter = subscribed.clone().unwrap_or_else(Filter::all);
                             let group_id = on.group_id;
                             found.push(Found {
@@ -187,7 +193,7 @@ impl Admin {
         let Found { told, .. } = &found;
         let has_popped = told.popped() >= 0;
         let counting = Counting {
-            broker: &found.queue.broker,
+            broker: found.queue.host(),
             shard: found.shard,
             topic: told.topic(),
             queue: told.queue(),

@@ -3,6 +3,7 @@
 use super::{Admin, QueueStats};
 use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
+use crate::consumer::following::Located;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
@@ -76,9 +77,17 @@ impl Admin {
     /// ```
     pub async fn retry_dead_letter(&self, letter: &Record) -> Result<bool> {
         let retried = async {
-            let mut outcome = self.retry_letter(letter, 0).await?;
+            let mut outcome = self.retry_letter(letter, 0, false).await?;
             if outcome == wire::Retried::NeedsOriginal {
-                outcome = self.retry_letter(letter, self.find_original(letter).await?).await?;
+                outcome =
+                    self.retry_letter(letter, self.find_original(letter).await?, false).await?;
+            }
+            if outcome == wire::Retried::OriginalMoved {
+                if self.pop_moved_again(letter).await? {
+                    let offsets = letter.offset()..letter.offset() + 1;
+                    return Ok(self.discard_dead_letters(letter.queue(), &[offsets]).await? > 0);
+                }
+                outcome = self.retry_letter(letter, 0, true).await?;
             }
             match outcome {
                 wire::Retried::Redelivered => Ok(true),
@@ -92,7 +101,8 @@ impl Admin {
     /// Marks dead letters of a queue as handled, without redelivering them. `offsets` are in
     /// ascending order. Returns how many of them were unhandled.
     pub async fn discard_dead_letters(&self, queue: &Queue, offsets: &[Range<u64>]) -> Result<u64> {
-        let (place, topic) = self.asker().place_of(&self.routes(), queue).await?;
+        let Located { place, topic_id: topic, .. } =
+            self.asker().place_of(&self.routes(), queue).await?;
         let mut discarded = 0;
         for part in offsets.chunks(QUEUES_PER_REQUEST_MAX) {
             let part: Vec<_> = part.iter().map(|it| wire::Offsets::new(it.start, it.end)).collect();
@@ -112,11 +122,13 @@ impl Admin {
     /// continue, and consumers that are behind skip to the first message that is left. The offset
     /// 0 changes nothing, and fails if another would.
     pub async fn purge(&self, queue: &Queue, before: u64) -> Result<u64> {
-        let operation = "purge";
-        let (place, topic) = self.asker().place_of(&self.routes(), queue).await?;
-        let request = Request::new(Opcode::PurgeQueue, operation).shard(place.shard);
-        let args = wire::PurgeQueueArgs { topic, queue: queue.id, before };
-        let answer = self.ask(&place.broker, request, |fbb| wire::PurgeQueue::create(fbb, &args));
+        let (operation, asker, routes) = ("purge", self.asker(), self.routes());
+        let answer = asker.following(&routes, queue, |at| async move {
+            let request = Request::new(Opcode::PurgeQueue, operation).shard(at.place.shard);
+            let args =
+                wire::PurgeQueueArgs { topic: at.topic_id, queue: at.queue.number(), before };
+            self.ask(&at.place.broker, request, |fbb| wire::PurgeQueue::create(fbb, &args)).await
+        });
         let answer = answer.await.map_err(|error| too_old(error).on(queue.to_string()))?;
         Ok(answer.read::<wire::RemovedAnswer<'_>>(operation)?.messages())
     }
@@ -125,7 +137,8 @@ impl Admin {
         Box::pin(async move {
             let (mut after, end, mut unhandled) = (stats.min_offset, stats.max_offset, Vec::new());
             while after < end {
-                let (place, topic) = self.asker().place_of(&self.routes(), &stats.queue).await?;
+                let Located { place, topic_id: topic, .. } =
+                    self.asker().place_of(&self.routes(), &stats.queue).await?;
                 let request = Request::new(Opcode::ListHandled, LIST).shard(place.shard);
                 let args = wire::ListHandledArgs { topic, queue: stats.queue.id, after };
                 let build = |fbb: &mut Tables| wire::ListHandled::create(fbb, &args);
@@ -153,10 +166,12 @@ impl Admin {
         &'a self,
         letter: &'a Record,
         original: u32,
+        to_retries: bool,
     ) -> BoxFuture<'a, Result<wire::Retried>> {
         Box::pin(async move {
             let (asker, queue) = (self.asker(), letter.queue());
-            let (place, topic) = asker.place_of(&self.routes(), queue).await?;
+            let Located { place, topic_id: topic, .. } =
+                asker.place_of(&self.routes(), queue).await?;
             let (kept, mut run) = (letter.origin(), Vec::new());
             let origin = kept.as_ref().map(|kept| Origin {
                 topic: &kept.queue.topic,
@@ -169,7 +184,8 @@ impl Admin {
             });
             built.map_err(|error| Error::invalid(RETRY, error))?;
             let (run, offset) = (Bytes::from(run), letter.offset());
-            let args = wire::RetryLetterArgs { topic, queue: queue.id, offset, original };
+            let args =
+                wire::RetryLetterArgs { topic, queue: queue.id, offset, original, to_retries };
             let key = Key::broker(&place.broker, place.shard, Purpose::Produce);
             let mut retry = RetryDeadline::new(asker.limit);
             loop {
@@ -198,12 +214,62 @@ impl Admin {
                 Error::invalid(RETRY, text)
             };
             let origin = letter.origin().ok_or_else(gone)?;
-            let (_, topic) = self.asker().place_of(&self.routes(), &origin.queue).await?;
+            let topic = self.asker().place_of(&self.routes(), &origin.queue).await?.topic_id;
             let found = self.pull(&origin.queue, origin.offset, 1).await?.records;
             let is_it = |it: &Record| {
                 (it.offset(), it.message_id()) == (origin.offset, letter.message_id())
             };
             found.first().is_some_and(is_it).then_some(topic).ok_or_else(gone)
+        })
+    }
+
+    /// Has the group pop the original of a letter again, wherever its queue is. `false`: the group does
+    /// not pop there, or the original has expired.
+    fn pop_moved_again<'a>(&'a self, letter: &'a Record) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let (asker, routes) = (&self.asker(), self.routes());
+            let Some((origin, group)) =
+                letter.origin().zip(ringmq_schema::names::group_of(&letter.queue().topic))
+            else {
+                return Ok(false);
+            };
+            // A letter has the id of its original's queue, but not the broker.
+            let mut queues = routes.get(&origin.queue.topic).await?.queues();
+            queues.retain(|queue| queue.id == origin.queue.id);
+            for queue in queues {
+                let found = self.pull(&queue, origin.offset, 1).await?.records;
+                if found.first().map(Record::message_id) != Some(letter.message_id()) {
+                    continue;
+                }
+                let again = asker.following(&routes, &queue, |at| async move {
+                    let (group, (topic, queue)) =
+                        (asker.group_id(&at.place.broker, group).await?, at.ids());
+                    let args = wire::RetryLaterArgs {
+                        group,
+                        topic,
+                        queue,
+                        offset: origin.offset,
+                        in_place: true,
+                        ..Default::default()
+                    };
+                    let request = Request::new(Opcode::RetryLater, RETRY).shard(at.place.shard);
+                    asker
+                        .ask(&at.place.broker, request, |fbb| wire::RetryLater::create(fbb, &args))
+                        .await
+                });
+                return match again.await {
+                    Err(error)
+                        if matches!(
+                            error.status(),
+                            Some(Status::OffsetOutOfRange | Status::Fenced)
+                        ) =>
+                    {
+                        Ok(false)
+                    }
+                    sent => sent.map(|_| true),
+                };
+            }
+            Ok(false)
         })
     }
 }

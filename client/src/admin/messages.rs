@@ -7,14 +7,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::identity::MessageRef;
 use crate::record::Record;
-use crate::route::BrokerRoute;
+use crate::route::TopicRoute;
+
 use crate::types::{Queue, StoredMessageId, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::FIND_RECORDS_MAX;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::shard_of_queue;
+
 use ringmq_schema::record;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -83,21 +84,32 @@ struct Shard {
     shard: u16,
     /// 0: any topic.
     topic_id: u32,
+    /// While a queue moves, two brokers report its messages. One route decides which of them counts.
+    route: Option<Arc<TopicRoute>>,
 }
 
 impl Shard {
     fn of(broker: &BrokerStatus) -> impl Iterator<Item = Shard> {
         let name: Arc<str> = broker.broker.as_str().into();
-        (0..broker.shards).map(move |shard| Shard { broker: Arc::clone(&name), shard, topic_id: 0 })
+        (0..broker.shards).map(move |shard| Shard {
+            broker: Arc::clone(&name),
+            shard,
+            topic_id: 0,
+            route: None,
+        })
     }
 
     /// Shards that have queues of a topic.
-    fn with(route: &BrokerRoute) -> impl Iterator<Item = Shard> {
-        let queues = 0..route.read_queues.max(route.write_queues);
-        let shards: BTreeSet<u16> =
-            queues.map(|queue| shard_of_queue(route.topic_id, queue, route.shards)).collect();
-        let (broker, topic_id) = (Arc::clone(&route.broker), route.topic_id);
-        shards.into_iter().map(move |shard| Shard { broker: Arc::clone(&broker), shard, topic_id })
+    fn with(route: TopicRoute) -> Vec<Shard> {
+        let (route, mut all) = (Arc::new(route), Vec::new());
+        for on in route.masters() {
+            let numbers = route.queues_on(on).map(|queue| queue.number()).chain(0..on.write_queues);
+            for shard in numbers.map(|number| on.shard_of(number)).collect::<BTreeSet<_>>() {
+                let (broker, route) = (Arc::clone(&on.broker), Some(Arc::clone(&route)));
+                all.push(Shard { broker, shard, topic_id: on.topic_id, route });
+            }
+        }
+        all
     }
 
     fn at(&self, error: Error) -> Error {
@@ -105,13 +117,23 @@ impl Shard {
     }
 
     /// The records of an answer, and the number of damaged ones.
-    fn records(&self, topic: &str, answer: &Answer) -> Result<(Vec<Record>, u64)> {
+    fn records(
+        &self,
+        topic: &str,
+        route: Option<&TopicRoute>,
+        answer: &Answer,
+    ) -> Result<(Vec<Record>, u64)> {
         let run = answer.run();
         let (mut records, mut damaged) = (Vec::new(), 0);
         for found in record::records(&run) {
             let found = found.map_err(|error| self.at(Error::protocol(FIND, error)))?;
             let bytes = Bytes::copy_from_slice(found.bytes);
-            let queue = Queue::new(topic, Arc::clone(&self.broker), found.header.queue.get());
+            let number = found.header.queue.get();
+            let queue = match route.filter(|route| route.has_moves()) {
+                Some(route) => route.queue_at(&self.broker, number),
+                None => Some(Queue::new(topic, Arc::clone(&self.broker), number)),
+            };
+            let Some(queue) = queue else { continue };
             match Record::verify(&Arc::new(queue), self.shard, bytes) {
                 Ok(record) => records.push(record),
                 Err(_) => damaged += 1,
@@ -144,7 +166,7 @@ impl Admin {
         let query = query.into();
         let route = self.route_to_queues(FIND, topic).await?;
         let mut found = FoundMessages { records: Vec::new(), unreadable: 0 };
-        for shard in route.masters().flat_map(Shard::with) {
+        for shard in Shard::with(route) {
             let asked = self.find_on(&shard, topic, &query, &mut found).await;
             asked.map_err(|error| shard.at(error))?;
         }
@@ -179,7 +201,7 @@ impl Admin {
             });
             let answer = answer.await?;
             let table = answer.read::<wire::FindMessagesAnswer<'_>>(FIND)?;
-            let (records, damaged) = shard.records(topic, &answer)?;
+            let (records, damaged) = shard.records(topic, shard.route.as_deref(), &answer)?;
             found.unreadable += u64::from(table.unreadable()) + damaged;
             left = left.saturating_sub(records.len());
             found.records.extend(records);
@@ -240,12 +262,7 @@ impl Admin {
     async fn sets_with(&self, topic: Option<&str>) -> Result<Vec<String>> {
         let names: BTreeSet<String> = if let Some(topic) = topic {
             let route = self.route(topic).await.map_err(|error| error.during(GET))?;
-            // Brokers outside the layout of a fixed topic have it without queues.
-            let known = route.brokers.iter().chain(&route.away);
-            let known = known.filter(|on| Shard::with(on).next().is_some()).map(|on| &on.broker);
-            // The layout also names those that have been offline since the name servers started.
-            let laid_out = route.layout().into_iter().flatten().map(|(broker, _)| broker);
-            known.chain(laid_out).map(ToString::to_string).collect()
+            route.queues().iter().map(|queue| queue.host().to_string()).collect()
         } else {
             let (connected, away) = self.query_cluster().await?;
             connected.into_iter().chain(away).map(|status| status.broker).collect()
@@ -258,7 +275,7 @@ impl Admin {
         Ok(match topic {
             Some(topic) => {
                 let route = self.route(topic).await.map_err(|error| error.during(GET))?;
-                route.masters().flat_map(Shard::with).collect()
+                Shard::with(route)
             }
             None => self.masters(GET).await?.iter().flat_map(Shard::of).collect(),
         })
@@ -292,13 +309,21 @@ impl Admin {
             };
             let table = answer.read::<wire::GetMessageAnswer<'_>>(GET)?;
             unreadable += u64::from(table.unreadable());
-            let (records, damaged) = shard.records(table.topic().unwrap_or_default(), &answer)?;
+            let (name, mut route) = (table.topic().unwrap_or_default(), shard.route.clone());
+            if route.is_none() && !answer.run().is_empty() {
+                route = self.routes().get(name).await.ok();
+            }
+            let (records, damaged) = shard.records(name, route.as_deref(), &answer)?;
             if let Some(record) = records.into_iter().next() {
                 return Ok(Some(record));
             }
             if damaged > 0 {
                 let text = "the message exists, but is corrupt";
                 return Err(Error::new(ErrorKind::Corrupt, GET, text));
+            }
+            if !answer.run().is_empty() {
+                // It is a copy in a queue that is moving.
+                return Ok(None);
             }
             before = below(before, table.next())?;
         }
@@ -328,10 +353,9 @@ impl Admin {
     /// Returns the offset of a position in a queue.
     pub async fn find_offset(&self, queue: &Queue, to: SeekTo) -> Result<u64> {
         let (asker, routes) = (self.asker(), self.routes());
-        let (place, topic) = asker.place_of(&routes, queue).await?;
         match to.known() {
-            Ok(offset) => Ok(offset),
-            Err(at_ms) => asker.search_one(&place, topic, queue.id, at_ms).await,
+            Ok(offset) => asker.place_of(&routes, queue).await.map(|_| offset),
+            Err(at_ms) => asker.search_queue(&routes, queue, at_ms).await,
         }
     }
 }

@@ -5,6 +5,7 @@ use super::Admin;
 use super::types::{BrokerStatus, MessageType};
 use crate::connection::Request;
 use crate::error::Result;
+use crate::route::read_places;
 use crate::types::{Queue, time_of};
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
@@ -68,6 +69,8 @@ pub struct TopicFigures {
     pub latest_per_key: bool,
     /// Those of `messages` that are dead letters which were retried or discarded.
     pub handled: u64,
+    /// Delayed messages and open transactions.
+    pub pending: u64,
 }
 
 impl Admin {
@@ -120,10 +123,10 @@ impl Admin {
                     let group: Arc<str> = part.group().unwrap_or_default().into();
                     let topic: Arc<str> = part.topic().unwrap_or_default().into();
                     let queues = part.queues().into_iter().flatten();
-                    found.extend(queues.map(|queue| {
-                        let place =
-                            Queue::new(Arc::clone(&topic), Arc::clone(&name), queue.queue());
-                        read_progress(&group, place, queue)
+                    let places = read_places(part.places(), &topic)?;
+                    found.extend(queues.filter_map(|queue| {
+                        let place = Queue::at(&places, &topic, (&name, u32::MAX), queue.queue())?;
+                        Some(read_progress(&group, place, queue))
                     }));
                 }
                 after = table.next().copied();
@@ -202,5 +205,6 @@ fn read_figures(broker: &str, topic: &wire::StoredTopic<'_>) -> TopicFigures {
         last_stored_at: (last_ms > 0).then(|| time_of(last_ms)),
         latest_per_key: topic.latest_per_key(),
         handled: topic.handled(),
+        pending: topic.pending(),
     }
 }

@@ -3,11 +3,12 @@
 use super::Admin;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
+use crate::route::{BrokerRoute, TopicRoute};
 use crate::types::{MessageId, Queue, RecallHandle, time_of};
 use ringmq_schema::admin::{ListTopics, ListTopicsAnswer, ListTopicsArgs};
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::shard_of_queue;
+
 use ringmq_schema::timer as wire;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,25 +55,80 @@ struct Shard {
 impl Admin {
     /// Takes a delayed message back. See [`Producer::recall`](crate::Producer::recall).
     pub async fn recall(&self, handle: &RecallHandle) -> Result<()> {
-        let Queue { topic, broker, id: queue, .. } = &handle.queue;
+        let Queue { topic, broker, id, .. } = &handle.queue;
         let route = self.route_to_queues(RECALL, topic).await?;
-        let master = route.master(broker).ok_or_else(|| {
-            let text = format!("broker {broker} does not have topic {topic}, or is offline");
-            Error::new(ErrorKind::NotFound, RECALL, text)
-        })?;
-        let shard = shard_of_queue(master.topic_id, *queue, master.shards);
+        let recalled = if route.has_moves() {
+            Box::pin(self.recall_moved(route, handle)).await
+        } else {
+            let master = route.master(broker).ok_or_else(|| {
+                let text = format!("broker {broker} does not have topic {topic}, or is offline");
+                Error::new(ErrorKind::NotFound, RECALL, text)
+            })?;
+            self.recall_at(master, master.shard_of(*id), Some(*id), handle).await
+        };
+        recalled.map_err(|error| error.on(handle.message_id.to_string()))
+    }
+
+    /// The message is at the place of its queue, or still at an earlier one. It only goes from there to
+    /// the present place, so that is asked last.
+    async fn recall_moved(&self, mut route: TopicRoute, handle: &RecallHandle) -> Result<()> {
+        let Queue { topic, broker, id, .. } = &handle.queue;
+        let is_missed =
+            |result: &Result<()>| result.as_ref().is_err_and(|it| it.kind() == ErrorKind::NotFound);
+        loop {
+            let queue = route.queue(broker, *id);
+            let offline = |name: &str| {
+                Error::new(
+                    ErrorKind::Unreachable,
+                    RECALL,
+                    format!("broker {name} is offline, and may have it"),
+                )
+            };
+            let host = route.master(queue.host()).ok_or_else(|| offline(queue.host()))?;
+            let (place, mut others) = ((host, host.shard_of(queue.number())), Vec::new());
+            let may_have =
+                |on: &BrokerRoute| queue.has_moved() && route.places.own(&on.broker).is_some();
+            for on in route.masters().chain([host]) {
+                others.extend((0..on.shards).map(|shard| (on, shard)).filter(|_| may_have(on)));
+            }
+            let mut result = self.recall_at(place.0, place.1, Some(queue.number()), handle).await;
+            for (on, shard) in others {
+                if is_missed(&result) {
+                    result = self.recall_at(on, shard, None, handle).await;
+                }
+            }
+            if !is_missed(&result) {
+                return result;
+            }
+            let newer = self.route_to_queues(RECALL, topic).await?;
+            if !newer.queue(broker, *id).is_after(&queue) {
+                let missed = route.away.iter().find(|on| on.broker_id == 0 && may_have(on));
+                return missed.map_or(result, |on| Err(offline(&on.broker)));
+            }
+            route = newer;
+        }
+    }
+
+    /// Without the number of its queue, the shard searches by time and id.
+    async fn recall_at(
+        &self,
+        on: &BrokerRoute,
+        shard: u16,
+        number: Option<u32>,
+        handle: &RecallHandle,
+    ) -> Result<()> {
         let id = u128::from_be_bytes(handle.message_id.0);
         let args = wire::RecallArgs {
-            topic: master.topic_id,
-            queue: *queue,
+            topic: on.topic_id,
+            queue: number.unwrap_or(0),
             position: handle.position,
             due_ms: handle.due_ms,
             id_high: (id >> 64) as u64,
             id_low: id as u64,
+            moved: number.is_none(),
         };
         let request = Request::new(Opcode::Recall, RECALL).shard(shard);
-        let asked = self.ask(&master.broker, request, |fbb| wire::Recall::create(fbb, &args)).await;
-        asked.map(drop).map_err(|error| error.on(handle.message_id.to_string()))
+        self.ask(&on.broker, request, |fbb| wire::Recall::create(fbb, &args)).await.map(drop)
     }
 
     /// Returns at most `most` delayed messages of one topic or of all topics, those that are due
@@ -152,9 +208,10 @@ impl Admin {
                 self.ask(&shard.broker, request, |fbb| wire::ListTimers::create(fbb, &args));
             let answer = asked.await?;
             let table = answer.read::<wire::ListTimersAnswer<'_>>(LIST)?;
-            let timers = table.timers().into_iter().flatten();
+            let (timers, mut named) =
+                (table.timers().into_iter().flatten(), table.brokers().into_iter().flatten());
             let before = found.messages.len();
-            found.messages.extend(timers.map(|timer| shard.pending(timer)));
+            found.messages.extend(timers.map(|timer| shard.pending(timer, named.next())));
             found.unreadable += u64::from(table.unreadable());
             left = left.saturating_sub(found.messages.len() - before);
             let next = (table.next_due_ms(), table.next_position());
@@ -172,13 +229,13 @@ impl Admin {
 }
 
 impl Shard {
-    fn pending(&self, timer: &wire::PendingTimer) -> PendingMessage {
+    fn pending(&self, timer: &wire::PendingTimer, broker: Option<&str>) -> PendingMessage {
         let name = self.names.get(&timer.topic()).cloned();
         // The topic was created after the topics were listed.
         let topic = name.unwrap_or_else(|| format!("#{}", timer.topic()));
         let id = u128::from(timer.id_high()) << 64 | u128::from(timer.id_low());
         let handle = RecallHandle {
-            queue: Queue::new(topic, Arc::clone(&self.broker), timer.queue()),
+            queue: Queue::new(topic, broker.unwrap_or(&self.broker), timer.queue()),
             position: timer.position(),
             due_ms: timer.due_ms(),
             message_id: MessageId(id.to_be_bytes()),

@@ -9,7 +9,7 @@ use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Flush;
 use crate::route::{TopicRoute, unknown_topic};
-use crate::types::{Queue, time_of};
+use crate::types::time_of;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::admin as wire;
@@ -19,6 +19,7 @@ use ringmq_schema::latest::write_permission;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{fnv1a, mix};
+use ringmq_schema::places::Places;
 use ringmq_schema::route::{QueryTopics, QueryTopicsAnswer, QueryTopicsArgs};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -225,8 +226,10 @@ impl Admin {
             let present = route.masters().map(|master| master.read_queues).max();
             spec.read_queues = present.unwrap_or(0).max(spec.write_queues);
         }
-        // The settings were read from a broker outside the layout. Brokers keep their own numbers.
-        if let (0, Some([(_, queues), ..])) = (spec.write_queues, route.layout()) {
+        // The settings were read from a broker outside the layout, or after a move. Brokers keep their own numbers.
+        let is_hosted = |on| route.queues_on(on).count() == spec.write_queues as usize;
+        let is_read = spec.write_queues == 0 || route.has_moves() && route.masters().any(is_hosted);
+        if let Some([(_, queues), ..]) = route.layout().filter(|_| is_read) {
             spec = spec.queues(*queues);
         }
         let (spec, name) = (&spec, spec.name.as_str());
@@ -368,10 +371,9 @@ impl Admin {
                 });
                 let answer = answer.await.map_err(|error| at(error, topic, &master.broker))?;
                 let table = answer.read::<wire::QueryQueuesAnswer<'_>>(operation)?;
-                all.extend(table.queues().into_iter().flatten().map(|stat| {
-                    let (topic, broker) = (Arc::clone(&route.topic), Arc::clone(&master.broker));
-                    QueueStats {
-                        queue: Queue::new(topic, broker, stat.queue()),
+                all.extend(table.queues().into_iter().flatten().filter_map(|stat| {
+                    Some(QueueStats {
+                        queue: route.queue_at(&master.broker, stat.queue())?,
                         shard,
                         min_offset: stat.min_offset(),
                         max_offset: stat.max_offset(),
@@ -380,7 +382,7 @@ impl Admin {
                         last_stored_age: (stat.last_store_ms() > 0)
                             .then(|| clock.age(stat.last_store_ms())),
                         bytes: stat.bytes(),
-                    }
+                    })
                 }));
             }
         }
@@ -497,13 +499,15 @@ fn topic_table(fbb: &mut Tables, spec: &TopicSpec, change: u64) -> WIPOffset<wir
 
 fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
     let retention_ms = topic.retention_ms();
+    let places = Places::read(topic.places()).ok().filter(|it| it.own(broker).is_some());
+    let hosted = places.map(|it| it.hosted(&broker.into(), 0).count() as u32);
     TopicDescription {
         name: topic.name().to_owned(),
         broker: broker.to_owned(),
         id: topic.id(),
         version: topic.version(),
-        read_queues: topic.read_queues(),
-        write_queues: topic.write_queues(),
+        read_queues: hosted.unwrap_or(topic.read_queues()),
+        write_queues: hosted.unwrap_or(topic.write_queues()),
         permission: Permission::from_code(topic.permission()),
         message_type: MessageType::from_code(topic.message_type().0),
         retention: (retention_ms > 0).then(|| Duration::from_millis(retention_ms)),

@@ -99,8 +99,8 @@ impl Admin {
     pub async fn commit_transaction(&self, id: &StoredMessageId) -> Result<(Queue, u64)> {
         let place = self.place_of(id).await?;
         let ended = place.end(&self.asker(), wire::Outcome::Committed).await?;
-        let Ended { topic, queue, offset } = ended;
-        Ok((Queue::new(topic, place.broker, queue), offset))
+        let Ended { topic, broker, queue, offset } = ended;
+        Ok((Queue::new(topic, broker.unwrap_or(place.broker), queue), offset))
     }
 
     /// Rolls a transaction back in place of its producer. An error of kind [`ErrorKind::Exists`]
@@ -161,7 +161,11 @@ fn read(broker: &Arc<str>, shards: u16, one: &wire::OpenTransaction<'_>) -> Open
     let id = u128::from(one.id_high()) << 64 | u128::from(one.id_low());
     OpenTransaction {
         id: TransactionLocation::numbered(broker, shards, one.transaction()).id(),
-        queue: Queue::new(one.topic().unwrap_or_default(), Arc::clone(broker), one.queue()),
+        queue: Queue::new(
+            one.topic().unwrap_or_default(),
+            one.broker().unwrap_or(broker),
+            one.queue(),
+        ),
         message_id: MessageId(id.to_be_bytes()),
         producer_group: one.group().unwrap_or_default().to_owned(),
         begun_at: time_of(one.begun_ms()),

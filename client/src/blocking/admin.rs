@@ -10,6 +10,7 @@ use crate::{
     QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo,
     ShardStatus, StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec,
 };
+use crate::{MovePlan, QueueMove};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,6 +32,13 @@ waiting! { Admin {
     ) -> Result<Vec<BrokerSetting>>;
     fn drain(self: &Self, broker: &str) -> Result<()>;
     fn undrain(self: &Self, broker: &str) -> Result<()>;
+    fn plan_rebalance(self: &Self, topics: &[&str]) -> Result<MovePlan>;
+    fn plan_retirement(self: &Self, broker: &str, to: &[&str]) -> Result<MovePlan>;
+    fn plan_moves(self: &Self, queues: &[Queue], to: &str) -> Result<MovePlan>;
+    fn begin_moves(self: &Self, plan: &MovePlan) -> Result<()>;
+    fn moves(self: &Self) -> Result<Vec<QueueMove>>;
+    fn moves_of(self: &Self, broker: &str) -> Result<Vec<QueueMove>>;
+    fn cancel_moves(self: &Self, topic: Option<&str>) -> Result<Vec<QueueMove>>;
     fn forget_broker(self: &Self, broker: &str) -> Result<()>;
     fn forget_replica(self: &Self, set: &str, number: u32) -> Result<()>;
     fn demote(self: &Self, broker: &str) -> Result<()>;

@@ -118,6 +118,7 @@ impl Socket {
         let answer = self
             .begin((request, None), &Bytes::new(), |fbb| {
                 let args = HelloArgs {
+                    features: ringmq_schema::frame::FEATURE_MOVES,
                     version: u16::from(frame::VERSION),
                     shard: opening.shard,
                     client: Some(fbb.create_string(&opening.client)),

@@ -7,9 +7,12 @@
 
 use super::explicit::{Pull, Pulled};
 use super::feed::BrokerShard;
+use super::following::{Located, is_closed};
 use super::offsets::Asker;
 use super::retry::{Content, Returning, return_record};
+use super::simple::Settle;
 use super::simple::{ReceiptHandle, Receipts, check_time};
+use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
@@ -19,6 +22,7 @@ use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::pop::Receipt;
 use ringmq_schema::retry::RetryLaterArgs;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -78,37 +82,54 @@ impl GroupAccess {
     }
 
     pub(super) async fn pull_as(&self, pull: Pull<'_>) -> Result<Pulled> {
-        let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
-        let queue = pull.queue;
-        let mut known = self.number(&asker, &queue.broker).await?;
+        let asker = self.client.admin().asker();
+        self.at_queue(&asker, pull.queue, |at, group| asker.pull_at(at, Pull { group, ..pull }))
+            .await
+    }
+
+    /// Sends a request to the place of a queue, with the group's number on that broker.
+    async fn at_queue<T, F: Future<Output = Result<T>>>(
+        &self,
+        asker: &Asker,
+        queue: &Queue,
+        request: impl Fn(Located, u32) -> F,
+    ) -> Result<T> {
+        let (routes, request) = (self.client.inner.routes(), &request);
+        let numbered = |at: Located| async move {
+            self.at_broker(asker, &at.place.broker, |group| request(at.clone(), group)).await
+        };
+        asker.following(&routes, queue, numbered).await
+    }
+
+    /// Sends a request with the group's number on a broker.
+    pub(super) async fn at_broker<T, F: Future<Output = Result<T>>>(
+        &self,
+        asker: &Asker,
+        broker: &Arc<str>,
+        request: impl Fn(u32) -> F,
+    ) -> Result<T> {
         loop {
-            let pulled = asker.pull(&routes, Pull { group: known.id, ..pull }).await;
-            if !self.is_outdated(&pulled, &known) {
-                return pulled;
+            let known = self.number(asker, broker).await?;
+            let result = request(known.id).await;
+            if !self.is_outdated(&result, &known) {
+                return result;
             }
-            known = self.number(&asker, &queue.broker).await?;
         }
     }
 
     /// Returns the group's committed offset in a queue: the next one that it consumes. Fails with
     /// [`ErrorKind::Fenced`](crate::ErrorKind::Fenced) while a member owns the queue.
     pub async fn committed(&self, queue: &Queue) -> Result<Option<u64>> {
-        let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
-        let (place, topic) = asker.place_of(&routes, queue).await?;
-        let mut known = self.number(&asker, &queue.broker).await?;
-        loop {
-            let standing = asker.standing(&place, known.id, (topic, queue.id)).await;
-            if !self.is_outdated(&standing, &known) {
-                let standing = standing.map_err(|error| error.on(queue.to_string()))?;
-                if standing.is_owned {
-                    let text = "a member of the group owns the queue";
-                    let error = Error::new(ErrorKind::Fenced, "query offsets", text);
-                    return Err(error.on(queue.to_string()));
-                }
-                return Ok(standing.committed.map(|position| position.offset));
-            }
-            known = self.number(&asker, &queue.broker).await?;
+        let asker = &self.client.admin().asker();
+        let standing = self.at_queue(asker, queue, |at, group| async move {
+            asker.standing(&at.place, group, at.ids()).await
+        });
+        let standing = standing.await.map_err(|error| error.on(queue.to_string()))?;
+        if standing.is_owned {
+            let text = "a member of the group owns the queue";
+            return Err(Error::new(ErrorKind::Fenced, "query offsets", text).on(queue.to_string()));
         }
+        Ok(standing.committed.map(|position| position.offset))
     }
 
     /// Commits an offset: the next one that the group consumes. As always, a commit below the
@@ -124,17 +145,12 @@ impl GroupAccess {
         offset: u64,
         by: Option<(wire::MemberId, bool)>,
     ) -> Result<()> {
-        let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
-        let (place, topic) = asker.place_of(&routes, queue).await?;
-        let entry = wire::CommitEntry::new(topic, queue.id, offset, 0, 0, 0);
-        let mut known = self.number(&asker, &queue.broker).await?;
-        loop {
-            let committed = commit(&asker, &place, known.id, entry, by).await;
-            if !self.is_outdated(&committed, &known) {
-                return committed.map_err(|error| error.on(queue.to_string()));
-            }
-            known = self.number(&asker, &queue.broker).await?;
-        }
+        let asker = &self.client.admin().asker();
+        let committed = self.at_queue(asker, queue, |at, group| async move {
+            let entry = wire::CommitEntry::new(at.topic_id, at.queue.number(), offset, 0, 0, 0);
+            commit(asker, &at.place, group, entry, by).await
+        });
+        committed.await.map_err(|error| error.on(queue.to_string()))
     }
 
     /// Returns a message that could not be processed. It is delivered again after `pause`, or after
@@ -152,33 +168,17 @@ impl GroupAccess {
     }
 
     pub(super) async fn send_back(&self, returning: Returning<'_>) -> Result<bool> {
-        let (asker, routes) = (self.client.admin().asker(), self.client.inner.routes());
-        let queue = returning.content.queue();
-        let mut known = self.number(&asker, &queue.broker).await?;
-        loop {
-            let returned = return_record(&asker, &routes, known.id, returning).await;
-            if !self.is_outdated(&returned, &known) {
-                return returned.map_err(|error| error.on(queue.to_string()));
-            }
-            known = self.number(&asker, &queue.broker).await?;
-        }
+        let (asker, queue) = (&self.client.admin().asker(), returning.content.queue());
+        let returned =
+            self.at_queue(asker, queue, |at, group| return_record(asker, at, group, returning));
+        returned.await.map_err(|error| error.on(queue.to_string()))
     }
 
     /// Acknowledges a message that a simple consumer of the group received, here or in another
     /// application. Fails with [`ErrorKind::BadReceipt`](crate::ErrorKind::BadReceipt) if the
     /// message was handed out again.
     pub async fn ack(&self, handle: &ReceiptHandle) -> Result<()> {
-        let asker = self.client.admin().asker();
-        let mut known = self.number(&asker, &handle.broker).await?;
-        loop {
-            let target = (Arc::clone(&handle.broker), handle.shard, known.id);
-            let acked =
-                self.receipts.ack(target, vec![handle.receipt]).await.pop().unwrap_or(Ok(()));
-            if !self.is_outdated(&acked, &known) {
-                return acked.map_err(|error| error.on(handle.to_string()));
-            }
-            known = self.number(&asker, &handle.broker).await?;
-        }
+        self.settle(handle, Settle::Ack).await.map(drop)
     }
 
     /// Hides a received message from the group for this long, from the time of the call: up to 12
@@ -193,44 +193,70 @@ impl GroupAccess {
         time: Duration,
         keeps_receipt: bool,
     ) -> Result<ReceiptHandle> {
-        let (asker, operation) = (self.client.admin().asker(), "hide");
-        let invisible_ms = check_time(operation, time, 0)?;
-        let mut known = self.number(&asker, &handle.broker).await?;
-        loop {
-            let target = (Arc::clone(&handle.broker), handle.shard, known.id);
-            let changed = match keeps_receipt {
-                true => self.receipts.renew(&target, handle.receipt, invisible_ms).await,
-                false => {
-                    self.receipts.change(operation, &target, handle.receipt, invisible_ms).await
-                }
-            };
-            if !self.is_outdated(&changed, &known) {
-                let receipt = changed.map_err(|error| error.on(handle.to_string()))?;
-                return Ok(ReceiptHandle { receipt, ..handle.clone() });
-            }
-            known = self.number(&asker, &handle.broker).await?;
-        }
+        let ms = check_time("hide", time, 0)?;
+        let how = if keeps_receipt { Settle::Renew(ms) } else { Settle::Hide("hide", ms) };
+        Ok(ReceiptHandle { receipt: self.settle(handle, how).await?, ..handle.clone() })
     }
 
     /// Releases a received message as if the group had never got it: it is delivered again at once,
     /// and this delivery does not count as an attempt. The handle is void then. Brokers older than
     /// this method count the attempt.
     pub async fn give_back(&self, handle: &ReceiptHandle) -> Result<()> {
-        let asker = self.client.admin().asker();
-        let mut known = self.number(&asker, &handle.broker).await?;
-        loop {
-            let target = (Arc::clone(&handle.broker), handle.shard, known.id);
-            let given = self.receipts.give_back(&target, &[handle.receipt]).await;
-            let given = given.into_iter().next().unwrap_or(Ok(()));
-            if !self.is_outdated(&given, &known) {
-                return given.map_err(|error| error.on(handle.to_string()));
+        self.settle(handle, Settle::GiveBack).await.map(drop)
+    }
+
+    /// Returns the receipt that the message has afterwards.
+    fn settle<'a>(
+        &'a self,
+        handle: &'a ReceiptHandle,
+        how: Settle,
+    ) -> BoxFuture<'a, Result<Receipt>> {
+        Box::pin(async move {
+            let (asker, receipt) = (&self.client.admin().asker(), handle.receipt);
+            let named = |error: Error| error.on(handle.to_string());
+            let topic = match handle.topic.clone() {
+                Some(topic) => topic,
+                None => {
+                    let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
+                    let sent = self.at_broker(asker, &handle.broker, |group| {
+                        self.receipts.settle(target(group), receipt, how)
+                    });
+                    let sent = sent.await.map_err(named);
+                    match self.moved_topic(handle, &sent).await {
+                        Some(topic) => topic,
+                        None => return sent,
+                    }
+                }
+            };
+            let queue = Queue::new(topic, Arc::clone(&handle.broker), receipt.queue());
+            let sent = self.at_queue(asker, &queue, |at, group| {
+                self.receipts.settle_at(at, group, receipt, how)
+            });
+            sent.await.map_err(named)
+        })
+    }
+
+    /// The topic of a handle whose request has failed because its queue moved.
+    async fn moved_topic(
+        &self,
+        handle: &ReceiptHandle,
+        sent: &Result<Receipt>,
+    ) -> Option<Arc<str>> {
+        sent.as_ref().err().filter(|error| error.is_retryable() || error.status().is_none())?;
+        let (broker, id) = (&handle.broker, handle.receipt.topic());
+        let mut routes = self.client.inner.routes().changed_since(0).into_iter();
+        match routes.find(|route| route.places.topic_id(broker) == Some(id)) {
+            Some(route) => Some(Arc::clone(&route.topic)),
+            None if is_closed(sent) => {
+                let topics = self.client.admin().topic_ids(broker, "").await.ok()?;
+                topics.into_iter().find(|(_, of)| *of == id).map(|(name, _)| name.into())
             }
-            known = self.number(&asker, &handle.broker).await?;
+            None => None,
         }
     }
 
     /// The number of the group on a broker.
-    pub(super) async fn number(&self, asker: &Asker, broker: &Arc<str>) -> Result<Known> {
+    async fn number(&self, asker: &Asker, broker: &Arc<str>) -> Result<Known> {
         let broker = Arc::clone(broker);
         let known = self.lock().get(&broker).copied();
         if let Some(id) = known {
@@ -244,7 +270,7 @@ impl GroupAccess {
 
     /// Whether a request failed because the group was deleted, and perhaps created again, since its
     /// number was asked for.
-    pub(super) fn is_outdated<T>(&self, result: &Result<T>, known: &Known) -> bool {
+    fn is_outdated<T>(&self, result: &Result<T>, known: &Known) -> bool {
         let status = result.as_ref().err().and_then(Error::status);
         let is_outdated = status == Some(Status::UnknownGroup) && !known.is_new;
         if is_outdated {
@@ -259,7 +285,7 @@ impl GroupAccess {
 }
 
 /// The number of a group on a broker.
-pub(super) struct Known {
+struct Known {
     broker: Arc<str>,
     id: u32,
     /// It was asked for just now.

@@ -2,6 +2,7 @@
 
 use super::begin::MOMENT;
 use super::feed::Holding;
+use super::following::Located;
 use super::reader::Reader;
 use crate::boxed::BoxFuture;
 use crate::error::Result;
@@ -106,10 +107,11 @@ impl Reader {
             // A deleted topic may be created again.
             let Some(route) = self.routes.known(topic) else { continue };
             for broker in route.masters().filter(|master| !besides.contains(&master.broker)) {
-                for id in 0..broker.read_queues {
-                    let queue = Queue::new(Arc::clone(topic), Arc::clone(&broker.broker), id);
+                for queue in route.queues_on(broker) {
                     match self.feed.find(&queue) {
-                        Some((_, holding)) if holding.topic_id == broker.topic_id => continue,
+                        Some((_, holding)) if holding.life() == queue.life(broker.topic_id) => {
+                            continue;
+                        }
                         // The topic was deleted and created again: this is another queue.
                         Some((earlier, _)) => self.feed.drop_held(earlier),
                         None => {}
@@ -122,19 +124,25 @@ impl Reader {
     }
 
     async fn hold_assigned(self: &Arc<Self>, queue: &Queue, filter: &Arc<Filter>) -> Result<()> {
-        let (place, topic_id) = self.asker.place_of(&self.routes, queue).await?;
+        let take = |_| async { self.take_over(self.locate(queue, filter).await?).await };
+        self.asker.following(&self.routes, queue, take).await
+    }
+
+    /// A queue that no group assigns, at its present place.
+    pub(super) async fn locate(&self, queue: &Queue, filter: &Arc<Filter>) -> Result<Holding> {
+        let Located { queue, place, topic_id, .. } =
+            self.asker.place_of(&self.routes, queue).await?;
         let group_id = match self.settings.group.as_str() {
             "" => 0,
             group => self.asker.group_id_patiently(&place.broker, group).await?,
         };
-        let holding = Holding {
-            queue: Arc::new(queue.clone()),
+        Ok(Holding {
+            queue: Arc::new(queue),
             topic_id,
             group_id,
             place,
             generation: 0,
             filter: Arc::clone(filter),
-        };
-        self.take_over(holding).await
+        })
     }
 }

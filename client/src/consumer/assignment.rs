@@ -12,7 +12,7 @@ use crate::connection::{Answer, Request};
 use crate::error::{ErrorKind, Result};
 use crate::race::{HEAD_START, side_by_side};
 use crate::route::BrokerRoute;
-use crate::types::Queue;
+
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
@@ -132,13 +132,13 @@ impl Reader {
         let longest = self.running.longest(|id| held.iter().find(|(held, ..)| *held == id));
         let longest = longest.map(|((_, held, _), offset, lasts)| {
             let running_ms = lasts.as_millis() as u64;
-            wire::RunningMessage::new(held.topic_id, held.queue.id, offset, running_ms)
+            wire::RunningMessage::new(held.topic_id, held.queue.number(), offset, running_ms)
         });
         // A broadcasting member reads all queues, and gives none back.
         let given = if self.settings.local.is_some() { &[][..] } else { &held[..] };
         let held: Vec<wire::OwnedQueue> = given
             .iter()
-            .map(|(_, h, _)| wire::OwnedQueue::new(h.topic_id, h.queue.id, h.generation, 0))
+            .map(|(_, h, _)| wire::OwnedQueue::new(h.topic_id, h.queue.number(), h.generation, 0))
             .collect();
         let connection = self.asker.control(&broker.broker).await?;
         // The answer may revoke queues, and then it is forgotten how far they were read. So
@@ -195,7 +195,9 @@ impl Reader {
         let mut all = HashMap::new();
         for route in routes {
             if let Some(master) = route.master(&broker.broker) {
-                all.extend((0..master.read_queues).map(|queue| ((master.topic_id, queue), 0)));
+                all.extend(
+                    route.queues_on(master).map(|queue| ((master.topic_id, queue.number()), 0)),
+                );
             }
         }
         all
@@ -211,7 +213,7 @@ impl Reader {
     ) -> bool {
         let mut held: HashMap<(u32, u32), (HeldId, u32)> = HashMap::new();
         for (id, holding, revoked) in self.feed.held_of(&broker.broker) {
-            let key = (holding.topic_id, holding.queue.id);
+            let key = (holding.topic_id, holding.queue.number());
             match assigned.owned.get(&key) {
                 // The group was deleted and created again: the earlier assignment no longer counts.
                 _ if holding.group_id != assigned.group_id && !revoked => self.feed.drop_held(id),
@@ -223,6 +225,8 @@ impl Reader {
                 // Another member may have had the queue in between, so this holding no longer
                 // counts.
                 Some(_) => self.feed.drop_held(id),
+                // It is taken to its new place, with its position.
+                None if self.is_followed(&holding) => {}
                 None => {
                     held.insert(key, (id, holding.generation));
                     let reader = Arc::clone(self);
@@ -239,6 +243,13 @@ impl Reader {
         let mut openings = Vec::new();
         for ((topic_id, queue), generation) in new {
             match self.holding(broker, *topic_id, *queue, assigned.group_id, *generation) {
+                Some(new)
+                    if new.generation == 0
+                        && new.queue.has_moved()
+                        && self
+                            .feed
+                            .find(&new.queue)
+                            .is_some_and(|(_, old)| self.is_followed(&old)) => {}
                 Some(holding) => openings.push(self.take_over(holding)),
                 None => unknown = true,
             }
@@ -264,11 +275,7 @@ impl Reader {
             let route = self.routes.known(&subscription.topic)?;
             let master = route.master(&broker.broker).filter(|m| m.topic_id == topic_id)?;
             Some(Holding {
-                queue: Arc::new(Queue::new(
-                    Arc::clone(&subscription.topic),
-                    Arc::clone(&broker.broker),
-                    queue,
-                )),
+                queue: Arc::new(route.queue_at(&broker.broker, queue)?),
                 place: BrokerShard {
                     broker: Arc::clone(&broker.broker),
                     shard: master.shard_of(queue),
@@ -331,6 +338,10 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
 }
 
 impl Reader {
+    fn is_followed(&self, holding: &Holding) -> bool {
+        holding.generation == 0 && self.routes.moved_on(&holding.queue).is_some()
+    }
+
     async fn refresh_routes(&self) {
         for subscription in &self.settings.subscriptions {
             if let Err(error) = self.routes.refresh(&subscription.topic).await {

@@ -1,6 +1,7 @@
 //! Single fetches from a queue, at an offset that the user chooses.
 
 use super::feed::BrokerShard;
+use super::following::Located;
 use super::offsets::Asker;
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
@@ -69,26 +70,25 @@ impl<'a> Pull<'a> {
 
 impl Asker {
     /// Where a queue is, with the id of its topic there.
-    pub(crate) async fn place_of(
-        &self,
-        routes: &Routes,
-        queue: &Queue,
-    ) -> Result<(BrokerShard, u32)> {
+    pub(crate) async fn place_of(&self, routes: &Routes, queue: &Queue) -> Result<Located> {
         let route = routes.get(&queue.topic).await?;
-        let broker = route.master(&queue.broker).filter(|b| queue.id < b.read_queues);
+        let queue = route.queue(&queue.broker, queue.id);
+        let broker =
+            route.master(queue.host()).filter(|b| queue.has_moved() || queue.id < b.read_queues);
         let Some(broker) = broker else {
             // Callers give up a queue that is not found, and an offline one comes back.
             let is_it = |other: &&BrokerRoute| other.broker == queue.broker;
             let mut known = route.away.iter().chain(&route.brokers).filter(is_it);
-            let exists = queue.id < route.fixed_queues_of(&queue.broker)
+            let exists = queue.has_moved()
+                || queue.id < route.fixed_queues_of(&queue.broker)
                 || known.any(|on| queue.id < on.read_queues);
-            if route.master(&queue.broker).is_none() && exists {
-                let text = format!("the master of broker {} is offline", queue.broker);
+            if route.master(queue.host()).is_none() && exists {
+                let text = format!("the master of broker {} is offline", queue.host());
                 return Err(
                     Error::new(ErrorKind::Unreachable, "find queue", text).on(queue.to_string())
                 );
             }
-            if route.master(&queue.broker).is_none() {
+            if route.master(queue.host()).is_none() {
                 let mut sets = routes.unheard(Instant::now() + self.limit).await?;
                 sets.retain(|set| **set == *queue.broker);
                 if !sets.is_empty() {
@@ -99,15 +99,21 @@ impl Asker {
             let text = "the topic's route has no such queue";
             return Err(Error::new(ErrorKind::NotFound, "find queue", text).on(queue.to_string()));
         };
-        let place =
-            BrokerShard { broker: Arc::clone(&broker.broker), shard: broker.shard_of(queue.id) };
-        Ok((place, broker.topic_id))
+        let place = BrokerShard {
+            broker: Arc::clone(&broker.broker),
+            shard: broker.shard_of(queue.number()),
+        };
+        Ok(Located { queue, place, topic_id: broker.topic_id, can_move: route.layout.is_some() })
     }
 
     /// Returns records of a queue.
     pub(crate) async fn pull(&self, routes: &Routes, pull: Pull<'_>) -> Result<Pulled> {
-        let Pull { queue, filter, offset, max, group, wait, unowned, holder } = pull;
-        let (place, topic_id) = self.place_of(routes, queue).await?;
+        self.following(routes, pull.queue, |at| self.pull_at(at, pull)).await
+    }
+
+    pub(super) async fn pull_at(&self, at: Located, pull: Pull<'_>) -> Result<Pulled> {
+        let Pull { filter, offset, max, group, wait, unowned, holder, .. } = pull;
+        let Located { ref queue, place, topic_id, .. } = at;
         let key = Key::broker(&place.broker, place.shard, Purpose::Fetch);
         let connection = self.pool.get(&key).await?;
         let request = Request::new(Opcode::Fetch, "pull").shard(place.shard);
@@ -118,7 +124,8 @@ impl Asker {
                 let sql = filter.sql_text().map(|text| fbb.create_string(text));
                 let filter = wire::TagFilter::create(fbb, &wire::TagFilterArgs { hashes, sql });
                 let filters = &[filter][..usize::from(filtered)];
-                let wanted = wire::FetchQueue::new(topic_id, queue.id, offset, 0, filtered, 0);
+                let wanted =
+                    wire::FetchQueue::new(topic_id, queue.number(), offset, 0, filtered, 0);
                 let args = wire::FetchArgs {
                     group,
                     member: Some(&holder.unwrap_or_default()),
@@ -132,6 +139,7 @@ impl Asker {
                     checked: true,
                     unowned,
                     follows_resets: holder.is_some(),
+                    moving: false,
                 };
                 wire::Fetch::create(fbb, &args)
             })

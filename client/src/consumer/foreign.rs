@@ -8,11 +8,14 @@ use super::explicit::{Pull, Pulled};
 use super::retry::{Content, Returning};
 use super::simple::ReceiptHandle;
 use crate::boxed::BoxFuture;
+use crate::client::Client;
 use crate::connection::Request;
+use crate::connection::Tables;
 use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
 use crate::message::Message;
 use crate::record::Record;
+use crate::retry::RetryDeadline;
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -24,6 +27,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const LOCK: &str = "lock queues";
+
+/// A broker and its number of shards.
+type Host = (Arc<str>, u16);
+/// Queues by the id of their topic and their number on one broker.
+type Numbered = HashMap<(u32, u32), Queue>;
 
 /// Who holds locks. The default holds none.
 #[derive(Debug, Clone, Copy, Default)]
@@ -71,9 +79,12 @@ impl Foreign {
     }
 
     /// Whether a broker holds locks and resets, and lets commits go back.
-    pub fn has_state_at<'a>(&'a self, broker: &'a Arc<str>) -> BoxFuture<'a, Result<bool>> {
+    pub fn has_state_at<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let admin = self.access.client.admin();
+            let (admin, broker) = (self.access.client.admin(), &queue.broker);
+            if has_moves(&self.access.client, &queue.topic, broker).await {
+                return Ok(true);
+            }
             admin.meet(broker).await?;
             Ok(admin.asker().control(broker).await?.has_gateway_state())
         })
@@ -83,7 +94,7 @@ impl Foreign {
     pub fn topic_id<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Option<u32>> {
         Box::pin(async move {
             let route = self.access.client.inner.routes().get(&queue.topic).await.ok()?;
-            route.master(&queue.broker).map(|master| master.topic_id)
+            route.life_of(queue)
         })
     }
 
@@ -127,66 +138,105 @@ impl Foreign {
     /// locked, since nobody can read it. `sequence` is the consumer's number of its request.
     pub fn lock<'a>(
         &'a self,
-        (broker, shards): (&'a Arc<str>, u16),
+
         queues: &'a [Queue],
         lease: Option<Duration>,
         sequence: i32,
     ) -> BoxFuture<'a, Result<HashSet<Queue>>> {
         Box::pin(async move {
-            let (access, mut locked, mut named) = (&self.access, HashSet::new(), HashMap::new());
-            let (asker, routes) = (access.client.admin().asker(), access.client.inner.routes());
-            let mut absent = HashSet::new();
-            for queue in queues {
-                if !absent.contains(&queue.topic) {
-                    match routes.get(&queue.topic).await {
-                        Ok(route) => {
-                            let topic = route.master(broker).map(|master| master.topic_id);
-                            named.extend(topic.map(|topic| ((topic, queue.id), queue)));
-                            continue;
+            let mut retry = RetryDeadline::new(self.access.client.inner.request_timeout());
+            loop {
+                let (mut locked, by_host) = self.find_hosts(queues, lease.is_some()).await?;
+                let asking: Vec<_> = by_host
+                    .iter()
+                    .map(|(host, named)| self.lock_at(host, named, lease, sequence))
+                    .collect();
+                let (mut failed, mut granted) = (None, 0);
+                for result in futures_util::future::join_all(asking).await {
+                    match result {
+                        Ok(queues) => {
+                            granted += 1;
+                            locked.extend(queues);
                         }
-                        Err(error) if error.kind() == ErrorKind::NotFound => {
-                            // The name servers may only have missed its broker, which has the locks.
-                            access.client.admin().gone(queue).await?.ok_or(error)?;
-                            absent.insert(&queue.topic)
-                        }
-                        Err(error) => return Err(error),
-                    };
+                        Err(error) => failed = Some(error),
+                    }
                 }
-                locked.extend(lease.map(|_| queue.clone()));
-            }
-            if named.is_empty() {
-                return Ok(locked);
-            }
-            let refs: Vec<_> =
-                named.keys().map(|(topic, id)| wire::QueueRef::new(*topic, *id)).collect();
-            let request =
-                Request::new(Opcode::LockQueues, LOCK).shard(shard_of_group(&access.group, shards));
-            let answer = loop {
-                // This creates the group.
-                let known = access.number(&asker, broker).await?;
-                let asked = asker.ask(broker, request, |fbb| {
-                    let args = wire::LockQueuesArgs {
-                        group: Some(fbb.create_string(&access.group)),
-                        holder: Some(&self.holder.0),
-                        queues: Some(fbb.create_vector(&refs)),
-                        lease_ms: lease
-                            .map_or(0, |it| u32::try_from(it.as_millis()).unwrap_or(u32::MAX)),
-                        release: lease.is_none(),
-                        sequence: Some(sequence),
-                    };
-                    wire::LockQueues::create(fbb, &args)
-                });
-                let answer = asked.await;
-                if !access.is_outdated(&answer, &known) {
-                    break answer.map_err(|error| error.on(&**broker))?;
+                match failed {
+                    Some(error) if granted == 0 || error.kind() == ErrorKind::Busy => {
+                        retry.after(error).await?
+                    }
+                    // The queues on an offline broker do not hold up those that have left it.
+                    _ => return Ok(locked),
                 }
-            };
-            let granted = answer.read::<wire::LockQueuesAnswer<'_>>(LOCK)?.locked();
-            let granted =
-                granted.into_iter().flatten().filter_map(|it| named.get(&(it.topic(), it.queue())));
-            locked.extend(granted.map(|queue| (*queue).clone()));
-            Ok(locked)
+            }
         })
+    }
+
+    /// Returns the queues of topics that do not exist, if they count as locked, and where the others are.
+    async fn find_hosts(
+        &self,
+        queues: &[Queue],
+        locks: bool,
+    ) -> Result<(HashSet<Queue>, HashMap<Host, Numbered>)> {
+        let (client, mut locked, mut absent) =
+            (&self.access.client, HashSet::new(), HashSet::new());
+        let mut by_host: HashMap<Host, Numbered> = HashMap::new();
+        for queue in queues {
+            if !absent.contains(&queue.topic) {
+                match client.inner.routes().get(&queue.topic).await {
+                    Ok(route) => {
+                        let queue = route.queue(&queue.broker, queue.id);
+                        if let Some(on) = route.master(queue.host()) {
+                            let there =
+                                by_host.entry((Arc::clone(&on.broker), on.shards)).or_default();
+                            there.insert((on.topic_id, queue.number()), queue);
+                        }
+                        continue;
+                    }
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        // The name servers may only have missed its broker, which has the locks.
+                        client.admin().gone(queue).await?.ok_or(error)?;
+                        absent.insert(&queue.topic)
+                    }
+                    Err(error) => return Err(error),
+                };
+            }
+            locked.extend(locks.then(|| queue.clone()));
+        }
+        Ok((locked, by_host))
+    }
+
+    async fn lock_at(
+        &self,
+        (broker, shards): &Host,
+        named: &Numbered,
+        lease: Option<Duration>,
+        sequence: i32,
+    ) -> Result<Vec<Queue>> {
+        let (access, asker) = (&self.access, &self.access.client.admin().asker());
+        let refs: Vec<_> =
+            named.keys().map(|(topic, id)| wire::QueueRef::new(*topic, *id)).collect();
+        let request =
+            Request::new(Opcode::LockQueues, LOCK).shard(shard_of_group(&access.group, *shards));
+        let build = |fbb: &mut Tables| {
+            let args = wire::LockQueuesArgs {
+                group: Some(fbb.create_string(&access.group)),
+                holder: Some(&self.holder.0),
+                queues: Some(fbb.create_vector(&refs)),
+                lease_ms: lease.map_or(0, |it| u32::try_from(it.as_millis()).unwrap_or(u32::MAX)),
+                release: lease.is_none(),
+                sequence: Some(sequence),
+            };
+            wire::LockQueues::create(fbb, &args)
+        };
+        // This creates the group.
+        let answer = access.at_broker(asker, broker, |_| async {
+            asker.control(broker).await?.call(request, asker.limit, build).await
+        });
+        let answer = answer.await.map_err(|error| error.on(&**broker))?;
+        let granted =
+            answer.read::<wire::LockQueuesAnswer<'_>>(LOCK)?.locked().into_iter().flatten();
+        Ok(granted.filter_map(|it| named.get(&(it.topic(), it.queue())).cloned()).collect())
     }
 
     /// As [`GroupAccess::return_message`].
@@ -254,4 +304,16 @@ impl Foreign {
     ) -> BoxFuture<'a, Result<ReceiptHandle>> {
         Box::pin(self.access.hide_as(handle, time, true))
     }
+}
+
+/// Whether queues with this broker's name may be on other brokers, so that it need not be online.
+pub fn has_moves<'a>(client: &'a Client, topic: &'a str, broker: &'a str) -> BoxFuture<'a, bool> {
+    Box::pin(async move {
+        let routes = client.inner.routes();
+        let route = match routes.known_or_empty(topic) {
+            None => routes.get(topic).await.ok(),
+            known => known,
+        };
+        route.is_some_and(|route| route.places.own(broker).is_some())
+    })
 }

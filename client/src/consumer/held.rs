@@ -20,6 +20,8 @@ use tokio::sync::Notify;
 
 /// Pause before a queue is fetched again that a broker refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
+/// The same for one that a move has closed.
+pub(super) const CLOSED_PAUSE: Duration = Duration::from_millis(50);
 
 /// How far a queue is consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -240,6 +242,7 @@ impl Held {
                 }
             }
             Some(Status::Fenced | Status::UnknownMember) => return true,
+            Some(Status::NotReady) => self.blocked_until = Some(Instant::now() + CLOSED_PAUSE),
             Some(Status::ReadFailed) => {
                 let (queue, offset) = (&self.holding.queue, from);
                 tracing::warn!(%queue, offset, "waiting: the broker cannot read or is repairing this message");

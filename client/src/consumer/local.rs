@@ -151,7 +151,7 @@ impl LocalOffsets {
         {
             let mut known = self.known.lock().expect("nothing panics with it locked");
             for Commit { holding, at, .. } in positions {
-                known.insert((*holding.queue).clone(), (holding.topic_id, at.offset));
+                known.insert((*holding.queue).clone(), (holding.life(), at.offset));
             }
         }
         self.store().await
@@ -248,7 +248,7 @@ fn open(path: PathBuf, group: String) -> Result<LocalOffsets> {
 fn to_text(group: &str, known: &Known) -> String {
     let mut text = format!("{FIRST_WORD}\t{VERSION}\t{group}\n");
     for (queue, (topic_id, offset)) in known {
-        let Queue { topic, broker, id } = queue;
+        let Queue { topic, broker, id, .. } = queue;
         text.push_str(&format!("{topic}\t{topic_id}\t{broker}\t{id}\t{offset}\n"));
     }
     let checksum = crc32fast::hash(text.as_bytes());

@@ -11,6 +11,7 @@ mod begin;
 mod explicit;
 mod feed;
 mod fetch;
+pub(crate) mod following;
 pub(crate) mod foreign;
 mod held;
 mod lanes;

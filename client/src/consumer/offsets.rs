@@ -263,7 +263,7 @@ impl Asker {
         let entries: Vec<_> = commits
             .iter()
             .map(|Commit { holding, at, .. }| {
-                let (topic, queue) = (holding.topic_id, holding.queue.id);
+                let (topic, queue) = (holding.topic_id, holding.queue.number());
                 let generation = holding.generation;
                 wire::CommitEntry::new(topic, queue, at.offset, generation, at.attempts, 0)
             })
@@ -283,7 +283,7 @@ impl Asker {
         let table = answer.read::<wire::CommitOffsetsAnswer<'_>>("commit")?;
         let results: Vec<_> = table.entries().into_iter().flatten().copied().collect();
         let status_of = |commit: &Commit| {
-            let key = (commit.holding.topic_id, commit.holding.queue.id);
+            let key = (commit.holding.topic_id, commit.holding.queue.number());
             let result = results.iter().find(|result| (result.topic(), result.queue()) == key);
             result.map_or(Status::Internal, |result| Status::from_code(result.status()))
         };

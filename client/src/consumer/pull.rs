@@ -1,7 +1,7 @@
 //! The pull consumer, which returns records when it is asked.
 
 use super::explicit::{Pull, Pulled};
-use super::feed::{Feed, Holding, Room};
+use super::feed::{Feed, Room};
 use super::held::Ticket;
 use super::missed::{Missed, OnMissed};
 use super::push::check;
@@ -382,8 +382,7 @@ impl PullConsumer {
         let offset = match to.known() {
             Ok(offset) => offset,
             Err(at_ms) => {
-                let Holding { place, topic_id, .. } = &holding;
-                self.reader.asker.search_one(place, *topic_id, queue.id, at_ms).await?
+                self.reader.asker.search_queue(&self.reader.routes, &holding.queue, at_ms).await?
             }
         };
         self.reader.feed.seek(id, offset);

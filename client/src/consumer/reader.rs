@@ -258,7 +258,7 @@ impl Reader {
     }
 
     /// Returns what wakes the fetch loop of a shard. Starts the loop if necessary.
-    fn fetcher(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
+    pub(super) fn fetcher(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
         let mut fetchers = self.fetchers.lock().expect("nothing panics with it locked");
         let key = (Arc::clone(&place.broker), place.shard);
         let begin = || {
@@ -396,6 +396,7 @@ impl Reader {
 
     /// Commits at intervals until the consumer is asked to stop. Then ends it.
     pub(super) async fn supervise(self: Arc<Self>, mut workers: JoinSet<()>) {
+        self.spawn(Arc::clone(&self).follow_moves());
         let period = self.settings.commit_interval.unwrap_or(Duration::from_secs(3600));
         let mut commit = tokio::time::interval(period.max(Duration::from_millis(1)));
         commit.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -7,6 +7,7 @@
 //! - a message keeps its original queue and offset from the first time on.
 
 use super::feed::{BrokerShard, Holding};
+use super::following::Located;
 use super::held::{Ticket, Waiting};
 use super::offsets::Asker;
 use super::reader::Reader;
@@ -16,7 +17,7 @@ use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
-use crate::route::Routes;
+
 use crate::types::{MessageId, Queue, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::{MessageError, MessageSpec, Origin, RecordBuilder};
@@ -133,7 +134,7 @@ impl Reader {
             member_low: self.member.low(),
             generation: holding.generation,
             topic: holding.topic_id,
-            queue: holding.queue.id,
+            queue: holding.queue.number(),
             offset: returned.ticket.offset,
             attempts: u16::try_from(returned.attempts()).unwrap_or(u16::MAX),
             delay_ms: 0,
@@ -169,7 +170,7 @@ fn build_run(holding: &Holding, returned: &Returned) -> Result<Bytes, MessageErr
                 last_error: Some(cut(&returned.error)),
                 ..MessageSpec::default()
             };
-            RecordBuilder::new().append(&mut run, topic_id, queue.id, &spec)?;
+            RecordBuilder::new().append(&mut run, topic_id, queue.number(), &spec)?;
         }
     }
     Ok(run.into())
@@ -213,13 +214,12 @@ impl Content<'_> {
 /// letter now.
 pub(super) async fn return_record(
     asker: &Asker,
-    routes: &Routes,
+    at: Located,
     group: u32,
     returning: Returning<'_>,
 ) -> Result<bool> {
     let Returning { content, pause, error, args } = returning;
-    let queue = content.queue();
-    let (place, topic) = asker.place_of(routes, queue).await?;
+    let Located { ref queue, place, topic_id: topic, .. } = at;
     let mut run = Vec::new();
     let (built, offset, attempts) = match content {
         Content::Record(record) => {
@@ -239,7 +239,7 @@ pub(super) async fn return_record(
     let args = RetryLaterArgs {
         group,
         topic,
-        queue: queue.id,
+        queue: queue.number(),
         offset,
         attempts,
         delay_ms,
@@ -279,7 +279,7 @@ fn append_again(
     });
     record.with_spec(|spec| {
         let spec = MessageSpec { origin: Some(origin), last_error: Some(cut(error)), ..spec };
-        RecordBuilder::new().append(run, topic_id, queue.id, &spec)
+        RecordBuilder::new().append(run, topic_id, queue.number(), &spec)
     })?;
     Ok(())
 }
@@ -296,7 +296,7 @@ fn append_copy(
     let born_ms = message.born_ms.unwrap_or_else(|| unix_ms(SystemTime::now()));
     message.with_spec(id.0, born_ms, Flush::Sync, |spec| {
         let spec = MessageSpec { origin, last_error: Some(cut(error)), deliver_ms: 0, ..*spec };
-        RecordBuilder::new().append(run, topic_id, queue.id, &spec)
+        RecordBuilder::new().append(run, topic_id, queue.number(), &spec)
     })?;
     Ok(())
 }

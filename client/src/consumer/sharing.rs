@@ -65,8 +65,12 @@ impl GroupAccess {
         let shard = shard_of_group(&self.group, broker.shards);
         let request = Request::new(Opcode::ShareGroup, OPERATION).shard(shard);
         let mut kept: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-        for queue in sharers.kept.iter().filter(|queue| *queue.broker == *broker.broker) {
-            kept.entry(&queue.topic).or_default().push(queue.id);
+        for named in &sharers.kept {
+            let moved = self.client.inner.routes().moved_on(named);
+            let queue = moved.as_ref().unwrap_or(named);
+            if **queue.host() == *broker.broker {
+                kept.entry(&named.topic).or_default().push(queue.number());
+            }
         }
         let connection = asker.control(&broker.broker.as_str().into()).await?;
         let answer = connection

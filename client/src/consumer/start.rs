@@ -62,7 +62,7 @@ impl Reader {
             let broker = self.master_of(queue)?;
             has_begun = self.beginnings.begin_at(&broker, &queue.topic, *group_id).await?;
         }
-        let standing = self.asker.standing(place, *group_id, (*topic_id, queue.id)).await;
+        let standing = self.asker.standing(place, *group_id, (*topic_id, queue.number())).await;
         let standing = standing.map_err(|error| error.on(queue.to_string()))?;
         if let Some(committed) = standing.committed {
             return Ok((committed, Some(committed)));
@@ -74,12 +74,12 @@ impl Reader {
             ConsumeFrom::Last => match self.began.get() {
                 Some(began) if *group_id == 0 => {
                     let since = clock::moment(began.checked_sub(LATE).unwrap_or(*began));
-                    self.asker.search_one(place, *topic_id, queue.id, since).await?
+                    self.asker.search_one(place, *topic_id, queue.number(), since).await?
                 }
                 _ => standing.max,
             },
             ConsumeFrom::Time(_) => {
-                self.asker.search_one(place, *topic_id, queue.id, from.at_ms()).await?
+                self.asker.search_one(place, *topic_id, queue.number(), from.at_ms()).await?
             }
         };
         Ok((Position::new(start), None))
@@ -88,7 +88,7 @@ impl Reader {
     /// Returns the broker of a queue from its topic's route.
     fn master_of(&self, queue: &Queue) -> Result<BrokerRoute> {
         let route = self.routes.known(&queue.topic);
-        let master = route.as_ref().and_then(|route| route.master(&queue.broker));
+        let master = route.as_ref().and_then(|route| route.master(queue.host()));
         master.cloned().ok_or_else(|| {
             let text = "the topic's route does not name the broker at the moment";
             Error::new(ErrorKind::Unreachable, "take over queue", text).on(queue.to_string())
@@ -102,8 +102,8 @@ impl Reader {
         holding: &Holding,
     ) -> Result<Position> {
         let Holding { queue, place, topic_id, .. } = holding;
-        if let Some(read_to) = local.find(queue, *topic_id) {
-            let standing = self.asker.standing(place, 0, (*topic_id, queue.id)).await?;
+        if let Some(read_to) = local.find(queue, holding.life()) {
+            let standing = self.asker.standing(place, 0, (*topic_id, queue.number())).await?;
             if read_to <= standing.max {
                 return Ok(Position::new(read_to));
             }
@@ -115,10 +115,10 @@ impl Reader {
         }
         {
             let _beginning = local.beginning.lock().await;
-            let starts = self.local_starts(local, &queue.broker, &queue.topic).await?;
+            let starts = self.local_starts(local, queue.host(), &queue.topic).await?;
             local.begin(starts).await?;
         }
-        local.find(queue, *topic_id).map(Position::new).ok_or_else(|| {
+        local.find(queue, holding.life()).map(Position::new).ok_or_else(|| {
             let text = "the topic's route does not name the queue at the moment";
             Error::new(ErrorKind::Unreachable, "take over queue", text).on(queue.to_string())
         })
@@ -132,14 +132,12 @@ impl Reader {
         broker: &str,
         topic: &Arc<str>,
     ) -> Result<Vec<Start>> {
-        let route = self.routes.known(topic);
-        let Some(master) = route.as_ref().and_then(|route| route.master(broker)) else {
-            return Ok(Vec::new());
-        };
+        let Some(route) = self.routes.known(topic) else { return Ok(Vec::new()) };
+        let Some(master) = route.master(broker) else { return Ok(Vec::new()) };
         let mut by_shard: BTreeMap<u16, Vec<(u32, u32, i64)>> = BTreeMap::new();
-        for id in 0..master.read_queues {
-            let queue = Queue::new(Arc::clone(topic), broker, id);
-            if local.find(&queue, master.topic_id).is_none() {
+        for queue in route.queues_on(master) {
+            let id = queue.number();
+            if local.find(&queue, queue.life(master.topic_id)).is_none() {
                 let at_ms = match self.settings.from {
                     ConsumeFrom::Last => local.at_ms(&queue),
                     from => from.at_ms(),
@@ -155,9 +153,13 @@ impl Reader {
             requests.map(|(shard, queues)| self.asker.search(&master.broker, shard, queues));
         let found = futures_util::future::try_join_all(searching).await?;
         let start = |found: FoundOffset| {
-            let queue = Queue::new(Arc::clone(topic), broker, found.queue());
+            let queue = route.queue_at(broker, found.queue()).ok_or_else(|| {
+                Error::protocol("search offsets", "the response names another queue")
+            })?;
             match Status::from_code(found.status()) {
-                Status::Ok => Ok(Start { queue, topic_id: found.topic(), offset: found.offset() }),
+                Status::Ok => {
+                    Ok(Start { topic_id: queue.life(found.topic()), queue, offset: found.offset() })
+                }
                 status => Err(Error::of_status("search offsets", status).on(queue.to_string())),
             }
         };

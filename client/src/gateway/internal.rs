@@ -130,24 +130,23 @@ pub fn raise<'a>(
 /// The readable queues of a topic in the cached route, also those of offline brokers.
 pub fn known_queues(client: &Client, topic: &Arc<str>) -> BTreeSet<Queue> {
     let Some(route) = client.inner.routes().known_or_empty(topic) else { return BTreeSet::new() };
-    let routed = route.brokers.iter().chain(&route.away).map(|on| (&on.broker, on.read_queues));
-    let laid_out = route.layout().into_iter().flatten().map(|(broker, count)| (broker, *count));
-    let mut queues = BTreeSet::new();
-    for (broker, count) in routed.chain(laid_out) {
-        queues.extend((0..count).map(|id| Queue::new(Arc::clone(topic), Arc::clone(broker), id)));
-    }
-    queues
+    route.queues().into_iter().collect()
+}
+
+/// A route as if no queue had moved, for clients that take a queue's name for its place.
+pub fn by_name(route: &crate::TopicRoute) -> crate::TopicRoute {
+    route.by_name()
 }
 
 /// The number of a queue's topic at its broker, by the cached route. A topic that is created again has another.
 pub fn routed_topic_id(client: &Client, queue: &Queue) -> Option<u32> {
     let route = client.inner.routes().known_or_empty(&queue.topic)?;
-    route.master(&queue.broker).map(|master| master.topic_id)
+    route.life_of(queue)
 }
 
 /// The same number of the topic from which a record was read.
 pub fn topic_id(record: &Record) -> u32 {
-    record.topic_id()
+    record.queue().life(record.topic_id())
 }
 
 /// Commits a transaction or rolls it back, unless its message has another id than this one.

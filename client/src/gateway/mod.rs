@@ -26,14 +26,14 @@ pub use crate::registration::{ClientInfo, RegisteredClient};
 #[doc(hidden)]
 pub use crate::admin::ChangedUsers;
 #[doc(hidden)]
-pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return};
+pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return, has_moves};
 #[doc(hidden)]
 pub use crate::fence::Fence;
 #[doc(hidden)]
 pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
 pub use internal::{
-    acting_for_mqtt, any_type, binds_by, changed_users, checks, clock_ahead_ms, drain,
+    acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms, drain,
     end_transaction, fenced, group_ids, known_queues, lenient, ordered_topics, ping, placed_by,
     pull_limited, raise, routed_topic_id, stored_record, topic_id, topic_ids, unattended,
 };

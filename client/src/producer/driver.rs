@@ -151,10 +151,10 @@ impl Engine {
         let mut guard = self.lock();
         let state = &mut *guard;
         let since = state.lanes[lane].connecting.take();
-        let broker = Arc::clone(&state.lanes[lane].queue.broker);
+        let broker = Arc::clone(state.lanes[lane].queue.host());
         match connection {
-            Ok(connection) => {
-                state.lanes[lane].connection = Some(connection);
+            // The lane takes it from the pool, unless its queue has moved meanwhile.
+            Ok(_) => {
                 if since.is_some_and(|since| now - since >= LATE) {
                     state.faults.returned(&broker);
                 }

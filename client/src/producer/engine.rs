@@ -117,7 +117,7 @@ impl Engine {
         let bytes = messages.iter().map(estimate).sum();
         self.stalled.try_take(messages.len(), bytes).map(Some).map_err(|mut full| {
             let queue = &state.lanes[lane].queue;
-            full.say(format!("half of the window waits for broker {}", queue.broker));
+            full.say(format!("half of the window waits for broker {}", queue.host()));
             full.on(queue.to_string())
         })
     }
@@ -145,7 +145,7 @@ impl Engine {
         let (message_id, born_ms) = state.identity_of(message, unix_ms(SystemTime::now()));
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
-        let addressed = (target.topic_id, target.queue.id);
+        let addressed = (target.topic_id, target.queue.number());
         let spare = &mut state.spare;
         let open = state.lanes[lane].open(slot).get_or_insert_with(|| {
             Batch::new(spare.pop().unwrap_or_default(), flush, addressed, now, deadline)
@@ -219,7 +219,7 @@ impl Engine {
         let stalled = self.take_stalled(state, lane, messages, now)?;
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
-        let addressed = (target.topic_id, target.queue.id);
+        let addressed = (target.topic_id, target.queue.number());
         let flush = self.flush_of(first);
         let mut buffer = state.spare.pop().unwrap_or_default();
         // Growing would copy the records that are already in it.
@@ -361,7 +361,7 @@ impl Engine {
                 state.ended.push((batch, Err(error)));
                 continue;
             }
-            batch.address(target.topic_id, target.queue.id);
+            batch.address(target.topic_id, target.queue.number());
             if batch.relative {
                 batch.go_by(connection.clock().ahead_ms());
             }
@@ -369,6 +369,7 @@ impl Engine {
                 let (producer, number) = at.number();
                 batch.number(lane, producer, number);
             }
+            let to = (Arc::clone(&target.queue), target.shard);
             state.batches += 1;
             let id = state.batches;
             let started =
@@ -401,7 +402,7 @@ impl Engine {
             }
             state
                 .in_flight
-                .insert(id, InFlight { batch, lane, connection, correlation, sent: now });
+                .insert(id, InFlight { to, batch, lane, connection, correlation, sent: now });
         }
     }
 
@@ -417,7 +418,7 @@ impl Engine {
             return Some(Arc::clone(connection));
         }
         let target = at.target.as_ref()?;
-        let key = Key::broker(&target.queue.broker, target.shard, Purpose::Produce);
+        let key = Key::broker(target.queue.host(), target.shard, Purpose::Produce);
         at.connection = self.pool.ready(&key);
         if at.connection.is_none() && at.connecting.is_none() {
             at.connecting = Some(now);

@@ -254,7 +254,10 @@ impl Lane {
 
     /// Sets where the queue is now.
     pub(super) fn moved(&mut self, target: Option<Target>) {
-        if self.target != target {
+        let place = |queue: &Queue| (Arc::clone(queue.host()), queue.number());
+        let queue = target.as_ref().map_or(&self.queue, |it| &it.queue);
+        if self.target != target || place(queue) != place(&self.queue) {
+            self.queue = Arc::clone(queue);
             self.connection = None;
             self.target = target;
             // The pause was for the old place.

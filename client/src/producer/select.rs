@@ -34,21 +34,17 @@ pub(super) fn targets(route: &TopicRoute) -> Vec<Target> {
         Some(layout) if !route.is_read_only() => layout,
         _ => &writable,
     };
-    let mut brokers = Vec::with_capacity(counts.len());
-    for (name, _) in counts {
-        let here = route.master(name);
-        let away = || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *name);
-        let open = here.filter(|on| on.is_writable()).map_or(0, |on| on.write_queues);
-        brokers.push((name, open, here.or_else(away)));
-    }
     let target = |(at, id): (usize, u32)| {
-        let (name, open, known) = brokers[at];
+        let queue = route.queue(&counts[at].0, id);
+        let (here, number) = (route.master(queue.host()), queue.number());
+        let away = || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *queue.host());
+        let known = here.or_else(away);
         Target {
-            queue: Arc::new(Queue::new(Arc::clone(&route.topic), Arc::clone(name), id)),
-            shard: known.map_or(0, |on| on.shard_of(id)),
+            shard: known.map_or(0, |on| on.shard_of(number)),
             // No topic has the id 0: a broker that returns before its route refuses the batch.
             topic_id: known.map_or(0, |on| on.topic_id),
-            is_here: id < open,
+            is_here: here.is_some_and(|on| on.is_writable() && number < on.write_queues),
+            queue: Arc::new(queue),
         }
     };
     interleaved(counts).map(target).collect()
@@ -111,11 +107,11 @@ impl Faults {
     /// Notes that the shard of a target cannot write.
     pub(super) fn shard_failed(&mut self, target: &Target, now: Instant) {
         self.shards.retain(|_, until| *until > now);
-        self.shards.insert((Arc::clone(&target.queue.broker), target.shard), now + AVOID_FAILED);
+        self.shards.insert((Arc::clone(target.queue.host()), target.shard), now + AVOID_FAILED);
     }
 
     pub(super) fn avoids_shard(&self, target: &Target, now: Instant) -> bool {
-        let until = || self.shards.get(&(Arc::clone(&target.queue.broker), target.shard));
+        let until = || self.shards.get(&(Arc::clone(target.queue.host()), target.shard));
         !self.shards.is_empty() && until().is_some_and(|until| *until > now)
     }
 
@@ -146,7 +142,7 @@ impl Faults {
         let order = (0..count).map(|step| (*cursor + step) % count);
         let faults = |index: &usize| {
             let target @ Target { queue, is_here, .. } = &targets[*index];
-            let avoided = self.avoided(&queue.broker, now);
+            let avoided = self.avoided(queue.host(), now);
             // A message that already failed on another broker goes rather to a slow one than to one
             // that failed, too.
             let fault = besides.and(avoided).map(|(fault, _)| fault);
@@ -154,7 +150,7 @@ impl Faults {
             (
                 !is_here,
                 self.avoids_shard(target, now),
-                besides == Some(&*queue.broker),
+                besides == Some(&**queue.host()),
                 fault,
                 until,
             )

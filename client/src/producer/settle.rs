@@ -35,13 +35,16 @@ impl Engine {
         let mut guard = self.lock();
         let state = &mut *guard;
         // If it is absent, it was late, and its messages have already failed.
-        let Some(InFlight { batch, lane, sent, .. }) = state.in_flight.remove(&id) else { return };
+        let Some(InFlight { to: (queue, shard), batch, lane, sent, .. }) =
+            state.in_flight.remove(&id)
+        else {
+            return;
+        };
         state.lanes[lane].in_flight -= 1;
-        let queue = Arc::clone(&state.lanes[lane].queue);
-        let shard = state.lanes[lane].target.as_ref().map(|target| target.shard);
-        match answer.and_then(|answer| read_stored(&answer, &batch, &queue, shard)) {
+
+        match answer.and_then(|answer| read_stored(&answer, &batch, &queue, Some(shard))) {
             Ok(stored) => {
-                state.faults.answered(&queue.broker, now - sent, now);
+                state.faults.answered(queue.host(), now - sent, now);
                 state.ended.push((batch, Ok(stored)));
             }
             Err(error) => self.failed(state, lane, batch, error, now),
@@ -94,9 +97,9 @@ impl Engine {
         }
         match (retry, error.status()) {
             (Retry::Elsewhere, Some(Status::Busy)) => {
-                state.faults.waited(&queue.broker, LATE, now);
+                state.faults.waited(queue.host(), LATE, now);
             }
-            (Retry::Elsewhere, _) => state.faults.failed(&queue.broker, now),
+            (Retry::Elsewhere, _) => state.faults.failed(queue.host(), now),
             (Retry::AfterRefresh, _) => {
                 state.to_refresh.push(Arc::clone(&queue.topic));
                 self.work.notify_one();
@@ -138,7 +141,7 @@ impl Engine {
             };
             connection.forget(correlation);
             state.lanes[lane].in_flight -= 1;
-            let broker = Arc::clone(&state.lanes[lane].queue.broker);
+            let broker = Arc::clone(state.lanes[lane].queue.host());
             state.faults.failed(&broker, now);
             let text = "the broker did not respond before the deadline; the message may be stored";
             end(state, lane, batch, Error::new(ErrorKind::Unknown, "send", text));
@@ -176,7 +179,7 @@ impl Engine {
                     Some(target) => {
                         let text = format!(
                             "broker {} was offline until the deadline",
-                            target.queue.broker
+                            target.queue.host()
                         );
                         (ErrorKind::Timeout, text)
                     }
@@ -195,7 +198,7 @@ impl Engine {
                 continue;
             }
             let lane = &state.lanes[flying.lane];
-            state.faults.waited(&lane.queue.broker, waited, now);
+            state.faults.waited(lane.queue.host(), waited, now);
             let half = flying.batch.deadline.saturating_duration_since(flying.sent) / 2;
             let may_move = lane.class == Class::Plain
                 && flying.batch.numbered.is_none()
@@ -208,7 +211,7 @@ impl Engine {
         let is_late = |lane: &&Lane| lane.connecting.is_some_and(|since| now - since >= LATE);
         // After the late answers, because a broker that accepts no connection is worse.
         let watched = watched.iter().map(|lane| &lanes[*lane]);
-        watched.filter(is_late).for_each(|lane| faults.failed(&lane.queue.broker, now));
+        watched.filter(is_late).for_each(|lane| faults.failed(lane.queue.host(), now));
         for id in overdue {
             let Some(lane) = state.in_flight.get(&id).map(|flying| flying.lane) else { continue };
             if state.better_lane(lane, now).is_none() {
@@ -230,7 +233,7 @@ impl Engine {
     /// is away or silent.
     fn move_away(self: &Arc<Self>, state: &mut State, lane: usize, now: Instant) {
         let at = &state.lanes[lane];
-        let is_fine = at.is_here() && !state.faults.is_avoided(&at.queue.broker, now);
+        let is_fine = at.is_here() && !state.faults.is_avoided(at.queue.host(), now);
         let is_empty = at.sealed.is_empty() && !at.is_gathering();
         // The queue of a message group may return before the deadline, if its broker restarts.
         if is_fine || is_empty || at.class == Class::Ordered {

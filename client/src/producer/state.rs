@@ -22,6 +22,8 @@ const SPARE_MAX: usize = 32;
 
 /// A batch on its way.
 pub(super) struct InFlight {
+    /// Where it was sent. The lane may have another place when the answer comes.
+    pub(super) to: (Arc<Queue>, u16),
     pub(super) batch: Batch,
     pub(super) lane: usize,
     pub(super) connection: Arc<Connection>,
@@ -186,7 +188,7 @@ impl State {
         if let Some(current) = topic.current[class as usize]
             && lanes[current].is_gathering()
             && lanes[current].is_here()
-            && !faults.is_avoided(&lanes[current].queue.broker, now)
+            && !faults.is_avoided(lanes[current].queue.host(), now)
         {
             return Ok(Some(current));
         }
@@ -215,14 +217,14 @@ impl State {
         let State { topics, lanes, faults, .. } = self;
         let queue = Arc::clone(&lanes[lane].queue);
         let topic = topics.get_mut(&queue.topic)?;
-        topic.next_lane(lanes, faults, (lanes[lane].class, queue.id), Some(&queue.broker), now)
+        topic.next_lane(lanes, faults, (lanes[lane].class, queue.id), Some(queue.host()), now)
     }
 
     /// Returns a lane on another broker that works, or works at least better than this lane's. Or one on the
     /// same broker, if only this lane's shard cannot write.
     pub(super) fn better_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
         let other = self.other_lane(lane, now)?;
-        let (broker, own) = (&self.lanes[other].queue.broker, &self.lanes[lane].queue.broker);
+        let (broker, own) = (self.lanes[other].queue.host(), self.lanes[lane].queue.host());
         let fault = self.faults.of(broker, now);
         let is_avoided = |lane: usize| {
             self.lanes[lane].target.as_ref().is_some_and(|it| self.faults.avoids_shard(it, now))
@@ -238,7 +240,7 @@ impl State {
     pub(super) fn is_stalled(&self, lane: usize, now: Instant) -> bool {
         let lane = &self.lanes[lane];
         lane.class == Class::Ordered
-            && (!lane.is_here() || self.faults.is_avoided(&lane.queue.broker, now))
+            && (!lane.is_here() || self.faults.is_avoided(lane.queue.host(), now))
     }
 
     /// Puts the lane on the list of those with open batches to send.

@@ -69,7 +69,7 @@ impl Producer {
         sending.end(&sent);
         let receipt = sent.map_err(|error| error.during(BEGIN))?;
         let route = engine.routes.get(topic).await?;
-        let (broker, queue) = (&receipt.queue.broker, &receipt.queue);
+        let (broker, queue) = (receipt.queue.host(), &receipt.queue);
         // A broker that has just returned may answer before the route names it again.
         let mut known = route.brokers.iter().chain(&route.away);
         let Some(master) = known.find(|known| known.broker == *broker) else {
@@ -79,7 +79,7 @@ impl Producer {
         let Some((_, position)) = receipt.waits else {
             return Err(Error::protocol(BEGIN, "the broker delivered the message at once"));
         };
-        let shard = shard_of_queue(master.topic_id, queue.id, master.shards);
+        let shard = shard_of_queue(master.topic_id, queue.number(), master.shards);
         Ok(Transaction {
             asker: self.inner.client.admin().asker(),
             place: TransactionLocation {

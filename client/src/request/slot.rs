@@ -29,7 +29,7 @@ impl ReplySlot {
     ) -> BoxFuture<'a, Result<ReplySlot>> {
         Box::pin(async move {
             let (topic, deadline) = (&*queue.topic, Instant::now() + limit);
-            let opening = client.inner.inboxes().open(topic, Some(&queue.broker), deadline);
+            let opening = client.inner.inboxes().open(topic, Some(queue.host()), deadline);
             let opened = tokio::time::timeout_at(deadline.into(), opening).await;
             let text = "no broker of the topic took an inbox for the reply in time";
             let late = |_| Err(Error::new(ErrorKind::Timeout, REQUEST, text).on(topic));

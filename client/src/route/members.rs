@@ -123,7 +123,14 @@ mod tests {
         let second = routes.join("second:1".into());
         assert_eq!((first.number, second.number), (0, 1));
         let hear = |server: &NameServer, brokers: Vec<BrokerRoute>, away: Vec<BrokerRoute>| {
-            let route = TopicRoute { topic: "t".into(), version: 1, brokers, away, layout: None };
+            let route = TopicRoute {
+                places: Default::default(),
+                topic: "t".into(),
+                version: 1,
+                brokers,
+                away,
+                layout: None,
+            };
             let said = Said { by: server.number, route: &route, is_news: false };
             routes.table().hear(said, Instant::now());
             routes.known("t").is_some()

@@ -2,6 +2,7 @@
 
 mod cache;
 mod members;
+mod places;
 mod server;
 mod table;
 mod unheard;
@@ -10,10 +11,13 @@ pub(crate) use cache::{Routes, unknown_topic};
 pub(crate) use unheard::no_master;
 
 use crate::error::{Error, ErrorKind, Result};
+use ringmq_schema::flatbuffers::Vector;
 use ringmq_schema::layout::Layout;
 use ringmq_schema::placement;
+use ringmq_schema::places::Places;
 use ringmq_schema::route as wire;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -31,6 +35,7 @@ pub struct TopicRoute {
     /// until they return.
     pub away: Vec<BrokerRoute>,
     pub(crate) layout: Option<Layout>,
+    pub(crate) places: Places,
 }
 
 /// A topic on one broker.
@@ -51,7 +56,7 @@ pub struct BrokerRoute {
     pub shards: u16,
     /// Id of the topic on this broker.
     pub topic_id: u32,
-    /// Number of readable queues.
+    /// Number of readable queues. After moves some of these numbers are unused: see [`TopicRoute::queues`].
     pub read_queues: u32,
     /// Number of queues that take messages.
     pub write_queues: u32,
@@ -80,6 +85,7 @@ impl TopicRoute {
             brokers: brokers.filter(has_shards).collect(),
             away: away.filter(has_shards).collect(),
             layout: layout.map_err(malformed)?,
+            places: read_places(route.places(), route.topic())?,
         })
     }
 
@@ -97,7 +103,14 @@ impl TopicRoute {
 
     /// The route of a topic that no broker has.
     pub(crate) fn unknown(topic: Arc<str>) -> TopicRoute {
-        TopicRoute { topic, version: 0, brokers: Vec::new(), away: Vec::new(), layout: None }
+        TopicRoute {
+            topic,
+            version: 0,
+            brokers: Vec::new(),
+            away: Vec::new(),
+            layout: None,
+            places: Places::default(),
+        }
     }
 
     /// Whether no broker has the topic, connected or away.
@@ -115,8 +128,15 @@ impl TopicRoute {
     /// Fails for a fixed topic that only brokers without queues report: it is offline, not empty.
     pub(crate) fn check_online(&self, operation: &'static str) -> Result<()> {
         match &self.layout {
-            Some(layout) if self.brokers.iter().all(|on| on.read_queues == 0) => {
-                let text = format!("all brokers with queues of the topic are offline: {layout}");
+            Some(layout) if self.brokers.iter().all(|on| self.queues_on(on).next().is_none()) => {
+                let hosts: BTreeSet<_> =
+                    self.queues().iter().map(|it| it.host().to_string()).collect();
+                let hosts = if self.has_moves() {
+                    Vec::from_iter(hosts).join(", ")
+                } else {
+                    layout.to_string()
+                };
+                let text = format!("all brokers with queues of the topic are offline: {hosts}");
                 Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*self.topic))
             }
             _ => Ok(()),
@@ -201,6 +221,11 @@ impl BrokerRoute {
     pub fn shard_of(&self, queue: u32) -> u16 {
         placement::shard_of_queue(self.topic_id, queue, self.shards)
     }
+}
+
+/// Reads the places of a topic's queues from a response.
+pub(crate) fn read_places(field: Option<Vector<'_, u8>>, topic: &str) -> Result<Places> {
+    Places::read(field).map_err(|error| Error::protocol("query route", error).on(topic))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 
 use super::{BrokerRoute, TopicRoute};
 use ringmq_schema::layout::Layout;
+use ringmq_schema::places::Places;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,6 +31,8 @@ pub(super) struct Table {
 #[derive(Debug)]
 struct Topic {
     hosts: Vec<TopicHost>,
+    /// What each name server last said of moved queues.
+    places: BTreeMap<usize, Places>,
     route: Arc<TopicRoute>,
     /// Its key in `Table::changed`.
     change: u64,
@@ -82,6 +85,7 @@ impl Table {
         let (is_new, change) = (!self.topics.contains_key(name), self.last_change() + 1);
         let topic = self.topics.entry(Arc::clone(name)).or_insert_with(|| Topic {
             hosts: Vec::new(),
+            places: BTreeMap::new(),
             route: Arc::new(TopicRoute::unknown(Arc::clone(name))),
             change,
         });
@@ -124,6 +128,7 @@ impl Topic {
                     if !is_contradicted || broker.instance >= host.broker.instance {
                         if host.broker.topic_id != broker.topic_id {
                             host.layout = None;
+                            self.places.clear();
                         }
                         host.broker = broker.clone();
                     }
@@ -149,6 +154,11 @@ impl Topic {
                     self.hosts.push(TopicHost { broker, known_by: 0, state, layout: None });
                 }
             }
+        }
+        if said.route.has_moves() {
+            self.places.insert(said.by, said.route.places.clone());
+        } else if said.is_news {
+            self.places.remove(&said.by);
         }
         let said_of = |host: &TopicHost| {
             let mut all = said.route.brokers.iter().chain(&said.route.away);
@@ -179,12 +189,20 @@ impl Topic {
         // An offline broker may have the layout of a topic that was deleted since.
         let current = |host: &&TopicHost| brokers.is_empty() || host.state != State::Away;
         let layout = self.hosts.iter().filter(current).filter_map(|p| p.layout.clone()).max();
-        if brokers == self.route.brokers && away == self.route.away && layout == self.route.layout {
+        if layout.is_none() {
+            self.places.clear();
+        }
+        let places = self.places.values().fold(Places::default(), |all, one| all.merged(one));
+        if brokers == self.route.brokers
+            && away == self.route.away
+            && layout == self.route.layout
+            && places == self.route.places
+        {
             return false;
         }
         let version = self.route.version.max(version);
         let topic = Arc::clone(&self.route.topic);
-        self.route = Arc::new(TopicRoute { topic, version, brokers, away, layout });
+        self.route = Arc::new(TopicRoute { topic, version, brokers, away, layout, places });
         true
     }
 }
@@ -242,7 +260,14 @@ mod tests {
         ) -> (Vec<String>, Vec<String>) {
             let of = |list: &[(&str, u64)]| list.iter().map(|(n, i)| broker(n, *i)).collect();
             let (brokers, away) = (of(brokers), of(away));
-            let route = TopicRoute { topic: "t".into(), version: 1, brokers, away, layout: None };
+            let route = TopicRoute {
+                places: Default::default(),
+                topic: "t".into(),
+                version: 1,
+                brokers,
+                away,
+                layout: None,
+            };
             self.0.hear(Said { by, route: &route, is_news }, self.1);
             let route = self.0.get("t").unwrap();
             let of = |list: &[BrokerRoute]| list.iter().map(|b| b.address.to_string()).collect();

@@ -32,6 +32,8 @@ pub(crate) struct TransactionLocation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ended {
     pub(crate) topic: String,
+    /// In the name of a queue that has moved.
+    pub(crate) broker: Option<Arc<str>>,
     pub(crate) queue: u32,
     /// Offset of the delivered message.
     pub(crate) offset: u64,
@@ -91,6 +93,7 @@ impl TransactionLocation {
             return Ok(Ended {
                 topic: table.topic().unwrap_or_default().to_owned(),
                 queue: table.queue(),
+                broker: table.broker().map(Arc::from),
                 offset: table.offset(),
             });
         }

@@ -37,6 +37,11 @@ pub struct Transaction {
 }
 
 impl Transaction {
+    /// The queue that gets the message.
+    pub fn queue(&self) -> &Queue {
+        &self.queue
+    }
+
     /// Names the transaction. [`Admin::commit_transaction`](crate::Admin::commit_transaction) and
     /// `ringmq tx commit` take this id.
     pub fn id(&self) -> StoredMessageId {

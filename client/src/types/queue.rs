@@ -1,24 +1,114 @@
 //! The name of a queue.
 
+use ringmq_schema::places::{Place, Places, QueueName};
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// A queue, named by its topic, its broker and its number there.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+/// A queue, named by its topic, the broker on which it was created, and its number there. It keeps
+/// this name when it moves to another broker, and queues are compared by it.
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct Queue {
     /// Its topic.
     pub topic: Arc<str>,
-    /// Name of its broker.
+    /// Name of the broker on which it was created.
     pub broker: Arc<str>,
     /// Its number on that broker.
     pub id: u32,
+    /// Where it was when this value was made, and the id of its topic on `broker`. `None`: it had not moved.
+    moved: Option<Arc<(Place, u32)>>,
 }
 
 impl Queue {
     /// Names a queue.
     pub fn new(topic: impl Into<Arc<str>>, broker: impl Into<Arc<str>>, id: u32) -> Queue {
-        Queue { topic: topic.into(), broker: broker.into(), id }
+        Queue { topic: topic.into(), broker: broker.into(), id, moved: None }
+    }
+
+    /// The broker that had the queue when the client returned this value. It differs from `broker` after a
+    /// [move](crate::Admin::begin_moves).
+    pub fn host(&self) -> &Arc<str> {
+        self.moved.as_ref().map_or(&self.broker, |moved| &moved.0.host)
+    }
+
+    /// Its number on that host.
+    pub(crate) fn number(&self) -> u32 {
+        self.moved.as_ref().map_or(self.id, |moved| moved.0.number)
+    }
+
+    /// A number that changes when the topic is created again, but not when the queue moves. `topic_id` is that of the host.
+    pub(crate) fn life(&self, topic_id: u32) -> u32 {
+        self.moved.as_ref().map_or(topic_id, |moved| moved.1)
+    }
+
+    pub(crate) fn has_moved(&self) -> bool {
+        self.moved.is_some()
+    }
+
+    /// Whether this value has a later place than another of the same queue.
+    pub(crate) fn is_after(&self, other: &Queue) -> bool {
+        let generation = |it: &Queue| it.moved.as_ref().map(|moved| moved.0.generation);
+        generation(self) > generation(other)
+            && (self.host(), self.number()) != (other.host(), other.number())
+    }
+
+    /// The queue with this name, at its place.
+    pub(crate) fn placed(places: &Places, topic: &Arc<str>, (broker, id): QueueName) -> Queue {
+        let moved = places.topic_id(&broker).map(|topic_id| (places.place(&broker, id), topic_id));
+        let moved = moved.filter(|(place, _)| place.host != broker || place.number != id);
+        Queue { topic: Arc::clone(topic), broker, id, moved: moved.map(Arc::new) }
+    }
+
+    /// The queue with this number on a broker that has `count` read queues.
+    pub(crate) fn at(
+        places: &Places,
+        topic: &Arc<str>,
+        (host, count): (&Arc<str>, u32),
+        number: u32,
+    ) -> Option<Queue> {
+        Some(Queue::placed(places, topic, places.name(host, count, number)?))
+    }
+
+    fn name(&self) -> (&Arc<str>, &Arc<str>, u32) {
+        (&self.topic, &self.broker, self.id)
+    }
+}
+
+impl PartialEq for Queue {
+    fn eq(&self, other: &Queue) -> bool {
+        self.id == other.id && self.name() == other.name()
+    }
+}
+
+impl Eq for Queue {}
+
+impl Hash for Queue {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.name().hash(state);
+    }
+}
+
+impl Ord for Queue {
+    fn cmp(&self, other: &Queue) -> Ordering {
+        self.name().cmp(&other.name())
+    }
+}
+
+impl PartialOrd for Queue {
+    fn partial_cmp(&self, other: &Queue) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl fmt::Debug for Queue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queue")
+            .field("topic", &self.topic)
+            .field("broker", &self.broker)
+            .field("id", &self.id)
+            .finish()
     }
 }
 

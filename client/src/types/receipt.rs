@@ -41,7 +41,7 @@ pub struct SendReceipt {
 impl SendReceipt {
     /// Name of the broker that stores it.
     pub fn broker(&self) -> &str {
-        &self.queue.broker
+        self.queue.host()
     }
 
     /// Offset of the message in the queue; `None` for a delayed message.
@@ -52,7 +52,7 @@ impl SendReceipt {
     /// Stored id of the message; `None` if the broker did not say where the message is.
     pub fn stored_id(&self) -> Option<StoredMessageId> {
         let (shard, position) = self.place?;
-        Some(StoredMessageId::new(Arc::clone(&self.queue.broker), shard, position))
+        Some(StoredMessageId::new(Arc::clone(self.queue.host()), shard, position))
     }
 
     /// Handle that takes a delayed message back with [`Producer::recall`](crate::Producer::recall).

@@ -609,7 +609,7 @@ fn route_table(fbb: &mut Fbb, routes: &Routes) -> WIPOffset<RouteAnswer<'static>
         let brokers = Some(fbb.create_vector(&entries));
         tables.push(TopicRoute::create(
             fbb,
-            &TopicRouteArgs { topic, version: 1, brokers, away, layout: None },
+            &TopicRouteArgs { places: None, topic, version: 1, brokers, away, layout: None },
         ));
     }
     let topics = Some(fbb.create_vector(&tables));

@@ -428,6 +428,8 @@ pub fn touched(
         Opcode::ChangeConfig | Opcode::DrainBroker | Opcode::ChangeRole | Opcode::FailOver => {
             check(Need::Of(Alter, Cluster))
         }
+        Opcode::BeginMoves | Opcode::CancelMoves => check(Need::Of(Alter, Cluster)),
+        Opcode::ListMoves => check(Need::Of(Get, Cluster)),
         Opcode::ForgetBroker | Opcode::ForgetReplica => check(Need::Of(Delete, Cluster)),
         // With `own_keys`, nothing else of the request counts.
         Opcode::ChangeAccess => match read::<access::ChangeAccess<'_>>(opcode, table)?.own_keys() {
@@ -477,6 +479,9 @@ pub fn touched(
         },
         Opcode::Fetch => {
             let request = read::<consume::Fetch<'_>>(opcode, table)?;
+            if request.moving() {
+                return check(Need::Server);
+            }
             group(&mut *check, Subscribe, request.group())?;
             let queues = request.queues();
             topics(check, Subscribe, &mut queues.iter().flatten().map(|queue| queue.topic()))
@@ -656,6 +661,13 @@ pub fn touched(
         | Opcode::ChangeInSync
         | Opcode::StepDown
         | Opcode::WatchSet
+        | Opcode::StepMove
+        | Opcode::ReportMove
+        | Opcode::AcceptMove
+        | Opcode::InspectMove
+        | Opcode::ExportState
+        | Opcode::ExportTimers
+        | Opcode::ImportRun
         | Opcode::PromiseEpoch => check(Need::Server),
     }
 }

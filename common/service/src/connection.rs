@@ -87,6 +87,21 @@ impl Connection {
         }
     }
 
+    /// Sends a frame and returns the next one, whole. If this is cancelled, the connection must be dropped.
+    pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
+        self.write(request).await?;
+        loop {
+            match frame::parse(&self.input, self.frame_bytes_max).map_err(io::Error::other)? {
+                Some(frame) => {
+                    let response = self.input[..frame.header.length.get() as usize].to_vec();
+                    self.input.advance(response.len());
+                    return Ok(response);
+                }
+                None => self.read().await?,
+            }
+        }
+    }
+
     /// Sends whole frames. If this is cancelled, the connection must be dropped.
     pub async fn write(&mut self, frames: &[u8]) -> io::Result<()> {
         self.stream.write_all(frames).await?;

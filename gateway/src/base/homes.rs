@@ -35,6 +35,8 @@ pub(super) struct Home(BTreeSet<(Arc<str>, u32, u32)>);
 
 impl Home {
     fn of(route: &TopicRoute) -> Home {
+        // A move changes neither the names nor the offsets of queues.
+        let route = ringmq::gateway::by_name(route);
         let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
         // Every broker has a fixed topic, most of them without a queue.
         let masters = masters.filter(|on| on.read_queues > 0);
@@ -142,6 +144,9 @@ pub async fn topics_on(admin: &Admin, broker: &str) -> Vec<&'static str> {
     let is_there = async |topic: &'static str| {
         let (route, recorded) =
             tokio::join!(admin.route(topic), kv_config::get(admin, [NAMESPACE, topic]));
+        if let Some(moved) = route.as_ref().ok().filter(|route| route.has_moves()) {
+            return moved.queues().iter().any(|queue| **queue.host() == *broker).then_some(topic);
+        }
         let is_routed = route.is_ok_and(|route| Home::of(&route).has(broker));
         (is_routed || recorded.is_ok_and(|known| known.as_deref() == Some(broker))).then_some(topic)
     };

@@ -407,7 +407,7 @@ impl Mqtt {
         let mut clocks: BTreeMap<Arc<str>, i64> = BTreeMap::new();
         move |record, name| {
             let ahead_ms = clocks
-                .entry(Arc::clone(&record.queue().broker))
+                .entry(Arc::clone(record.queue().host()))
                 .or_insert_with_key(|broker| ringmq::gateway::clock_ahead_ms(&self.client, broker));
             let mut delivery = Delivery::read(record, name);
             delivery.stored_ms =

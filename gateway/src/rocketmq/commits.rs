@@ -79,7 +79,7 @@ impl RocketMq {
         last.arrived = last.arrived.max(arrived);
         let left = last.left;
         let committing = async {
-            let has_state = foreign.has_state_at(&queue.broker).await?;
+            let has_state = foreign.has_state_at(queue).await?;
             let stands = if has_state { None } else { access.committed(queue).await? };
             if commits.is_void() {
                 return Ok(None);

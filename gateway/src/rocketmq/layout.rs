@@ -15,9 +15,11 @@ pub(crate) const SHARDS_UNKNOWN: u16 = 0;
 /// Returns the masters with queues, sorted by name. Only their names, clusters, shards, queues,
 /// permissions and message types count.
 pub(crate) fn listed(route: &TopicRoute) -> Vec<BrokerRoute> {
+    let route = &ringmq::gateway::by_name(route);
     let masters = route.brokers.iter().filter(|broker| broker.broker_id == 0);
     let mut listed: Vec<BrokerRoute> = masters.cloned().collect();
-    if let (Some(layout), Some(any)) = (route.layout(), route.brokers.first())
+    if let (Some(layout), Some(any)) =
+        (route.layout(), route.brokers.iter().chain(&route.away).next())
         && !route.is_read_only()
     {
         for broker in &mut listed {

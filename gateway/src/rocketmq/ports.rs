@@ -9,10 +9,12 @@
 //! - an open port never changes its broker.
 
 use super::RocketMq;
+use super::codec::numbers::stored_at;
 use crate::base::kv_config;
 use crate::base::socket;
 use crate::rocketmq::layout::SHARDS_UNKNOWN;
 use anyhow::Context;
+use ringmq::StoredMessageId;
 use ringmq::{ErrorKind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -48,6 +50,8 @@ pub(super) struct Ports {
     open: Mutex<BTreeMap<Arc<str>, Reached>>,
     /// The numbers of open ports. Locked while a port is opened.
     numbers: tokio::sync::Mutex<BTreeSet<u16>>,
+    /// Ports of brokers that no name server lists, and no route has named yet.
+    retired: Mutex<BTreeMap<Arc<str>, u16>>,
 }
 
 /// What a broker without a port gets.
@@ -121,7 +125,13 @@ impl RocketMq {
         if let Some(known) = known() {
             return Some(known);
         }
-        let port = match Box::pin(self.listen_for(broker, &mut numbers)).await {
+        let retired =
+            self.ports.retired.lock().expect("nothing panics with it locked").remove(broker);
+        let listening = match retired {
+            Some(port) => Ok(port),
+            None => Box::pin(self.listen_for(broker, &mut numbers)).await,
+        };
+        let port = match listening {
             Ok(port) => port,
             Err(error) => {
                 tracing::error!(%broker, "RocketMQ's clients cannot reach a broker: {error:#}");
@@ -194,13 +204,49 @@ impl RocketMq {
     /// Returns a known broker, or looks for it. A broker that only the layout of a fixed topic names
     /// has a port, but is not known.
     pub(crate) async fn broker(&self, name: &str) -> Result<Option<Reached>> {
-        let is_known = |reached: &&Reached| reached.shards != SHARDS_UNKNOWN;
-        let known = || self.open_ports().get(name).filter(is_known).cloned();
-        if let Some(known) = known() {
+        if let Some(known) = self.known_broker(name) {
             return Ok(Some(known));
         }
         Box::pin(self.find_brokers()).await?;
-        Ok(known())
+        Ok(self.known_broker(name))
+    }
+
+    /// The same without asking the name servers.
+    pub(crate) fn known_broker(&self, name: &str) -> Option<Reached> {
+        self.open_ports().get(name).filter(|reached| reached.shards != SHARDS_UNKNOWN).cloned()
+    }
+
+    /// The message that a number stands for which names its broker.
+    pub(crate) async fn marked(&self, number: u64) -> Result<Option<StoredMessageId>> {
+        let find = || {
+            self.open_ports().iter().find_map(|(name, on)| {
+                stored_at(number, name, on.shards).filter(|_| on.shards != SHARDS_UNKNOWN)
+            })
+        };
+        if find().is_none() {
+            Box::pin(self.find_brokers()).await?;
+        }
+        Ok(find())
+    }
+
+    /// Queues keep the name of a retired broker, and clients may have its port from another gateway.
+    pub(super) async fn listen_for_retired(&self) -> anyhow::Result<()> {
+        if self.config.broker_port == 0 || self.open_ports().is_empty() {
+            return Ok(());
+        }
+        let stored = kv_config::read(&self.admin).await?.remove(NUMBERS).into_iter().flatten();
+        let mut numbers = self.ports.numbers.lock().await;
+        for broker in stored.map(|(_, broker)| broker.into()).collect::<BTreeSet<Arc<str>>>() {
+            if !self.open_ports().contains_key(&broker) {
+                let port = self.listen_for(&broker, &mut numbers).await?;
+                self.ports
+                    .retired
+                    .lock()
+                    .expect("nothing panics with it locked")
+                    .insert(broker, port);
+            }
+        }
+        Ok(())
     }
 
     /// The name of the only broker, if there are no others.

@@ -109,7 +109,7 @@ async fn build(rocketmq: &RocketMq, agent: &Agent, wanted: &Wanted) -> Result<Si
 
 /// Whether a new group gets all messages of a topic.
 async fn is_young(rocketmq: &RocketMq, topic: &str) -> Result<bool> {
-    for broker in rocketmq.admin.route(topic).await?.brokers {
+    for broker in ringmq::gateway::by_name(&rocketmq.admin.route(topic).await?).brokers {
         let own = |id| Queue::new(topic, Arc::clone(&broker.broker), id);
         for queue in (0..broker.read_queues).map(own) {
             if !rocketmq.is_young(&queue).await? {

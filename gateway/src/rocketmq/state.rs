@@ -73,6 +73,9 @@ impl RocketMq {
             base,
         });
         rocketmq.find_brokers().await.context("asking for the brokers")?;
+        if let Err(error) = Box::pin(rocketmq.listen_for_retired()).await {
+            tracing::warn!("retired brokers get their ports with the next route: {error:#}");
+        }
         if let Err(error) = rocketmq.pairs.refresh(&rocketmq.admin).await {
             tracing::warn!(%error, "the KV config of RocketMQ's tools will be read later");
         }

@@ -20,6 +20,7 @@ fn broker(name: &str, instance: u64) -> Broker {
 
 fn topic(id: u32, version: u64) -> Topic {
     Topic {
+        places: Default::default(),
         id,
         version,
         read_queues: 8,

@@ -244,6 +244,7 @@ fn registrations(fbb: &mut Fbb, topics: &[Topic]) -> WIPOffset<Registrations<'st
         .iter()
         .map(|topic| {
             let args = TopicRegistrationArgs {
+                places: None,
                 name: Some(fbb.create_string(&topic.name)),
                 id: topic.id,
                 version: 1,

@@ -1197,6 +1197,7 @@ impl<'a> Topic<'a> {
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 32;
   pub const VT_MAX_SEND_RATE: ::flatbuffers::VOffsetT = 34;
   pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 36;
+  pub const VT_PLACES: ::flatbuffers::VOffsetT = 38;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1212,6 +1213,7 @@ impl<'a> Topic<'a> {
     builder.add_retention_bytes(args.retention_bytes);
     builder.add_retention_ms(args.retention_ms);
     builder.add_version(args.version);
+    if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.max_consume_rate { builder.add_max_consume_rate(x); }
     if let Some(x) = args.max_send_rate { builder.add_max_send_rate(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
@@ -1361,6 +1363,14 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(Topic::VT_MAX_CONSUME_RATE, None)}
   }
+  /// `moves.Places`: where its queues are that have moved. Requests do not set it.
+  #[inline]
+  pub fn places(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_PLACES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1386,6 +1396,7 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .visit_field::<u32>("max_send_rate", Self::VT_MAX_SEND_RATE, false)?
      .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .finish();
     Ok(())
   }
@@ -1408,6 +1419,7 @@ pub struct TopicArgs<'a> {
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub max_send_rate: Option<u32>,
     pub max_consume_rate: Option<u32>,
+    pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1430,6 +1442,7 @@ impl<'a> Default for TopicArgs<'a> {
       layout: None,
       max_send_rate: None,
       max_consume_rate: None,
+      places: None,
     }
   }
 }
@@ -1508,6 +1521,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<u32>(Topic::VT_MAX_CONSUME_RATE, max_consume_rate);
   }
   #[inline]
+  pub fn add_places(&mut self, places: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_PLACES, places);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1543,6 +1560,7 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("layout", &self.layout());
       ds.field("max_send_rate", &self.max_send_rate());
       ds.field("max_consume_rate", &self.max_consume_rate());
+      ds.field("places", &self.places());
       ds.finish()
   }
 }
@@ -6732,6 +6750,7 @@ impl<'a> GroupProgress<'a> {
   pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
   pub const VT_TOPIC: ::flatbuffers::VOffsetT = 6;
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_PLACES: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6743,6 +6762,7 @@ impl<'a> GroupProgress<'a> {
     args: &'args GroupProgressArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupProgress<'bldr>> {
     let mut builder = GroupProgressBuilder::new(_fbb);
+    if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
     if let Some(x) = args.group { builder.add_group(x); }
@@ -6771,6 +6791,14 @@ impl<'a> GroupProgress<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueProgress>>>(GroupProgress::VT_QUEUES, None)}
   }
+  /// `moves.Places`, which has their names.
+  #[inline]
+  pub fn places(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(GroupProgress::VT_PLACES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupProgress<'_> {
@@ -6782,6 +6810,7 @@ impl ::flatbuffers::Verifiable for GroupProgress<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueProgress>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .finish();
     Ok(())
   }
@@ -6790,6 +6819,7 @@ pub struct GroupProgressArgs<'a> {
     pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueProgress>>>,
+    pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for GroupProgressArgs<'a> {
   #[inline]
@@ -6798,6 +6828,7 @@ impl<'a> Default for GroupProgressArgs<'a> {
       group: None,
       topic: None,
       queues: None,
+      places: None,
     }
   }
 }
@@ -6820,6 +6851,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupProgressBuilder<'a, 'b, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupProgress::VT_QUEUES, queues);
   }
   #[inline]
+  pub fn add_places(&mut self, places: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupProgress::VT_PLACES, places);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupProgressBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupProgressBuilder {
@@ -6840,6 +6875,7 @@ impl ::core::fmt::Debug for GroupProgress<'_> {
       ds.field("group", &self.group());
       ds.field("topic", &self.topic());
       ds.field("queues", &self.queues());
+      ds.field("places", &self.places());
       ds.finish()
   }
 }
@@ -7081,6 +7117,7 @@ impl<'a> StoredTopic<'a> {
   pub const VT_LAST_STORE_MS: ::flatbuffers::VOffsetT = 18;
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 20;
   pub const VT_HANDLED: ::flatbuffers::VOffsetT = 22;
+  pub const VT_PENDING: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7092,6 +7129,7 @@ impl<'a> StoredTopic<'a> {
     args: &'args StoredTopicArgs<'args>
   ) -> ::flatbuffers::WIPOffset<StoredTopic<'bldr>> {
     let mut builder = StoredTopicBuilder::new(_fbb);
+    builder.add_pending(args.pending);
     builder.add_handled(args.handled);
     builder.add_last_store_ms(args.last_store_ms);
     builder.add_stored(args.stored);
@@ -7183,6 +7221,14 @@ impl<'a> StoredTopic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(StoredTopic::VT_HANDLED, Some(0)).unwrap()}
   }
+  /// Delayed messages and open transactions.
+  #[inline]
+  pub fn pending(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(StoredTopic::VT_PENDING, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for StoredTopic<'_> {
@@ -7201,6 +7247,7 @@ impl ::flatbuffers::Verifiable for StoredTopic<'_> {
      .visit_field::<i64>("last_store_ms", Self::VT_LAST_STORE_MS, false)?
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
      .visit_field::<u64>("handled", Self::VT_HANDLED, false)?
+     .visit_field::<u64>("pending", Self::VT_PENDING, false)?
      .finish();
     Ok(())
   }
@@ -7216,6 +7263,7 @@ pub struct StoredTopicArgs<'a> {
     pub last_store_ms: i64,
     pub latest_per_key: bool,
     pub handled: u64,
+    pub pending: u64,
 }
 impl<'a> Default for StoredTopicArgs<'a> {
   #[inline]
@@ -7231,6 +7279,7 @@ impl<'a> Default for StoredTopicArgs<'a> {
       last_store_ms: 0,
       latest_per_key: false,
       handled: 0,
+      pending: 0,
     }
   }
 }
@@ -7281,6 +7330,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> StoredTopicBuilder<'a, 'b, A>
     self.fbb_.push_slot::<u64>(StoredTopic::VT_HANDLED, handled, 0);
   }
   #[inline]
+  pub fn add_pending(&mut self, pending: u64) {
+    self.fbb_.push_slot::<u64>(StoredTopic::VT_PENDING, pending, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> StoredTopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     StoredTopicBuilder {
@@ -7308,6 +7361,7 @@ impl ::core::fmt::Debug for StoredTopic<'_> {
       ds.field("last_store_ms", &self.last_store_ms());
       ds.field("latest_per_key", &self.latest_per_key());
       ds.field("handled", &self.handled());
+      ds.field("pending", &self.pending());
       ds.finish()
   }
 }

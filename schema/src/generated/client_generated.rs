@@ -768,6 +768,7 @@ impl<'a> Connected<'a> {
   pub const VT_ADDRESS: ::flatbuffers::VOffsetT = 14;
   pub const VT_CHECKED_GROUPS: ::flatbuffers::VOffsetT = 16;
   pub const VT_USER: ::flatbuffers::VOffsetT = 18;
+  pub const VT_FEATURES: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -779,6 +780,7 @@ impl<'a> Connected<'a> {
     args: &'args ConnectedArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Connected<'bldr>> {
     let mut builder = ConnectedBuilder::new(_fbb);
+    builder.add_features(args.features);
     builder.add_connected_ms(args.connected_ms);
     builder.add_connection(args.connection);
     if let Some(x) = args.user { builder.add_user(x); }
@@ -853,6 +855,14 @@ impl<'a> Connected<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Connected::VT_USER, None)}
   }
+  /// Of a connection: the features of its `Hello`.
+  #[inline]
+  pub fn features(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Connected::VT_FEATURES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Connected<'_> {
@@ -869,6 +879,7 @@ impl ::flatbuffers::Verifiable for Connected<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("address", Self::VT_ADDRESS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("checked_groups", Self::VT_CHECKED_GROUPS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("user", Self::VT_USER, false)?
+     .visit_field::<u64>("features", Self::VT_FEATURES, false)?
      .finish();
     Ok(())
   }
@@ -882,6 +893,7 @@ pub struct ConnectedArgs<'a> {
     pub address: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub checked_groups: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
     pub user: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub features: u64,
 }
 impl<'a> Default for ConnectedArgs<'a> {
   #[inline]
@@ -895,6 +907,7 @@ impl<'a> Default for ConnectedArgs<'a> {
       address: None,
       checked_groups: None,
       user: None,
+      features: 0,
     }
   }
 }
@@ -937,6 +950,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ConnectedBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Connected::VT_USER, user);
   }
   #[inline]
+  pub fn add_features(&mut self, features: u64) {
+    self.fbb_.push_slot::<u64>(Connected::VT_FEATURES, features, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ConnectedBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ConnectedBuilder {
@@ -962,6 +979,7 @@ impl ::core::fmt::Debug for Connected<'_> {
       ds.field("address", &self.address());
       ds.field("checked_groups", &self.checked_groups());
       ds.field("user", &self.user());
+      ds.field("features", &self.features());
       ds.finish()
   }
 }
@@ -983,6 +1001,7 @@ impl<'a> ::flatbuffers::Follow<'a> for HeldQueues<'a> {
 impl<'a> HeldQueues<'a> {
   pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 6;
+  pub const VT_PLACES: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -994,6 +1013,7 @@ impl<'a> HeldQueues<'a> {
     args: &'args HeldQueuesArgs<'args>
   ) -> ::flatbuffers::WIPOffset<HeldQueues<'bldr>> {
     let mut builder = HeldQueuesBuilder::new(_fbb);
+    if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
     builder.finish()
@@ -1014,6 +1034,14 @@ impl<'a> HeldQueues<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(HeldQueues::VT_QUEUES, None)}
   }
+  /// `moves.Places`, which has their names.
+  #[inline]
+  pub fn places(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(HeldQueues::VT_PLACES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for HeldQueues<'_> {
@@ -1024,6 +1052,7 @@ impl ::flatbuffers::Verifiable for HeldQueues<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .finish();
     Ok(())
   }
@@ -1031,6 +1060,7 @@ impl ::flatbuffers::Verifiable for HeldQueues<'_> {
 pub struct HeldQueuesArgs<'a> {
     pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
+    pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for HeldQueuesArgs<'a> {
   #[inline]
@@ -1038,6 +1068,7 @@ impl<'a> Default for HeldQueuesArgs<'a> {
     HeldQueuesArgs {
       topic: None,
       queues: None,
+      places: None,
     }
   }
 }
@@ -1054,6 +1085,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HeldQueuesBuilder<'a, 'b, A> 
   #[inline]
   pub fn add_queues(&mut self, queues: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u32>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(HeldQueues::VT_QUEUES, queues);
+  }
+  #[inline]
+  pub fn add_places(&mut self, places: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(HeldQueues::VT_PLACES, places);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HeldQueuesBuilder<'a, 'b, A> {
@@ -1075,6 +1110,7 @@ impl ::core::fmt::Debug for HeldQueues<'_> {
     let mut ds = f.debug_struct("HeldQueues");
       ds.field("topic", &self.topic());
       ds.field("queues", &self.queues());
+      ds.field("places", &self.places());
       ds.finish()
   }
 }

@@ -3526,6 +3526,7 @@ impl<'a> Fetch<'a> {
   pub const VT_CHECKED: ::flatbuffers::VOffsetT = 20;
   pub const VT_UNOWNED: ::flatbuffers::VOffsetT = 22;
   pub const VT_FOLLOWS_RESETS: ::flatbuffers::VOffsetT = 24;
+  pub const VT_MOVING: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3545,6 +3546,7 @@ impl<'a> Fetch<'a> {
     builder.add_wait_ms(args.wait_ms);
     if let Some(x) = args.member { builder.add_member(x); }
     builder.add_group(args.group);
+    builder.add_moving(args.moving);
     builder.add_follows_resets(args.follows_resets);
     builder.add_unowned(args.unowned);
     builder.add_checked(args.checked);
@@ -3635,6 +3637,14 @@ impl<'a> Fetch<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Fetch::VT_FOLLOWS_RESETS, Some(false)).unwrap()}
   }
+  /// From the source of a move, which may read its closed queue. Only for servers.
+  #[inline]
+  pub fn moving(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Fetch::VT_MOVING, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Fetch<'_> {
@@ -3654,6 +3664,7 @@ impl ::flatbuffers::Verifiable for Fetch<'_> {
      .visit_field::<bool>("checked", Self::VT_CHECKED, false)?
      .visit_field::<bool>("unowned", Self::VT_UNOWNED, false)?
      .visit_field::<bool>("follows_resets", Self::VT_FOLLOWS_RESETS, false)?
+     .visit_field::<bool>("moving", Self::VT_MOVING, false)?
      .finish();
     Ok(())
   }
@@ -3670,6 +3681,7 @@ pub struct FetchArgs<'a> {
     pub checked: bool,
     pub unowned: bool,
     pub follows_resets: bool,
+    pub moving: bool,
 }
 impl<'a> Default for FetchArgs<'a> {
   #[inline]
@@ -3686,6 +3698,7 @@ impl<'a> Default for FetchArgs<'a> {
       checked: false,
       unowned: false,
       follows_resets: false,
+      moving: false,
     }
   }
 }
@@ -3740,6 +3753,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FetchBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Fetch::VT_FOLLOWS_RESETS, follows_resets, false);
   }
   #[inline]
+  pub fn add_moving(&mut self, moving: bool) {
+    self.fbb_.push_slot::<bool>(Fetch::VT_MOVING, moving, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FetchBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     FetchBuilder {
@@ -3768,6 +3785,7 @@ impl ::core::fmt::Debug for Fetch<'_> {
       ds.field("checked", &self.checked());
       ds.field("unowned", &self.unowned());
       ds.field("follows_resets", &self.follows_resets());
+      ds.field("moving", &self.moving());
       ds.finish()
   }
 }

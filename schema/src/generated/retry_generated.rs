@@ -10,13 +10,14 @@ pub mod retry {
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_RETRIED: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_RETRIED: u8 = 2;
+pub const ENUM_MAX_RETRIED: u8 = 3;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_RETRIED: [Retried; 3] = [
+pub const ENUM_VALUES_RETRIED: [Retried; 4] = [
   Retried::Redelivered,
   Retried::WasHandled,
   Retried::NeedsOriginal,
+  Retried::OriginalMoved,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -29,13 +30,16 @@ impl Retried {
   pub const WasHandled: Self = Self(1);
   /// Nothing was done. The group pops, so it can only get the original: look for it, and ask again with `original`.
   pub const NeedsOriginal: Self = Self(2);
+  /// Nothing was done. Queues of the topic have moved, so another broker may have the original.
+  pub const OriginalMoved: Self = Self(3);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_MAX: u8 = 3;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Redelivered,
     Self::WasHandled,
     Self::NeedsOriginal,
+    Self::OriginalMoved,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -43,6 +47,7 @@ impl Retried {
       Self::Redelivered => Some("Redelivered"),
       Self::WasHandled => Some("WasHandled"),
       Self::NeedsOriginal => Some("NeedsOriginal"),
+      Self::OriginalMoved => Some("OriginalMoved"),
       _ => None,
     }
   }
@@ -674,6 +679,7 @@ impl<'a> RetryLetter<'a> {
   pub const VT_QUEUE: ::flatbuffers::VOffsetT = 6;
   pub const VT_OFFSET: ::flatbuffers::VOffsetT = 8;
   pub const VT_ORIGINAL: ::flatbuffers::VOffsetT = 10;
+  pub const VT_TO_RETRIES: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -689,6 +695,7 @@ impl<'a> RetryLetter<'a> {
     builder.add_original(args.original);
     builder.add_queue(args.queue);
     builder.add_topic(args.topic);
+    builder.add_to_retries(args.to_retries);
     builder.finish()
   }
 
@@ -723,6 +730,14 @@ impl<'a> RetryLetter<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(RetryLetter::VT_ORIGINAL, Some(0)).unwrap()}
   }
+  /// After `OriginalMoved`: the group does not pop the original, so the letter goes to the retry topic.
+  #[inline]
+  pub fn to_retries(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(RetryLetter::VT_TO_RETRIES, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RetryLetter<'_> {
@@ -735,6 +750,7 @@ impl ::flatbuffers::Verifiable for RetryLetter<'_> {
      .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
      .visit_field::<u64>("offset", Self::VT_OFFSET, false)?
      .visit_field::<u32>("original", Self::VT_ORIGINAL, false)?
+     .visit_field::<bool>("to_retries", Self::VT_TO_RETRIES, false)?
      .finish();
     Ok(())
   }
@@ -744,6 +760,7 @@ pub struct RetryLetterArgs {
     pub queue: u32,
     pub offset: u64,
     pub original: u32,
+    pub to_retries: bool,
 }
 impl<'a> Default for RetryLetterArgs {
   #[inline]
@@ -753,6 +770,7 @@ impl<'a> Default for RetryLetterArgs {
       queue: 0,
       offset: 0,
       original: 0,
+      to_retries: false,
     }
   }
 }
@@ -779,6 +797,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RetryLetterBuilder<'a, 'b, A>
     self.fbb_.push_slot::<u32>(RetryLetter::VT_ORIGINAL, original, 0);
   }
   #[inline]
+  pub fn add_to_retries(&mut self, to_retries: bool) {
+    self.fbb_.push_slot::<bool>(RetryLetter::VT_TO_RETRIES, to_retries, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RetryLetterBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RetryLetterBuilder {
@@ -800,6 +822,7 @@ impl ::core::fmt::Debug for RetryLetter<'_> {
       ds.field("queue", &self.queue());
       ds.field("offset", &self.offset());
       ds.field("original", &self.original());
+      ds.field("to_retries", &self.to_retries());
       ds.finish()
   }
 }

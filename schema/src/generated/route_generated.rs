@@ -33,6 +33,7 @@ impl<'a> TopicRegistration<'a> {
   pub const VT_DELETED: ::flatbuffers::VOffsetT = 18;
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 20;
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 22;
+  pub const VT_PLACES: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -45,6 +46,7 @@ impl<'a> TopicRegistration<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRegistration<'bldr>> {
     let mut builder = TopicRegistrationBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
     builder.add_write_queues(args.write_queues);
     builder.add_read_queues(args.read_queues);
@@ -130,6 +132,14 @@ impl<'a> TopicRegistration<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_LAYOUT, None)}
   }
+  /// `moves.Places`: where its queues are that have moved.
+  #[inline]
+  pub fn places(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_PLACES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
@@ -148,6 +158,7 @@ impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
      .visit_field::<bool>("deleted", Self::VT_DELETED, false)?
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .finish();
     Ok(())
   }
@@ -163,6 +174,7 @@ pub struct TopicRegistrationArgs<'a> {
     pub deleted: bool,
     pub latest_per_key: bool,
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRegistrationArgs<'a> {
   #[inline]
@@ -178,6 +190,7 @@ impl<'a> Default for TopicRegistrationArgs<'a> {
       deleted: false,
       latest_per_key: false,
       layout: None,
+      places: None,
     }
   }
 }
@@ -228,6 +241,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRegistrationBuilder<'a, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_LAYOUT, layout);
   }
   #[inline]
+  pub fn add_places(&mut self, places: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_PLACES, places);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRegistrationBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRegistrationBuilder {
@@ -256,6 +273,7 @@ impl ::core::fmt::Debug for TopicRegistration<'_> {
       ds.field("deleted", &self.deleted());
       ds.field("latest_per_key", &self.latest_per_key());
       ds.field("layout", &self.layout());
+      ds.field("places", &self.places());
       ds.finish()
   }
 }
@@ -1395,6 +1413,7 @@ impl<'a> TopicRoute<'a> {
   pub const VT_BROKERS: ::flatbuffers::VOffsetT = 8;
   pub const VT_AWAY: ::flatbuffers::VOffsetT = 10;
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 12;
+  pub const VT_PLACES: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1407,6 +1426,7 @@ impl<'a> TopicRoute<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRoute<'bldr>> {
     let mut builder = TopicRouteBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
     if let Some(x) = args.away { builder.add_away(x); }
     if let Some(x) = args.brokers { builder.add_brokers(x); }
@@ -1456,6 +1476,14 @@ impl<'a> TopicRoute<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_LAYOUT, None)}
   }
+  /// `moves.Places`: where its queues are that have moved.
+  #[inline]
+  pub fn places(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_PLACES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRoute<'_> {
@@ -1469,6 +1497,7 @@ impl ::flatbuffers::Verifiable for TopicRoute<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerRoute>>>>("brokers", Self::VT_BROKERS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerRoute>>>>("away", Self::VT_AWAY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .finish();
     Ok(())
   }
@@ -1479,6 +1508,7 @@ pub struct TopicRouteArgs<'a> {
     pub brokers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>>>>,
     pub away: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>>>>,
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRouteArgs<'a> {
   #[inline]
@@ -1489,6 +1519,7 @@ impl<'a> Default for TopicRouteArgs<'a> {
       brokers: None,
       away: None,
       layout: None,
+      places: None,
     }
   }
 }
@@ -1519,6 +1550,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRouteBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_LAYOUT, layout);
   }
   #[inline]
+  pub fn add_places(&mut self, places: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_PLACES, places);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRouteBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRouteBuilder {
@@ -1542,6 +1577,7 @@ impl ::core::fmt::Debug for TopicRoute<'_> {
       ds.field("brokers", &self.brokers());
       ds.field("away", &self.away());
       ds.field("layout", &self.layout());
+      ds.field("places", &self.places());
       ds.finish()
   }
 }

@@ -382,6 +382,7 @@ impl<'a> Recall<'a> {
   pub const VT_DUE_MS: ::flatbuffers::VOffsetT = 10;
   pub const VT_ID_HIGH: ::flatbuffers::VOffsetT = 12;
   pub const VT_ID_LOW: ::flatbuffers::VOffsetT = 14;
+  pub const VT_MOVED: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -399,6 +400,7 @@ impl<'a> Recall<'a> {
     builder.add_position(args.position);
     builder.add_queue(args.queue);
     builder.add_topic(args.topic);
+    builder.add_moved(args.moved);
     builder.finish()
   }
 
@@ -447,6 +449,14 @@ impl<'a> Recall<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Recall::VT_ID_LOW, Some(0)).unwrap()}
   }
+  /// Its queue has moved: the message is searched for by topic, time and id.
+  #[inline]
+  pub fn moved(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Recall::VT_MOVED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Recall<'_> {
@@ -461,6 +471,7 @@ impl ::flatbuffers::Verifiable for Recall<'_> {
      .visit_field::<i64>("due_ms", Self::VT_DUE_MS, false)?
      .visit_field::<u64>("id_high", Self::VT_ID_HIGH, false)?
      .visit_field::<u64>("id_low", Self::VT_ID_LOW, false)?
+     .visit_field::<bool>("moved", Self::VT_MOVED, false)?
      .finish();
     Ok(())
   }
@@ -472,6 +483,7 @@ pub struct RecallArgs {
     pub due_ms: i64,
     pub id_high: u64,
     pub id_low: u64,
+    pub moved: bool,
 }
 impl<'a> Default for RecallArgs {
   #[inline]
@@ -483,6 +495,7 @@ impl<'a> Default for RecallArgs {
       due_ms: 0,
       id_high: 0,
       id_low: 0,
+      moved: false,
     }
   }
 }
@@ -517,6 +530,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RecallBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u64>(Recall::VT_ID_LOW, id_low, 0);
   }
   #[inline]
+  pub fn add_moved(&mut self, moved: bool) {
+    self.fbb_.push_slot::<bool>(Recall::VT_MOVED, moved, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RecallBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RecallBuilder {
@@ -540,6 +557,7 @@ impl ::core::fmt::Debug for Recall<'_> {
       ds.field("due_ms", &self.due_ms());
       ds.field("id_high", &self.id_high());
       ds.field("id_low", &self.id_low());
+      ds.field("moved", &self.moved());
       ds.finish()
   }
 }
@@ -716,6 +734,7 @@ impl<'a> ListTimersAnswer<'a> {
   pub const VT_NEXT_POSITION: ::flatbuffers::VOffsetT = 10;
   pub const VT_UNREADABLE: ::flatbuffers::VOffsetT = 12;
   pub const VT_PENDING: ::flatbuffers::VOffsetT = 14;
+  pub const VT_BROKERS: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -730,6 +749,7 @@ impl<'a> ListTimersAnswer<'a> {
     builder.add_pending(args.pending);
     builder.add_next_position(args.next_position);
     builder.add_next_due_ms(args.next_due_ms);
+    if let Some(x) = args.brokers { builder.add_brokers(x); }
     builder.add_unreadable(args.unreadable);
     if let Some(x) = args.timers { builder.add_timers(x); }
     builder.add_more(args.more);
@@ -782,6 +802,14 @@ impl<'a> ListTimersAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(ListTimersAnswer::VT_PENDING, Some(0)).unwrap()}
   }
+  /// If a queue has moved: for each timer the broker in the name of its queue, whose id `queue` then is.
+  #[inline]
+  pub fn brokers(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(ListTimersAnswer::VT_BROKERS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ListTimersAnswer<'_> {
@@ -796,6 +824,7 @@ impl ::flatbuffers::Verifiable for ListTimersAnswer<'_> {
      .visit_field::<u64>("next_position", Self::VT_NEXT_POSITION, false)?
      .visit_field::<u32>("unreadable", Self::VT_UNREADABLE, false)?
      .visit_field::<u64>("pending", Self::VT_PENDING, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("brokers", Self::VT_BROKERS, false)?
      .finish();
     Ok(())
   }
@@ -807,6 +836,7 @@ pub struct ListTimersAnswerArgs<'a> {
     pub next_position: u64,
     pub unreadable: u32,
     pub pending: u64,
+    pub brokers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
 }
 impl<'a> Default for ListTimersAnswerArgs<'a> {
   #[inline]
@@ -818,6 +848,7 @@ impl<'a> Default for ListTimersAnswerArgs<'a> {
       next_position: 0,
       unreadable: 0,
       pending: 0,
+      brokers: None,
     }
   }
 }
@@ -852,6 +883,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListTimersAnswerBuilder<'a, '
     self.fbb_.push_slot::<u64>(ListTimersAnswer::VT_PENDING, pending, 0);
   }
   #[inline]
+  pub fn add_brokers(&mut self, brokers: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListTimersAnswer::VT_BROKERS, brokers);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListTimersAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ListTimersAnswerBuilder {
@@ -875,6 +910,7 @@ impl ::core::fmt::Debug for ListTimersAnswer<'_> {
       ds.field("next_position", &self.next_position());
       ds.field("unreadable", &self.unreadable());
       ds.field("pending", &self.pending());
+      ds.field("brokers", &self.brokers());
       ds.finish()
   }
 }

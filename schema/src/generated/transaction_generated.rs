@@ -410,6 +410,7 @@ impl<'a> EndTransactionAnswer<'a> {
   pub const VT_TOPIC: ::flatbuffers::VOffsetT = 6;
   pub const VT_QUEUE: ::flatbuffers::VOffsetT = 8;
   pub const VT_OFFSET: ::flatbuffers::VOffsetT = 10;
+  pub const VT_BROKER: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -422,6 +423,7 @@ impl<'a> EndTransactionAnswer<'a> {
   ) -> ::flatbuffers::WIPOffset<EndTransactionAnswer<'bldr>> {
     let mut builder = EndTransactionAnswerBuilder::new(_fbb);
     builder.add_offset(args.offset);
+    if let Some(x) = args.broker { builder.add_broker(x); }
     builder.add_queue(args.queue);
     if let Some(x) = args.topic { builder.add_topic(x); }
     builder.add_outcome(args.outcome);
@@ -460,6 +462,14 @@ impl<'a> EndTransactionAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(EndTransactionAnswer::VT_OFFSET, Some(18446744073709551615)).unwrap()}
   }
+  /// With `queue` the name of a queue that was created on another broker.
+  #[inline]
+  pub fn broker(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(EndTransactionAnswer::VT_BROKER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for EndTransactionAnswer<'_> {
@@ -472,6 +482,7 @@ impl ::flatbuffers::Verifiable for EndTransactionAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, false)?
      .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
      .visit_field::<u64>("offset", Self::VT_OFFSET, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, false)?
      .finish();
     Ok(())
   }
@@ -481,6 +492,7 @@ pub struct EndTransactionAnswerArgs<'a> {
     pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub queue: u32,
     pub offset: u64,
+    pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for EndTransactionAnswerArgs<'a> {
   #[inline]
@@ -490,6 +502,7 @@ impl<'a> Default for EndTransactionAnswerArgs<'a> {
       topic: None,
       queue: 0,
       offset: 18446744073709551615,
+      broker: None,
     }
   }
 }
@@ -516,6 +529,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> EndTransactionAnswerBuilder<'
     self.fbb_.push_slot::<u64>(EndTransactionAnswer::VT_OFFSET, offset, 18446744073709551615);
   }
   #[inline]
+  pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EndTransactionAnswer::VT_BROKER, broker);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> EndTransactionAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     EndTransactionAnswerBuilder {
@@ -537,6 +554,7 @@ impl ::core::fmt::Debug for EndTransactionAnswer<'_> {
       ds.field("topic", &self.topic());
       ds.field("queue", &self.queue());
       ds.field("offset", &self.offset());
+      ds.field("broker", &self.broker());
       ds.finish()
   }
 }
@@ -949,6 +967,7 @@ impl<'a> OpenTransaction<'a> {
   pub const VT_GROUP: ::flatbuffers::VOffsetT = 18;
   pub const VT_ID_HIGH: ::flatbuffers::VOffsetT = 20;
   pub const VT_ID_LOW: ::flatbuffers::VOffsetT = 22;
+  pub const VT_BROKER: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -964,6 +983,7 @@ impl<'a> OpenTransaction<'a> {
     builder.add_id_high(args.id_high);
     builder.add_begun_ms(args.begun_ms);
     builder.add_transaction(args.transaction);
+    if let Some(x) = args.broker { builder.add_broker(x); }
     if let Some(x) = args.group { builder.add_group(x); }
     builder.add_checks(args.checks);
     builder.add_bytes(args.bytes);
@@ -1049,6 +1069,14 @@ impl<'a> OpenTransaction<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(OpenTransaction::VT_ID_LOW, Some(0)).unwrap()}
   }
+  /// With `queue` the name of a queue that was created on another broker.
+  #[inline]
+  pub fn broker(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(OpenTransaction::VT_BROKER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for OpenTransaction<'_> {
@@ -1067,6 +1095,7 @@ impl ::flatbuffers::Verifiable for OpenTransaction<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, false)?
      .visit_field::<u64>("id_high", Self::VT_ID_HIGH, false)?
      .visit_field::<u64>("id_low", Self::VT_ID_LOW, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, false)?
      .finish();
     Ok(())
   }
@@ -1082,6 +1111,7 @@ pub struct OpenTransactionArgs<'a> {
     pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub id_high: u64,
     pub id_low: u64,
+    pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for OpenTransactionArgs<'a> {
   #[inline]
@@ -1097,6 +1127,7 @@ impl<'a> Default for OpenTransactionArgs<'a> {
       group: None,
       id_high: 0,
       id_low: 0,
+      broker: None,
     }
   }
 }
@@ -1147,6 +1178,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> OpenTransactionBuilder<'a, 'b
     self.fbb_.push_slot::<u64>(OpenTransaction::VT_ID_LOW, id_low, 0);
   }
   #[inline]
+  pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(OpenTransaction::VT_BROKER, broker);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> OpenTransactionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     OpenTransactionBuilder {
@@ -1174,6 +1209,7 @@ impl ::core::fmt::Debug for OpenTransaction<'_> {
       ds.field("group", &self.group());
       ds.field("id_high", &self.id_high());
       ds.field("id_low", &self.id_low());
+      ds.field("broker", &self.broker());
       ds.finish()
   }
 }

@@ -190,6 +190,7 @@ fn registrations(
         .map(|(id, name)| {
             let name = Some(fbb.create_string(name));
             let args = TopicRegistrationArgs {
+                places: None,
                 name,
                 id,
                 version,

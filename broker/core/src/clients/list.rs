@@ -109,6 +109,7 @@ impl<'a> Entry<'a> {
                 name: text(fbb, &hello.name),
                 client: text(fbb, &hello.client),
                 address: text(fbb, &hello.address),
+                features: hello.features,
                 checked_groups: texts(fbb, checked),
                 user: text(fbb, &hello.user),
                 registration: None,

@@ -66,6 +66,7 @@ struct Hello {
     name: Box<str>,
     client: Box<str>,
     address: Box<str>,
+    features: u64,
     /// Empty: it did not authenticate.
     user: Box<str>,
     since_us: u64,
@@ -123,6 +124,7 @@ impl Clients {
             name: cut(greeting.name).into(),
             client: cut(greeting.client).into(),
             address: greeting.address.into(),
+            features: greeting.features,
             user: Box::default(),
             since_us: now_us,
         };

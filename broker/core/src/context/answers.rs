@@ -97,6 +97,16 @@ impl<M: Memory> Context<M> {
         self.waiting.push(end, durable, Then::Answer(asker, bytes));
     }
 
+    /// Answers when everything that was appended is durable.
+    pub(crate) fn answer_when_durable<T>(
+        &mut self,
+        asker: ReplyTo,
+        build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
+    ) {
+        self.sync_wanted = self.log.appended();
+        self.answer_at(self.log.appended(), true, asker, build);
+    }
+
     /// Answers producers whose messages were not durable in time.
     pub(crate) fn expire_produces(&mut self, out: &mut Outbox<M::Block>) {
         let slaves_us = self.config.replication.timeout_ms * 1000;

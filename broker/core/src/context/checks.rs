@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::format::Format;
 use crate::log::room::Need;
 use crate::peer::QueueId;
+use crate::peer::TopicSettings;
 use crate::request::{Handled, Refuse, refuse};
 use crate::seam::Memory;
 use crate::state::registry::Topic;
@@ -98,6 +99,7 @@ impl<M: Memory> Context<M> {
         let topic =
             self.state.registry.topic(queue.topic).ok_or_else(|| unknown_topic(queue.topic))?;
         self.check_shard(queue)?;
+        check_open(&topic.settings, queue.queue)?;
         Ok(topic)
     }
 
@@ -107,12 +109,15 @@ impl<M: Memory> Context<M> {
         Ok(self.state.queues.get(queue).map_or(0, |q| q.next))
     }
 
-    /// Returns how many queues of a topic can be read, on all shards together, and whether a rate limit
-    /// applies to that.
+    /// Returns a number below which all queues of a topic can be read, and whether a rate limit applies
+    /// to that.
     pub(crate) fn readable_queues(&self, topic: u32) -> (u32, bool) {
         let settings = self.state.registry.topic(topic).map(|topic| &topic.settings);
         let readable = settings.filter(|settings| settings.permission & READ != 0);
-        readable.map_or((0, false), |settings| (settings.read_queues, settings.consume_rate > 0))
+        readable.map_or((0, false), |settings| {
+            let closed = settings.moves.as_ref().and_then(|moves| moves.closed().next());
+            (settings.read_queues.min(closed.unwrap_or(u32::MAX)), settings.consume_rate > 0)
+        })
     }
 
     /// Checks that a queue can be read on this shard.
@@ -125,6 +130,7 @@ impl<M: Memory> Context<M> {
                 format!("topic {} cannot be read: its permission is write-only", settings.name);
             return Err(refuse(Status::NotReadable, text));
         }
+        check_open(settings, queue.queue)?;
         if queue.queue >= settings.read_queues {
             let text = format!(
                 "topic {} has {} read queues here, there is no queue {}",
@@ -178,4 +184,20 @@ pub(crate) fn lacks_disk<M: Memory>(cx: &Context<M>, bytes: usize) -> Option<Str
 pub(crate) fn unknown_topic(id: u32) -> Refuse {
     let text = format!("there is no topic with id {id} here: ask the name server for its route");
     refuse(Status::UnknownTopic, text)
+}
+
+/// Refuses a queue that is frozen, has left, or has not arrived. Clients repeat the request, and get
+/// the new route meanwhile.
+#[inline(always)]
+pub(crate) fn check_open(settings: &TopicSettings, number: u32) -> Handled {
+    if settings.is_closed(number) { Err(moved(settings, number)) } else { Ok(()) }
+}
+
+#[cold]
+fn moved(settings: &TopicSettings, number: u32) -> Refuse {
+    let text = format!(
+        "queue {number} of topic {} is moving, or has moved to another broker; clients follow it from 0.3.0 on",
+        settings.name
+    );
+    Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) }
 }

@@ -15,7 +15,7 @@ pub(super) fn find_faults<M: Memory>(
     of: impl IntoIterator<Item = usize>,
     fetched: &mut Vec<FetchedQueue>,
 ) {
-    let Parked { queues, group, member, unowned, follows_resets, .. } = parked;
+    let Parked { queues, group, member, unowned, follows_resets, moving, .. } = parked;
     // What it lacks may be at the master.
     let may_lack = cx.role.may_be_behind();
     let settings = cx.state.registry.group(*group).map(|group| &group.settings);
@@ -31,7 +31,7 @@ pub(super) fn find_faults<M: Memory>(
             (topic, is_limited) = ((wanted.id.topic, readable), is_limited || has_limit);
         }
         // A queue that has a slot is known to belong to this shard.
-        let is_readable = wanted.id.queue < topic.1 && wanted.slot != u32::MAX;
+        let is_readable = (wanted.id.queue < topic.1 || *moving) && wanted.slot != u32::MAX;
         let readable = if is_readable { Ok(()) } else { cx.check_readable(wanted.id) };
         let status = match readable {
             _ if may_lack && is_to_come(cx, *group, wanted) => {

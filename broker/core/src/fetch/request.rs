@@ -53,6 +53,7 @@ impl Fetches {
         parked.is_long_poll = wait_us > 0;
         parked.checked = request.checked();
         parked.unowned = request.unowned();
+        parked.moving = request.moving();
         parked.follows_resets = parked.unowned && request.follows_resets();
         read_filters(cx, &request, &mut parked.filters)?;
         if !self.resume(cx, &mut parked, &queues) {

@@ -85,6 +85,8 @@ pub(crate) struct Parked {
     pub(crate) checked: bool,
     /// Queues are read only while no member owns them.
     pub(crate) unowned: bool,
+    /// It copies queues that move, whatever consumers may read.
+    pub(crate) moving: bool,
     /// With `unowned`: its consumer is told of resets.
     pub(crate) follows_resets: bool,
     pub(crate) queues: Vec<Wanted>,

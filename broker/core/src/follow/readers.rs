@@ -309,7 +309,7 @@ impl<M: Memory> Readers<M> {
             None => cx.state.queues.slot_or_new(id),
         };
         let put = cx.log.note_copied(Some(slot), found);
-        if header.flags.get() & FLAG_DELAYED != 0 {
+        if header.flags.get() & (FLAG_DELAYED | record::FLAG_MOVED) == FLAG_DELAYED {
             cx.state.delayed.end(id);
         }
         let (queue, offset) = (cx.state.queues.at_mut(slot), QueueOffset(header.offset.get()));

@@ -137,7 +137,7 @@ impl Changes {
         self.ensure_topic(cx, settings, out);
     }
 
-    fn ensure_topic<M: Memory>(
+    pub(crate) fn ensure_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
         settings: TopicSettings,
@@ -220,6 +220,7 @@ impl<M: Memory> Context<M> {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            moves: None,
             send_rate: 0,
             consume_rate: 0,
         }

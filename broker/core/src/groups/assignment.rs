@@ -8,8 +8,10 @@
 
 use crate::peer::Member;
 use ringmq_schema::placement::{fnv1a, mix, shard_of_queue};
+use ringmq_schema::places::Places;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::sync::Arc;
 
 /// A topic on one broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +22,7 @@ pub(crate) struct Placed {
     pub(crate) topic: u32,
     pub(crate) shards: u16,
     pub(crate) queues: u32,
+    pub(crate) places: Places,
 }
 
 /// A queue anywhere in the cluster: index of its [`Placed`], and number of the queue.
@@ -39,7 +42,7 @@ pub(crate) fn assign(placed: &[Placed], members: &[Member]) -> BTreeMap<Place, M
         }
         let name = mix(fnv1a(topic.topic_name.as_bytes())) ^ fnv1a(topic.broker.as_bytes());
         let mut shards: BTreeMap<u16, Vec<Place>> = BTreeMap::new();
-        for queue in 0..topic.queues {
+        for (queue, _) in topic.places.hosted(&Arc::from(&*topic.broker), topic.queues) {
             let shard = shard_of_queue(topic.topic, queue, topic.shards);
             shards.entry(shard).or_default().push((index, queue));
         }
@@ -92,6 +95,7 @@ mod tests {
     fn placed(brokers: u32, queues: u32, shards: u16) -> Vec<Placed> {
         (0..brokers)
             .map(|n| Placed {
+                places: Default::default(),
                 topic_name: "orders".to_owned(),
                 broker: format!("broker-{n}"),
                 topic: n + 1,

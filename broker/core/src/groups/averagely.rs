@@ -22,9 +22,19 @@ pub(super) fn share_out(
     }
     let mut first = 0;
     for topic in placed.chunk_by(|a, b| a.topic_name == b.topic_name) {
-        let brokers = (first..).zip(topic);
-        let places = brokers.flat_map(|(at, placed)| (0..placed.queues).map(move |id| (at, id)));
-        let places: Vec<Place> = places.collect();
+        let mut named = Vec::new();
+        for (at, placed) in (first..).zip(topic) {
+            let broker = placed.broker.as_str().into();
+            named.extend(
+                placed
+                    .places
+                    .hosted(&broker, placed.queues)
+                    .map(|(number, name)| (name, (at, number))),
+            );
+        }
+        // These clients know a queue by its name, wherever it is.
+        named.sort();
+        let places: Vec<Place> = named.into_iter().map(|(_, place)| place).collect();
         for (at, member) in consumers.iter().enumerate() {
             let theirs = &places[averagely(places.len(), consumers.len(), at)];
             owners.extend(member.iter().flat_map(|member| theirs.iter().map(|p| (*p, *member))));
@@ -82,6 +92,7 @@ mod tests {
     fn each_topic_is_shared_out_over_all_its_brokers() {
         let placed = [("orders", "a", 3), ("orders", "b", 2), ("prices", "a", 1)];
         let placed = placed.map(|(topic, broker, queues)| Placed {
+            places: Default::default(),
             topic_name: topic.to_owned(),
             broker: broker.to_owned(),
             topic: 1,

@@ -425,7 +425,11 @@ pub(crate) fn begin_here<M: Memory>(
     for (topic, since_ms) in topics {
         for slot in cx.state.queues.slots_of(*topic) {
             let queue = cx.state.queues.at(*slot);
-            if queue.next == 0 || cx.state.beginnings.end(group, queue.id).is_some() {
+            // The source of a move knows where the group began.
+            let moves = cx.state.registry.moves(*topic);
+            let is_copy =
+                moves.and_then(|it| it.at(queue.id.queue)).is_some_and(|it| !it.is_outgoing());
+            if is_copy || queue.next == 0 || cx.state.beginnings.end(group, queue.id).is_some() {
                 continue;
             }
             match since_ms {
@@ -446,7 +450,7 @@ pub(crate) fn begin_here<M: Memory>(
 }
 
 /// Whether a group has committed or popped in a topic, as far as this shard knows.
-fn has_consumed<M: Memory>(cx: &Context<M>, group: u32, topic: u32) -> bool {
+pub(crate) fn has_consumed<M: Memory>(cx: &Context<M>, group: u32, topic: u32) -> bool {
     let first = QueueId { topic, queue: 0 };
     let popped = cx.state.pops.from((group, first)).next();
     cx.state.offsets.has_committed(group, topic)

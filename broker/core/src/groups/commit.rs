@@ -178,7 +178,7 @@ pub(crate) fn log_owner<M: Memory>(
 }
 
 /// Has the fetches and pops that wait at a queue served again.
-fn wake_queue<M: Memory>(cx: &mut Context<M>, queue: QueueId) {
+pub(crate) fn wake_queue<M: Memory>(cx: &mut Context<M>, queue: QueueId) {
     if let Some(slot) = cx.state.queues.slot(queue) {
         let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
         cx.wake(waiting);

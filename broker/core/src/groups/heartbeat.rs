@@ -20,6 +20,7 @@ use ringmq_schema::consume::{
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{LONG_POLL_MS_MAX, QUEUES_PER_REQUEST_MAX};
+use ringmq_schema::moves::Stage;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{is_holder, shard_of_queue};
@@ -290,6 +291,10 @@ impl Groups {
             sharing.ids().into_iter().map(|(_, member)| member).collect::<Vec<_>>()
         });
         state.retarget(&placed, &cx.config.broker, consumers.as_deref());
+        for topic in cx.state.registry.moving() {
+            let leaving = topic.settings.moves().filter(|it| it.stage >= Stage::Releasing);
+            leaving.for_each(|it| state.withhold(QueueId { topic: topic.id, queue: it.number }));
+        }
         placed.len()
     }
 
@@ -297,6 +302,8 @@ impl Groups {
     /// servers.
     fn place<M: Memory>(&self, cx: &Context<M>, topic: &str, placed: &mut Vec<Placed>) {
         let mut brokers: BTreeMap<&str, Placed> = BTreeMap::new();
+        let own = cx.state.registry.topic_named(topic);
+        let places = own.map(|own| own.settings.places()).unwrap_or_default();
         for route in self.routes.get(topic).into_iter().flat_map(|routes| &routes.brokers) {
             if route.broker_id == 0 && route.broker != cx.config.broker {
                 let entry = Placed {
@@ -305,11 +312,12 @@ impl Groups {
                     topic: route.topic,
                     shards: route.shards,
                     queues: route.read_queues,
+                    places: places.clone(),
                 };
                 brokers.insert(&route.broker, entry);
             }
         }
-        if let Some(own) = cx.state.registry.topic_named(topic)
+        if let Some(own) = own
             && own.settings.permission & READ != 0
         {
             let entry = Placed {
@@ -318,6 +326,7 @@ impl Groups {
                 topic: own.id,
                 shards: cx.config.shards,
                 queues: own.settings.read_queues,
+                places,
             };
             brokers.insert(&cx.config.broker, entry);
         }

@@ -37,6 +37,8 @@ enum Route {
     RetryTopic,
     /// The group pops the message at this offset again.
     Original(QueueId, u64),
+    /// The original may be on another broker.
+    Moved,
 }
 
 pub(crate) fn retry_letter<M: Memory>(
@@ -59,7 +61,11 @@ pub(crate) fn retry_letter<M: Memory>(
         cx.check_room(frame.run.len())?;
         cx.check_run(id, frame.run, 1, true, || true)?;
         check_payloads(frame.run)?;
-        match route(cx, group, frame.run)? {
+        match route(cx, group, frame.run, request.to_retries())? {
+            Route::Moved => {
+                cx.answer(asker, out, answer(Retried::OriginalMoved));
+                return Ok(());
+            }
             Route::RetryTopic => {
                 let retries = group_queue(cx, group, false, out)?;
                 let slot = cx.state.queues.slot_or_new(retries);
@@ -147,7 +153,12 @@ fn letters_up_to<M: Memory>(cx: &Context<M>, id: QueueId, end: u64) -> Result<&Q
 }
 
 /// Refuses a letter that no consumer of the group would get.
-fn route<M: Memory>(cx: &Context<M>, group: u32, run: &[u8]) -> Result<Route, Refuse> {
+fn route<M: Memory>(
+    cx: &Context<M>,
+    group: u32,
+    run: &[u8],
+    to_retries: bool,
+) -> Result<Route, Refuse> {
     let letter = record::read_one(run, 0).ok().and_then(|(_, found)| found?.message().ok());
     let origin =
         letter.and_then(|it| Some((it.origin_topic()?, it.origin_queue(), it.origin_offset())));
@@ -159,9 +170,13 @@ fn route<M: Memory>(cx: &Context<M>, group: u32, run: &[u8]) -> Result<Route, Re
         refuse(Status::BadRequest, text)
     };
     let topic = registry.topic_named(name).ok_or_else(|| unread("does not exist any more"))?.id;
+    let has_moved = registry.moves(topic).is_some();
+    if has_moved && !to_retries {
+        return Ok(Route::Moved);
+    }
     let origin = QueueId { topic, queue };
     let progress = cx.state.offsets.get(group, origin);
-    if progress.owner == 0 && cx.state.pops.get(group, origin).is_some() {
+    if !has_moved && progress.owner == 0 && cx.state.pops.get(group, origin).is_some() {
         return Ok(Route::Original(origin, offset));
     }
     let retries = registry.group(group).map(|group| names::retry_topic(&group.name));

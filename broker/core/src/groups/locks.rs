@@ -6,6 +6,7 @@
 //! - a request is answered within [`WAIT_US`], with what its holder has by then.
 
 use crate::context::Context;
+use crate::context::checks::{READ, check_open};
 use crate::groups::heartbeat::Groups;
 use crate::peer::{Member, QueueId, member_of};
 use crate::request::{Handled, Refuse, ReplyTo, check_count, nothing, read, refuse};
@@ -46,6 +47,11 @@ impl Groups {
         }
         let named = request.queues().ok_or_else(nothing)?;
         check_count(named.len())?;
+        for queue in named {
+            // Its holder must not take a move for the loss of its lock.
+            let topic = cx.state.registry.topic(queue.topic());
+            topic.map_or(Ok(()), |topic| check_open(&topic.settings, queue.queue()))?;
+        }
         let most = cx.config.members;
         if self.locking.get(&id).is_some_and(|waiting| waiting.len() >= most) {
             let text =
@@ -61,9 +67,7 @@ impl Groups {
                 // It may have been held up in one gateway while its consumer locked again at another.
                 let is_outdated = state.leases.is_renewed_after(queue, request.sequence());
                 has_changed |= !is_outdated && state.leases.release(queue, holder);
-            } else if queue.queue < cx.readable_queues(queue.topic).0
-                && state.may_lock(queue, holder)
-            {
+            } else if is_readable(cx, queue) && state.may_lock(queue, holder) {
                 state.leases.set(queue, holder, until_us, request.sequence());
                 has_changed |= !state.has_locked(queue, holder);
                 queues.push(queue);
@@ -129,4 +133,9 @@ impl Groups {
             cx.refuse(locking.asker, refused, out);
         }
     }
+}
+
+fn is_readable<M: Memory>(cx: &Context<M>, id: QueueId) -> bool {
+    let settings = cx.state.registry.topic(id.topic).map(|topic| &topic.settings);
+    settings.is_some_and(|it| it.permission & READ != 0 && id.queue < it.read_queues)
 }

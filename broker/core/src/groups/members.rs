@@ -341,6 +341,11 @@ impl GroupState {
             .collect();
     }
 
+    /// No member gets a queue that is about to move, so its owner commits and releases it.
+    pub(super) fn withhold(&mut self, queue: QueueId) {
+        self.target.remove(&queue);
+    }
+
     /// Whether a holder has the lease of a queue, or may get it: no member has the queue or waits for it.
     pub(super) fn may_lock(&self, queue: QueueId, holder: Member) -> bool {
         let is_members = |owner: &Owner| owner.member != 0 && !is_holder(owner.member);

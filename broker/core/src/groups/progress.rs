@@ -86,13 +86,18 @@ pub(crate) fn list_progress<M: Memory>(
         }
     }
     let next = last.map(|(group, queue)| ProgressPlace::new(group, queue.topic, queue.queue));
+    let naming = |part: &Part| {
+        cx.state.registry.naming(part.topic, part.queues.iter().map(QueueProgress::queue))
+    };
+    let names: Vec<_> = parts.iter().map(naming).collect();
     cx.answer(asker, out, |fbb| {
         let mut groups = Vec::with_capacity(parts.len());
-        for part in &parts {
+        for (part, names) in parts.iter().zip(names) {
             let args = GroupProgressArgs {
                 group: Some(fbb.create_string(&part.names.0)),
                 topic: Some(fbb.create_string(&part.names.1)),
                 queues: Some(fbb.create_vector(&part.queues)),
+                places: names.write(fbb),
             };
             groups.push(GroupProgress::create(fbb, &args));
         }

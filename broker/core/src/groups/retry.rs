@@ -175,7 +175,8 @@ pub(super) fn group_queue<M: Memory>(
     let settings = cx.group_topic(name, dead_letters);
     if let Some(topic) = cx.state.registry.topic_named(&settings.name).map(|topic| topic.id) {
         let queue = queue_on_shard(topic, cx.config.shard, cx.config.shards);
-        return Ok(QueueId { topic, queue });
+        let id = QueueId { topic, queue };
+        return cx.topic_of(id).map(|_| id);
     }
     cx.check_topic_fits(&settings)?;
     cx.send(HOME_SHARD, PeerMessage::EnsureGroupTopic { group, dead_letters }, out);

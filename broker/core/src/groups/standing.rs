@@ -76,10 +76,10 @@ impl Standings {
         recorded_from(cx, first).into_iter().chain(learned).min()
     }
 
-    /// Returns `None` if the queue never had a message.
+    /// Returns `None` if the queue never had a message, or is closed by a move.
     pub(super) fn of<M: Memory>(&self, cx: &Context<M>, spot: Spot) -> Option<Standing> {
         let (group, id) = spot;
-        let queue = cx.state.queues.get(id)?;
+        let queue = cx.state.queues.get(id).filter(|_| !cx.state.registry.is_closed(id))?;
         let (committed, messages, taken) = if let Some(flights) = cx.state.pops.get(group, id) {
             // Expired messages stay in flight until a sweep ends them.
             let expired = flights.after(None).take_while(|(offset, _)| *offset < queue.min).count();

@@ -502,7 +502,8 @@ impl<M: Memory> Log<M> {
         Rc::new(block)
     }
 
-    fn make_room(&mut self, bytes: usize, now: Now, out: &mut Outbox<M::Block>) {
+    /// Opens a unit in which this many bytes fit: the next appends become durable together.
+    pub(crate) fn make_room(&mut self, bytes: usize, now: Now, out: &mut Outbox<M::Block>) {
         if let Some(open) = &mut self.open {
             let (used, capacity) = (open.used + bytes, open.block.bytes().len());
             if used <= capacity {

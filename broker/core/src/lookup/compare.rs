@@ -200,7 +200,9 @@ fn judge<M: Memory>(
     }
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
     let offset = header.offset.get();
-    let is_visible = cx.readable(id).is_ok()
+    // Both sides of a move report the message. The client's route names one of them.
+    let is_moving = cx.state.registry.moves(id.topic).is_some_and(|it| it.at(id.queue).is_some());
+    let is_visible = (is_moving || cx.readable(id).is_ok())
         && cx.state.queues.get(id).is_some_and(|q| (q.min..q.visible).contains(&offset));
     if !is_visible || find.topic != 0 && find.topic != id.topic {
         return Verdict::Other;

@@ -8,8 +8,10 @@
 use crate::hole::{Hole, Holes};
 use crate::offline::walk::{Damage, Event};
 use crate::state::snapshot::{self, Item};
+use ringmq_schema::record::FLAG_MOVED;
 use ringmq_schema::record::{Kind, RecordRef};
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// What one segment holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,6 +117,8 @@ pub struct Survey {
     segments: Vec<SegmentCount>,
     found: Vec<Found>,
     queues: BTreeMap<(u32, u32), QueuePlace>,
+    /// Queues whose last message came with a move.
+    moved: BTreeSet<(u32, u32)>,
     /// Zeros up to the end of a segment that do not follow damage.
     free: Vec<(u64, u64)>,
     holes: Holes,
@@ -146,6 +150,16 @@ impl Survey {
                 if message {
                     let queue = (header.topic.get(), header.queue.get());
                     let to = position.saturating_add(record.bytes.len() as u64);
+                    // A moved queue begins at any offset, and has the gaps of its source.
+                    let is_moved = header.flags.get() & FLAG_MOVED != 0;
+                    if self.moved.remove(&queue) || is_moved {
+                        let last =
+                            self.queues.entry(queue).or_insert(QueuePlace { next: 0, damages: 0 });
+                        if sound && last.damages == self.found.len() {
+                            last.next = last.next.max(header.offset.get());
+                        }
+                    }
+                    self.moved.extend(is_moved.then_some(queue));
                     self.offset(queue, header.offset.get(), sound, (position, to));
                 }
             }
@@ -189,12 +203,15 @@ impl Survey {
         if kind == Kind::Hole as u8 {
             Hole::read(record.payload).into_iter().for_each(|hole| self.holes.insert(hole));
         } else if kind == Kind::Snapshot as u8 {
-            let holes = &mut self.holes;
             // A slice that does not parse is ignored here. Recovery refuses it.
-            let _ = snapshot::read(record.payload, |item| {
-                if let Item::Hole(hole) = item {
-                    holes.insert(hole);
+            let _ = snapshot::read(record.payload, |item| match item {
+                Item::Hole(hole) => self.holes.insert(hole),
+                // A queue that was empty when it moved here.
+                Item::Queue(queue) if queue.min == queue.next => {
+                    let fresh = QueuePlace { next: queue.next, damages: 0 };
+                    self.queues.entry((queue.id.topic, queue.id.queue)).or_insert(fresh);
                 }
+                _ => {}
             });
         }
     }

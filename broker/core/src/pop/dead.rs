@@ -75,7 +75,8 @@ fn dead_letters<M: Memory>(
     let settings = cx.group_topic(name, true);
     if let Some(topic) = cx.state.registry.topic_named(&settings.name).map(|topic| topic.id) {
         let queue = queue_on_shard(topic, cx.config.shard, cx.config.shards);
-        let has_room = cx.check_room(0).is_ok();
+        let has_room =
+            cx.check_room(0).is_ok() && !cx.state.registry.is_closed(QueueId { topic, queue });
         return if has_room { Ok(QueueId { topic, queue }) } else { Err(TOPIC_MADE_MS) };
     }
     if cx.check_topic_fits(&settings).is_err() {
@@ -96,7 +97,7 @@ fn letter<M: Memory>(
     to: QueueId,
 ) -> Vec<u8> {
     let topic = cx.state.registry.topic(from.topic).map_or("", |topic| &topic.settings.name);
-    let origin = Origin { topic, queue: from.queue, offset };
+    let origin = Origin { topic, queue: cx.state.registry.name_of(from).1, offset };
     let found = record::read_one(bytes, 0).ok().and_then(|(_, found)| found);
     let often = if attempts == 1 { "once".to_owned() } else { format!("{attempts} times") };
     let error = format!("handed out {often} and not acknowledged");

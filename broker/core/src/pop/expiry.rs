@@ -43,7 +43,11 @@ impl<B: Block> Poppers<B> {
     /// When the next message becomes a dead letter, in `Now::mono_us`.
     pub(crate) fn burials_wake<M: Memory<Block = B>>(&self, cx: &Context<M>) -> Option<u64> {
         let burials = &self.burials;
-        let (due_ms, _) = cx.state.pops.next_spent().filter(|_| !burials.is_under_way)?;
+        let (due_ms, _) = cx
+            .state
+            .pops
+            .next_spent(|id| cx.state.registry.is_closed(id))
+            .filter(|_| !burials.is_under_way)?;
         let left_ms = due_ms.saturating_sub(cx.state.pops.now_ms(cx.now)).clamp(0, 3_600_000);
         Some((cx.now.mono_us + left_ms as u64 * 1000).max(burials.not_before_us))
     }
@@ -59,7 +63,7 @@ impl<B: Block> Poppers<B> {
         if burials.is_under_way || now.mono_us < burials.not_before_us {
             return;
         }
-        let next = cx.state.pops.next_spent();
+        let next = cx.state.pops.next_spent(|id| cx.state.registry.is_closed(id));
         let Some((_, (group, id))) = next.filter(|(ms, _)| *ms <= cx.state.pops.now_ms(now)) else {
             return;
         };

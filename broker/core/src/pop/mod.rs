@@ -150,7 +150,11 @@ impl<B: Block> Poppers<B> {
         // Of a group whose filters leave messages to each other, all messages count as lag.
         self.note_filter(group, topic, filter.as_ref().filter(|_| leaves.is_none()));
         for (id, start) in queues_of(cx, &request)? {
-            cx.check_readable(id)?;
+            match cx.check_readable(id) {
+                // The other queues are served while one moves.
+                Err(_) if cx.state.registry.is_closed(id) => continue,
+                checked => checked?,
+            }
             queues.push(Wanted { id, slot: cx.state.queues.slot_or_new(id), start, failed: false });
         }
         let parked = Parked {

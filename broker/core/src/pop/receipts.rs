@@ -197,8 +197,8 @@ fn in_flight<M: Memory>(
     id: QueueId,
     receipt: &Receipt,
 ) -> Result<Flight, Status> {
-    if cx.state.registry.topic(id.topic).is_none() {
-        return Err(Status::UnknownTopic);
+    if cx.state.registry.topic(id.topic).ok_or(Status::UnknownTopic)?.settings.is_closed(id.queue) {
+        return Err(Status::NotReady);
     }
     let flights = cx.state.pops.get(group, id);
     let flight = flights.and_then(|f| f.of_receipt(receipt.offset(), receipt.nonce()));

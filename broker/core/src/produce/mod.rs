@@ -7,6 +7,7 @@ mod types;
 use crate::config::FlushMode;
 use crate::context::Context;
 use crate::context::append::enter;
+use crate::context::checks::check_open;
 use crate::context::checks::{WRITE, unknown_topic};
 use crate::context::waiting::Produced;
 use crate::peer::{QueueId, TopicSettings};
@@ -80,7 +81,7 @@ impl<M: Memory> Context<M> {
                 return Err(refuse(Status::MessageTooLarge, text));
             }
             let flags = header.flags.get();
-            if flags & (record::FLAG_DELAYED | record::FLAG_KEPT) != 0 {
+            if flags & (record::FLAG_DELAYED | record::FLAG_KEPT | record::FLAG_MOVED) != 0 {
                 return fault("says that the broker stored it before");
             }
             // Only the broker counts attempts: otherwise a message could arrive with none left.
@@ -281,6 +282,7 @@ fn check_target<M: Memory>(cx: &Context<M>, id: QueueId) -> Result<&TopicSetting
             format!("topic {} accepts no messages: its permission is read-only", settings.name);
         return Err(refuse(Status::NotWritable, text));
     }
+    check_open(settings, id.queue)?;
     if id.queue >= settings.write_queues {
         let text = format!(
             "topic {} has {} write queues here, there is no queue {}",

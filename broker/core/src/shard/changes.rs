@@ -2,11 +2,15 @@
 
 use crate::context::waiting::Then;
 use crate::groups::commit::log_owner;
+use crate::groups::commit::wake_queue;
+use crate::peer::QueueId;
 use crate::peer::{Change, Ownership, PeerMessage, RegistryChange, WholeRegistry};
 use crate::route::TopicRoutes;
 use crate::seam::{Action, Memory, Outbox};
 use crate::shard::Shard;
 use ringmq_schema::placement::HOME_SHARD;
+use ringmq_schema::placement::{is_holder, shard_of_group};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl<M: Memory> Shard<M> {
@@ -15,8 +19,10 @@ impl<M: Memory> Shard<M> {
     pub(crate) fn apply_change(&mut self, version: u64, out: &mut Outbox<M::Block>) {
         let Some(change) = self.cx.state.registry.unstage() else { return };
         assert_eq!(change.version, version, "changes become durable in order");
-        let applied = self.cx.state.registry.apply(&change);
+        let moves = self.moves_before(&change);
+        let applied = self.cx.state.change_registry(&change);
         assert!(applied, "changes are taken in order");
+        self.follow_moves(moves, out);
         match &change.change {
             Change::Topic { settings, .. } => self.groups.topic_changed(&settings.name),
             Change::TopicDeleted { id } => {
@@ -46,6 +52,47 @@ impl<M: Memory> Shard<M> {
         self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
 
+    /// The topic whose moves a change concerns, and its closed queues until then.
+    fn moves_before(&self, change: &RegistryChange) -> Option<(u32, BTreeSet<u32>)> {
+        match &change.change {
+            Change::Topic { id, settings } if settings.moves.is_some() => {
+                Some((*id, self.closed(*id)))
+            }
+            _ => None,
+        }
+    }
+
+    fn closed(&self, topic: u32) -> BTreeSet<u32> {
+        self.cx.state.registry.moves(topic).iter().flat_map(|moves| moves.closed()).collect()
+    }
+
+    /// Tells those who wait that a move has closed or opened queues of this shard.
+    fn follow_moves(&mut self, before: Option<(u32, BTreeSet<u32>)>, out: &mut Outbox<M::Block>) {
+        let Some((topic, before)) = before else { return };
+        for queue in before.symmetric_difference(&self.closed(topic)).copied() {
+            let (cx, id) = (&mut self.cx, QueueId { topic, queue });
+            if cx.check_shard(id).is_err() {
+                continue;
+            }
+            wake_queue(cx, id);
+            if !before.contains(&queue) {
+                continue;
+            }
+            // They left the queue out while it was closed.
+            self.poppers.hurry(cx, None, out);
+            let locks =
+                cx.state.offsets.owners().filter(|it| it.queue == id && is_holder(it.member));
+            for lock in locks.collect::<Vec<_>>() {
+                let Some(group) = cx.state.registry.group(lock.group) else { continue };
+                cx.send(
+                    shard_of_group(&group.name, cx.config.shards),
+                    PeerMessage::Owned(lock),
+                    out,
+                );
+            }
+        }
+    }
+
     /// Ends long polls after a user has lost a right. They were authorized when they came, and are judged
     /// anew when their clients repeat them.
     pub(crate) fn end_revoked_polls(&mut self, out: &mut Outbox<M::Block>) {
@@ -59,7 +106,10 @@ impl<M: Memory> Shard<M> {
     /// home shard is notified.
     pub(super) fn restore_registry(&mut self, whole: &WholeRegistry, out: &mut Outbox<M::Block>) {
         let news: Vec<RegistryChange> = self.cx.state.registry.missing(whole).cloned().collect();
+        let moves: Vec<_> = news.iter().map(|change| self.moves_before(change)).collect();
         self.cx.state.registry.restore_whole(whole, &news);
+        self.cx.state.forget_all_departed();
+        moves.into_iter().for_each(|moves| self.follow_moves(moves, out));
         for change in &news {
             match &change.change {
                 Change::Topic { settings, .. } => self.groups.topic_changed(&settings.name),

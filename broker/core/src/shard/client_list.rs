@@ -134,10 +134,11 @@ fn write_member(
     let held: Vec<_> = by_topic
         .map(|queues| {
             let topic = queues.first().and_then(|(queue, _)| registry.topic(queue.topic));
+            let numbers = queues.iter().map(|(queue, _)| queue.queue);
+            let places = topic.and_then(|it| registry.naming(it.id, numbers.clone()).write(fbb));
             let topic = topic.and_then(|topic| text(fbb, &topic.settings.name));
-            let queues: Vec<u32> = queues.iter().map(|(queue, _)| queue.queue).collect();
-            let queues = Some(fbb.create_vector(&queues));
-            wire::HeldQueues::create(fbb, &wire::HeldQueuesArgs { topic, queues })
+            let queues = Some(fbb.create_vector_from_iter(numbers));
+            wire::HeldQueues::create(fbb, &wire::HeldQueuesArgs { topic, queues, places })
         })
         .collect();
     let id = member_id(member);

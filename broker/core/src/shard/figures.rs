@@ -30,7 +30,12 @@ impl<M: Memory> Shard<M> {
     pub fn figures(&self) -> Figures {
         let log = self.cx.log.figures;
         let slaves = self.replicas.states(&self.cx);
+        let totals = self.changes.home.as_ref().map(|_| self.moves.totals(&self.cx.state.registry));
+        let (moves, moves_failing, move_left_bytes) = totals.unwrap_or_default();
         let mut figures = Figures {
+            moves,
+            moves_failing,
+            move_left_bytes,
             is_in_set: self.replicas.is_in_set(),
             watermark: self.cx.log.watermark(),
             slaves: slaves.len() as u32,

@@ -18,6 +18,9 @@ mod stalled;
 
 pub use crate::groups::lag::GroupLag;
 use crate::groups::letters::{discard_letters, list_handled, retry_letter};
+use crate::moves::export::{export_state, inspect_move};
+use crate::moves::import::import_run;
+use crate::moves::list::Reports;
 use crate::topics::purge::purge_queue;
 pub use open::check_segment;
 
@@ -71,6 +74,7 @@ pub struct Shard<M: Memory> {
     groups: Groups,
     changes: Changes,
     lags: Lags,
+    moves: Reports,
     pub(crate) replicas: Replicas,
     pub(crate) upkeep: Upkeep,
     pub(crate) scrubber: Scrubber,
@@ -452,6 +456,21 @@ impl<M: Memory> Shard<M> {
             Opcode::ListFunctions => list_functions(&mut self.cx, asker, frame.table, out),
             Opcode::ListUsers => list_users(&mut self.cx, asker, frame.table, out),
             Opcode::FindAccessKey => find_access_key(&mut self.cx, asker, frame.table, out),
+            Opcode::BeginMoves => self.changes.begin_moves(&mut self.cx, asker, frame.table, out),
+            Opcode::CancelMoves => self.changes.cancel_moves(&mut self.cx, asker, frame.table, out),
+            Opcode::StepMove => self.changes.step_move(&mut self.cx, asker, frame.table, out),
+            Opcode::AcceptMove => self.changes.accept_move(&mut self.cx, asker, frame.table, out),
+            Opcode::ListMoves => self.moves.list(&mut self.cx, asker, frame.table, out),
+            Opcode::ReportMove => self.moves.report(&mut self.cx, asker, frame.table, out),
+            Opcode::InspectMove => inspect_move(&mut self.cx, asker, frame.table, out),
+            Opcode::ExportState => export_state(&mut self.cx, asker, frame.table, out),
+            Opcode::ExportTimers => {
+                self.timers.export_timers(&mut self.cx, asker, frame.table, out)
+            }
+            Opcode::ImportRun => {
+                self.replicas.check_minimum(&self.cx.config)?;
+                import_run(&mut self.cx, &mut self.timers, asker, frame, out)
+            }
             Opcode::QueryShard => self.query_shard(asker, out),
             other => {
                 let text = format!("{} is not served by this broker", other.name());

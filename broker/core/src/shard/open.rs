@@ -22,6 +22,7 @@ use crate::log::recovery::{self, Recovered, TornTail, check_first_block};
 use crate::log::replica_page::{PageFile, Task};
 use crate::log::{Log, Resume};
 use crate::lookup::Lookups;
+use crate::moves::list::Reports;
 use crate::peer::PeerMessage;
 use crate::pop::parked::Poppers;
 use crate::position::LogPosition;
@@ -288,6 +289,7 @@ impl<M: Memory> Shard<M> {
             groups: Groups::new(now),
             settings_are_due: home.is_some(),
             changes: Changes { home },
+            moves: Reports::default(),
             lags: Lags::default(),
             replicas,
             scrubber: Scrubber::new(&damage),

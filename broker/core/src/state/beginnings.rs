@@ -83,6 +83,10 @@ impl Beginnings {
         self.topics_max = 2 * self.topics.len();
     }
 
+    pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
+        self.ends.retain(|(_, queue), _| !gone.contains(queue));
+    }
+
     pub(crate) fn forget_topic(&mut self, topic: u32) {
         self.ends.retain(|(_, queue), _| queue.topic != topic);
     }

@@ -67,6 +67,13 @@ impl Delayed {
         }
     }
 
+    /// Another broker delivers them.
+    pub(crate) fn forget_queue(&mut self, queue: QueueId) {
+        let count = self.queues.remove(&queue).unwrap_or(0);
+        self.all -= count;
+        self.forgotten += count;
+    }
+
     pub(crate) fn forget_topic(&mut self, topic: u32) {
         self.forget_if(|of| of == topic);
     }

@@ -366,8 +366,11 @@ impl Pops {
     }
 
     /// When the time ends of the next message whose attempts are used up, and its group and queue.
-    pub(crate) fn next_spent(&self) -> Option<(i64, (u32, QueueId))> {
-        self.spent.first().copied()
+    pub(crate) fn next_spent(
+        &self,
+        is_closed: impl Fn(QueueId) -> bool,
+    ) -> Option<(i64, (u32, QueueId))> {
+        self.spent.iter().find(|(_, (_, queue))| !is_closed(*queue)).copied()
     }
 
     /// Notes the position of the last new message that was handed out.
@@ -394,7 +397,7 @@ impl Pops {
         self.forget(|id, _| id == group);
     }
 
-    fn forget(&mut self, is_gone: impl Fn(u32, QueueId) -> bool) {
+    pub(super) fn forget(&mut self, is_gone: impl Fn(u32, QueueId) -> bool) {
         self.spent.retain(|(_, (group, queue))| !is_gone(*group, *queue));
         let (in_flight, left) = (&mut self.in_flight, &mut self.left);
         self.queues.retain(|(group, queue), flights| {

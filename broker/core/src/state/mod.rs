@@ -11,6 +11,7 @@ pub(crate) mod beginnings;
 pub(crate) mod contents;
 pub(crate) mod delayed;
 pub(crate) mod deleted;
+mod departures;
 pub(crate) mod flights;
 pub(crate) mod functions;
 pub(crate) mod holdings;
@@ -51,6 +52,7 @@ use crate::state::snapshot::Item;
 use crate::state::timer_key::Key;
 use crate::state::timer_marks::Marks;
 use crate::state::transactions::{End, Half, Outcome, Transactions};
+use ringmq_schema::record::FLAG_MOVED;
 use ringmq_schema::record::{FLAG_DELAYED, FLAG_KEPT, FLAG_TRANSACTION, NO_OFFSET};
 use ringmq_schema::record::{Kind, RecordHeader, RecordRef};
 use std::collections::{BTreeMap, BTreeSet};
@@ -235,7 +237,7 @@ impl State {
             return Ok(());
         }
         self.registry.skip_to(change.version - 1);
-        self.registry.apply(change);
+        self.change_registry(change);
         match change.change {
             Change::TopicDeleted { id } => {
                 self.gone.topics.insert(id);
@@ -377,7 +379,8 @@ impl State {
     pub(crate) fn note_sequence(&mut self, kind: Kind, header: &RecordHeader) {
         let producer = header.producer_id.get();
         // In a message that was held back or appended again, this field has another meaning.
-        let is_delivered = header.flags.get() & (FLAG_DELAYED | FLAG_TRANSACTION | FLAG_KEPT) != 0;
+        let is_delivered =
+            header.flags.get() & (FLAG_DELAYED | FLAG_TRANSACTION | FLAG_KEPT | FLAG_MOVED) != 0;
         let offset = match kind {
             Kind::Message if !is_delivered => header.offset.get(),
             // A copy has the position of the first one here.

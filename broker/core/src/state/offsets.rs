@@ -10,6 +10,7 @@ use crate::peer::{Member, Ownership, QueueId};
 use crate::state::records::Committed;
 use ringmq_schema::placement::is_holder;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// State of a group in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -169,6 +170,10 @@ impl Offsets {
                 generation: progress.generation,
             },
         )
+    }
+
+    pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
+        self.entries.retain(|(_, queue), _| !gone.contains(queue));
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {

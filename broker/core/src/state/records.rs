@@ -13,6 +13,7 @@ use crate::settings::SharedSettings;
 use crate::state::sequences::{Batch, Sent};
 use crate::state::timer_key::Key;
 use crate::state::transactions::{End, Half, Outcome};
+use crate::topic_moves::TopicMoves;
 use ringmq_access::User;
 use ringmq_schema::layout::Layout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
@@ -57,6 +58,8 @@ const KEY_LATEST_PER_KEY: u8 = 1;
 const KEY_LAYOUT: u8 = 2;
 /// Key of `u32 send rate, u32 consume rate`. A priority topic has it too, so that older releases refuse it.
 const KEY_RATES: u8 = 3;
+/// Key of a `TopicMoves` table.
+const KEY_MOVES: u8 = 4;
 
 /// Tag of a group with a note: as tag 5, with `u32 bytes` and the note before the name.
 const GROUP_WITH_NOTE: u8 = 11;
@@ -90,7 +93,7 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     match &change.change {
         Change::Topic { id, settings } => {
             let tag = match settings {
-                _ if settings.has_flow_control() => TOPIC_WITH_SETTINGS,
+                _ if settings.has_flow_control() || settings.moves.is_some() => TOPIC_WITH_SETTINGS,
                 TopicSettings { layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
                 TopicSettings { latest_per_key: true, .. } => TOPIC_OF_LATEST,
                 TopicSettings { closes_from: 0, .. } => TOPIC,
@@ -212,6 +215,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 closes_from,
                 latest_per_key: tag == TOPIC_OF_LATEST,
                 layout: None,
+                moves: None,
                 send_rate: 0,
                 consume_rate: 0,
             };
@@ -263,7 +267,9 @@ fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
     let layout = settings.layout.as_ref().map(|layout| (KEY_LAYOUT, layout.to_bytes()));
     let rates = [settings.send_rate, settings.consume_rate].map(u32::to_le_bytes);
     let rates = settings.has_flow_control().then(|| (KEY_RATES, rates.concat()));
-    let all: Vec<(u8, Vec<u8>)> = latest.into_iter().chain(layout).chain(rates).collect();
+    let moves = settings.moves.as_ref().map(|moves| (KEY_MOVES, moves.to_bytes()));
+    let all: Vec<(u8, Vec<u8>)> =
+        latest.into_iter().chain(layout).chain(rates).chain(moves).collect();
     out.push(all.len() as u8);
     for (key, value) in all {
         out.push(key);
@@ -278,6 +284,7 @@ fn read_further_settings(reader: &mut Reader<'_>, settings: &mut TopicSettings) 
         match (key, reader.take(bytes as usize)?) {
             (KEY_LATEST_PER_KEY, []) => settings.latest_per_key = true,
             (KEY_LAYOUT, value) => settings.layout = Some(Layout::from_bytes(value).ok()?),
+            (KEY_MOVES, value) => settings.moves = Some(Arc::new(TopicMoves::from_bytes(value)?)),
             (KEY_RATES, value) if value.len() == 8 => {
                 let mut value = Reader(value);
                 (settings.send_rate, settings.consume_rate) = (value.u32()?, value.u32()?);
@@ -605,6 +612,7 @@ mod tests {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            moves: None,
             send_rate: 0,
             consume_rate: 0,
         }

@@ -8,12 +8,16 @@
 //! - an id is never given out twice, not after a deletion and not by another copy of the log (see
 //!   `run`). So everything under an id belongs to that one topic or group.
 
+use crate::peer::QueueId;
 use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings, WholeRegistry};
 use crate::settings::SharedSettings;
 use crate::state::accounts::Accounts;
 use crate::state::deleted::Marks;
 use crate::state::functions::Functions;
 use crate::state::records as state;
+use crate::topic_moves::TopicMoves;
+use ringmq_schema::places::Places;
+use ringmq_schema::record::RecordHeader;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -59,6 +63,8 @@ pub(crate) struct Registry {
     topic_ids: BTreeMap<String, u32>,
     /// Topics with queues that are being closed.
     closing: BTreeSet<u32>,
+    /// Topics with moves that have not ended.
+    moving: BTreeSet<u32>,
     groups: BTreeMap<u32, Group>,
     group_ids: BTreeMap<String, u32>,
     /// All changes after the snapshot that was replayed, for shards that lack them. Only on the
@@ -223,6 +229,10 @@ impl Registry {
     }
 
     fn put_topic(&mut self, topic: Topic) {
+        match topic.settings.moves().next() {
+            None => self.moving.remove(&topic.id),
+            Some(_) => self.moving.insert(topic.id),
+        };
         match topic.settings.closes_from {
             0 => self.closing.remove(&topic.id),
             _ => self.closing.insert(topic.id),
@@ -234,6 +244,39 @@ impl Registry {
     /// Topics with queues that are being closed.
     pub(crate) fn closing(&self) -> impl Iterator<Item = &Topic> {
         self.closing.iter().filter_map(|id| self.topics.get(id))
+    }
+
+    /// Topics with moves that have not ended.
+    pub(crate) fn moving(&self) -> impl Iterator<Item = &Topic> {
+        self.moving.iter().filter_map(|id| self.topics.get(id))
+    }
+
+    pub(crate) fn moves(&self, topic: u32) -> Option<&Arc<TopicMoves>> {
+        self.topic(topic)?.settings.moves.as_ref()
+    }
+
+    /// See [`TopicSettings::is_closed`].
+    pub(crate) fn is_closed(&self, id: QueueId) -> bool {
+        self.moves(id.topic).is_some_and(|moves| moves.is_closed(id.queue))
+    }
+
+    /// What a client needs to name these queues.
+    pub(crate) fn naming(&self, topic: u32, numbers: impl Iterator<Item = u32>) -> Places {
+        self.moves(topic).map(|it| it.places.naming(&it.broker, numbers)).unwrap_or_default()
+    }
+
+    /// The broker in a queue's name, if queues of its topic have moved, and its id there.
+    pub(crate) fn name_of(&self, id: QueueId) -> (Option<Arc<str>>, u32) {
+        let name = self.topic(id.topic).and_then(|topic| topic.settings.moved_name(id.queue));
+        name.map_or((None, id.queue), |(broker, queue)| (Some(broker), queue))
+    }
+
+    /// Whether this broker is to deliver a delayed message: its topic exists, and no move has taken it.
+    pub(crate) fn delivers(&self, timer: &RecordHeader) -> bool {
+        let is_taken =
+            |moves: &TopicMoves| moves.has_handed_over(timer.queue.get(), timer.deliver_ms.get());
+        self.topic(timer.topic.get())
+            .is_some_and(|it| !it.settings.moves.as_deref().is_some_and(is_taken))
     }
 
     /// Remembers a deletion for other brokers. Without a stamp it is not known for how long, so it
@@ -517,6 +560,7 @@ impl Registry {
                 if let Some(topic) = self.topics.remove(id) {
                     self.topic_ids.remove(&topic.settings.name);
                     self.closing.remove(id);
+                    self.moving.remove(id);
                     self.mark(change, false, &topic.settings.name);
                 }
                 self.find_lost(*id);
@@ -562,6 +606,7 @@ mod tests {
             closes_from: 0,
             latest_per_key: false,
             layout: None,
+            moves: None,
             send_rate: 0,
             consume_rate: 0,
         };

@@ -25,6 +25,7 @@ use crate::state::snapshot::{self, Item};
 use crate::state::timer_key::Key;
 use crate::state::{State, Surroundings};
 use ringmq_schema::placement::shard_of_queue;
+use ringmq_schema::record::FLAG_MOVED;
 use ringmq_schema::record::{FLAG_DELAYED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordRef};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -131,6 +132,7 @@ impl Tables {
         for topic in topics {
             self.state.forget_topic(topic);
         }
+        self.state.forget_all_departed();
         self.state.contents.forget_if(|topic| self.state.registry.is_deleted(topic));
         self.state.delayed.forget_if(|topic| self.state.registry.is_deleted(topic));
         self.state.latest.forget_below(segments.front().map_or(0, |segment| segment.base));
@@ -235,7 +237,9 @@ impl Tables {
         }
         let slot = self.state.queues.slot_or_new(id);
         let epoch = header.epoch.get();
-        let before = self.seen.insert(slot, epoch);
+        // A copy has the gaps of its source, so any offset may follow a moved message.
+        let is_moved = header.flags.get() & FLAG_MOVED != 0;
+        let before = self.seen.insert(slot, if is_moved { 0 } else { epoch });
         let Some(put) = self.note(slot, record) else { return Ok(()) };
         let queue = self.state.queues.at_mut(slot);
         let offset = QueueOffset(header.offset.get());
@@ -303,17 +307,21 @@ impl Replay for Tables {
         let Some(kind) = Kind::from_code(header.prefix.kind) else {
             return Err(NEWER);
         };
-        self.note_time(kind, header.store_ms.get());
+        // The time and the positions in a moved message are those of another log.
+        let is_own = header.flags.get() & FLAG_MOVED == 0;
+        if is_own {
+            self.note_time(kind, header.store_ms.get());
+        }
         if state {
             self.state.note_sequence(kind, header);
         }
         if kind == Kind::Message {
-            if state && header.flags.get() & FLAG_DELAYED != 0 {
+            if state && is_own && header.flags.get() & FLAG_DELAYED != 0 {
                 let (due_ms, position) = (header.deliver_ms.get(), header.producer_id.get());
                 let (topic, queue) = (header.topic.get(), header.queue.get());
                 self.state.fire(Key { due_ms, position }, QueueId { topic, queue });
             }
-            if state && header.flags.get() & FLAG_TRANSACTION != 0 {
+            if state && is_own && header.flags.get() & FLAG_TRANSACTION != 0 {
                 let (topic, queue) = (header.topic.get(), header.queue.get());
                 let (queue, offset) = (QueueId { topic, queue }, header.offset.get());
                 self.state.commit(header.producer_id.get(), queue, offset, header.store_ms.get());

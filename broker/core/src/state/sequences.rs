@@ -5,6 +5,7 @@
 //! table is read from these records, so it costs no others.
 
 use crate::peer::QueueId;
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -99,6 +100,21 @@ impl Sequences {
     /// Forgets producers that have sent nothing since this time.
     pub(crate) fn forget_before(&mut self, ms: i64) {
         self.sent.retain(|_, sent| sent.last_ms >= ms);
+    }
+
+    /// What was sent to a queue, from this producer on.
+    pub(crate) fn of_queue(
+        &self,
+        queue: QueueId,
+        first: u64,
+    ) -> impl Iterator<Item = (u64, &Sent)> {
+        self.sent
+            .range((queue, first)..=(queue, u64::MAX))
+            .map(|((_, producer), sent)| (*producer, sent))
+    }
+
+    pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
+        self.sent.retain(|(queue, _), _| !gone.contains(queue));
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {

@@ -112,7 +112,8 @@ fn may_deliver<M: Memory>(cx: &Context<M>) -> bool {
         && cx.log.backlog_bytes() <= cx.config.backlog_bytes
 }
 
-/// Appends a timer as a message. Returns where its record ends; `None`: its topic was deleted.
+/// Appends a timer as a message. Returns where its record ends; `None`: its topic was deleted, or
+/// another broker delivers it.
 fn append_due<M: Memory>(
     cx: &mut Context<M>,
     key: Key,
@@ -120,7 +121,9 @@ fn append_due<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) -> Option<u64> {
     let now = cx.now;
-    let (header, _) = RecordHeader::ref_from_prefix(record).ok()?;
+    let (header, _) = RecordHeader::ref_from_prefix(record)
+        .ok()
+        .filter(|(it, _)| cx.state.registry.delivers(it))?;
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
     let flush = cx.flush_mode(&cx.state.registry.topic(id.topic)?.settings);
     let durable = match header.flags.get() & FLAG_FLUSH_MASK {

@@ -4,6 +4,7 @@
 //! Invariant: at most [`crate::ShardConfig::lookups`] of them run at once, and each examines a
 //! bounded number of records.
 
+use super::batch::State;
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
 use crate::peer::QueueId;
@@ -17,7 +18,9 @@ use crate::timers::recall::{Search, Wanted};
 use crate::timers::sources::{Head, Pulled, Sources};
 use ringmq_access::{Caller, Resource};
 use ringmq_schema::error::Status;
+use ringmq_schema::limits::BATCH_BYTES_MAX;
 use ringmq_schema::limits::LIST_TIMERS_MAX;
+use ringmq_schema::moves::ExportTimers;
 use ringmq_schema::record::{HEADER_BYTES, RecordHeader};
 use ringmq_schema::timer::{ListTimers, ListTimersAnswer, ListTimersAnswerArgs, PendingTimer};
 use ringmq_schema::zerocopy::FromBytes;
@@ -51,6 +54,18 @@ pub(crate) struct List {
     last_pulled: Option<Key>,
     last: Key,
     unreadable: u32,
+    export: Option<Export>,
+}
+
+/// A list for a move: it has the whole records of one queue, and omits none.
+#[derive(Debug)]
+struct Export {
+    queue: u32,
+    run: Vec<u8>,
+    /// Bytes that may still be read.
+    room: usize,
+    /// A record could not be read, and may be later.
+    is_incomplete: bool,
 }
 
 impl Job {
@@ -92,8 +107,37 @@ impl Timers {
         if request.topic() != 0 && cx.state.registry.topic(request.topic()).is_none() {
             return Err(unknown_topic(request.topic()));
         }
-        self.check_jobs(cx)?;
         let after = Key { due_ms: request.after_due_ms(), position: request.after_position() };
+        self.begin_list(cx, asker, (request.topic(), after, request.max() as usize), None, out)
+    }
+
+    pub(crate) fn export_timers<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<ExportTimers<'_>>(table)?;
+        if self.is_moving() || self.moved_end > cx.log.watermark() {
+            return Err(refuse(Status::NotReady, "delayed messages are being rewritten"));
+        }
+        let after = Key { due_ms: request.after_due_ms(), position: request.after_position() };
+        let room = (request.max_bytes() as usize).min(BATCH_BYTES_MAX);
+        let export =
+            Export { queue: request.number(), run: Vec::new(), room, is_incomplete: false };
+        self.begin_list(cx, asker, (request.topic(), after, LIST_TIMERS_MAX), Some(export), out)
+    }
+
+    fn begin_list<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        (topic, after, wanted): (u32, Key, usize),
+        export: Option<Export>,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        self.check_jobs(cx)?;
         let moving = self.moving.iter().flat_map(|moving| moving.batch.timers());
         let beside = self.staged.timers().chain(moving).chain(cx.state.marks.behind(None));
         // Read extra rows, because up to `recalled_len` of them may have been recalled.
@@ -101,9 +145,10 @@ impl Timers {
         let view = self.sources.view(after, most, |base| cx.state.marks.over(base), beside);
         let list = List {
             view,
-            topic: request.topic(),
+            topic,
+            export,
             reader: cx.reader.clone().filter(|_| !cx.shows(Resource::AllTopics)),
-            most: (request.max() as usize).clamp(1, LIST_TIMERS_MAX),
+            most: wanted.clamp(1, LIST_TIMERS_MAX),
             found: Vec::new(),
             pulled: 0,
             last_pulled: None,
@@ -187,13 +232,23 @@ impl Timers {
             && let Some(Head::Is(_)) = list.view.head()
             && let Some(timer) = list.view.pull()
         {
+            if let Some(export) = &mut list.export {
+                if list.pulled > 0 && timer.bytes as usize > export.room {
+                    list.pulled = LIST_TIMERS_MAX;
+                    break;
+                }
+                export.room = export.room.saturating_sub(timer.bytes as usize);
+                // Those that are passed over count too, or the end of the view would seem the end of all.
+                list.pulled += 1;
+            }
             let is_again = list.last_pulled.replace(timer.key) == Some(timer.key);
             let segment = cx.log.segment_of(timer.key.position);
             let Some(segment) = segment.filter(|_| !is_again) else { continue };
             let is_there = timer.key.position < cx.log.open_position();
             if is_there && cx.state.marks.is_pending(segment.base, timer.key) {
-                list.pulled += 1;
-                job.batch.add(Pulled { bytes: HEADER_BYTES as u32, ..timer });
+                list.pulled += usize::from(list.export.is_none());
+                let bytes = if list.export.is_some() { timer.bytes } else { HEADER_BYTES as u32 };
+                job.batch.add(Pulled { bytes, ..timer });
             }
         }
         list.view.is_lost().then(|| {
@@ -208,6 +263,8 @@ impl Timers {
             let Some(job) = self.jobs.get(&number) else { return true };
             let Some((key, staged)) = job.batch.first() else { return false };
             let is_over = !cx.state.marks.is_pending(staged.base, key);
+            let (is_corrupt, has_failed) =
+                (staged.is_corrupt(), matches!(staged.state, State::Failed));
             let record = match take_bytes(cx, key, staged) {
                 Taken::NotYet => return false,
                 Taken::There(record) => Some(record),
@@ -223,10 +280,25 @@ impl Timers {
             });
             match header {
                 None if is_over => {}
-                None => list.unreadable += 1,
+                None => {
+                    list.unreadable += 1;
+                    if let Some(export) = &mut list.export {
+                        export.is_incomplete |=
+                            has_failed || is_corrupt && cx.awaits_repair(key.position);
+                    }
+                }
                 Some(header) if list.topic != 0 && header.topic.get() != list.topic => {}
                 Some(header) if !cx.shows_topic(list.reader.as_ref(), header.topic.get()) => {}
-                Some(header) => list.found.push(pending(key, header)),
+                Some(header) if is_handed_over(cx, header) => {}
+                Some(header) => match (&mut list.export, &record) {
+                    (None, _) => list.found.push(pending(key, header)),
+                    (Some(export), Some(record))
+                        if export.queue == header.queue.get() && !is_over =>
+                    {
+                        export.run.extend_from_slice(record.get())
+                    }
+                    (Some(_), _) => {}
+                },
             }
             list.last = key;
             job.batch.take_first();
@@ -241,7 +313,26 @@ impl Timers {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(job) = self.jobs.remove(&number) else { return };
-        let What::List(list) = job.what else { return };
+        let What::List(mut list) = job.what else { return };
+        if let Some(export) = &list.export {
+            if export.is_incomplete {
+                return cx.refuse(
+                    job.asker,
+                    &refuse(Status::ReadFailed, "a delayed message cannot be read"),
+                    out,
+                );
+            }
+            list.last = list.last_pulled.unwrap_or(list.last);
+        }
+        let mut names = Vec::new();
+        for timer in &mut list.found {
+            let (broker, id) =
+                cx.state.registry.name_of(QueueId { topic: timer.topic(), queue: timer.queue() });
+            timer.set_queue(id);
+            names.push(broker);
+        }
+        let own = cx.config.broker.clone();
+        let run = list.export.as_ref().map_or(&[][..], |export| &export.run);
         let pending = match &list.reader {
             None => self.reported(cx),
             Some(reader) => {
@@ -251,10 +342,18 @@ impl Timers {
                     .sum()
             }
         };
-        cx.answer(job.asker, out, |fbb| {
+        cx.answer_with_run(job.asker, run, out, |fbb| {
             let timers = Some(fbb.create_vector(&list.found));
+            let brokers = names.iter().any(Option::is_some).then(|| {
+                let all: Vec<_> = names
+                    .iter()
+                    .map(|it| fbb.create_string(it.as_deref().unwrap_or(&own)))
+                    .collect();
+                fbb.create_vector(&all)
+            });
             let args = ListTimersAnswerArgs {
                 timers,
+                brokers,
                 more,
                 next_due_ms: list.last.due_ms,
                 next_position: list.last.position,
@@ -280,6 +379,10 @@ impl Timers {
             cx.refuse(job.asker, &refused, out);
         }
     }
+}
+
+fn is_handed_over<M: Memory>(cx: &Context<M>, timer: &RecordHeader) -> bool {
+    cx.state.registry.topic(timer.topic.get()).is_some() && !cx.state.registry.delivers(timer)
 }
 
 fn pending(key: Key, header: &RecordHeader) -> PendingTimer {

@@ -53,6 +53,8 @@ pub(crate) struct Timers {
     staged: Batch,
     moving: Option<Moving>,
     tried: Tried,
+    /// End of the last timer that was copied.
+    moved_end: u64,
     jobs: Map<u64, Job>,
     reads: Map<u64, Reading>,
     /// Number of the last read or job.

@@ -21,6 +21,7 @@ use crate::timers::deliver::patch_timer;
 use crate::timers::read::{Taken, Whose, take_bytes};
 use crate::timers::sources::{Head, Pulled};
 use crate::timers::{AHEAD_MS, Timers};
+use ringmq_schema::moves::Stage;
 use ringmq_schema::record::RecordHeader;
 use ringmq_schema::zerocopy::FromBytes;
 use std::collections::BTreeMap;
@@ -74,7 +75,7 @@ impl Timers {
         // If no timer is left, that is only not durable yet.
         let has_some = self.sources.head_in(segment.base).is_some()
             || behind_in(cx, *segment).next().is_some();
-        if self.moving.is_some() || !has_some {
+        if self.moving.is_some() || !has_some || is_scanned(cx) {
             return None;
         }
         if self.is_worth_emptying(cx, segment, pending) {
@@ -144,10 +145,10 @@ impl Timers {
                 Taken::There(record) => Some(record),
                 Taken::Lost => None,
             };
-            let topic = record.as_ref().and_then(|record| {
-                RecordHeader::ref_from_prefix(record.get()).ok().map(|(header, _)| header.topic)
+            let header = record.as_ref().and_then(|record| {
+                RecordHeader::ref_from_prefix(record.get()).ok().map(|(header, _)| header)
             });
-            dead += usize::from(topic.is_none_or(|id| cx.state.registry.topic(id.get()).is_none()));
+            dead += usize::from(header.is_none_or(|it| !cx.state.registry.delivers(it)));
         }
         Some(dead * SHARE >= batch.len() * (SHARE - 1))
     }
@@ -277,15 +278,16 @@ impl Timers {
     ) {
         let now = cx.now;
         let Ok((header, _)) = RecordHeader::ref_from_prefix(record) else { return };
-        let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
+
         let bytes = header.prefix.length.get();
-        if cx.state.registry.topic(id.topic).is_none() {
+        if !cx.state.registry.delivers(header) {
             return;
         }
         let (position, end) = cx.log.append(record, true, None, now, out, |header, _, _| {
             patch_timer(header, key.position + 1, now);
         });
         self.sources.ended(base, end);
+        self.moved_end = end;
         cx.figures.timers_moved += 1;
         self.set_timer(cx, Key { due_ms: key.due_ms, position }, bytes);
     }
@@ -297,4 +299,13 @@ fn behind_in<M: Memory>(
 ) -> impl Iterator<Item = (Key, u32)> + '_ {
     let range = segment.base..segment.end();
     cx.state.marks.behind(None).filter(move |(key, _)| range.contains(&key.position))
+}
+
+/// Whether the move of a queue goes through the timers. It could miss one that changes its position.
+fn is_scanned<M: Memory>(cx: &Context<M>) -> bool {
+    cx.state.registry.moving().any(|topic| {
+        let mut scans =
+            topic.settings.moves().filter(|it| matches!(it.stage, Stage::Given | Stage::Waiting));
+        scans.any(|it| cx.state.delayed.of(QueueId { topic: topic.id, queue: it.number }) > 0)
+    })
 }

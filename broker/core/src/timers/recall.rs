@@ -21,6 +21,7 @@ use crate::timers::read::{Taken, Whose, take_bytes};
 use crate::timers::sources::{Head, Pulled, Sources};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::LIST_TIMERS_MAX;
+use ringmq_schema::moves::Stage;
 use ringmq_schema::record::{HEADER_BYTES, Kind, RecordHeader};
 use ringmq_schema::timer::Recall;
 use ringmq_schema::zerocopy::FromBytes;
@@ -34,12 +35,15 @@ pub(crate) struct Wanted {
     base: u64,
     id: QueueId,
     message_id: [u8; 16],
+    /// Its queue has moved, so the handle's position and number may be another broker's.
+    has_moved: bool,
 }
 
 impl Wanted {
-    fn is(&self, header: &RecordHeader) -> bool {
+    fn is<M: Memory>(&self, cx: &Context<M>, header: &RecordHeader) -> bool {
         header.topic.get() == self.id.topic
-            && header.queue.get() == self.id.queue
+            && (self.has_moved || header.queue.get() == self.id.queue)
+            && cx.state.registry.delivers(header)
             && header.message_id == self.message_id
     }
 }
@@ -77,7 +81,8 @@ impl Timers {
     ) -> Handled {
         let request = read::<Recall<'_>>(table)?;
         let id = QueueId { topic: request.topic(), queue: request.queue() };
-        let position = request.position();
+        let has_moved = request.moved();
+        let position = if has_moved { 0 } else { request.position() };
         if cx.state.registry.topic(id.topic).is_none() {
             return Err(unknown_topic(id.topic));
         }
@@ -98,8 +103,8 @@ impl Timers {
         message_id[8..].copy_from_slice(&request.id_low().to_be_bytes());
         let segment = cx.log.segment_of(position);
         let base = segment.map_or(0, |segment| segment.base);
-        let wanted = Wanted { base, id, message_id };
-        let is_here = segment.is_some() && cx.state.marks.is_pending(base, key);
+        let wanted = Wanted { base, id, message_id, has_moved };
+        let is_here = !has_moved && segment.is_some() && cx.state.marks.is_pending(base, key);
         let (batch, what) = if is_here {
             (one(key, base), What::Recall(wanted))
         } else {
@@ -120,7 +125,7 @@ impl Timers {
         let due_ms = key.due_ms;
         let marks = &cx.state.marks;
         let is_gone = cx.log.segment_of(key.position).is_none();
-        let was_moved = is_gone || key <= marks.over(wanted.base);
+        let was_moved = wanted.has_moved || is_gone || key <= marks.over(wanted.base);
         // Timers that are due before the last one delivered are over, except those below the mark
         // that are pending.
         let may_wait = due_ms >= marks.fired().due_ms || marks.is_behind_at(due_ms);
@@ -218,7 +223,7 @@ impl Timers {
             let header = record.as_ref().and_then(|record| {
                 RecordHeader::ref_from_prefix(record.get()).ok().map(|(header, _)| header)
             });
-            if header.is_some_and(|header| search.wanted.is(header)) {
+            if header.is_some_and(|header| search.wanted.is(cx, header)) {
                 return Some((key, Wanted { base, ..search.wanted }));
             }
         }
@@ -262,15 +267,22 @@ impl Timers {
         let Ok((header, _)) = RecordHeader::ref_from_prefix(record.get()) else {
             return Ended::Refused(not_pending());
         };
-        if !wanted.is(header) {
+        if !wanted.is(cx, header) {
             return Ended::Refused(not_pending());
         }
         if let Err(refused) = cx.check_writing() {
             return Ended::Refused(refused);
         }
-        let payload = state::write_timer(key.due_ms, key.position, wanted.id);
+        let id = QueueId { queue: header.queue.get(), ..wanted.id };
+        if cx.state.registry.moves(id.topic).and_then(|it| it.departure(id.queue))
+            == Some(Stage::Given)
+        {
+            let text = "the queue's delayed messages are being copied to another broker";
+            return Ended::Refused(Refuse { retry_after_ms: 50, ..refuse(Status::NotReady, text) });
+        }
+        let payload = state::write_timer(key.due_ms, key.position, id);
         let end = cx.log.append_state(Kind::TimerEnd, &payload, true, now, out);
-        cx.state.recall(key, wanted.id);
+        cx.state.recall(key, id);
         self.sources.ended(wanted.base, end);
         cx.figures.timers_recalled += 1;
         let mut bytes = Vec::new();

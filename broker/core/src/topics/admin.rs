@@ -43,6 +43,7 @@ pub(super) fn write_topic(
     let args = TopicArgs {
         name,
         layout,
+        places: settings.places().write(fbb),
         id,
         version,
         read_queues: settings.read_queues,
@@ -102,6 +103,7 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refu
         closes_from,
         latest_per_key: topic.latest_per_key(),
         layout,
+        moves: None,
         send_rate: topic.max_send_rate().unwrap_or(0),
         consume_rate: topic.max_consume_rate().unwrap_or(0),
     })
@@ -413,7 +415,7 @@ impl<M: Memory> Context<M> {
 }
 
 /// Checks that the broker may have this topic's queues in addition to all others.
-fn check_queues<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
+pub(crate) fn check_queues<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
     let queues = |s: &TopicSettings| u64::from(s.read_queues.max(s.write_queues));
     let others = cx.state.registry.topics().filter(|topic| topic.settings.name != settings.name);
     let total = others.map(|topic| queues(&topic.settings)).sum::<u64>() + queues(settings);
@@ -424,7 +426,10 @@ fn check_queues<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled
     Err(refuse(Status::TooMany, text))
 }
 
-fn find_topic<'a, M: Memory>(cx: &'a Context<M>, name: &str) -> Result<&'a Topic, Refuse> {
+pub(crate) fn find_topic<'a, M: Memory>(
+    cx: &'a Context<M>,
+    name: &str,
+) -> Result<&'a Topic, Refuse> {
     names::check_topic(name).map_err(bad_name)?;
     cx.state.registry.topic_named(name).ok_or_else(|| {
         let text = format!("there is no topic {name} on broker {}", cx.config.broker);
@@ -441,7 +446,9 @@ pub(crate) fn query_queues<M: Memory>(
     let topic = read::<QueryQueues<'_>>(table)?.topic();
     let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     let shards = cx.config.shards;
-    let stats: Vec<QueueStat> = (0..settings.read_queues.max(settings.write_queues))
+    // A route can name a queue a moment before it opens here, and after it has left.
+    let moving = settings.moves().map(|it| it.number + 1).max().unwrap_or(0);
+    let stats: Vec<QueueStat> = (0..settings.read_queues.max(settings.write_queues).max(moving))
         .filter(|queue| shard_of_queue(topic, *queue, shards) == cx.config.shard)
         .map(|queue| match cx.state.queues.get(crate::peer::QueueId { topic, queue }) {
             Some(q) => QueueStat::new(queue, 0, q.min, q.visible, q.last_store_ms, q.bytes),

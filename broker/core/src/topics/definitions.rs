@@ -10,6 +10,7 @@
 //! - a topic is created here only if it belongs on every broker, or is fixed: outside its layout
 //!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
+//! - so are the places of its queues: of each, the highest generation counts;
 //! - a topic that was created again without knowledge of this one shortens no retention here, and
 //!   does not turn synchronous flush off;
 //! - of a user or a function, the newest change counts, and a deletion is one.
@@ -34,6 +35,7 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::names;
 use ringmq_schema::placement::mix;
+use ringmq_schema::places::Places;
 use std::sync::Arc;
 
 /// Most definitions in one answer, and most bytes that they take.
@@ -188,9 +190,9 @@ impl Changes {
             self.take_deletion(cx, true, name, origin, out)
         } else if let Some(topic) = definition.topic() {
             // Ignore a topic that this release would not create.
-            match read_topic(&topic) {
-                Ok(settings) if names::check_topic(&settings.name).is_ok() => {
-                    self.take_topic(cx, settings, origin, out)
+            match (read_topic(&topic), Places::read(topic.places())) {
+                (Ok(settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
+                    self.take_topic(cx, (settings, &places), origin, out)
                 }
                 _ => Taken::Nothing,
             }
@@ -247,7 +249,7 @@ impl Changes {
     fn take_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        mut settings: TopicSettings,
+        (mut settings, places): (TopicSettings, &Places),
         theirs: Origin,
         out: &mut Outbox<M::Block>,
     ) -> Taken {
@@ -255,6 +257,7 @@ impl Changes {
             return Taken::Nothing;
         }
         if cx.state.registry.is_staged(&settings.name)
+            || !places.is_empty() && cx.check_format(Format::MOVES).is_err()
             || settings.has_flow_control() && cx.check_format(Format::FLOW_CONTROL).is_err()
         {
             return Taken::Left;
@@ -268,7 +271,7 @@ impl Changes {
             }
             if let Some(layout) = settings.layout.take() {
                 let empty = TopicSettings { read_queues: 0, closes_from: 0, ..settings };
-                settings = empty.fixed(layout, &cx.config.broker);
+                settings = with_places(cx, empty.fixed(layout, &cx.config.broker), places);
             }
             if cx.state.registry.is_drained()
                 || self.check_home(cx).is_err()
@@ -311,11 +314,13 @@ impl Changes {
                 settings.read_queues = present.read_queues;
             }
         }
-        if origin == ours && layout == present.layout {
+        let has_moved = layout.is_some() && present.places().merged(places) != present.places();
+        if origin == ours && layout == present.layout && !has_moved {
             return Taken::Nothing;
         }
+        settings.moves.clone_from(&present.moves);
         if let Some(layout) = layout {
-            settings = settings.fixed(layout, &cx.config.broker);
+            settings = with_places(cx, settings.fixed(layout, &cx.config.broker), places);
         }
         self.change(cx, origin, Change::Topic { id, settings }, None, out);
         Taken::Changed
@@ -423,6 +428,16 @@ impl Changes {
         self.change(cx, origin, Change::Group { id, name, settings }, None, out);
         Taken::Changed
     }
+}
+
+fn with_places<M: Memory>(
+    cx: &Context<M>,
+    settings: TopicSettings,
+    theirs: &Places,
+) -> TopicSettings {
+    let mut moves = settings.moves_on(&cx.config.broker);
+    moves.places = moves.places.merged(theirs);
+    settings.with_moves(moves)
 }
 
 /// The settings of a topic that was created twice: the second ones, with no less retention or durability.

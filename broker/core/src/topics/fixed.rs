@@ -2,14 +2,16 @@
 //!
 //! Invariants:
 //! - a topic that has a layout never loses it. Only a greater layout of another broker replaces it;
-//! - `write_queues` is this broker's number in the layout, and 0 outside it. Such a broker still
+//! - until a queue moves, `write_queues` is this broker's number in the layout, and 0 outside it. Such a broker still
 //!   has the topic, so that name servers know the layout while all its brokers are offline;
 //! - a layout never lowers `read_queues`: stored messages stay readable.
 
 use crate::peer::TopicSettings;
 use crate::request::{Refuse, refuse};
+use crate::topic_moves::TopicMoves;
 use ringmq_schema::error::Status;
 use ringmq_schema::layout::Layout;
+use std::sync::Arc;
 
 impl TopicSettings {
     /// These settings with a layout, on this broker.
@@ -22,13 +24,42 @@ impl TopicSettings {
             layout: Some(layout),
             ..self
         }
+        .recounted()
+    }
+
+    /// What this broker knows of its moves, to be changed.
+    pub(crate) fn moves_on(&self, broker: &str) -> TopicMoves {
+        self.moves.as_deref().cloned().unwrap_or_else(|| TopicMoves::new(broker))
+    }
+
+    /// These settings with other moves.
+    pub(crate) fn with_moves(self, moves: TopicMoves) -> TopicSettings {
+        let is_needed = !moves.places.is_empty() || !moves.list.is_empty();
+        TopicSettings { moves: is_needed.then(|| Arc::new(moves.settled())), ..self }.recounted()
+    }
+
+    /// After a move, the counts reach up to the last queue that is here.
+    fn recounted(mut self) -> TopicSettings {
+        if let (Some(layout), Some(TopicMoves { broker, places, .. })) =
+            (&self.layout, self.moves.as_deref())
+            && places.own(broker).is_some()
+        {
+            (self.read_queues, self.write_queues, self.closes_from) = (0, 0, 0);
+            for (number, (first, id)) in places.hosted(broker, 0) {
+                self.read_queues = number + 1;
+                if id < layout.queues_of(&first) {
+                    self.write_queues = number + 1;
+                }
+            }
+        }
+        self
     }
 
     /// These settings with the queues and the layout of `present`.
     pub(super) fn with_queues_of(self, present: &TopicSettings) -> TopicSettings {
         let TopicSettings { read_queues, write_queues, closes_from, .. } = *present;
-        let layout = present.layout.clone();
-        TopicSettings { read_queues, write_queues, closes_from, layout, ..self }
+        let (layout, moves) = (present.layout.clone(), present.moves.clone());
+        TopicSettings { read_queues, write_queues, closes_from, layout, moves, ..self }
     }
 }
 
@@ -39,7 +70,9 @@ pub(super) fn keep_queues(
     wanted: TopicSettings,
     status: Status,
 ) -> Result<TopicSettings, Refuse> {
-    let Some(layout) = &present.layout else { return Ok(wanted) };
+    let Some(layout) = &present.layout else {
+        return Ok(TopicSettings { moves: present.moves.clone(), ..wanted });
+    };
     let is_known = layout.brokers().iter().any(|(_, queues)| *queues == wanted.write_queues);
     let reads_more = wanted.read_queues > present.read_queues.max(wanted.write_queues);
     if is_known && !(reads_more && present.write_queues > 0) {

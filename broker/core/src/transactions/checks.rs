@@ -346,7 +346,11 @@ impl Transacting {
         let queue = queue_on_shard(topic, cx.config.shard, cx.config.shards);
         let Some(half) = cx.state.transactions.half(first) else { return };
         let name = cx.topic_name(half.queue.topic);
-        let origin = Origin { topic: &name, queue: half.queue.queue, offset: NO_OFFSET };
+        let origin = Origin {
+            topic: &name,
+            queue: cx.state.registry.name_of(half.queue).1,
+            offset: NO_OFFSET,
+        };
         let id = StoredId { shard: cx.config.shard, position: first };
         let error = format!(
             "no producer resolved transaction {}/{id}: commit or roll it back with `ringmq tx`",

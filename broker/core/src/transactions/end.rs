@@ -169,14 +169,18 @@ fn answer_again<M: Memory>(cx: &mut Context<M>, asker: ReplyTo, decided: End) {
 fn answer<M: Memory>(cx: &mut Context<M>, end: u64, asker: ReplyTo, decided: End) {
     // promise: ack-is-durable
     let topic = cx.topic_name(decided.queue.topic);
+    let (broker, queue) = cx.state.registry.name_of(decided.queue);
+    // In a queue that has moved, the message gets its offset when it is forwarded.
+    let offset =
+        if cx.state.registry.is_closed(decided.queue) { NO_OFFSET } else { decided.offset };
     cx.answer_at(end, true, asker, |fbb| {
         let outcome = match decided.outcome {
             Outcome::Committed => Wanted::Committed,
             Outcome::RolledBack => Wanted::RolledBack,
         };
         let topic = Some(fbb.create_string(&topic));
-        let queue = decided.queue.queue;
-        let args = EndTransactionAnswerArgs { outcome, topic, queue, offset: decided.offset };
+        let broker = broker.map(|name| fbb.create_string(&name));
+        let args = EndTransactionAnswerArgs { outcome, topic, queue, offset, broker };
         EndTransactionAnswer::create(fbb, &args)
     });
 }

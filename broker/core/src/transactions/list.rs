@@ -73,6 +73,7 @@ impl Transacting {
             transaction: place.number(cx.config.shards),
             topic: cx.topic_name(half.queue.topic),
             checks: self.checks.count(first),
+            name: cx.state.registry.name_of(half.queue),
             half: half.clone(),
         }
     }
@@ -81,6 +82,7 @@ impl Transacting {
 struct Row {
     transaction: u64,
     topic: Arc<str>,
+    name: (Option<Arc<str>>, u32),
     checks: u32,
     half: Half,
 }
@@ -92,12 +94,13 @@ fn answer<'a>(
 ) -> WIPOffset<ListTransactionsAnswer<'a>> {
     let rows: Vec<_> = rows
         .iter()
-        .map(|Row { transaction, topic, checks, half }| {
+        .map(|Row { transaction, topic, name, checks, half }| {
             let id = u128::from_be_bytes(half.message_id);
             let args = OpenTransactionArgs {
                 transaction: *transaction,
                 topic: Some(fbb.create_string(topic)),
-                queue: half.queue.queue,
+                broker: name.0.as_deref().map(|broker| fbb.create_string(broker)),
+                queue: name.1,
                 bytes: half.bytes,
                 begun_ms: half.begun_ms,
                 checks: *checks,

@@ -80,6 +80,7 @@ impl Renewal {
         cx: &mut Context<M>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
+        self.task.take_if(|task| cx.pauses_compaction(task.topic));
         let Some(Task { topic, range }) = self.task.clone() else { return false };
         if !can_step(cx) || self.reading.is_some() {
             return false;
@@ -146,6 +147,7 @@ impl Renewal {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(range) = self.reading.take_if(|_| read == self.read) else { return };
+        self.task.take_if(|task| cx.pauses_compaction(task.topic));
         let Some(topic) = self.task.as_ref().map(|task| task.topic).filter(|_| can_step(cx)) else {
             return;
         };
@@ -239,6 +241,9 @@ fn renew<M: Memory>(
         return cx.state.latest.forget(topic, position);
     }
     let id = QueueId { topic, queue: header.queue.get() };
+    if cx.state.registry.is_closed(id) {
+        return cx.state.latest.forget(topic, position);
+    }
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
     let touched = Some((slot, queue.next + 1));

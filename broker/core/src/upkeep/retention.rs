@@ -19,6 +19,7 @@ use crate::config::Figures;
 use crate::context::Context;
 use crate::index::TopicRows;
 use crate::log::Segment;
+use crate::peer::QueueId;
 use crate::queue::Place;
 use crate::seam::{Action, Memory, Now, Outbox};
 use crate::state::State;
@@ -164,6 +165,14 @@ impl<M: Memory> Context<M> {
         Keep { ms: if keep.ms == 0 { 0 } else { ms }, bytes: 0, ..keep }
     }
 
+    /// Whether a queue of the topic is closed by a move that has not ended. A message that was appended
+    /// again there would take the offset of another, or be forwarded and replace a newer one.
+    pub(super) fn pauses_compaction(&self, topic: u32) -> bool {
+        let Some(moves) = self.state.registry.moves(topic) else { return false };
+        let is_here = |queue| self.check_shard(QueueId { topic, queue }).is_ok();
+        moves.list.iter().any(|it| moves.is_closed(it.number) && is_here(it.number))
+    }
+
     /// Consumers see no more messages of a topic that lie in this segment or before it.
     fn hide_through(&mut self, topic: u32, segment: u32) {
         for slot in self.state.queues.slots_of(topic).to_vec() {
@@ -230,6 +239,9 @@ impl Retention {
     /// Expires messages of a topic that keeps the newest of each key. Where such messages lie, they are
     /// appended again first, which `wants_renewal` asks for.
     fn expire_latest<M: Memory>(&mut self, cx: &mut Context<M>, topic: u32, keep: Keep) {
+        if cx.pauses_compaction(topic) {
+            return;
+        }
         let keep = cx.keep_of_latest(topic, keep);
         loop {
             let State { contents, leaps, latest, .. } = &cx.state;

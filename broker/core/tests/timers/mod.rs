@@ -130,6 +130,7 @@ fn reopen(desk: Desk, config: ShardConfig, clean: bool) -> Desk {
 fn recall(desk: &mut Desk, topic: u32, number: u64, due_ms: i64, position: u64) -> Status {
     let id = u128::from_be_bytes(id_of(number));
     let args = RecallArgs {
+        moved: false,
         topic,
         queue: 0,
         position,

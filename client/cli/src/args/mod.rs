@@ -286,6 +286,35 @@ pub enum ClusterVerb {
         /// Name of the broker
         broker: String,
     },
+    /// Spread the queues of fixed topics over all brokers, with their messages and offsets
+    Rebalance {
+        /// Only this topic, which becomes fixed if it is not; can be repeated
+        #[arg(long = "topic", value_name = "TOPIC")]
+        topics: Vec<String>,
+        /// How the plan is carried out
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Move everything off a broker, so that it can be stopped for good
+    Retire {
+        /// Name of the broker
+        broker: String,
+        /// Move the queues only to this broker; can be repeated
+        #[arg(long, value_name = "BROKER")]
+        to: Vec<String>,
+        /// How the plan is carried out
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Show the queues that are moving between brokers, or cancel their moves
+    Moves {
+        /// Only this topic
+        #[arg(long)]
+        topic: Option<String>,
+        /// Leave the queues on their old brokers, unless they have switched already
+        #[arg(long)]
+        cancel: bool,
+    },
     /// Demote the master of a replica set to a slave, after its slaves have caught up
     Demote {
         /// Name of the replica set
@@ -400,6 +429,20 @@ pub struct Certificates {
     /// Days until the certificates expire
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
     pub days: u16,
+}
+
+/// What `cluster rebalance` and `cluster retire` share.
+#[derive(Debug, clap::Args)]
+pub struct MoveOptions {
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Return when the brokers have recorded the moves
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Accept older clients, fewer replicas or less retention
+    #[arg(long)]
+    pub force: bool,
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! `cluster`.
 
 mod forget;
+mod moves;
 
 use ringmq::{Admin, BrokerStatus, ErrorKind, ShardStatus, SlaveStatus};
 use ringmq_gateway::homes;
@@ -34,6 +35,15 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
         ClusterVerb::Clients(args) => super::clients::run(args, &admin, global).await,
         ClusterVerb::Status => status(&admin, global).await,
         ClusterVerb::Drain { broker } => drain(broker, &admin, global).await,
+        ClusterVerb::Rebalance { topics, options } => {
+            moves::rebalance(topics, options, &admin, global).await
+        }
+        ClusterVerb::Retire { broker, to, options } => {
+            moves::retire(broker, to, options, &admin, global).await
+        }
+        ClusterVerb::Moves { topic, cancel } => {
+            moves::list(topic.as_deref(), *cancel, &admin, global).await
+        }
         ClusterVerb::Undrain { broker } => {
             admin.undrain(broker).await.map_err(no_broker)?;
             if !global.quiet {
@@ -118,8 +128,8 @@ async fn drain(broker: &str, admin: &Admin, global: &Global) -> Result<(), Failu
         let topics = homes::topics_on(admin, broker).await.join(", ");
         if !topics.is_empty() {
             eprintln!(
-                "warning: it keeps the gateways' state, which does not move ({topics}). Without \
-                 it, MQTT sessions and retained messages are lost: move its data directory instead"
+                "warning: it keeps the gateways' state ({topics}). Without \
+                 it, MQTT sessions and retained messages are lost: `ringmq cluster retire` moves them"
             );
         }
     }

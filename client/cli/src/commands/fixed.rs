@@ -72,11 +72,8 @@ async fn storing_outside(admin: &Admin, route: &TopicRoute) -> Vec<String> {
 
 /// The fixed topics that have queues on this offline broker, and on no other.
 pub(super) async fn only_on(admin: &Admin, broker: &str) -> Vec<String> {
-    let is_only_there = |route: &&TopicRoute| {
-        matches!(route.layout(), Some([(name, _)]) if **name == *broker)
-            && route.brokers.iter().all(|on| on.read_queues == 0)
-            && route.away.iter().all(|on| on.read_queues == 0 || *on.broker == *broker)
-    };
+    let is_only_there =
+        |route: &&TopicRoute| route.queues().iter().all(|queue| **queue.host() == *broker);
     let routes = Survey::of(admin).await.routes;
     routes.iter().filter(is_only_there).map(|route| route.topic.to_string()).collect()
 }
@@ -90,8 +87,10 @@ fn is_ordered(topic: &TopicDescription) -> bool {
 /// Brokers of a topic's layout that the name servers know neither as online nor as offline.
 pub(super) fn missing_brokers(route: &TopicRoute) -> Vec<String> {
     let all = || route.brokers.iter().chain(&route.away);
-    let layout = route.layout().into_iter().flatten().map(|(name, _)| name);
-    let missing = layout.filter(|name| !all().any(|on| on.broker_id == 0 && on.broker == **name));
+    let queues = if route.layout().is_some() { route.queues() } else { Vec::new() };
+    let hosts: BTreeSet<_> = queues.iter().map(|queue| queue.host()).collect();
+    let missing =
+        hosts.into_iter().filter(|name| !all().any(|on| on.broker_id == 0 && on.broker == **name));
     missing.map(ToString::to_string).collect()
 }
 

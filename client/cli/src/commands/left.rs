@@ -21,7 +21,7 @@ pub(super) async fn not_begun(
     let mut here: BTreeMap<(&str, u32), u64> = BTreeMap::new();
     for QueueProgress { group, queue, .. } in &progress {
         readers.entry(&queue.topic).or_default().insert(group);
-        if *queue.broker == *drained.broker {
+        if **queue.host() == *drained.broker {
             *here.entry((&queue.topic, queue.id)).or_default() += 1;
         }
     }
@@ -33,7 +33,7 @@ pub(super) async fn not_begun(
     for topic in topics.iter().filter(|topic| topic.messages > 0) {
         let Some(readers) = readers.get(&*topic.topic) else { continue };
         let queues = admin.topic_stats(&topic.topic).await?.into_iter();
-        for stats in queues.filter(|stats| *stats.queue.broker == *drained.broker) {
+        for stats in queues.filter(|stats| **stats.queue.host() == *drained.broker) {
             let begun = here.get(&(&*topic.topic, stats.queue.id)).copied().unwrap_or(0);
             let missing = (readers.len() as u64).saturating_sub(begun.max(1));
             left += missing * (stats.max_offset - stats.min_offset);

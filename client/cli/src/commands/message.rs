@@ -200,7 +200,7 @@ const COLUMNS: &[Column<Row>] = &[
 fn row(record: &Record) -> Row {
     Row {
         stored_ms: epoch_ms(record.stored_at()),
-        broker: record.broker().to_owned(),
+        broker: record.queue().broker.to_string(),
         queue: record.queue().id,
         offset: record.offset(),
         message_id: record.message_id().to_string(),
@@ -226,7 +226,7 @@ pub(super) fn describe(record: &Record) -> String {
     let time = |at| utc(epoch_ms(at) as i64);
     let mut lines = vec![
         ("topic", record.topic().to_owned()),
-        ("broker", record.broker().to_owned()),
+        ("broker", record.queue().broker.to_string()),
         ("queue", record.queue().id.to_string()),
         ("offset", record.offset().to_string()),
         ("message id", record.message_id().to_string()),

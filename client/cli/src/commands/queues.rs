@@ -85,13 +85,9 @@ impl Queues {
             rows.insert((of.queue.broker.clone(), of.queue.id), row(&of));
         }
         let route = admin.route(topic).await?;
-        let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
-        let counts = masters.map(|on| (on.broker.clone(), on.read_queues));
-        for (broker, queues) in counts.chain(route.layout().into_iter().flatten().cloned()) {
-            for queue in 0..queues {
-                let unknown = || Row { broker: broker.to_string(), queue, ..Row::default() };
-                rows.entry((broker.clone(), queue)).or_insert_with(unknown);
-            }
+        for ringmq::Queue { broker, id: queue, .. } in route.queues() {
+            let unknown = || Row { broker: broker.to_string(), queue, ..Row::default() };
+            rows.entry((broker.clone(), queue)).or_insert_with(unknown);
         }
         Ok(Queues { rows: rows.into_values().collect(), away: Away::with(topic, admin).await? })
     }

@@ -297,7 +297,7 @@ async fn topics_one_by_one(admin: &Admin) -> Result<Vec<TopicRow>, Failure> {
     let mut rows = BTreeMap::new();
     for of in answers.into_iter().flatten() {
         let messages = of.max_offset.saturating_sub(of.min_offset);
-        add(&mut rows, &of.queue.topic, &of.queue.broker, messages, of.bytes, of.max_offset);
+        add(&mut rows, &of.queue.topic, of.queue.host(), messages, of.bytes, of.max_offset);
     }
     Ok(rows.into_values().collect())
 }

@@ -412,8 +412,12 @@ async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
         address: broker.address.to_string(),
         shards: broker.shards,
         topic_id: broker.topic_id,
-        write_queues: broker.write_queues,
-        read_queues: broker.read_queues,
+        write_queues: if route.has_moves() {
+            route.queues_on(broker).count() as u32
+        } else {
+            broker.write_queues
+        },
+        read_queues: route.queues_on(broker).count() as u32,
         permission: broker.permission,
         readable: broker.permission & 4 != 0,
         writable: broker.permission & 2 != 0,
@@ -448,6 +452,8 @@ async fn rm(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> 
 #[derive(Serialize)]
 struct StatsRow {
     broker: String,
+    /// Where the queue is. It differs from `broker` after a move.
+    host: String,
     queue: u32,
     shard: u16,
     min_offset: u64,
@@ -460,7 +466,10 @@ struct StatsRow {
 }
 
 const STATS_COLUMNS: &[Column<StatsRow>] = &[
-    Column::text("BROKER", |row: &StatsRow| row.broker.clone()),
+    Column::text("BROKER", |row: &StatsRow| match row.host == row.broker {
+        true => row.broker.clone(),
+        false => format!("{} (on {})", row.broker, row.host),
+    }),
     Column::number("QUEUE", |row: &StatsRow| row.queue.to_string()),
     Column::number("FIRST", |row: &StatsRow| row.min_offset.to_string()),
     Column::number("NEXT", |row: &StatsRow| row.max_offset.to_string()),
@@ -489,6 +498,7 @@ async fn stats(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
 fn stats_row(stats: &QueueStats) -> StatsRow {
     StatsRow {
         broker: stats.queue.broker.to_string(),
+        host: stats.queue.host().to_string(),
         queue: stats.queue.id,
         shard: stats.shard,
         min_offset: stats.min_offset,

@@ -117,7 +117,7 @@ pub(super) fn facts(record: &Record) -> Vec<(String, String)> {
 /// The steps, one sentence about the groups, and which groups those are.
 async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step>, String, Pager) {
     let (born, stored) = (record.born_at(), record.stored_at());
-    let place = format!("{}/{}", record.broker(), record.queue().id);
+    let place = format!("{}/{}", record.queue().broker, record.queue().id);
     let mut steps = vec![
         Step {
             time: Some(Moment::of(born)),

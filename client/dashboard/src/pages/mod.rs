@@ -14,6 +14,7 @@ mod group;
 pub(crate) mod groups;
 mod message;
 pub(crate) mod messages;
+mod moves;
 mod overview;
 mod pager;
 pub(crate) mod records;
@@ -130,13 +131,14 @@ pub(crate) struct Place {
     pub(crate) ends: bool,
 }
 
-const PLACES: [(&str, &str); 11] = [
+const PLACES: [(&str, &str); 12] = [
     ("Overview", ""),
     ("Groups", "groups"),
     ("Topics", "topics"),
     ("Messages", "messages"),
     ("Dead letters", "dead-letters"),
     ("Brokers", "brokers"),
+    ("Moves", "moves"),
     ("Delayed", "delayed"),
     ("Transactions", "transactions"),
     ("Functions", "functions"),
@@ -149,7 +151,7 @@ const FIRST_PLACES: usize = 5;
 /// Whether the visitor may read a page.
 fn is_open(link: &str, sees: Sees) -> bool {
     match link {
-        "brokers" => sees.brokers,
+        "brokers" | "moves" => sees.brokers,
         "delayed" => sees.delayed,
         "transactions" => sees.transactions,
         "clients" => sees.clients,
@@ -337,6 +339,7 @@ pub(crate) async fn show(app: &App, ask: &Ask, visitor: &Visitor) -> Result<Show
         ["dead-letters", "export"] => dead_letters::export(&context).await,
         ["brokers"] => brokers::show(&context),
         ["delayed"] => delayed::messages(&context).await,
+        ["moves"] => moves::show(&context).await,
         ["transactions"] => delayed::transactions(&context).await,
         ["transactions", "open"] => transaction::show(&context).await,
         ["clients"] => delayed::clients(&context).await,

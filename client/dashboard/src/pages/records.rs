@@ -26,7 +26,7 @@ impl Summary {
         Summary {
             id: record.stored_id().to_string(),
             stored_at: record.stored_at(),
-            place: format!("{}/{}@{}", record.broker(), record.queue().id, record.offset()),
+            place: format!("{}/{}@{}", record.queue().broker, record.queue().id, record.offset()),
             name: name(record),
             tag: clipped(record.tag().unwrap_or_default(), NAME_CHARACTERS),
             body: preview(record),

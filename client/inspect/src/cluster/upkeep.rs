@@ -28,6 +28,8 @@ pub struct Upkeep {
     pub(crate) unrepaired_bytes: u64,
     pub(crate) queues_set_back: u64,
     pub(crate) truncated_files: u64,
+    /// Moves of queues whose last attempt failed.
+    pub(crate) failing_moves: u64,
 }
 
 /// The release of a broker. Brokers of 0.2.0 call themselves 0.1.0, and those of 0.1.0 give no report.
@@ -62,6 +64,7 @@ impl Upkeep {
             unrepaired_bytes: sum("ringmq_unrepaired_bytes"),
             queues_set_back: sum("ringmq_queues_set_back_total"),
             truncated_files: sum("ringmq_truncated_files"),
+            failing_moves: sum("ringmq_moves_failing"),
         }
     }
 

@@ -30,6 +30,7 @@ pub(super) fn check(health: &Health, found: &mut Vec<Finding>) {
         check.writes();
         check.losses();
         check.truncated();
+        check.moves();
         check.disk();
         match probe.status.broker_id.checked_sub(1) {
             Some(number) => check.slave(number),
@@ -168,6 +169,17 @@ impl Check<'_> {
             quoted(data_dir)
         );
         self.add(Kind::MessagesTruncated, Note, &text, &advice);
+    }
+
+    fn moves(&mut self) {
+        let Ok(Upkeep { failing_moves: moves @ 1.., .. }) = &self.probe.report else { return };
+        let text = format!("it retries the moves of {}", count(*moves, "queue"));
+        self.add(
+            Kind::MovesFailing,
+            Warning,
+            &text,
+            "`ringmq cluster moves` says what they wait for",
+        );
     }
 
     fn disk(&mut self) {

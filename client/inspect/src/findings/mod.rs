@@ -58,6 +58,8 @@ pub enum Kind {
     MessagesLost,
     /// A replica has saved messages that it truncated.
     MessagesTruncated,
+    /// Queues cannot be moved away from a broker.
+    MovesFailing,
     /// An operator accepted a loss at the last election.
     LossAccepted,
     /// A broker is drained.

@@ -6,6 +6,7 @@ use crate::consumer::held::{Held, is_intact};
 use crate::error::{Error, Result};
 use crate::filter::Filter;
 use ringmq_schema::consume::FetchAnswer;
+use ringmq_schema::error::Status;
 use ringmq_schema::record as wire;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -70,7 +71,7 @@ impl Feed {
             asks.push(Ask {
                 id: *id,
                 topic_id: held.holding.topic_id,
-                queue: held.holding.queue.id,
+                queue: held.holding.queue.number(),
                 offset: held.next_fetch,
                 generation: held.holding.generation,
                 group_id: held.holding.group_id,
@@ -159,6 +160,9 @@ impl Feed {
             let Some(id) = asks.get(&(fetched.topic(), fetched.queue())) else { continue };
             if live(state, id) {
                 let held = state.held.get_mut(id).expect("just found");
+                if fetched.status() == Status::NotReady.code() {
+                    self.refused_as_closed.notify_one();
+                }
                 if held.go_on(fetched, &mut missed) {
                     fenced.push(*id);
                 }

@@ -65,6 +65,13 @@ pub(super) struct Holding {
     pub(super) filter: Arc<Filter>,
 }
 
+impl Holding {
+    /// See [`Queue::life`].
+    pub(super) fn life(&self) -> u32 {
+        self.queue.life(self.topic_id)
+    }
+}
+
 /// Limits for the records of one queue that wait in the client.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
@@ -165,6 +172,8 @@ pub(super) struct Feed {
     pub(super) delayed: Notify,
     /// Notified when a listener call or a holding ended: a queue may be idle now.
     pub(super) ended: Notify,
+    /// A fetch was refused for a queue that may have moved.
+    pub(super) refused_as_closed: Notify,
 }
 
 impl Feed {
@@ -177,6 +186,7 @@ impl Feed {
             ready: Notify::new(),
             delayed: Notify::new(),
             ended: Notify::new(),
+            refused_as_closed: Notify::new(),
         }
     }
 
@@ -213,7 +223,7 @@ impl Feed {
         let of = state.held.iter().filter(|(_, held)| &*held.holding.place.broker == broker);
         let read_to = |(id, held): (&HeldId, &Held)| {
             let Holding { queue, place, topic_id, .. } = &held.holding;
-            let (place, queue) = (place.clone(), queue.id);
+            let (place, queue) = (place.clone(), queue.number());
             ReadTo { id: *id, place, topic_id: *topic_id, queue, offset: held.next_fetch }
         };
         of.map(read_to).collect()
@@ -277,6 +287,24 @@ impl Feed {
     /// Returns the holding with this id, if it still exists.
     pub(super) fn holding(&self, id: HeldId) -> Option<Holding> {
         self.lock().held.get(&id).map(|held| held.holding.clone())
+    }
+
+    pub(super) fn holdings(&self) -> Vec<(HeldId, Holding)> {
+        self.lock().held.iter().map(|(id, held)| (*id, held.holding.clone())).collect()
+    }
+
+    /// A queue has moved. It keeps its records and its position.
+    pub(super) fn relocate(&self, id: HeldId, holding: Holding, fetcher: Arc<Notify>) {
+        let State { held, by_shard, .. } = &mut *self.lock();
+        let Some(held) = held.get_mut(&id) else { return };
+        by_shard.values_mut().for_each(|ids| ids.retain(|other| *other != id));
+        by_shard
+            .entry((Arc::clone(&holding.place.broker), holding.place.shard))
+            .or_default()
+            .push(id);
+        fetcher.notify_one();
+        (held.holding, held.fetcher, held.asked, held.blocked_until) =
+            (holding, fetcher, None, None);
     }
 
     /// Stops fetching from a queue and giving out its records.

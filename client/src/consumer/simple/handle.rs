@@ -14,6 +14,8 @@ pub struct ReceiptHandle {
     pub(crate) broker: Arc<str>,
     pub(crate) shard: u16,
     pub(crate) receipt: Receipt,
+    /// Set if its queue has moved. Then broker and queue are its name, and the route has its place.
+    pub(crate) topic: Option<Arc<str>>,
 }
 
 impl ReceiptHandle {
@@ -31,17 +33,20 @@ impl ReceiptHandle {
 impl Received {
     /// The handle of this message. Extending its invisible time makes a new one.
     pub fn handle(&self) -> ReceiptHandle {
-        let (broker, shard) = (Arc::clone(&self.place.broker), self.place.shard);
-        ReceiptHandle { broker, shard, receipt: self.receipt }
+        let (queue, mut receipt) = (self.record().queue(), self.receipt);
+        receipt.set_queue(queue.id);
+        let topic = queue.has_moved().then(|| Arc::clone(&queue.topic));
+        ReceiptHandle { broker: Arc::clone(&queue.broker), shard: self.place.shard, receipt, topic }
     }
 }
 
 impl fmt::Display for ReceiptHandle {
     /// Broker, shard, id of the topic, queue, offset and nonce with slashes between.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReceiptHandle { broker, shard, receipt } = self;
+        let ReceiptHandle { broker, shard, receipt, topic: name } = self;
         let (topic, queue) = (receipt.topic(), receipt.queue());
-        write!(f, "{broker}/{shard}/{topic}/{queue}/{}/{:x}", receipt.offset(), receipt.nonce())
+        write!(f, "{broker}/{shard}/{topic}/{queue}/{}/{:x}", receipt.offset(), receipt.nonce())?;
+        name.as_ref().map_or(Ok(()), |name| write!(f, "@{name}"))
     }
 }
 
@@ -52,7 +57,8 @@ impl FromStr for ReceiptHandle {
         let parts = || {
             // Only the broker's name may contain a slash.
             let mut parts = text.rsplitn(6, '/');
-            let nonce = u64::from_str_radix(parts.next()?, 16).ok()?;
+            let mut last = parts.next()?.splitn(2, '@');
+            let nonce = u64::from_str_radix(last.next()?, 16).ok()?;
             let offset = parts.next()?.parse().ok()?;
             let queue = parts.next()?.parse().ok()?;
             let topic = parts.next()?.parse().ok()?;
@@ -62,6 +68,7 @@ impl FromStr for ReceiptHandle {
                 broker,
                 shard,
                 receipt: Receipt::new(topic, queue, offset, nonce),
+                topic: last.next().map(Arc::from),
             })
         };
         parts().ok_or_else(|| {
@@ -78,7 +85,7 @@ mod tests {
     #[test]
     fn handles_are_read_as_they_are_written() {
         let receipt = Receipt::new(7, 3, 1 << 40, u64::MAX);
-        let handle = ReceiptHandle { broker: "broker/a".into(), shard: 2, receipt };
+        let handle = ReceiptHandle { topic: None, broker: "broker/a".into(), shard: 2, receipt };
         assert_eq!(handle.to_string().parse::<ReceiptHandle>().unwrap(), handle);
         for text in ["", "broker", "/1/2/3/4/5", "b/1/2/3/4/x", "b/65536/2/3/4/5", "b/1/2/3/-4/5"] {
             assert!(text.parse::<ReceiptHandle>().is_err(), "{text}");

@@ -14,7 +14,7 @@ mod requests;
 
 pub use handle::ReceiptHandle;
 pub use messages::Messages;
-pub(super) use receipts::Receipts;
+pub(super) use receipts::{Receipts, Settle};
 pub use received::Received;
 
 use super::ConsumeFrom;

@@ -95,10 +95,9 @@ fn add(route: &TopicRoute, filter: &Arc<Filter>, places: &mut Vec<Arc<TopicShard
     for broker in route.masters().filter(|broker| broker.is_readable()) {
         let has_priorities = broker.message_type == MessageType::Priority.0;
         let mut shards: BTreeMap<_, BTreeMap<u32, Arc<Queue>>> = BTreeMap::new();
-        for id in 0..broker.read_queues {
-            let queue = Queue::new(Arc::clone(&route.topic), Arc::clone(&broker.broker), id);
-            let place = (broker.shard_of(id), has_priorities.then_some(id));
-            shards.entry(place).or_default().insert(id, Arc::new(queue));
+        for queue in route.queues_on(broker) {
+            let place = (broker.shard_of(queue.number()), has_priorities.then_some(queue.id));
+            shards.entry(place).or_default().insert(queue.number(), Arc::new(queue));
         }
         places.extend(shards.into_iter().map(|((shard, priority), queues)| {
             Arc::new(TopicShard {

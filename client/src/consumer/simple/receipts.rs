@@ -3,6 +3,7 @@
 
 use super::received::bad_receipt;
 use crate::connection::{Answer, Request};
+use crate::consumer::following::Located;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Pool, Purpose};
 use ringmq_schema::error::Status;
@@ -41,6 +42,17 @@ pub(crate) struct Receipts {
     limit: Duration,
     /// Acknowledgements that wait. An entry exists while some of its acknowledgements are being sent.
     targets: Arc<Mutex<HashMap<AckTarget, Waiting>>>,
+}
+
+/// What is done with one receipt.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Settle {
+    Ack,
+    GiveBack,
+    /// The name of the operation, and the invisible time in ms.
+    Hide(&'static str, u32),
+    /// The receipt stays valid.
+    Renew(u32),
 }
 
 impl Receipts {
@@ -88,25 +100,39 @@ impl Receipts {
         answered
     }
 
-    /// Sets a message's invisible time. Returns its new nonce.
-    pub(crate) async fn change(
+    /// Returns the receipt that the message has afterwards.
+    pub(crate) async fn settle(
         &self,
-        operation: &'static str,
-        target: &AckTarget,
+        target: AckTarget,
         receipt: Receipt,
-        invisible_ms: u32,
+        how: Settle,
     ) -> Result<Receipt> {
-        self.change_one(operation, target, receipt, Change::Hide(invisible_ms)).await
+        let mut done = match how {
+            Settle::Ack => self.ack(target, vec![receipt]).await,
+            Settle::GiveBack => self.give_back(&target, &[receipt]).await,
+            Settle::Hide(operation, ms) => {
+                return self.change_one(operation, &target, receipt, Change::Hide(ms)).await;
+            }
+            Settle::Renew(ms) => {
+                return self.change_one("hide", &target, receipt, Change::Renew(ms)).await;
+            }
+        };
+        done.pop().unwrap_or(Ok(())).map(|()| receipt)
     }
 
-    /// Like [`Receipts::change`], but the receipt stays valid unless the broker is of 0.2.0.
-    pub(crate) async fn renew(
+    /// The same at the present place of its queue. The result has the topic and queue of `receipt`.
+    pub(crate) async fn settle_at(
         &self,
-        target: &AckTarget,
+        at: Located,
+        group: u32,
         receipt: Receipt,
-        invisible_ms: u32,
+        how: Settle,
     ) -> Result<Receipt> {
-        self.change_one("hide", target, receipt, Change::Renew(invisible_ms)).await
+        let ((topic, queue), offset) = (at.ids(), receipt.offset());
+        let there = Receipt::new(topic, queue, offset, receipt.nonce());
+        let nonce =
+            self.settle((at.place.broker, at.place.shard, group), there, how).await?.nonce();
+        Ok(Receipt::new(receipt.topic(), receipt.queue(), offset, nonce))
     }
 
     async fn change_one(

@@ -3,7 +3,10 @@
 use super::check_time;
 use super::engine::Engine;
 use super::places::TopicShard;
+use super::receipts::Settle;
 use super::receipts::{AckTarget, Receipts};
+use crate::boxed::BoxFuture;
+use crate::consumer::following::is_closed;
 use crate::error::{Error, Result};
 use crate::record::Record;
 use crate::trace::{self, Delivering, Trace, TraceResult};
@@ -74,9 +77,7 @@ impl Received {
     /// # Ok(()) }
     /// ```
     pub async fn ack(self) -> Result<()> {
-        let receipts = vec![self.receipt];
-        let mut done = self.engine.receipts.ack(self.ack_target(), receipts).await;
-        let done = done.pop().unwrap_or(Ok(())).map_err(|error| error.on(self.name()));
+        let done = self.settle(Settle::Ack).await.map(drop);
         self.ended(&done, TraceResult::Consumed);
         done
     }
@@ -86,10 +87,7 @@ impl Received {
     pub async fn extend(&mut self, time: Duration) -> Result<()> {
         let invisible_ms = check_time("extend", time, 0)?;
         let begun = Instant::now();
-        let receipts = &self.engine.receipts;
-        let changed =
-            receipts.change("extend", &self.ack_target(), self.receipt, invisible_ms).await;
-        self.receipt = changed.map_err(|error| error.on(self.name()))?;
+        self.receipt = self.settle(Settle::Hide("extend", invisible_ms)).await?;
         self.until = begun + time;
         Ok(())
     }
@@ -98,10 +96,7 @@ impl Received {
     /// up to 12 h.
     pub async fn retry_after(self, time: Duration) -> Result<()> {
         let invisible_ms = check_time("retry", time, 0)?;
-        let receipts = &self.engine.receipts;
-        let changed =
-            receipts.change("retry", &self.ack_target(), self.receipt, invisible_ms).await;
-        let done = changed.map(|_| ()).map_err(|error| error.on(self.name()));
+        let done = self.settle(Settle::Hide("retry", invisible_ms)).await.map(drop);
         self.ended(&done, TraceResult::RetriedLater);
         done
     }
@@ -110,8 +105,7 @@ impl Received {
     /// this delivery does not count as an attempt. Use it for messages that you did not begin to
     /// process. Brokers of 0.1.0 count the attempt.
     pub async fn give_back(self) -> Result<()> {
-        let given = self.engine.receipts.give_back(&self.ack_target(), &[self.receipt]).await.pop();
-        let done = given.unwrap_or(Ok(())).map_err(|error| error.on(self.name()));
+        let done = self.settle(Settle::GiveBack).await.map(drop);
         self.ended(&done, TraceResult::RetriedLater);
         done
     }
@@ -134,6 +128,29 @@ impl Received {
     /// Where its acknowledgement goes.
     pub(super) fn ack_target(&self) -> AckTarget {
         self.place.ack_target(self.group_id)
+    }
+
+    async fn settle(&self, how: Settle) -> Result<Receipt> {
+        let mut done = self.engine.receipts.settle(self.ack_target(), self.receipt, how).await;
+        if self.has_moved(&done) {
+            done = self.follow(how).await;
+        }
+        done.map_err(|error| error.on(self.name()))
+    }
+
+    /// Whether a request has failed because the queue moves, or is on another broker.
+    fn has_moved<T>(&self, done: &Result<T>) -> bool {
+        let (routes, queue) = (&self.engine.routes, self.record.queue());
+        is_closed(done) && routes.known(&queue.topic).is_some_and(|route| route.has_moves())
+            || done.is_err() && routes.moved_on(queue).is_some()
+    }
+
+    fn follow(&self, how: Settle) -> BoxFuture<'_, Result<Receipt>> {
+        let Engine { asker, routes, receipts, settings, .. } = &*self.engine;
+        Box::pin(asker.following(routes, self.record.queue(), move |at| async move {
+            let group = asker.group_id(&at.place.broker, &settings.group).await?;
+            receipts.settle_at(at, group, self.receipt, how).await
+        }))
     }
 
     pub(super) fn name(&self) -> String {
@@ -186,11 +203,16 @@ async fn settle(
 async fn settle_run(receipts: &Receipts, run: &[Received], result: TraceResult) -> Vec<Result<()>> {
     let Some(first) = run.first() else { return Vec::new() };
     let of: Vec<Receipt> = run.iter().map(|message| message.receipt).collect();
-    let done = if result == TraceResult::Consumed {
-        receipts.ack(first.ack_target(), of).await
+    let (mut done, how) = if result == TraceResult::Consumed {
+        (receipts.ack(first.ack_target(), of).await, Settle::Ack)
     } else {
-        receipts.give_back(&first.ack_target(), &of).await
+        (receipts.give_back(&first.ack_target(), &of).await, Settle::GiveBack)
     };
+    let moved: Vec<usize> = (0..done.len()).filter(|at| run[*at].has_moved(&done[*at])).collect();
+    let following: Vec<_> = moved.iter().map(|at| run[*at].follow(how)).collect();
+    for (at, result) in moved.into_iter().zip(futures_util::future::join_all(following).await) {
+        done[at] = result.map(drop);
+    }
     let named = done.into_iter().zip(run);
     named.map(|(done, message)| done.map_err(|error| error.on(message.name()))).collect()
 }

@@ -7,6 +7,7 @@ pub(crate) mod configs;
 pub(crate) mod fields;
 pub(crate) mod frame;
 pub(crate) mod json;
+pub(crate) mod numbers;
 pub(crate) mod properties;
 pub(crate) mod refusal;
 pub(crate) mod signature;

@@ -58,7 +58,7 @@ pub(crate) fn append_popped(out: &mut Vec<u8>, record: &Record, place: &Place, r
     out.put_u32(record.queue().id);
     out.put_i32(record.flag());
     out.put_u64(record.offset());
-    out.put_u64(record.stored_id().number(place.shards));
+    out.put_u64(super::numbers::number(&record.stored_id(), record.queue(), place.shards));
     out.put_u32(flags);
     out.put_i64(unix_ms(record.born_at()));
     put_host(out, born);

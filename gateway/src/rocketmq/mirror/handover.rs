@@ -220,7 +220,7 @@ impl Copier<'_> {
         let (cx, group) = (self.cx, self.group);
         let foreign = Foreign::new(cx.client.group_access(group), Holder::default());
         anyhow::ensure!(
-            foreign.has_state_at(&queue.broker).await?,
+            foreign.has_state_at(queue).await?,
             "broker {} must be upgraded to 0.3.0",
             queue.broker
         );

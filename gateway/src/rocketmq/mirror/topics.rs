@@ -28,6 +28,7 @@ pub(super) fn kind(cluster: &Cluster, topic: &str) -> Result<MessageType, Perman
 
 /// The writable queues of a route with their topic IDs, in the order over which RocketMQ's producers choose.
 pub(super) fn writable(route: &TopicRoute) -> BTreeMap<Queue, u32> {
+    let route = &ringmq::gateway::by_name(route);
     let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
     let of = |on: &ringmq::BrokerRoute| {
         let (topic, broker, topic_id) = (route.topic.clone(), on.broker.clone(), on.topic_id);

@@ -73,6 +73,7 @@ impl Words {
         let intent = Intent::Recall { index: timer.index };
         let id = u128::from_be_bytes(timer.message_id);
         let args = RecallArgs {
+            moved: false,
             topic: timer.queue.0,
             queue: timer.queue.1,
             position: timer.position,

@@ -32,6 +32,7 @@ fn heartbeat(member: Member, known_version: u64, held: &[(QueueId, u32)]) -> Hea
 
 fn placed() -> Vec<Placed> {
     vec![Placed {
+        places: Default::default(),
         topic_name: "t".to_owned(),
         broker: "a".to_owned(),
         topic: 1,
@@ -146,7 +147,7 @@ fn owners_from_before_a_restart_keep_their_queues() {
 fn two_hundred_members_that_join_within_a_second_move_each_queue_at_most_twice() {
     let topic = |name: &str, broker: &str, topic, queues| {
         let (topic_name, broker) = (name.to_owned(), broker.to_owned());
-        Placed { topic_name, broker, topic, shards: 4, queues }
+        Placed { places: Default::default(), topic_name, broker, topic, shards: 4, queues }
     };
     let placed = [topic("t", "a", 1, 300), topic("t", "b", 8, 100), topic("u", "a", 2, 500)];
     let mut group = GroupState::new(1, 0, 0);

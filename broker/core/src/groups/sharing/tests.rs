@@ -14,6 +14,7 @@ const QUEUES: u32 = 7;
 
 fn placed() -> [Placed; 2] {
     [("a", QUEUES), ("b", 5)].map(|(broker, queues)| Placed {
+        places: Default::default(),
         topic_name: "t".to_owned(),
         broker: broker.to_owned(),
         topic: 1,

@@ -115,7 +115,7 @@ fn random_operations_agree_with_a_naive_model() {
                 assert_eq!(replayed.in_flight(), flights.len(), "{context}");
                 replayed.set_attempts_max(7, 2);
                 let next = flights.spent_ms().map(|ms| (ms, (7, QUEUE)));
-                assert_eq!(replayed.next_spent(), next, "{context}");
+                assert_eq!(replayed.next_spent(|_| false), next, "{context}");
             }
         }
         for end in 0..logged.len() {

@@ -1,7 +1,7 @@
 //! The queues of a topic. Those of offline brokers are known too, and are not taken for empty.
 
 use ringmq::{Admin, BrokerRoute, Queue};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// What the route of a topic says about its queues.
@@ -18,36 +18,25 @@ impl Queues {
         let route = admin.route(topic).await?;
         let masters: Vec<&BrokerRoute> =
             route.brokers.iter().filter(|on| on.broker_id == 0).collect();
-        let mut counts: BTreeMap<Arc<str>, u32> = BTreeMap::new();
-        // What a master says counts, so it comes last.
-        for on in route.away.iter().chain(&route.brokers) {
-            counts.insert(Arc::clone(&on.broker), on.read_queues);
-        }
-        counts.extend(route.layout().unwrap_or_default().iter().cloned());
-        counts.extend(masters.iter().map(|on| (Arc::clone(&on.broker), on.read_queues)));
+        let all = route.queues();
+        let hosts: BTreeSet<Arc<str>> = all.iter().map(|queue| Arc::clone(queue.host())).collect();
         let is_offline = |broker: &&Arc<str>| masters.iter().all(|on| on.broker != **broker);
-        let offline = counts.keys().filter(is_offline).cloned().collect();
-        let mut all = Vec::new();
-        for (broker, count) in &counts {
-            all.extend(
-                (0..*count).map(|id| Queue::new(Arc::clone(&route.topic), Arc::clone(broker), id)),
-            );
-        }
+        let offline = hosts.iter().filter(is_offline).cloned().collect();
         // A layout names all brokers of its topic. Not every user may list brokers.
         let away = match route.layout() {
             Some(_) => Vec::new(),
             None => admin.brokers_away().await.unwrap_or_default(),
         };
         let unheard = away.into_iter().filter(|set| set.shards == 0).map(|set| set.broker);
-        let unheard = unheard.filter(|set| !counts.contains_key(set.as_str())).collect();
+        let unheard = unheard.filter(|set| !hosts.contains(set.as_str())).collect();
         Ok(Queues { all, offline, unheard })
     }
 
     /// Those of these queues that can be read, and a sentence for each broker that is missing.
     pub(crate) fn online(&self, chosen: &[Queue]) -> (Vec<Queue>, Vec<String>) {
         let (missing, online): (Vec<Queue>, Vec<Queue>) =
-            chosen.iter().cloned().partition(|queue| self.offline.contains(&queue.broker));
-        let missing: BTreeSet<&str> = missing.iter().map(|queue| &*queue.broker).collect();
+            chosen.iter().cloned().partition(|queue| self.offline.contains(queue.host()));
+        let missing: BTreeSet<&str> = missing.iter().map(|queue| &**queue.host()).collect();
         let unheard = self
             .unheard
             .iter()

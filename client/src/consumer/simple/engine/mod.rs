@@ -31,7 +31,9 @@ use crate::race::{HEAD_START, side_by_side};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::route::Routes;
+use crate::route::TopicRoute;
 use crate::trace::Trace;
+use crate::types::Queue;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs, PopQueue, Receipt};
@@ -58,9 +60,9 @@ const PRIORITY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// See the module.
 pub(super) struct Engine {
-    settings: Settings,
-    routes: Arc<Routes>,
-    asker: Asker,
+    pub(super) settings: Settings,
+    pub(super) routes: Arc<Routes>,
+    pub(super) asker: Asker,
     beginnings: Beginnings,
     pub(super) receipts: Receipts,
     places: TopicShards,
@@ -312,8 +314,9 @@ impl Engine {
             // Queues that are added later have no earlier messages.
             ConsumeFrom::First | ConsumeFrom::Time(_) => super::super::AT_FIRST,
         };
-        let own =
-            place.priority.filter(|_| queues.is_empty()).map(|id| [PopQueue::new(id, 0, start)]);
+        let own = place.priority.filter(|_| queues.is_empty()).map(|_| {
+            place.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()
+        });
         let queues = own.as_ref().map_or(queues, |own| own);
         let called = connection.call(request, wait + self.asker.limit, |fbb| {
             let tags = place.filter.hashes().map(|hashes| fbb.create_vector(&hashes));
@@ -442,7 +445,14 @@ impl Engine {
             at = end;
             let receipt =
                 Receipt::new(place.topic_id, popped.queue(), popped.offset(), popped.nonce());
-            let Some(queue) = place.queues.get(&popped.queue()) else { continue };
+            let arrived;
+            let queue = match place.queues.get(&popped.queue()) {
+                Some(queue) => queue,
+                None => {
+                    arrived = Box::pin(self.arrived(place, popped.queue())).await?;
+                    &arrived
+                }
+            };
             match Record::verify(queue, place.shard, bytes) {
                 Ok(record) if place.filter.matches(record.tag()) => {
                     let record = record.on_attempt(u32::from(popped.attempt()));
@@ -460,6 +470,15 @@ impl Engine {
             }
         }
         Ok((received, if is_full { Outcome::Full } else { Outcome::Drained }))
+    }
+
+    /// A queue that has come to a shard since the pop was sent. Its route is on the way.
+    async fn arrived(&self, place: &TopicShard, number: u32) -> Result<Arc<Queue>> {
+        let find = |route: &TopicRoute| route.queue_at(&place.broker, number);
+        let deadline = Instant::now() + self.asker.limit;
+        let route =
+            self.routes.get_until(&place.topic, deadline, |route| find(route).is_some()).await?;
+        find(&route).map(Arc::new).ok_or_else(|| route.nobody_there())
     }
 
     /// Ends a request, and keeps its messages for the next call. Returns their number.

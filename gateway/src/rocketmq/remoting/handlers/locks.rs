@@ -9,7 +9,6 @@ use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::HashSet;
-use std::sync::Arc;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -35,7 +34,7 @@ impl LockedQueue {
 }
 
 /// Reads a request, which is for the queues of one broker.
-async fn read(call: &Call) -> Result<(Lock, Consumer, Arc<str>), Refusal> {
+async fn read(call: &Call) -> Result<(Lock, Consumer), Refusal> {
     let lock: Lock = call.json()?;
     let group = &lock.consumer_group;
     call.check_group(group)?;
@@ -49,30 +48,26 @@ async fn read(call: &Call) -> Result<(Lock, Consumer, Arc<str>), Refusal> {
         return Err(Refusal::invalid("the queues are of several brokers: ask each at its address"));
     }
     call.link.consuming().set_holder(group, call.sender.holder(&lock.client_id, group));
-    let (consumer, broker) = (call.consumer(group), broker.into());
-    Ok((lock, consumer, broker))
+    let consumer = call.consumer(group);
+    Ok((lock, consumer))
 }
 
 pub(super) async fn lock(call: &Call) -> Answered {
-    let (Lock { consumer_group: group, client_id, mut mq_set }, consumer, broker) =
-        read(call).await?;
+    let (Lock { consumer_group: group, client_id, mut mq_set }, consumer) = read(call).await?;
     let (rocketmq, locks) = (&call.rocketmq, &call.rocketmq.locks);
     let mut queues: Vec<Queue> = mq_set.iter().map(LockedQueue::queue).collect();
     locks.retain_fitting(&group, &mut queues);
     let locked = if queues.is_empty() {
         HashSet::new()
+    } else if consumer.foreign.has_state_at(&queues[0]).await? {
+        let locked = consumer
+            .foreign
+            .lock(&queues, Some(rocketmq.config.lock_time), call.header.opaque)
+            .await?;
+        locked.iter().for_each(|queue| locks.note(&group, &client_id, queue));
+        locked
     } else {
-        let at = (&broker, call.place(&broker).await?.shards);
-        if consumer.foreign.has_state_at(&broker).await? {
-            let locked = consumer
-                .foreign
-                .lock(at, &queues, Some(rocketmq.config.lock_time), call.header.opaque)
-                .await?;
-            locked.iter().for_each(|queue| locks.note(&group, &client_id, queue));
-            locked
-        } else {
-            lock_here(call, &consumer, &client_id, queues).await
-        }
+        lock_here(call, &consumer, &client_id, queues).await
     };
     locked.iter().for_each(|queue| call.link.consuming().locked(&group, queue, call.header.opaque));
     mq_set.retain(|it| locked.contains(&it.queue()));
@@ -101,7 +96,7 @@ async fn lock_here(
 }
 
 pub(super) async fn unlock(call: &Call) -> Answered {
-    let (Lock { consumer_group: group, client_id, mq_set }, consumer, broker) = read(call).await?;
+    let (Lock { consumer_group: group, client_id, mq_set }, consumer) = read(call).await?;
     let (rocketmq, mut queues) =
         (&call.rocketmq, mq_set.iter().map(LockedQueue::queue).collect::<Vec<_>>());
     // promise: one-owner. The client relies on the lock that it asked for afterwards.
@@ -118,9 +113,8 @@ pub(super) async fn unlock(call: &Call) -> Answered {
     if rocketmq.sharing.is_mixed(&group) {
         rocketmq.clients.mark(&group);
     }
-    if !queues.is_empty() && consumer.foreign.has_state_at(&broker).await? {
-        let at = (&broker, call.place(&broker).await?.shards);
-        consumer.foreign.lock(at, &queues, None, call.header.opaque).await?;
+    if !queues.is_empty() && consumer.foreign.has_state_at(&queues[0]).await? {
+        consumer.foreign.lock(&queues, None, call.header.opaque).await?;
     }
     Ok(Default::default())
 }

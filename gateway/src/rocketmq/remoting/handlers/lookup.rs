@@ -27,12 +27,12 @@ pub(super) async fn by_key(call: &Call) -> Answered {
     };
     // Clients ask each broker, and put the answers together.
     let broker = call.broker().await?;
-    records.retain(|record| record.broker() == &*broker);
+    records.retain(|record| record.queue().broker == broker);
     let Some(newest) = records.first() else {
         let text = format!("no message of {topic} has the key {key}");
         return Err(Refusal::new(answer::QUERY_NOT_FOUND, text));
     };
-    let place = call.place(&broker).await?;
+    let place = call.place(newest.broker()).await?;
     let fields = Fields::default()
         .with("indexLastUpdateTimestamp", unix_ms(newest.stored_at()))
         .with("indexLastUpdatePhyoffset", newest.stored_id().number(place.shards));

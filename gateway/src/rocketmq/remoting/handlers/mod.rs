@@ -27,6 +27,7 @@ use crate::rocketmq::RocketMq;
 use crate::rocketmq::codec::codes::{answer, request as code};
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::frame::Header;
+use crate::rocketmq::codec::numbers;
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::stored::{self, Place};
 use crate::rocketmq::commits::Consumer;
@@ -234,7 +235,19 @@ impl Call {
         let named = fields.get("bname").or_else(|| fields.get("n").filter(|_| is_send));
         if let Some(named) = named.filter(|named| !named.is_empty()) {
             // No other broker stands in: it has other messages at the same offsets.
-            self.rocketmq.broker(named).await?.ok_or_else(|| Refusal::offline(named))?;
+            if self.rocketmq.known_broker(named).is_none() {
+                let topic = fields.get("topic").or_else(|| fields.get("b").filter(|_| is_send));
+                // The queues of a retired broker keep its name.
+                let has_moved = match topic {
+                    Some(topic) => {
+                        ringmq::gateway::has_moves(&self.rocketmq.client, topic, named).await
+                    }
+                    None => false,
+                };
+                if !has_moved {
+                    self.rocketmq.broker(named).await?.ok_or_else(|| Refusal::offline(named))?;
+                }
+            }
             return Ok(named.into());
         }
         if let Some(broker) = &self.link.broker {
@@ -255,6 +268,15 @@ impl Call {
 
     /// The message that has this number on the broker that is asked.
     async fn stored_id(&self, number: u64) -> Result<StoredMessageId, Refusal> {
+        if numbers::is_marked(number) {
+            let text =
+                || format!("the broker of the message at offset {number} is offline or retired");
+            return self
+                .rocketmq
+                .marked(number)
+                .await?
+                .ok_or_else(|| Refusal::new(answer::SYSTEM_ERROR, text()));
+        }
         let broker = self.broker().await?;
         Ok(StoredMessageId::from_number(&*broker, number, self.place(&broker).await?.shards))
     }

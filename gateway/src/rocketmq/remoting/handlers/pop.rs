@@ -49,7 +49,7 @@ pub(super) async fn assignment(call: &Call) -> Answered {
         return Err(Refusal::new(answer::REQUEST_CODE_NOT_SUPPORTED, text));
     }
     call.check_topic(Action::Subscribe, &topic).await?;
-    let route = call.rocketmq.admin.route(&topic).await?;
+    let route = ringmq::gateway::by_name(&call.rocketmq.admin.route(&topic).await?);
     // A broker outside the layout of a fixed topic has no queues.
     let masters = || route.brokers.iter().filter(|on| on.broker_id == 0 && on.read_queues > 0);
     let mode = Mode::of(call, &topic, &consumer_group);
@@ -119,7 +119,7 @@ fn times(popped_ms: i64, invisible_ms: u64) -> Fields {
 
 fn receipt(one: &Received, popped_ms: i64, invisible_ms: u64) -> String {
     let (record, handle) = (one.record(), one.handle());
-    let (broker, queue, offset) = (record.broker(), record.queue().id, record.offset());
+    let (broker, queue, offset) = (&record.queue().broker, record.queue().id, record.offset());
     format!("{offset} {popped_ms} {invisible_ms} 0 {OWN_TOPIC} {broker} {queue} {offset} {handle}")
 }
 

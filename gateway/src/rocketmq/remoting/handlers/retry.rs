@@ -36,13 +36,13 @@ const OF_DELIVERY: [&str; 9] = [
 
 /// Delivers a message again, after a pause.
 pub(super) async fn later(call: &Call) -> Answered {
-    let (fields, rocketmq) = (&call.header.fields, &call.rocketmq);
+    let fields = &call.header.fields;
     let group = fields.text("group")?;
     let number = fields.number("offset")?;
-    let id = call.stored_id(number).await?;
+
     call.check_group(group)?;
     // The message has a number and no topic here. It is returned with the rights of the sender.
-    let record = rocketmq.admin.message(None, id).await?;
+    let record = returned(call, number).await?;
     if call.check_topic(Action::Get, &record.queue().topic).await.is_err() {
         let text = format!("the user may not read the message at offset {number}");
         return Err(Refusal::new(answer::NO_PERMISSION, text));
@@ -59,6 +59,20 @@ pub(super) async fn later(call: &Call) -> Answered {
     let how = Return { pause: pause(level), is_dead, error: ERROR };
     call.consumer(group).foreign.return_message(&record, how).await?;
     Ok(Answer::default())
+}
+
+/// The message with this number. If its queue has moved since it was pulled, its id finds it.
+async fn returned(call: &Call, number: u64) -> Result<ringmq::Record, Refusal> {
+    let admin = &call.rocketmq.admin;
+    let found = async { Ok(admin.message(None, call.stored_id(number).await?).await?) }.await;
+    if found.is_err()
+        && let Some((topic, id)) =
+            call.header.fields.get("originTopic").zip(call.message_id("originMsgId", number))
+        && admin.route(topic).await.is_ok_and(|route| route.has_moves())
+    {
+        return Ok(admin.message(Some(topic), id).await?);
+    }
+    found
 }
 
 /// The pause of a delay level. Level 0 leaves it to the group's settings.
@@ -109,7 +123,7 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let copy = (&message, u32::try_from(attempts).unwrap_or(0));
     let how = Return { pause: pause(level), is_dead, error: ERROR };
     call.consumer(group).foreign.return_copy(copy, (&queue, offset), how).await?;
-    let place = call.place(&queue.broker).await?;
+    let place = call.place(queue.host()).await?;
     let id =
         offset_id(place.host, found.map_or(0, |record| record.stored_id().number(place.shards)));
     let fields = Fields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
@@ -124,7 +138,7 @@ async fn any_queue(call: &Call, topic: &str) -> Result<ringmq::Queue, Refusal> {
     if let Some(queue) = cached.into_iter().next() {
         return Ok(queue);
     }
-    let route = call.agent().admin.route(topic).await?;
+    let route = ringmq::gateway::by_name(&call.agent().admin.route(topic).await?);
     let master = route.brokers.iter().find(|on| on.broker_id == 0 && on.read_queues > 0);
     let text = || format!("no broker of topic {topic} is online");
     let master = master.ok_or_else(|| Refusal::new(answer::SERVICE_NOT_AVAILABLE, text()))?;

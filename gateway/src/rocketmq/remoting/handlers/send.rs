@@ -8,6 +8,7 @@ use crate::rocketmq::codec::codes::{answer, request};
 use crate::rocketmq::codec::compressed::{COMPRESSED, unpack};
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::codec::frame::{self, Frame};
+use crate::rocketmq::codec::numbers;
 use crate::rocketmq::codec::properties as names;
 use crate::rocketmq::codec::stored::{offset_id, offset_ids};
 use crate::rocketmq::queue;
@@ -273,8 +274,9 @@ async fn sent(call: &Call, receipts: &[SendReceipt], properties: &str) -> Answer
         return Err(Refusal::new(answer::MESSAGE_ILLEGAL, "the batch has no message"));
     };
     let place = call.place(first.broker()).await?;
-    let number =
-        |receipt: &SendReceipt| receipt.stored_id().map_or(0, |id| id.number(place.shards));
+    let number = |receipt: &SendReceipt| {
+        receipt.stored_id().map_or(0, |id| numbers::number(&id, &receipt.queue, place.shards))
+    };
     let code = match first.status {
         SendStatus::FlushDiskTimeout => answer::FLUSH_DISK_TIMEOUT,
         SendStatus::FlushSlaveTimeout => answer::FLUSH_SLAVE_TIMEOUT,
@@ -368,7 +370,7 @@ async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answere
     let place = call.place(&id.broker).await?;
     let unique = names::get(header.properties(), names::UNIQ_KEY);
     let fields = Fields::default()
-        .with("msgId", offset_id(place.host, id.number(place.shards)))
+        .with("msgId", offset_id(place.host, numbers::number(&id, begun.queue(), place.shards)))
         .with("queueId", header.number::<i32>("e", "queueId")?.max(0))
         .with("queueOffset", 0)
         .with("transactionId", unique.unwrap_or_default())

@@ -170,7 +170,7 @@ pub(super) async fn reset(call: &Call) -> Answered {
         _ => ResetTo::Last,
     };
     let (admin, broker) = (&call.agent().admin, call.broker().await?);
-    let route = admin.route(topic).await?;
+    let route = ringmq::gateway::by_name(&admin.route(topic).await?);
     let master = route.brokers.iter().find(|one| one.broker_id == 0 && one.broker == broker);
     let queues = 0..master.map_or(0, |master| master.read_queues);
     let queues = queues.filter(|id| only < 0 || only == i64::from(*id));
@@ -198,7 +198,7 @@ async fn move_group(
         if is_unknown { Refusal { code: answer::GROUP_NOT_EXIST, ..refusal } } else { refusal }
     })?;
     if let Some(first) = queues.first().filter(|_| call.rocketmq.clients.has_group(group))
-        && !call.consumer(group).foreign.has_state_at(&first.broker).await?
+        && !call.consumer(group).foreign.has_state_at(first).await?
     {
         call.rocketmq.resets.put(group, &reset);
     }

@@ -43,7 +43,8 @@ pub(super) async fn entries(call: &Call) -> Answered {
     let (begin, count): (i64, usize) = (fields.number("index")?, fields.number("count")?);
     let admin = &call.agent().admin;
     let pulled = admin.pull(&queue, begin.max(0) as u64, count.clamp(1, ENTRIES_MAX)).await?;
-    let place = call.place(&queue.broker).await?;
+    let place =
+        call.place(pulled.records.first().map_or(&queue.broker, |it| it.queue().host())).await?;
     let entry = |record: &ringmq::Record| {
         let mut written = Vec::new();
         stored::append(&mut written, record, &place);

@@ -1,0 +1,159 @@
+//! Lists the moves away from a broker, with what its mover last reported. Reports are not in the log.
+
+use crate::context::Context;
+use crate::request::{Handled, ReplyTo, read};
+use crate::seam::{Memory, Outbox};
+use crate::state::registry::{Registry, Topic};
+use crate::topic_moves::Move;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::moves as wire;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A page ends with the topic that reaches this many moves.
+const PAGE_MOVES: usize = 256;
+/// The speed of a move is measured over at least this time.
+const SPEED_MS: u64 = 1_500;
+/// Longest reason that is kept.
+const REASON_CHARS_MAX: usize = 400;
+
+/// By the id of the move.
+#[derive(Debug, Default)]
+pub(crate) struct Reports(BTreeMap<u64, Report>);
+
+#[derive(Debug)]
+struct Report {
+    left_bytes: u64,
+    waits_for: String,
+    has_failed: bool,
+    speed: u64,
+    /// When the speed was last measured, and the bytes that were left then.
+    measured: (u64, u64),
+}
+
+fn outgoing(registry: &Registry) -> impl Iterator<Item = &Move> {
+    registry.moving().flat_map(|topic| topic.settings.moves()).filter(|it| it.is_outgoing())
+}
+
+impl Reports {
+    pub(crate) fn report<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<wire::ReportMove<'_>>(table)?;
+        let waits_for =
+            request.waits_for().unwrap_or_default().chars().take(REASON_CHARS_MAX).collect();
+        let (left_bytes, has_failed) = (request.left_bytes(), request.has_failed());
+        let (now_us, known) =
+            (cx.now.mono_us, self.0.get(&request.id()).filter(|_| !has_failed && left_bytes > 0));
+        let (mut speed, mut measured) =
+            known.map_or((0, (now_us, left_bytes)), |it| (it.speed, it.measured));
+        if let ms @ SPEED_MS.. = (now_us - measured.0) / 1000 {
+            speed = measured.1.saturating_sub(left_bytes).saturating_mul(1000) / ms;
+            measured = (now_us, left_bytes);
+        }
+        if self
+            .0
+            .insert(request.id(), Report { left_bytes, waits_for, has_failed, speed, measured })
+            .is_none()
+        {
+            let known: BTreeSet<u64> = outgoing(&cx.state.registry).map(|it| it.id).collect();
+            self.0.retain(|id, _| known.contains(id));
+        }
+        cx.done(asker, out);
+        Ok(())
+    }
+
+    /// The number of moves, of those whose last attempt failed, and the bytes that are left to copy.
+    pub(crate) fn totals(&self, registry: &Registry) -> (u64, u64, u64) {
+        outgoing(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
+            let report = self.0.get(&entry.id);
+            let left =
+                report.map_or(entry.bytes, |it| it.left_bytes) * u64::from(entry.is_undecided());
+            (
+                moves + 1,
+                failing + u64::from(report.is_some_and(|it| it.has_failed)),
+                left.saturating_add(bytes),
+            )
+        })
+    }
+
+    pub(crate) fn list<M: Memory>(
+        &self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<wire::ListMoves<'_>>(table)?;
+        let is_asked = |it: &&Topic| {
+            it.id > request.after() && request.topic().is_none_or(|name| name == it.settings.name)
+        };
+        let (mut topics, mut moves) = (Vec::new(), 0);
+        for topic in cx.state.registry.moving().filter(is_asked) {
+            topics.push(topic.clone());
+            moves += topic.settings.moves().count();
+            if moves >= PAGE_MOVES {
+                break;
+            }
+        }
+        let (settings, shards) = (cx.config.moves, cx.config.shards);
+        cx.answer(asker, out, |fbb| {
+            let topics: Vec<_> =
+                topics.iter().map(|it| self.write(fbb, it, request.id())).collect();
+            let args = wire::ListMovesAnswerArgs {
+                topics: Some(fbb.create_vector(&topics)),
+                more: moves >= PAGE_MOVES,
+                shards,
+                rate: settings.rate,
+                max_moves: settings.at_once,
+                release_ms: settings.release_ms,
+                freeze_ms: settings.freeze_ms,
+            };
+            wire::ListMovesAnswer::create(fbb, &args)
+        });
+        Ok(())
+    }
+
+    /// Writes the move with this id, or with 0 all of them without their ids.
+    fn write<'a>(
+        &self,
+        fbb: &mut FlatBufferBuilder<'a>,
+        topic: &Topic,
+        id: u64,
+    ) -> WIPOffset<wire::MovingTopic<'a>> {
+        let mut moves = Vec::new();
+        for entry in
+            topic.settings.moves().filter(|it| it.is_outgoing() && (id == 0 || it.id == id))
+        {
+            let report = self.0.get(&entry.id).map(
+                |Report { left_bytes, waits_for, has_failed, .. }| {
+                    let waits_for = Some(fbb.create_string(waits_for));
+                    let args = wire::ReportMoveArgs {
+                        id,
+                        left_bytes: *left_bytes,
+                        waits_for,
+                        has_failed: *has_failed,
+                    };
+                    wire::ReportMove::create(fbb, &args)
+                },
+            );
+            let speed = self.0.get(&entry.id).map_or(0, |it| it.speed);
+            let entry = Some(Move { id, ..entry.clone() }.write(fbb));
+            moves.push(wire::ListedMove::create(
+                fbb,
+                &wire::ListedMoveArgs { entry, report, speed },
+            ));
+        }
+        let args = wire::MovingTopicArgs {
+            name: Some(fbb.create_string(&topic.settings.name)),
+            id: topic.id,
+            life: topic.origin.life,
+            places: if id == 0 { None } else { topic.settings.places().write(fbb) },
+            moves: Some(fbb.create_vector(&moves)),
+        };
+        wire::MovingTopic::create(fbb, &args)
+    }
+}

@@ -1,0 +1,20 @@
+//! Moves a queue to another broker (`docs/internals/moves.md`).
+//!
+//! The home shard records the `steps`. The queue's shard on the source serves the `export`, and the one
+//! on the target the `import`. The source's [`Mover`] carries the requests between them.
+//!
+//! Invariants:
+//! - promise: one-place. Only the source decides, and only while the queue is frozen and the target
+//!   has all of it durably;
+//! - every request names the state that it expects, so a late or repeated one changes nothing.
+
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod list;
+mod mover;
+mod requests;
+mod steps;
+
+pub use crate::topic_moves::Move;
+pub use mover::Mover;
+pub use requests::{Failure, Link};

@@ -1,0 +1,321 @@
+//! The steps of a move on the home shard. Each is a change of its topic.
+
+use crate::context::Context;
+use crate::format::Format;
+use crate::peer::{Change, Origin, TopicSettings};
+use crate::request::{Handled, Refuse, ReplyTo, nothing, read, refuse};
+use crate::seam::{Memory, Outbox};
+use crate::state::registry::Topic;
+use crate::topic_moves::{Move, TopicMoves};
+use crate::topics::admin::{check_queues, find_topic};
+use crate::topics::changes::Changes;
+use ringmq_schema::error::Status;
+use ringmq_schema::limits::{BROKER_NAME_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
+use ringmq_schema::moves::{self as wire, AcceptMoveAnswer, AcceptMoveAnswerArgs, Stage};
+use ringmq_schema::names;
+use ringmq_schema::placement::mix;
+use ringmq_schema::places::{Place, Places};
+use std::sync::Arc;
+
+impl Changes {
+    pub(crate) fn begin_moves<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<wire::BeginMoves<'_>>(table)?;
+        let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
+        let (wanted, count) = (request.moves().ok_or_else(nothing)?, topic.settings.read_queues);
+        if names::is_per_shard(request.topic()) {
+            check_mergeable(cx, &topic.settings)?;
+        } else {
+            check_fixed(cx, &topic.settings)?;
+            moves.places = moves.places.with_own(&moves.broker, count, topic.id);
+        }
+        for entry in wanted {
+            let Move { name, peer, bytes, .. } = read_move(&entry)?;
+            let Place { generation, host, number } = moves.places.place(&name.0, name.1);
+            let queue = format!("queue {}/{}/{}", request.topic(), name.0, name.1);
+            let is_here = moves.places.name(&moves.broker, count, number).as_ref() == Some(&name);
+            match moves.at(number) {
+                // The request is repeated.
+                _ if host == peer => continue,
+                _ if !is_here => {
+                    let text = format!("{queue} is not on broker {}", moves.broker);
+                    return Err(refuse(Status::NotFound, text));
+                }
+                Some(known) if known.peer == peer => continue,
+                Some(known) => {
+                    let text = format!("{queue} is already moving to {}", known.peer);
+                    return Err(refuse(Status::BadRequest, text));
+                }
+                None => {}
+            }
+            let (id, generation) = (new_id(cx, number), generation.saturating_add(1));
+            let stage = Stage::Copying;
+            let entry = Move {
+                id,
+                name,
+                generation,
+                number,
+                peer,
+                stage,
+                round: 0,
+                end: 0,
+                cutoff_ms: 0,
+                bytes,
+            };
+            moves.list.push(Arc::new(entry));
+        }
+        if names::is_per_shard(request.topic()) && moves.list.len() != count as usize {
+            let text = format!("the {count} queues of {} only move together", request.topic());
+            return Err(refuse(Status::BadRequest, text));
+        }
+        check_size(&moves, request.topic())?;
+        self.record(cx, topic, moves, asker, out);
+        Ok(())
+    }
+
+    pub(crate) fn cancel_moves<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let name = read::<wire::CancelMoves<'_>>(table)?.topic();
+        let (topic, mut moves) = self.moving_topic(cx, name)?;
+        // A queue that was merged stays closed until its topic is removed, so the others follow it.
+        if !names::is_per_shard(name) || moves.list.iter().all(|it| it.is_undecided()) {
+            moves
+                .list
+                .clone()
+                .iter()
+                .filter(|it| it.is_undecided())
+                .for_each(|it| moves.cancel(it));
+        }
+        self.record(cx, topic, moves, asker, out);
+        Ok(())
+    }
+
+    pub(crate) fn step_move<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<wire::StepMove<'_>>(table)?;
+        let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
+        let mut entry =
+            expected(Some(&moves), request.id(), (request.stage(), request.round()))?.clone();
+        let is_merged = names::is_per_shard(request.topic());
+        match (entry.stage, request.next()) {
+            (Stage::Copying, Stage::Copying) => {
+                moves.cancel(&entry);
+                (entry.id, entry.generation) =
+                    (new_id(cx, entry.number), entry.generation.saturating_add(2));
+                entry.round += 1;
+            }
+            (Stage::Releasing, Stage::Frozen) => entry.round += 1,
+            (Stage::Frozen, Stage::Given) if request.peer_number() < QUEUES_PER_TOPIC_MAX => {
+                let lead_ms = cx.config.moves.timer_lead_ms;
+                entry.cutoff_ms = cx.delays_go_by().wall_ms.saturating_add_unsigned(lead_ms);
+                entry.end = request.end();
+                if !is_merged {
+                    let (host, number) = (Arc::clone(&entry.peer), request.peer_number());
+                    let place = Place { generation: entry.generation, host, number };
+                    moves.places = moves.places.with_place(&entry.name, &place);
+                }
+            }
+            (Stage::Copying, Stage::Releasing)
+            | (Stage::Releasing | Stage::Frozen, Stage::Copying)
+            | (Stage::Given, Stage::Waiting | Stage::Forwarding)
+            | (Stage::Waiting, Stage::Forwarding)
+            | (Stage::Forwarding, Stage::Done) => {}
+            (from, to) => {
+                let text = format!("a move cannot go from {from:?} to {to:?}");
+                return Err(refuse(Status::BadRequest, text));
+            }
+        }
+        entry.stage = request.next();
+        moves.list.retain(|it| it.id != request.id());
+        if is_merged || entry.stage != Stage::Done {
+            moves.list.push(Arc::new(entry));
+        }
+        if is_merged && moves.list.iter().all(|it| it.stage == Stage::Done) {
+            // Without a stamp, other brokers do not hear of the deletion.
+            let change = Change::TopicDeleted { id: topic.id };
+            self.change(cx, Origin::default(), change, Some(asker), out);
+        } else {
+            self.record(cx, topic, moves, asker, out);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn accept_move<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<wire::AcceptMove<'_>>(table)?;
+        let (name, entry) = (request.topic(), read_move(&request.entry())?);
+        if entry.is_undecided() && cx.state.registry.is_drained() {
+            let text = format!("broker {} is drained, and accepts no queues", cx.config.broker);
+            return Err(refuse(Status::NotWritable, text));
+        }
+        if names::is_per_shard(name) && names::check_topic(name).is_ok() {
+            let settings = TopicSettings { name: name.to_owned(), ..cx.group_topic("", true) };
+            self.ensure_topic(cx, settings, out);
+        }
+        let (topic, mut moves) = self.moving_topic(cx, name)?;
+        let number = match names::is_per_shard(name) {
+            true => entry.number % u32::from(cx.config.shards),
+            false => accept(cx, &topic, &mut moves, &request, entry)?,
+        };
+        let run_bytes_max = u32::try_from(cx.log.run_bytes_max()).unwrap_or(u32::MAX);
+        let args = AcceptMoveAnswerArgs {
+            topic: topic.id,
+            number,
+            shards: cx.config.shards,
+            run_bytes_max,
+        };
+        if topic.settings.clone().with_moves(moves.clone()) == topic.settings {
+            self.check_confirmed(name)?;
+            cx.answer(asker, out, |fbb| AcceptMoveAnswer::create(fbb, &args));
+            return Ok(());
+        }
+        self.record(cx, topic, moves, asker, out);
+        let mut frame = Vec::new();
+        cx.frames.answer(&mut frame, asker.opcode, asker.correlation, 0, |fbb| {
+            AcceptMoveAnswer::create(fbb, &args)
+        });
+        self.respond_with(frame);
+        Ok(())
+    }
+
+    /// A topic that can be changed at this moment. Moving queues away also works on a full disk.
+    fn moving_topic<M: Memory>(
+        &self,
+        cx: &Context<M>,
+        name: &str,
+    ) -> Result<(Topic, TopicMoves), Refuse> {
+        self.check_home_for_relief(cx)?;
+        cx.check_unstaged(name)?;
+        cx.check_format(Format::MOVES)?;
+        let topic = find_topic(cx, name)?;
+        Ok((topic.clone(), topic.settings.moves_on(&cx.config.broker)))
+    }
+
+    fn record<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        topic: Topic,
+        moves: TopicMoves,
+        asker: ReplyTo,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let change = Change::Topic { id: topic.id, settings: topic.settings.with_moves(moves) };
+        self.change(cx, topic.origin, change, Some(asker), out);
+    }
+}
+
+/// Returns the number that a queue has here, or reserves one.
+fn accept<M: Memory>(
+    cx: &Context<M>,
+    topic: &Topic,
+    moves: &mut TopicMoves,
+    request: &wire::AcceptMove<'_>,
+    entry: Move,
+) -> Result<u32, Refuse> {
+    let Topic { settings, origin, .. } = topic;
+    check_fixed(cx, settings)?;
+    if origin.life != request.life() {
+        let text = format!("topic {} was deleted and created again", settings.name);
+        return Err(refuse(Status::UnknownTopic, text));
+    }
+    let theirs =
+        Places::read(request.places()).map_err(|e| refuse(Status::BadRequest, e.to_string()))?;
+    moves.places =
+        moves.places.merged(&theirs).with_own(&moves.broker, settings.read_queues, topic.id);
+    *moves = moves.clone().settled();
+    let place = moves.places.place(&entry.name.0, entry.name.1);
+    if !entry.is_undecided() && place.host == moves.broker {
+        return Ok(place.number);
+    }
+    if !entry.is_undecided() || place.generation >= entry.generation {
+        return Err(refuse(Status::Fenced, format!("the queue is on broker {}", place.host)));
+    }
+    if let Some(known) = moves.with_id(entry.id) {
+        return Ok(known.number);
+    }
+    let number = moves.next_number;
+    if number >= QUEUES_PER_TOPIC_MAX {
+        let text =
+            format!("topic {} has used all {number} queue numbers of the broker", settings.name);
+        return Err(refuse(Status::TooMany, text));
+    }
+    check_queues(cx, &TopicSettings { read_queues: number + 1, ..settings.clone() })?;
+    moves.next_number += 1;
+    moves.list.push(Arc::new(Move { number, peer: place.host, stage: Stage::Incoming, ..entry }));
+    check_size(moves, &settings.name)?;
+    Ok(number)
+}
+
+/// The move that a request names, if it still has this stage and round.
+pub(super) fn expected(
+    moves: Option<&TopicMoves>,
+    id: u64,
+    state: (Stage, u32),
+) -> Result<&Move, Refuse> {
+    let found =
+        moves.and_then(|moves| moves.with_id(id)).filter(|it| (it.stage, it.round) == state);
+    found.ok_or_else(|| refuse(Status::Fenced, "the move has ended, or is at another step"))
+}
+
+fn read_move(table: &wire::Move<'_>) -> Result<Move, Refuse> {
+    let is_name = |name: &str| (1..=BROKER_NAME_BYTES_MAX).contains(&name.len());
+    let entry = Move::read(table).filter(|it| is_name(&it.peer) && is_name(&it.name.0));
+    entry
+        .ok_or_else(|| refuse(Status::BadRequest, "the move has an invalid broker, queue or stage"))
+}
+
+/// The target keeps its cursor under this id, among the producers. Clients cannot guess it.
+fn new_id<M: Memory>(cx: &Context<M>, number: u32) -> u64 {
+    let parts = [cx.state.registry.staged_version(), cx.now.mono_us, number.into()];
+    parts.into_iter().fold(mix(cx.config.log_id), |id, part| mix(id ^ part)).max(1)
+}
+
+fn check_fixed<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
+    let text = || format!("topic {} is not fixed on broker {}", settings.name, cx.config.broker);
+    settings.layout.as_ref().map(drop).ok_or_else(|| refuse(Status::BadRequest, text()))
+}
+
+/// Retries and dead letters leave last: other queues would need them.
+fn check_mergeable<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
+    let registry = &cx.state.registry;
+    let has_queues = |it: &TopicSettings| it.read_queues > 0 || it.moves().next().is_some();
+    let mut fixed = registry.topics().map(|it| &it.settings).filter(|it| it.layout.is_some());
+    if registry.is_drained() && !fixed.any(has_queues) {
+        return Ok(());
+    }
+    let text =
+        format!("{} moves only when its broker is retired, after all other queues", settings.name);
+    Err(refuse(Status::BadRequest, text))
+}
+
+fn check_size(moves: &TopicMoves, topic: &str) -> Handled {
+    let is_first = |it: &&Arc<Move>| moves.places.place(&it.name.0, it.name.1).generation == 0;
+    let moved = moves.places.moved().count() + moves.list.iter().filter(is_first).count();
+    if moved <= MOVED_QUEUES_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "{moved} queues of topic {topic} would have moved; the limit is {MOVED_QUEUES_MAX}"
+    );
+    Err(refuse(Status::TooMany, text))
+}

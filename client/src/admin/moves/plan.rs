@@ -1,0 +1,424 @@
+//! Asks the cluster what it holds, and makes plans from that. Nothing here changes anything.
+
+use super::QueueMove;
+use super::balance::{Balance, Item};
+use crate::admin::{Admin, BrokerStatus, QueueStats, TopicDescription};
+use crate::boxed::BoxFuture;
+use crate::error::{Error, ErrorKind, Result};
+use crate::types::Queue;
+use ringmq_schema::client::ListClientsAnswer;
+use ringmq_schema::frame::FEATURE_MOVES;
+use ringmq_schema::limits::MOVED_QUEUES_MAX;
+use ringmq_schema::names;
+use ringmq_units::{Precision, format_bytes};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+const PLAN: &str = "plan moves";
+
+/// Which queues are to move. [`Admin::begin_moves`] carries it out.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MovePlan {
+    /// Sorted by queue. Queues that are moving already are left out.
+    pub moves: Vec<PlannedMove>,
+    /// Topics that become [fixed](Admin::fix_topic), which cannot be undone.
+    pub fixes: Vec<String>,
+    /// Why the plan is refused. Remove those that you accept.
+    pub obstacles: Vec<Obstacle>,
+    pub(super) retires: Option<String>,
+}
+
+/// One queue of a [`MovePlan`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlannedMove {
+    /// The queue.
+    pub queue: Queue,
+    /// The broker that has it.
+    pub from: String,
+    /// The broker that is to get it.
+    pub to: String,
+    /// Its size.
+    pub bytes: u64,
+}
+
+/// A reason to refuse a [`MovePlan`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Obstacle {
+    /// What is wrong, and what helps.
+    pub reason: String,
+    /// The moves would succeed, at the cost that `reason` names.
+    pub can_be_forced: bool,
+}
+
+/// A connected master.
+struct Host {
+    status: BrokerStatus,
+    is_drained: bool,
+    has_failed: bool,
+    /// With offline ones, and only those that are in sync.
+    replicas: (usize, usize),
+    free_bytes: u64,
+    /// Defaults; the greatest values for no limit.
+    retention: (Duration, u64),
+    topics: BTreeMap<String, TopicDescription>,
+    /// Topics with messages, also delayed and half ones.
+    used: BTreeSet<String>,
+}
+
+struct Survey {
+    hosts: Vec<Host>,
+    offline: Vec<String>,
+    moving: Vec<QueueMove>,
+    /// Older servers and clients.
+    obstacles: BTreeSet<Obstacle>,
+}
+
+impl Admin {
+    /// Plans to spread these topics over the brokers that are not drained, in proportion to their shards.
+    /// Without names: all fixed topics, except those of the gateways.
+    pub async fn plan_rebalance(&self, topics: &[&str]) -> Result<MovePlan> {
+        let mut survey = self.survey().await?;
+        let mut names: BTreeSet<&str> = topics.iter().copied().collect();
+        if topics.is_empty() {
+            let all = survey.hosts.iter().flat_map(|host| host.topics.values());
+            names.extend(
+                all.filter(|it| it.fixed && !names::is_reserved(&it.name)).map(|it| &*it.name),
+            );
+        }
+        check_movable(&names)?;
+        let queues = self.queues_of(&survey, names).await?;
+        let mut balance = survey.balance(&queues, |_| true)?;
+        balance.even_out();
+        survey.require_online();
+        Ok(survey.plan(&queues, &balance))
+    }
+
+    /// Plans to move everything off a broker: to these brokers or, without names, to all that are not
+    /// drained. An empty topic that other brokers have too needs no move.
+    pub async fn plan_retirement(&self, broker: &str, to: &[&str]) -> Result<MovePlan> {
+        let mut survey = self.survey().await?;
+        let at = survey.find(broker)?;
+        to.iter().try_for_each(|name| survey.find(name).map(drop))?;
+        let (hosts, source) = (&survey.hosts, &survey.hosts[at]);
+        let is_needed = |topic: &&TopicDescription| {
+            let name = &topic.name;
+            let stays = |host: &Host| {
+                host.name() != broker && !host.is_drained && host.topics.contains_key(name)
+            };
+            match names::is_per_shard(name) {
+                true => source.used.contains(name),
+                false if topic.fixed || topic.latest_per_key || names::is_of_servers(name) => {
+                    topic.read_queues > 0
+                }
+                false => {
+                    hosts.iter().any(|host| host.used.contains(name)) || !hosts.iter().any(stays)
+                }
+            }
+        };
+        let names = source.topics.values().filter(is_needed).map(|it| &*it.name).collect();
+        let queues = self.queues_of(&survey, names).await?;
+        let is_named =
+            |host: &Host| host.name() != broker && (to.is_empty() || to.contains(&host.name()));
+        let is_fit = |host: &Host| {
+            is_named(host) && host.replicas.1 >= source.replicas.0 && !host.has_failed
+        };
+        let mut balance =
+            survey.balance(&queues, is_fit).or_else(|_| survey.balance(&queues, is_named))?;
+        balance.evacuate(at, |topic| {
+            queues[topic].iter().any(|it| names::is_of_servers(&it.queue.topic))
+        });
+        if survey.moving.iter().any(|it| it.to == broker) {
+            survey.refuse(
+                format!("queues are moving to {broker}: wait for them, or cancel their moves"),
+                false,
+            );
+        }
+        Ok(MovePlan { retires: Some(broker.to_owned()), ..survey.plan(&queues, &balance) })
+    }
+
+    /// Plans to move these queues to a broker.
+    pub async fn plan_moves(&self, queues: &[Queue], to: &str) -> Result<MovePlan> {
+        let survey = self.survey().await?;
+        let (host, names) = (survey.find(to)?, queues.iter().map(|it| &*it.topic).collect());
+        check_movable(&names)?;
+        let all = self.queues_of(&survey, names).await?;
+        let mut balance = survey.balance(&all, |it| it.name() == to)?;
+        for queue in queues {
+            let mut items = all.iter().flatten().zip(balance.topics.iter_mut().flatten());
+            let text = "the topic has no such queue on a connected broker";
+            let missing = || Error::new(ErrorKind::NotFound, PLAN, text).on(queue.to_string());
+            items.find(|(it, _)| it.queue == *queue).ok_or_else(missing)?.1.host = host;
+        }
+        Ok(survey.plan(&all, &balance))
+    }
+
+    fn survey(&self) -> BoxFuture<'_, Result<Survey>> {
+        Box::pin(async move {
+            self.check_feature(PLAN, FEATURE_MOVES).await?;
+            let (masters, away) = (self.masters(PLAN).await?, self.brokers_away().await?);
+            let offline =
+                away.iter().filter(|it| it.broker_id == 0).map(|it| it.broker.clone()).collect();
+            let mut survey = Survey {
+                hosts: Vec::new(),
+                offline,
+                moving: self.moves().await?,
+                obstacles: BTreeSet::new(),
+            };
+            for status in masters {
+                for client in self.older_clients(&status).await? {
+                    survey.refuse(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
+                }
+                let lost = away.iter().filter(|it| it.broker == status.broker).count();
+                survey.hosts.push(self.host(status, lost).await?);
+            }
+            Ok(survey)
+        })
+    }
+
+    async fn older_clients(&self, broker: &BrokerStatus) -> Result<BTreeSet<String>> {
+        let mut older = BTreeSet::new();
+        for shard in 0..broker.shards {
+            for page in self.list_clients(&broker.broker, shard).await? {
+                for one in
+                    page.read::<ListClientsAnswer<'_>>(PLAN)?.connected().into_iter().flatten()
+                {
+                    let (name, address) =
+                        (one.name().unwrap_or_default(), one.address().unwrap_or_default());
+                    if one.registration().is_none()
+                        && one.features() & FEATURE_MOVES == 0
+                        && !name.starts_with(crate::admin::clients::BROKER_NAME)
+                    {
+                        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+                        older.insert(format!("{name:?} at {host}"));
+                    }
+                }
+            }
+        }
+        Ok(older)
+    }
+
+    async fn host(&self, status: BrokerStatus, offline_replicas: usize) -> Result<Host> {
+        let (shards, report) =
+            (self.shards(&status.broker).await?, self.broker_report(&status).await?);
+        let setting =
+            |key: &str| report.settings.iter().find(|it| it.key == key).map_or("", |it| &it.value);
+        let disks = 1 + setting("extra_data_dirs")
+            .split(',')
+            .filter(|it| it.contains(char::is_alphanumeric))
+            .count();
+        let free =
+            shards.iter().map(|it| it.disk_free_bytes.saturating_sub(it.disk_reserve_bytes)).min();
+        let slaves = shards.iter().map(|it| it.slaves.len()).max().unwrap_or(0);
+        let in_sync =
+            shards.iter().map(|it| it.slaves.iter().filter(|slave| slave.is_in_sync).count()).min();
+        let time = ringmq_units::duration(setting("retention")).ok().filter(|it| !it.is_zero());
+        let bytes = ringmq_units::bytes(setting("retention_bytes")).ok().filter(|it| *it > 0);
+        let used = self
+            .topic_figures(&status)
+            .await?
+            .into_iter()
+            .filter(|it| it.messages > it.handled || it.pending > 0);
+        Ok(Host {
+            is_drained: shards.iter().any(|it| it.drained),
+            has_failed: shards.iter().any(|it| it.failed.is_some()),
+            replicas: (
+                1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
+                1 + in_sync.unwrap_or(0),
+            ),
+            free_bytes: free.unwrap_or(0).saturating_mul(disks.min(shards.len()) as u64),
+            retention: (time.unwrap_or(Duration::MAX), bytes.unwrap_or(u64::MAX)),
+            used: used.map(|it| it.topic).collect(),
+            topics: self
+                .topics_of(&status.broker)
+                .await?
+                .into_iter()
+                .map(|it| (it.name.clone(), it))
+                .collect(),
+            status,
+        })
+    }
+
+    /// The queues of each topic, by number.
+    fn queues_of<'a>(
+        &'a self,
+        survey: &'a Survey,
+        topics: BTreeSet<&'a str>,
+    ) -> BoxFuture<'a, Result<Vec<Vec<QueueStats>>>> {
+        Box::pin(async move {
+            let mut all = Vec::new();
+            for topic in topics {
+                let mut queues = self.topic_stats(topic).await?;
+                queues.retain(|it| survey.find(it.queue.host()).is_ok());
+                queues.sort_by_key(|it| it.queue.number());
+                all.push(queues);
+            }
+            Ok(all)
+        })
+    }
+}
+
+fn check_movable(topics: &BTreeSet<&str>) -> Result<()> {
+    let text = "retries and dead letters move only when their broker is retired";
+    topics
+        .iter()
+        .find(|it| names::is_per_shard(it))
+        .map_or(Ok(()), |it| Err(Error::invalid(PLAN, text).on(*it)))
+}
+
+impl Host {
+    fn name(&self) -> &str {
+        &self.status.broker
+    }
+
+    /// How long and how much it keeps of a topic. It gets the settings of `like` if it has none yet.
+    fn keeps(&self, like: &TopicDescription) -> (Duration, u64) {
+        let topic = self.topics.get(&like.name).unwrap_or(like);
+        let bytes = Some(topic.retention_bytes).filter(|it| *it > 0);
+        (topic.retention.unwrap_or(self.retention.0), bytes.unwrap_or(self.retention.1))
+    }
+}
+
+impl Survey {
+    fn find(&self, broker: &str) -> Result<usize> {
+        self.hosts.iter().position(|it| it.name() == broker).ok_or_else(|| {
+            let (kind, text) = match self.offline.iter().any(|it| it == broker) {
+                true => (ErrorKind::Unreachable, "the broker is offline"),
+                false => (ErrorKind::NotFound, "the name servers know no broker with this name"),
+            };
+            Error::new(kind, PLAN, text).on(broker)
+        })
+    }
+
+    fn refuse(&mut self, reason: String, can_be_forced: bool) {
+        self.obstacles.insert(Obstacle { reason, can_be_forced });
+    }
+
+    fn require_online(&mut self) {
+        for broker in self.offline.clone() {
+            self.refuse(format!("broker {broker} is offline: start it, or remove it with `ringmq cluster forget`"), false);
+        }
+    }
+
+    /// The move that takes a queue away from its host.
+    fn move_of(&self, queue: &Queue) -> Option<&QueueMove> {
+        let is_it = |it: &&QueueMove| {
+            it.queue == *queue || it.queue.topic == queue.topic && names::is_per_shard(&queue.topic)
+        };
+        // A queue that has returned is not the one that its host still forwards for.
+        let leaves = |it: &&QueueMove| {
+            *it.from == **queue.host()
+                && !(it.stage == super::MoveStage::Forwarding && queue.has_moved())
+        };
+        self.moving.iter().filter(leaves).find(is_it)
+    }
+
+    /// Queues that are moving count where they go.
+    fn balance(
+        &self,
+        queues: &[Vec<QueueStats>],
+        may_get: impl Fn(&Host) -> bool,
+    ) -> Result<Balance> {
+        let shards =
+            |it: &Host| if may_get(it) && !it.is_drained { it.status.shards.into() } else { 0 };
+        let shards: Vec<u64> = self.hosts.iter().map(shards).collect();
+        if shards.iter().all(|it| *it == 0) {
+            return Err(Error::invalid(
+                PLAN,
+                "no broker can take the queues: it must be another one, online and not drained",
+            ));
+        }
+        let item = |it: &QueueStats| {
+            let host = self.move_of(&it.queue).map_or(&**it.queue.host(), |moving| &moving.to);
+            Ok(Item { host: self.find(host)?, bytes: it.bytes })
+        };
+        let topics = queues.iter().map(|topic| topic.iter().map(item).collect());
+        Ok(Balance::new(shards, topics.collect::<Result<_>>()?))
+    }
+
+    fn plan(mut self, queues: &[Vec<QueueStats>], balance: &Balance) -> MovePlan {
+        let (mut plan, mut found) = (MovePlan::default(), Vec::new());
+        for (topic, items) in queues.iter().zip(&balance.topics) {
+            let mut moved = topic.iter().filter(|it| it.queue.has_moved()).count();
+            for (QueueStats { queue, bytes, .. }, item) in topic.iter().zip(items) {
+                let from = self.find(queue.host()).ok().filter(|from| *from != item.host);
+                let Some(from) = from.filter(|_| self.move_of(queue).is_none()) else { continue };
+                let (from, to) = (&self.hosts[from], &self.hosts[item.host]);
+                let Some(described) = from.topics.get(&*queue.topic) else { continue };
+                let held = items.iter().filter(|it| it.host == item.host).map(|it| it.bytes).sum();
+                found.extend(compare(from, to, described, held));
+                moved += usize::from(!queue.has_moved());
+                if moved > MOVED_QUEUES_MAX {
+                    found.push((
+                        format!(
+                            "at most {MOVED_QUEUES_MAX} queues of topic {} can move",
+                            queue.topic
+                        ),
+                        false,
+                    ));
+                }
+                if !described.fixed && !names::is_per_shard(&queue.topic) {
+                    plan.fixes.push(described.name.clone());
+                }
+                let (from, to) = (from.name().to_owned(), to.name().to_owned());
+                plan.moves.push(PlannedMove { queue: queue.clone(), from, to, bytes: *bytes });
+            }
+        }
+        for host in
+            self.hosts.iter().filter(|host| plan.moves.iter().any(|it| it.to == host.name()))
+        {
+            let planned = plan.moves.iter().filter(|it| it.to == host.name()).map(|it| it.bytes);
+            let coming =
+                self.moving.iter().filter(|it| it.to == host.name()).map(|it| it.bytes_left);
+            let needed = planned.chain(coming).fold(0, u64::saturating_add);
+            if needed >= host.free_bytes {
+                let (name, needed, free) = (host.name(), size(needed), size(host.free_bytes));
+                found.push((format!("broker {name} would get {needed}, and has {free} above its minimum free space"), false));
+            }
+        }
+        found.into_iter().for_each(|(reason, can_be_forced)| self.refuse(reason, can_be_forced));
+        plan.fixes.dedup();
+        if !plan.fixes.is_empty() {
+            self.require_online();
+        }
+        plan.moves.sort_by(|a, b| a.queue.cmp(&b.queue));
+        plan.obstacles.extend(
+            self.obstacles.into_iter().filter(|it| !it.can_be_forced || !plan.moves.is_empty()),
+        );
+        plan
+    }
+}
+
+/// What would be worse for a topic on a broker that then holds `held` bytes of it, and whether that can be forced.
+fn compare(from: &Host, to: &Host, topic: &TopicDescription, held: u64) -> Vec<(String, bool)> {
+    let (source, target, name) = (from.name(), to.name(), &topic.name);
+    let (mut found, (time, bytes)) = (Vec::new(), to.keeps(topic));
+    for failed in [from, to].into_iter().filter(|it| it.has_failed) {
+        found.push((format!("a shard of broker {} has failed", failed.name()), false));
+    }
+    if to.replicas.1 < from.replicas.0 {
+        found.push((
+            format!(
+                "broker {target} has fewer replicas in sync ({}) than {source} has ({})",
+                to.replicas.1, from.replicas.0
+            ),
+            true,
+        ));
+    }
+    if time < from.keeps(topic).0 {
+        found.push((
+            format!("broker {target} has a shorter retention for {name} than {source}"),
+            true,
+        ));
+    }
+    if held > bytes && !topic.latest_per_key {
+        found.push((format!("broker {target} would have {} of {name}, and deletes what exceeds {}: raise the topic's retention_bytes", size(held), size(bytes)), true));
+    }
+    found
+}
+
+fn size(bytes: u64) -> String {
+    format_bytes(bytes, Precision::Fixed)
+}

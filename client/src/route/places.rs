@@ -1,0 +1,92 @@
+//! Translates between the names of queues, which applications see, and their places, which requests have.
+
+use super::{BrokerRoute, TopicRoute};
+use crate::types::Queue;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl TopicRoute {
+    /// All queues of the topic, sorted, also those of offline brokers. [`Queue::host`] says where each is.
+    pub fn queues(&self) -> Vec<Queue> {
+        let names = self
+            .created()
+            .into_iter()
+            .flat_map(|(broker, count)| (0..count).map(move |id| (broker, id)));
+        names.map(|(broker, id)| self.queue(broker, id)).collect()
+    }
+
+    /// The queues that are on a broker of this route.
+    pub fn queues_on<'a>(&'a self, on: &'a BrokerRoute) -> impl Iterator<Item = Queue> + 'a {
+        let hosted = self.places.hosted(&on.broker, on.read_queues);
+        hosted.map(|(_, (broker, id))| self.queue(&broker, id))
+    }
+
+    /// Whether queues of the topic have moved between brokers, or have begun to.
+    pub fn has_moves(&self) -> bool {
+        !self.places.is_empty()
+    }
+
+    /// How many queues were created on each broker.
+    fn created(&self) -> BTreeMap<&Arc<str>, u32> {
+        let routed = self.brokers.iter().chain(&self.away).map(|on| (&on.broker, on.read_queues));
+        let laid_out = self.layout().into_iter().flatten().map(|(broker, count)| (broker, *count));
+        let moved = self.places.moved().map(|((broker, id), _)| (broker, id + 1));
+        let mut counts = BTreeMap::new();
+        for (broker, count) in routed.chain(laid_out).chain(moved) {
+            let known = counts.entry(broker).or_default();
+            *known = self.places.own(broker).unwrap_or(count).max(*known);
+        }
+        counts
+    }
+
+    /// The queue with this name, at its present place.
+    pub(crate) fn queue(&self, broker: &Arc<str>, id: u32) -> Queue {
+        Queue::placed(&self.places, &self.topic, (Arc::clone(broker), id))
+    }
+
+    /// The queue with this number on a broker. `None`: it has left, or the route does not have it yet.
+    pub(crate) fn queue_at(&self, host: &str, number: u32) -> Option<Queue> {
+        let on = self.master(host)?;
+        // Until a topic is fixed, new numbers can only be the broker's own queues.
+        let count = if self.layout.is_some() { on.read_queues } else { u32::MAX };
+        Queue::at(&self.places, &self.topic, (&on.broker, count), number)
+    }
+
+    /// See [`Queue::life`].
+    pub(crate) fn life_of(&self, queue: &Queue) -> Option<u32> {
+        let queue = self.queue(&queue.broker, queue.id);
+        Some(queue.life(self.master(queue.host())?.topic_id))
+    }
+
+    /// The route as if no queue had moved. A broker counts as connected while one of its queues is.
+    /// One that does not have the topic any more has 0 shards.
+    pub(crate) fn by_name(&self) -> TopicRoute {
+        let mut named = TopicRoute { places: Default::default(), ..self.clone() };
+        let Some(any) = self.brokers.iter().chain(&self.away).next().filter(|_| self.has_moves())
+        else {
+            return named;
+        };
+        for (name, count) in
+            self.created().into_iter().filter(|(name, _)| self.places.own(name).is_some())
+        {
+            let hosts: BTreeSet<_> =
+                (0..count).map(|id| self.places.place(name, id).host).collect();
+            let online = hosts.iter().find_map(|host| self.master(host));
+            let entry = BrokerRoute {
+                broker: Arc::clone(name),
+                broker_id: 0,
+                shards: self.master(name).map_or(0, |own| own.shards),
+                topic_id: self.places.topic_id(name).unwrap_or(0),
+                read_queues: count,
+                write_queues: self.fixed_queues_of(name),
+                ..online.unwrap_or(any).clone()
+            };
+            named.brokers.retain(|on| on.broker != *name);
+            named.away.retain(|on| on.broker != *name);
+            let is_online = online.is_some() || count == 0;
+            if is_online { &mut named.brokers } else { &mut named.away }.push(entry);
+        }
+        named.brokers.sort_by(|a, b| a.broker.cmp(&b.broker));
+        named
+    }
+}
