@@ -25,7 +25,7 @@ struct Suite {
     is_simulated: bool,
 }
 
-const SUITES: [Suite; 5] = [
+const SUITES: [Suite; 6] = [
     Suite {
         title: "simulated brokers",
         program: "sim",
@@ -64,6 +64,14 @@ const SUITES: [Suite; 5] = [
         test: "functions_skip_nothing_through_deploys_faults_and_crashes",
         prefix: "functions: ",
         batch: 50,
+        is_simulated: true,
+    },
+    Suite {
+        title: "simulated moves",
+        program: "sim",
+        test: "a_moved_queue_is_whole_in_one_place",
+        prefix: "moves: ",
+        batch: 100,
         is_simulated: true,
     },
 ];
@@ -284,6 +292,7 @@ real processes: 2 seeds, 4 rounds, 590 acknowledged, 4 lost; failures: 1
     replay: RINGMQ_CHAOS_SEED=2 RINGMQ_CHAOS_ROUNDS=3 cargo test --workspace --test live pairs_of_faults_lose_nothing -- --nocapture
 simulated clusters: 0 seeds; failures: 0
 simulated functions: 0 seeds; failures: 0
+simulated moves: 0 seeds; failures: 0
 ";
         assert_eq!(report(&tallies), expected);
     }

@@ -8,7 +8,8 @@
 //! - [`planted`]: faults of the seam, planted to see the judge at work;
 //! - [`replicas`]: another world, of a master and its slaves, with a judge of its own;
 //! - [`cluster`]: a third, of brokers that are drained, added and killed under ordered traffic;
-//!   [`cluster::functions`] deploys filter functions on such brokers.
+//!   [`cluster::functions`] deploys filter functions on such brokers, and [`cluster::moves`] moves
+//!   queues between replica sets.
 //!
 //! What a run is about follows from the last digit of its seed: see [`plan::Scene`].
 //!

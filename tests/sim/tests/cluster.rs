@@ -2,6 +2,7 @@
 //! which seeds are run, and `RINGMQ_SIM_SEED` replays one.
 
 use crate::replicas::number;
+use ringmq_sim::cluster::moves;
 use ringmq_sim::cluster::{Bug, functions, run};
 
 /// promise: fifo
@@ -47,5 +48,33 @@ fn planted_bugs_of_functions_are_caught() {
     for bug in [Bug::FaultIsNoMatch, Bug::MarksSurviveDeploy, Bug::StartsConfirmed] {
         let mut found = (1..=40).filter_map(|seed| functions::run(seed, Some(bug)).err());
         assert!(found.any(|it| it.0.starts_with("wrongly skipped")), "{bug:?} is not caught");
+    }
+}
+
+#[test]
+fn a_moved_queue_is_whole_in_one_place() {
+    let only = number("RINGMQ_SIM_SEED");
+    let first = only.or(number("RINGMQ_SIM_FIRST")).unwrap_or(1);
+    let count = only.map_or(number("RINGMQ_SIM_SEEDS").unwrap_or(100), |_| 1);
+    let clean =
+        |seed| moves::run(seed, None).unwrap_or_else(|it| panic!("moves: seed {seed}: {it}"));
+    let all: Vec<_> = (first..first + count).map(clean).collect();
+    assert_eq!(all[0], clean(first), "a seed replays");
+    let sum = |of: fn(&moves::Outcome) -> u64| all.iter().map(of).sum::<u64>();
+    let (moved, sent) = (sum(|it| it.moves), sum(|it| it.acknowledged));
+    let (crashes, failovers) = (sum(|it| it.crashes), sum(|it| it.failovers));
+    ringmq_sim::say(format_args!(
+        "moves: {count} seeds, {moved} moves, {sent} acknowledged, {crashes} crashes, {failovers} failovers"
+    ));
+    assert!(only.is_some() || moved >= 3 * count && sent >= 30 * count && failovers > 0);
+}
+
+#[test]
+fn planted_bugs_of_moves_are_caught() {
+    for bug in moves::Bug::ALL {
+        let found = (1..=300).find_map(|seed| Some((seed, moves::run(seed, Some(bug)).err()?)));
+        let (seed, found) = found.unwrap_or_else(|| panic!("{bug:?} is not caught"));
+        assert!(moves::run(seed, None).is_ok(), "seed {seed} fails without {bug:?} too");
+        ringmq_sim::say(format_args!("{bug:?} is caught by seed {seed}: {found}"));
     }
 }

@@ -169,7 +169,7 @@ pub(super) fn whole(bytes: &[u8]) -> Verdict<Frame<'_>> {
 }
 
 /// Returns what the shard is told of the action's end.
-fn carry_out<'a>(
+pub(super) fn carry_out<'a>(
     disk: &mut Disk,
     action: Action<SimBlock>,
 ) -> Verdict<Option<Input<'a, SimBlock>>> {
@@ -204,6 +204,10 @@ fn carry_out<'a>(
         Action::Punch { position, bytes } => {
             run(Op::Punch { position, bytes })?;
             Input::Punched { position, result: Ok(()) }
+        }
+        Action::WritePage { block, bytes } => {
+            run(Op::WritePage { block, bytes })?;
+            Input::PageWritten { result: Ok(()) }
         }
         Action::Retire { base } => return run(Op::Retire { base }).map(|_| None),
         Action::RaiseFormat(_) | Action::Settings(_) => return Ok(None),

@@ -9,6 +9,7 @@
 
 mod broker;
 pub mod functions;
+pub mod moves;
 mod topic;
 
 use crate::disk::CrashKind;

@@ -1,0 +1,104 @@
+//! Bugs that the world must notice. They are planted between the cores and their disks or network.
+
+use super::super::broker::whole;
+use super::wire::Call;
+use super::{World, request};
+use crate::Verdict;
+use crate::memory::SimBlock;
+use ringmq_core::Block;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::moves::{self as wire, Stage};
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::places::Place;
+use ringmq_schema::record::{FLAG_MOVED, HEADER_BYTES, records};
+use ringmq_schema::zerocopy::IntoBytes;
+use std::rc::Rc;
+
+/// A mistake in moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    /// Replay takes the positions in imported messages for those of its own log.
+    ForeignPositions,
+    /// A queue that returns opens under its first number, with what was stored there.
+    NumberUsedAgain,
+    /// A send with a stale route reaches another queue of the broker.
+    StaleRouteAccepted,
+    /// A target that has heard nothing opens its copy.
+    OpensOnTimeout,
+}
+
+impl Bug {
+    /// All of them.
+    pub const ALL: [Bug; 4] =
+        [Bug::ForeignPositions, Bug::NumberUsedAgain, Bug::StaleRouteAccepted, Bug::OpensOnTimeout];
+}
+
+/// Removes the mark from the imported messages of a write unit.
+pub(super) fn unmark(block: &mut Rc<SimBlock>) {
+    let mut bytes = block.bytes().to_vec();
+    for found in records(block.bytes()).flatten() {
+        let mut header = *found.header;
+        header.flags = (header.flags.get() & !FLAG_MOVED).into();
+        header.seal();
+        bytes[found.at..found.at + HEADER_BYTES].copy_from_slice(header.as_bytes());
+    }
+    *block = Rc::new(SimBlock::holding(bytes));
+}
+
+impl World {
+    pub(super) fn use_number_again(&self, call: &mut Call) -> Option<()> {
+        let frame =
+            whole(&call.frame).ok().filter(|it| it.header.opcode() == Some(Opcode::StepMove))?;
+        let step = read_table::<wire::StepMove<'_>>(frame.table)
+            .ok()
+            .filter(|it| it.next() == Stage::Given)?;
+        let mut moves = self.sets[self.index(&call.to)].announced[step.topic()].settings.moves();
+        let peer_number = moves.find(|it| it.id == step.id() && it.peer == it.name.0)?.name.1;
+        call.frame = request(Opcode::StepMove, 0, &[], |fbb| {
+            let (id, stage, round, next, end) =
+                (step.id(), step.stage(), step.round(), step.next(), step.end());
+            let topic = Some(fbb.create_string(step.topic()));
+            wire::StepMove::create(
+                fbb,
+                &wire::StepMoveArgs { topic, id, stage, round, next, end, peer_number },
+            )
+        });
+        Some(())
+    }
+
+    /// Opens the copies whose source is offline.
+    pub(super) fn open_on_timeout(&mut self, at: usize) -> Verdict {
+        for (name, topic) in self.sets[at].announced.clone() {
+            let is_left = |it: &&ringmq_core::moves::Move| {
+                it.stage == Stage::Incoming && !self.sets[self.index(&it.peer)].is_online()
+            };
+            let Some(entry) = topic.settings.moves().find(is_left) else { continue };
+            let place = Place {
+                generation: entry.generation,
+                host: self.sets[at].name.clone(),
+                number: entry.number,
+            };
+            let places = topic.settings.places().with_place(&entry.name, &place);
+            self.ask((at, 0), Opcode::AcceptMove, &[], |fbb| {
+                let broker = Some(fbb.create_string(&entry.name.0));
+                let args = wire::MoveArgs {
+                    broker,
+                    peer: broker,
+                    queue: entry.name.1,
+                    stage: Stage::Given,
+                    ..Default::default()
+                };
+                let (topic, entry) =
+                    (Some(fbb.create_string(&name)), Some(wire::Move::create(fbb, &args)));
+                let args = wire::AcceptMoveArgs {
+                    topic,
+                    life: super::LIFE,
+                    places: places.write(fbb),
+                    entry,
+                };
+                wire::AcceptMove::create(fbb, &args)
+            })?;
+        }
+        Ok(())
+    }
+}
