@@ -185,6 +185,10 @@ impl Links {
         let view = self.view();
         let ready = (is_listed && self.shared.is_to_be_found(), self.is_dispensable(&view.topics));
         session.update(&self.config, ready, (&view.topics, &view.routes), out);
+        // The target of a move may be new, or get another master.
+        if !self.shared.moves.borrow().is_empty() {
+            session.watch_brokers();
+        }
         // A user may have been deleted while this broker was away.
         if self.shared.is_settled() {
             session.share(&lock(&self.shared.users), out);

@@ -22,6 +22,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const DOUBLINGS_MAX: u32 = 8;
 /// How often moves that wait for their turn are looked at.
 const TURN: Duration = Duration::from_millis(50);
+/// A move that has waited this long for its next attempt counts as queued, not as failing.
+const STALE: Duration = Duration::from_secs(2);
 /// Most connections to one shard of a broker.
 const CONNECTIONS_MAX: usize = 8;
 /// A connection that was idle for longer is not used: its broker may have closed it.
@@ -97,9 +99,20 @@ async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoi
             let pause =
                 if is_copying { PAUSE * (1 << entry.round.min(DOUBLINGS_MAX)) } else { PAUSE };
             let rests = failed.get(&entry.id).is_some_and(|(at, _)| at.elapsed() < pause);
-            if rests || is_copying && copying >= mover.at_once() || !running.insert(entry.id) {
+            if rests || running.contains(&entry.id) {
                 continue;
             }
+            if is_copying && copying >= mover.at_once() {
+                if let Some((at, reason)) = failed.get_mut(&entry.id)
+                    && !reason.is_empty()
+                    && at.elapsed() > pause + STALE
+                    && mover.requeue(entry.id).await.is_ok()
+                {
+                    reason.clear();
+                }
+                continue;
+            }
+            running.insert(entry.id);
             copying += usize::from(entry.is_undecided());
             let (mover, topic, entry) = (Rc::clone(&mover), topic.clone(), entry.clone());
             tasks.spawn_local(async move { (mover.advance(&topic, entry.id).await, topic, entry) });

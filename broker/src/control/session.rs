@@ -147,7 +147,13 @@ impl Session {
         }
     }
 
+    /// Asks for the list of brokers with the next heartbeat at the latest.
+    pub(super) fn watch_brokers(&mut self) {
+        self.until_brokers = self.until_brokers.min(1);
+    }
+
     /// Asks for the list of brokers.
+
     fn query_brokers(&mut self, out: &mut Vec<u8>) {
         self.until_brokers = BROKERS_BEATS;
         self.request(out, Opcode::QueryCluster, |fbb| {

@@ -105,6 +105,10 @@ fn look(executor: &Rc<Executor>) {
             slot.was_ready.set(true);
             executor.state.shard_is_ready();
         }
+        // Whoever sees this may stop the broker at once, which must then leave for good.
+        if shard.is_emptied() {
+            executor.state.control.publish(slot.number, shard.figures(), &slot.latency.borrow());
+        }
         let refuses = shard.refuses_messages();
         if executor.state.control.refuses(slot.number, refuses.clone()) {
             let shard = slot.number;

@@ -250,6 +250,7 @@ impl Admin {
                         queue,
                         offset: origin.offset,
                         in_place: true,
+                        attempts: 0,
                         ..Default::default()
                     };
                     let request = Request::new(Opcode::RetryLater, RETRY).shard(at.place.shard);

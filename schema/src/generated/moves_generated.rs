@@ -1661,7 +1661,7 @@ impl ::core::fmt::Debug for CancelMoves<'_> {
 pub enum ReportMoveOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// From a source to itself.
+/// From a source to itself. Without `waits_for`, the move is queued again.
 pub struct ReportMove<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }

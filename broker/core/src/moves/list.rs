@@ -43,8 +43,12 @@ impl Reports {
         out: &mut Outbox<M::Block>,
     ) -> Handled {
         let request = read::<wire::ReportMove<'_>>(table)?;
-        let waits_for =
-            request.waits_for().unwrap_or_default().chars().take(REASON_CHARS_MAX).collect();
+        cx.done(asker, out);
+        let Some(waits_for) = request.waits_for() else {
+            self.0.remove(&request.id());
+            return Ok(());
+        };
+        let waits_for = waits_for.chars().take(REASON_CHARS_MAX).collect();
         let (left_bytes, has_failed) = (request.left_bytes(), request.has_failed());
         let (now_us, known) =
             (cx.now.mono_us, self.0.get(&request.id()).filter(|_| !has_failed && left_bytes > 0));
@@ -62,7 +66,6 @@ impl Reports {
             let known: BTreeSet<u64> = outgoing(&cx.state.registry).map(|it| it.id).collect();
             self.0.retain(|id, _| known.contains(id));
         }
-        cx.done(asker, out);
         Ok(())
     }
 

@@ -56,6 +56,12 @@ impl<L: Link> Mover<L> {
         self.at_once.get() as usize
     }
 
+    /// Withdraws the failure of a move that only waits for its turn.
+    pub async fn requeue(&self, id: u64) -> Result<(), Failure> {
+        let caller = Caller { link: &self.link, source: &self.broker, deadline_us: None };
+        caller.report(id, 0, None, false).await
+    }
+
     /// Continues a move until it has ended. After a failure, it is to be called again.
     pub async fn advance(&self, topic: &str, id: u64) -> Result<(), Failure> {
         let caller = Caller { link: &self.link, source: &self.broker, deadline_us: None };
@@ -67,7 +73,7 @@ impl<L: Link> Mover<L> {
         let Some(listed) = run.caller.list(topic, id).await? else { return Ok(()) };
         run.listed = listed;
         run.thaw().await?;
-        run.caller.report(id, run.listed.left_bytes, &failed.reason, true).await?;
+        run.caller.report(id, run.listed.left_bytes, Some(&failed.reason), true).await?;
         if failed.status == Status::Corrupt && run.listed.entry.is_undecided() {
             run.caller.step(topic, &run.listed.entry, Stage::Copying, None).await?;
         }
@@ -291,7 +297,7 @@ impl<L: Link> Run<'_, L> {
         if self.mover.link.now_us() < self.report_due_us {
             return Ok(());
         }
-        self.caller.report(self.listed.entry.id, left_bytes, waits_for, false).await?;
+        self.caller.report(self.listed.entry.id, left_bytes, Some(waits_for), false).await?;
         self.report_due_us = self.mover.link.now_us() + REPORT_US;
         self.reload().await
     }

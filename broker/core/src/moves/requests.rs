@@ -164,11 +164,11 @@ impl<L: Link> Caller<'_, L> {
         &self,
         id: u64,
         left_bytes: u64,
-        waits_for: &str,
+        waits_for: Option<&str>,
         has_failed: bool,
     ) -> Attempt<()> {
         let sent = self.ask((self.source, HOME_SHARD), Opcode::ReportMove, &[], |fbb| {
-            let waits_for = Some(fbb.create_string(waits_for));
+            let waits_for = waits_for.map(|it| fbb.create_string(it));
             wire::ReportMove::create(
                 fbb,
                 &wire::ReportMoveArgs { id, left_bytes, waits_for, has_failed },

@@ -26,6 +26,15 @@ impl<M: Memory> Shard<M> {
         self.replicas.news(&self.cx)
     }
 
+    fn left_to_consume(&self) -> u64 {
+        self.lags.left_to_consume(&self.cx) + self.cx.state.delayed.all()
+    }
+
+    /// Whether the shard is drained and has nothing left to consume.
+    pub fn is_emptied(&self) -> bool {
+        self.cx.state.registry.is_drained() && self.left_to_consume() == 0
+    }
+
     /// Returns the shard's figures since it was opened.
     pub fn figures(&self) -> Figures {
         let log = self.cx.log.figures;
@@ -43,7 +52,7 @@ impl<M: Memory> Shard<M> {
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
             drained: self.cx.state.registry.is_drained(),
-            behind: self.lags.left_to_consume(&self.cx) + self.cx.state.delayed.all(),
+            behind: self.left_to_consume(),
             dead_letters_unhandled: self.lags.letters(),
             epoch: self.cx.log.epoch(),
             appended: self.cx.log.appended(),

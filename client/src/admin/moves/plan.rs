@@ -206,7 +206,7 @@ impl Admin {
         let setting =
             |key: &str| report.settings.iter().find(|it| it.key == key).map_or("", |it| &it.value);
         let disks = 1 + setting("extra_data_dirs")
-            .split(',')
+            .split(';')
             .filter(|it| it.contains(char::is_alphanumeric))
             .count();
         let free =

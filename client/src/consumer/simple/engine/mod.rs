@@ -554,6 +554,7 @@ impl Engine {
         let mut retry = RetryDeadline::new(wait);
         let _call = Counted::begin(self, |requests| &mut requests.calls);
         loop {
+            let routes = self.routes.changes();
             let places = self.places();
             let (mut failed, mut brought) = (Vec::new(), 0);
             let has_priorities = places.iter().any(|place| place.priority.is_some());
@@ -608,24 +609,24 @@ impl Engine {
                 .fold(deadline, Instant::min);
             let open: Vec<_> =
                 places.iter().filter(|place| self.resume_of(place).is_none()).cloned().collect();
-            let taken = self.wait(&open, max, until).await?;
+            let taken = self.wait(&open, max, until, routes).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }
         }
     }
 
-    /// Waits with long polls at all places, until a message comes, the time is over, or all
-    /// requests have ended.
+    /// Waits with long polls at all places, until a message comes, the time is over, all
+    /// requests have ended, or the `routes` from which the places were taken change.
     async fn wait(
         self: &Arc<Self>,
         places: &[Arc<TopicShard>],
         max: usize,
         deadline: Instant,
+        mut routes: tokio::sync::watch::Receiver<u64>,
     ) -> Result<Vec<Received>> {
         let _waiting = Counted::begin(self, |requests| &mut requests.waiting);
         places.iter().for_each(|place| self.lock().requests.forget_failure(&place.key()));
-        let epoch = self.routes.epoch();
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -641,7 +642,7 @@ impl Engine {
                     keys().any(|key| state.requests.has_more(&key)),
                 )
             };
-            if !taken.is_empty() || has_more || self.routes.epoch() != epoch {
+            if !taken.is_empty() || has_more {
                 return Ok(taken);
             }
             self.check_open()?;
@@ -653,9 +654,10 @@ impl Engine {
             } else {
                 return Ok(Vec::new());
             };
-            let waited = tokio::time::timeout_at(until.into(), changed).await;
-            if waited.is_err() {
-                return Ok(self.take(max));
+            tokio::select! {
+                () = changed => {}
+                _ = routes.changed() => return Ok(self.take(max)),
+                () = tokio::time::sleep_until(until.into()) => return Ok(self.take(max)),
             }
         }
     }
