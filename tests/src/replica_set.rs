@@ -24,6 +24,8 @@ use std::time::Duration;
 pub const SET: &str = "broker-a";
 /// The name of the second one.
 pub const SECOND_SET: &str = "broker-b";
+/// With the spare one, of replicas 6 to 8.
+pub const SETS: [&str; 3] = [SET, SECOND_SET, "broker-c"];
 /// The name servers' `return_wait`.
 pub const RETURN_WAIT: Duration = Duration::from_millis(500);
 /// The port for gRPC at the address of each gateway.
@@ -58,6 +60,7 @@ impl Server {
     fn index(self) -> usize {
         match self {
             Server::Names(number) => number,
+            Server::Replica(spare @ 6..) => 5 + spare,
             Server::Replica(number) => 3 + number,
             Server::Gateway(number) => 9 + number,
         }
@@ -106,7 +109,17 @@ impl ReplicaSet {
 
     /// The same with a second set, two gateways and access control. The client is a server of the cluster.
     pub fn with_gateways(folder: &Path) -> ReplicaSet {
+        ReplicaSet::secured(folder, 0)
+    }
+
+    /// The same with a third replica set, which [`ReplicaSet::start_all`] leaves out.
+    pub fn with_spare_set(folder: &Path) -> ReplicaSet {
+        ReplicaSet::secured(folder, 3)
+    }
+
+    fn secured(folder: &Path, spares: usize) -> ReplicaSet {
         let more = (3..6).map(Server::Replica).chain([0, 1].map(Server::Gateway));
+        let more = more.chain((6..6 + spares).map(Server::Replica));
         let mut set = ReplicaSet::of(folder, Server::ALL.into_iter().chain(more).collect());
         let key = folder.join("key");
         let made =
@@ -200,7 +213,8 @@ impl ReplicaSet {
 
     /// Starts all servers for the first time, and waits until the replicas are in sync.
     pub fn start_all(&mut self) {
-        self.servers().into_iter().for_each(|server| self.start(server));
+        let used = self.servers().into_iter().filter(|it| !matches!(it, Server::Replica(6..)));
+        used.for_each(|server| self.start(server));
         self.wait("a name server responds", |set| {
             let mut client = Client::builder(set.namesrv());
             if let Some(key) = &set.cluster_key {
@@ -240,7 +254,7 @@ impl ReplicaSet {
                 ("ringmq-namesrv", [args, slot.flags.clone()].concat())
             }
             Server::Replica(number) => {
-                let (set, number) = ([SET, SECOND_SET][number / 3], number % 3);
+                let (set, number) = (SETS[number / 3], number % 3);
                 let mut options = BrokerOptions::new(set, &directory);
                 options.namesrv = Server::NAMES.map(|it| self.address(it)).to_vec();
                 options.port = slot.address.port();

@@ -21,7 +21,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
-use traffic::Traffic;
+pub use traffic::Traffic;
 
 /// Later rounds meet what earlier ones left behind. With more of them, replays would take long.
 pub const ROUNDS_PER_SEED: u64 = 3;
@@ -227,7 +227,7 @@ fn spoil(set: &mut ReplicaSet, replica: Server, how: Damage, backup: &Path) {
 
 /// Judges what is acknowledged by now. What is missing gets `limit` to arrive. Delayed messages
 /// that are not due yet are left to the next round, if there is one.
-fn verdict(set: &mut ReplicaSet, traffic: &Traffic, is_last: bool, limit: Duration) -> Verdict {
+pub fn verdict(set: &mut ReplicaSet, traffic: &Traffic, is_last: bool, limit: Duration) -> Verdict {
     let (owed, begun) = (traffic.owed(is_last), Instant::now());
     loop {
         let is_over = begun.elapsed() > limit;

@@ -30,10 +30,11 @@ struct Ledger {
 
 /// See the module. Its tasks end with the runtime of the set.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Traffic(Arc<Mutex<Ledger>>);
+pub struct Traffic(Arc<Mutex<Ledger>>);
 
 impl Traffic {
-    pub(super) fn start(set: &mut ReplicaSet) -> Traffic {
+    /// Starts the producers and consumers of each kind.
+    pub fn start(set: &mut ReplicaSet) -> Traffic {
         let traffic = Traffic::default();
         for kind in Kind::ALL {
             set.wait("the traffic starts", |set| {
@@ -45,7 +46,7 @@ impl Traffic {
     }
 
     /// Waits until some more messages of each kind are acknowledged.
-    pub(super) fn wait_for_more(&self, set: &mut ReplicaSet) {
+    pub fn wait_for_more(&self, set: &mut ReplicaSet) {
         let counts = || self.ledger().acknowledged.each_ref().map(BTreeMap::len);
         let before = counts();
         set.wait("messages of each kind are acknowledged", |_| {

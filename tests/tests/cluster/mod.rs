@@ -11,3 +11,4 @@ mod name_servers;
 mod offline;
 mod offline_topics;
 mod outages;
+mod queue_moves;

@@ -31,6 +31,9 @@
 //! `log-format-6-flow-control` is of 0.3.0. `jobs` is a priority topic with a message of priority 1 and one of 2, `orders` has
 //! both rate limits, and so has the group `billing` its own.
 //!
+//! `log-format-7-moves` is of 0.3.0. The queue of `orders` came from the retired broker `first`, with the messages 0 to 9, of
+//! which `billing` has consumed four. It is about to move back.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -279,6 +282,22 @@ fn a_directory_with_priorities_and_rate_limits_opens_whole() {
         assert_eq!((orders.max_send_rate, orders.max_consume_rate), (Some(100), Some(200)));
         let billing = admin.describe_group("billing").await.unwrap().settings;
         assert_eq!((billing.max_consume_rate, billing.max_attempts), (Some(300), 4));
+    });
+}
+
+#[test]
+fn a_directory_with_moved_queues_opens_whole() {
+    opens_whole("log-format-7-moves", async |client| {
+        let queue = ringmq::Queue::new("orders", "first", 0);
+        wait_for_topic(client, "orders").await;
+        let records = client.admin().pull(&queue, 0, 99).await.unwrap().records;
+        assert_eq!(records.iter().map(text).collect::<String>(), "0123456789");
+        assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
+        let moves = client.admin().moves().await.unwrap();
+        assert!(
+            matches!(&moves[..], [one] if one.queue == queue && one.to == "first"),
+            "{moves:?}"
+        );
     });
 }
 

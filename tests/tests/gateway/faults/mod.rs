@@ -10,6 +10,7 @@
 
 mod amqp;
 mod judge;
+mod moves;
 mod mqtt;
 mod session;
 mod traffic;
@@ -40,8 +41,7 @@ const HEALING: Duration = Duration::from_secs(240);
 /// Runs at the same time. They wait most of the time.
 const AT_A_TIME: usize = 5;
 
-fn start(folder: &std::path::Path) -> ReplicaSet {
-    let mut set = ReplicaSet::with_gateways(folder);
+fn start_with(mut set: ReplicaSet) -> ReplicaSet {
     for server in set.servers() {
         set.add_flags(
             server,
@@ -56,7 +56,7 @@ fn start(folder: &std::path::Path) -> ReplicaSet {
                     "--lock-time=6s",
                     "--anonymous-user=grpc",
                     "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
-                     blue/one/#=blue-one;blue/many/#=blue-many",
+                     blue/one/#=blue-one;blue/many/#=blue-many;lamp=lamp",
                     // A subscriber that lags for seconds has to catch up from the log.
                     "--mqtt-waiting-max=4",
                     "--mqtt-unacknowledged-max=8",
@@ -160,8 +160,18 @@ fn run(
     healing: Duration,
     faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World),
 ) -> Verdict {
-    let (folder, mut random) = (tempfile::tempdir().unwrap(), Random::new(seed));
-    let mut set = start(folder.path());
+    let folder = tempfile::tempdir().unwrap();
+    run_on(start_with(ReplicaSet::with_gateways(folder.path())), seed, planted, healing, faults)
+}
+
+fn run_on(
+    mut set: ReplicaSet,
+    seed: u64,
+    planted: Option<Planted>,
+    healing: Duration,
+    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World),
+) -> Verdict {
+    let mut random = Random::new(seed);
     let world = World::new(&set, planted);
     std::thread::scope(|scope| {
         let _ends = world.ending();
