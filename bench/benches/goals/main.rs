@@ -43,6 +43,7 @@ mod subjects {
     mod lookup;
     mod memory;
     mod mirror;
+    mod moves;
     mod noise;
     mod one;
     mod padding;
@@ -126,6 +127,8 @@ mod subjects {
         Runtimes(runtimes::Options),
         /// A sync_master with one slave, against a single broker
         Replicas(replicas::Options),
+        /// A queue that moves to another broker: its speed, and what producers notice
+        Moves(moves::Options),
         /// Access control and TLS, against neither
         Access(access::Options),
         /// RocketMQ's Java client on RingMQ with a gateway, against RocketMQ
@@ -173,6 +176,7 @@ mod subjects {
                 Subject::Load(options) => load::run(place, options),
                 Subject::Idle(options) => idle::run(place, options),
                 Subject::Runtimes(options) => runtimes::run(place, options),
+                Subject::Moves(options) => moves::run(place, options),
                 Subject::Replicas(options) => replicas::run(place, options),
                 Subject::Access(options) => access::run(place, options),
                 Subject::Rocketmq(options) => rocketmq::run(place, options),

@@ -25,7 +25,7 @@ const DISK: &str = "the disk is the limit";
 const UNKNOWN: &str = "the cause has not been profiled";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 35] = [
+pub const SUBJECTS: [Subject; 36] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
@@ -88,6 +88,7 @@ pub const SUBJECTS: [Subject; 35] = [
         why_missed: "both replicas write to one disk",
         ..subject("replicas", "Two replicas of each message")
     },
+    subject("moves", "Moving a queue"),
     Subject {
         why_missed: "TLS encrypts and copies every byte",
         ..subject("access", "Access control and TLS")
