@@ -180,6 +180,11 @@ impl<M: Memory> Replica<M> {
         }
     }
 
+    /// Whether it leads a shard that is drained and has nothing left to consume.
+    pub fn is_emptied(&self) -> bool {
+        matches!(self, Replica::Leads(shard) if shard.is_emptied())
+    }
+
     /// How far groups are behind.
     pub fn lags(&self) -> Arc<[GroupLag]> {
         match self {
