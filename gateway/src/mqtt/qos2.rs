@@ -8,8 +8,8 @@
 //! - a message that came before record N was begun, and is not finished, is in record N;
 //! - one that came later has N or a higher number. A packet id whose message is finished in record N had a
 //!   lower one. So nothing else has the ids that [`Once::candidates`] returns;
-//! - a client sends again what is not finished, before it sends anything new. Until then, what came on several
-//!   earlier connections may be missing in the records;
+//! - a client sends again what is not finished, before it finishes a new message: Paho sends new ones first. Until
+//!   then, what came on several earlier connections may be missing in the records;
 //! - earlier connections are fenced before a look-up, so what it does not find is never stored. Later
 //!   connections do not repeat that look-up: each adds candidates, so a client that reconnects before the last
 //!   one is looked up would never get further.
@@ -42,12 +42,16 @@ pub(crate) struct Once {
     /// Those that it has forgotten since the last record.
     #[serde(skip)]
     completed: BTreeSet<u16>,
+    /// Packet ids of the new messages of this connection, while the client may send others again.
+    #[serde(skip)]
+    fresh: BTreeSet<u16>,
 }
 
 impl Once {
     /// Continues after the connection that wrote this.
     pub(crate) fn resume(mut self) -> Once {
         self.since.get_or_insert(self.record);
+        self.fresh.clear();
         self.found = self.record;
         self.record += BEGUN_MAX + 1;
         self
@@ -73,8 +77,7 @@ impl Once {
     /// A message has come, for the first time or again. Returns the number for its id.
     pub(crate) fn take(&mut self, id: u16, is_repeat: bool) -> u64 {
         if !is_repeat {
-            self.since = None;
-            self.settled.clear();
+            self.fresh.extend(self.since.map(|_| id));
             self.incoming.insert(id, self.record);
         }
         *self.incoming.entry(id).or_insert(self.record)
@@ -105,7 +108,9 @@ impl Once {
     /// A message of the client is finished.
     pub(crate) fn finish(&mut self, id: u16) {
         self.incoming.remove(&id);
-        if self.since.is_some() {
+        if self.fresh.contains(&id) {
+            (self.since, self.settled, self.fresh) = Default::default();
+        } else if self.since.is_some() {
             self.settled.insert(id, self.record + 1);
         }
     }
@@ -223,7 +228,14 @@ mod tests {
             while !self.write() || self.below(4) == 0 {
                 self.live = self.durable.clone().resume();
             }
-            for id in self.sending.keys().copied().collect::<Vec<_>>() {
+            let (unfinished, new) =
+                (Vec::from_iter(self.sending.keys().copied()), self.below(6) as u16);
+            if new < 3 && !unfinished.contains(&new) {
+                self.next += 1;
+                self.sending.insert(new, (self.next, false));
+                self.publish(new, false);
+            }
+            for id in unfinished {
                 if !self.sending[&id].1 && !self.publish(id, true) {
                     self.write();
                     return self.restart();
