@@ -8,6 +8,8 @@ use super::types::{
 use super::{Admin, GroupSettings, GroupSpec};
 use crate::boxed::BoxFuture;
 use crate::connection::Request;
+use crate::consumer::following::is_closed;
+use crate::consumer::held::CLOSED_PAUSE;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::types::Queue;
@@ -20,7 +22,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A group on one broker.
 pub(super) struct OnBroker {
@@ -325,20 +327,42 @@ impl Admin {
         to: ResetTo,
         chosen: impl Fn(&str, u32) -> bool,
     ) -> Result<Vec<(Queue, u64)>> {
+        let (mut reset, mut deadline) = (BTreeMap::new(), None);
+        loop {
+            let result = self.reset_rest((group, topic), to, &chosen, &mut reset).await;
+            if !is_closed(&result)
+                || Instant::now()
+                    >= *deadline.get_or_insert_with(|| Instant::now() + self.asker().limit)
+            {
+                return result.map(|()| reset.into_iter().collect());
+            }
+            tokio::time::sleep(CLOSED_PAUSE).await;
+        }
+    }
+
+    /// Resets the chosen queues that are not in `reset`, and adds them. One that is switching brokers fails this.
+    async fn reset_rest(
+        &self,
+        (group, topic): (&str, &str),
+        to: ResetTo,
+        chosen: impl Fn(&str, u32) -> bool,
+        reset: &mut BTreeMap<Queue, u64>,
+    ) -> Result<()> {
         let operation = "reset offsets";
         let route = self.route_to_queues(operation, topic).await?;
         let on_brokers = self.group_on_brokers(operation, group).await?;
         let asker = self.asker();
-        let mut reset = Vec::new();
+        let closed =
+            || Error::of_status(operation, Status::NotReady).on(format!("{group} on {topic}"));
+        let is_closed = |status| status == Status::NotReady.code();
         for master in route.masters() {
             // A broker that does not know the group has nothing to reset.
             let Some(on) = on_brokers.iter().find(|on| on.broker.broker == *master.broker) else {
                 continue;
             };
             let mut by_shard: HashMap<u16, Vec<u32>> = HashMap::new();
-            for queue in
-                route.queues_on(master).filter(|it| chosen(&it.broker, it.id)).map(|it| it.number())
-            {
+            let is_left = |it: &Queue| chosen(&it.broker, it.id) && !reset.contains_key(it);
+            for queue in route.queues_on(master).filter(is_left).map(|it| it.number()) {
                 by_shard.entry(master.shard_of(queue)).or_default().push(queue);
             }
             for (shard, queues) in by_shard {
@@ -347,6 +371,9 @@ impl Admin {
                     Ok(offset) => {
                         let of: Vec<_> = queues.iter().map(|queue| (topic_id, *queue)).collect();
                         let known = asker.query(&master.broker, shard, on.group_id, &of).await?;
+                        if known.iter().any(|it| is_closed(it.status())) {
+                            return Err(closed());
+                        }
                         let nearest = |known: &offsets::QueueOffsets| {
                             let (min, max) = (known.min_offset(), known.max_offset());
                             (known.queue(), offset.clamp(min, max.max(min)))
@@ -357,6 +384,9 @@ impl Admin {
                         let at: Vec<_> =
                             queues.iter().map(|queue| (topic_id, *queue, at_ms)).collect();
                         let found = asker.search(&master.broker, shard, &at).await?;
+                        if found.iter().any(|it| is_closed(it.status())) {
+                            return Err(closed());
+                        }
                         found.iter().map(|found| (found.queue(), found.offset())).collect()
                     }
                 };
@@ -374,8 +404,7 @@ impl Admin {
                 reset.extend(offsets.into_iter().filter_map(named));
             }
         }
-        reset.sort();
-        Ok(reset)
+        Ok(())
     }
 
     async fn reset_on(

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 /// Pause before a queue is fetched again that a broker refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 /// The same for one that a move has closed.
-pub(super) const CLOSED_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const CLOSED_PAUSE: Duration = Duration::from_millis(50);
 
 /// How far a queue is consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

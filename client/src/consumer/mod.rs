@@ -13,7 +13,7 @@ mod feed;
 mod fetch;
 pub(crate) mod following;
 pub(crate) mod foreign;
-mod held;
+pub(crate) mod held;
 mod lanes;
 mod local;
 mod missed;

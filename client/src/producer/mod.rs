@@ -350,7 +350,13 @@ impl Producer {
     /// changes during an outage: for order, use [`Message::group`] instead of hashing over it.
     pub async fn queues(&self, topic: &str) -> Result<Vec<Queue>> {
         let route = self.inner.engine.routes.get(topic).await?;
-        let here = select::targets(&route).into_iter().filter(|target| target.is_here);
+        // The new broker of a queue opens it a moment after the old one has given it up.
+        let arrives = |queue: &Queue| {
+            queue.has_moved()
+                && route.master(queue.host()).is_some_and(|on| queue.number() >= on.write_queues)
+        };
+        let here =
+            select::targets(&route).into_iter().filter(|it| it.is_here || arrives(&it.queue));
         Ok(here.map(|target| (*target.queue).clone()).collect())
     }
 

@@ -14,13 +14,16 @@ use crate::rocketmq::clients::Line;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::codes::request::CHECK_TRANSACTION_STATE;
 use crate::rocketmq::codec::fields::Fields;
+use crate::rocketmq::codec::numbers;
 use crate::rocketmq::codec::refusal::Refusal;
 use crate::rocketmq::codec::stored::{self, Place, offset_id};
 use crate::rocketmq::remoting::connection::Link;
 use ringmq::gateway::any_type;
-use ringmq::{Producer, Record, Resolution};
+use ringmq::{Producer, Record, Resolution, StoredMessageId};
+use ringmq_schema::placement::mix;
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 /// Open transactions that are looked at for their groups.
@@ -30,6 +33,8 @@ const LOOKED_AT: usize = 1_000;
 #[derive(Default)]
 pub(crate) struct Transactions {
     producers: tokio::sync::Mutex<Producers>,
+    /// How often a client was chosen.
+    turns: AtomicU64,
 }
 
 /// By agent, group, and whether topics of any type take their messages.
@@ -93,7 +98,12 @@ fn has_producer(rocketmq: &RocketMq, group: &str) -> bool {
 
 /// A client that may be asked for a transaction of this group and topic.
 async fn resolver(rocketmq: &RocketMq, group: &str, topic: &str) -> Option<Line> {
-    for (line, sender) in rocketmq.clients.producers(group) {
+    let mut producers = rocketmq.clients.producers(group);
+    // A producer that hangs must not get every check-back of a transaction.
+    let first =
+        mix(rocketmq.transactions.turns.fetch_add(1, Relaxed)) as usize % producers.len().max(1);
+    producers.rotate_left(first);
+    for (line, sender) in producers {
         let sender = sender.renewed(rocketmq);
         if sender.is_some_and(|sender| sender.may_resolve(group, Some(topic))) {
             return Some(line);
@@ -113,7 +123,10 @@ async fn pass_on(rocketmq: &RocketMq, group: &str, record: &Record) {
 async fn ask(rocketmq: &RocketMq, link: &Link, record: &Record) {
     let Ok(Some(reached)) = rocketmq.broker(record.broker()).await else { return };
     let host = SocketAddr::new(link.host, reached.port);
-    let number = record.stored_id().number(reached.shards);
+    // Older clients respond without `bname`, and may know only the port of a retired broker.
+    let has_moves = rocketmq.admin.route(record.topic()).await.is_ok_and(|it| it.has_moves());
+    let number = if has_moves { numbers::marked } else { StoredMessageId::number };
+    let number = number(&record.stored_id(), reached.shards);
     let id = record.id();
     let fields = Fields::default()
         .with("topic", record.topic())

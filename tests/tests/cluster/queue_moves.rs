@@ -1,11 +1,13 @@
 //! Queues that move between brokers, as Rust clients and the command line see it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use crate::operate::dashboard::{dashboard, page};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, MoveStage, Queue,
-    Record, Resolution, TopicSpec,
+    Record, ResetTo, Resolution, TopicSpec,
 };
 use ringmq_tests::cli::{json, ringmq};
+use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::site::{Site, send_all, wait_for_brokers};
 use ringmq_tests::wait::{eventually, until};
 use std::convert::Infallible;
@@ -110,6 +112,7 @@ fn every_kind_of_consumer_gets_each_message_once_and_in_order() {
                 let message =
                     Message::new("orders", sent.to_string()).group((sent % 7).to_string());
                 assert_eq!(&*producer.send(message).await.unwrap().queue.broker, "a");
+                assert_eq!(producer.queues("orders").await.unwrap().len(), 2);
                 sent += 1;
             }
             until("all is polled", async || {
@@ -286,6 +289,8 @@ fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
         let moves = &json(&names, "cluster moves")["moves"];
         (moves[0]["stage"] == "queued") != (moves[1]["stage"] == "queued")
     });
+    let board = dashboard(&site, &[]);
+    eventually("the dashboard shows them", || page(&board, "/moves").contains("copying"));
     site.kill(1);
     assert_eq!(ringmq(&names, "config set a move_rate=0").code, Some(0));
     eventually("doctor warns", || {
@@ -314,6 +319,98 @@ fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
     site.stop(1);
     let verified = ringmq(&names, &format!("log verify {}", site.folder().join("b").display()));
     assert_eq!(verified.code, Some(0), "{verified:?}");
+}
+
+#[test]
+fn a_reset_reaches_every_queue_while_they_move() {
+    site(&[]).run(async |client| {
+        let admin = client.admin();
+        admin.create_group(GroupSpec::new("billing")).await.unwrap();
+        send(&client, 0..70).await;
+        let reset = async {
+            for offset in (1..9).cycle() {
+                let all = admin
+                    .reset_offsets("billing", "orders", ResetTo::Offset(offset))
+                    .await
+                    .unwrap();
+                assert_eq!(all, queues().map(|queue| (queue, offset)));
+            }
+        };
+        tokio::select! {
+            () = reset => {}
+            () = async { for to in ["b", "a", "b"] { move_to(&client, to).await } } => {}
+        }
+    });
+}
+
+#[test]
+fn two_brokers_do_not_retire_to_each_other() {
+    site(&[]).run(async |client| {
+        let admin = client.admin();
+        admin.create_topic(TopicSpec::new("bills").queues(1).on_broker("b")).await.unwrap();
+        let first = admin.plan_retirement("a", &[]).await.unwrap();
+        let second = admin.plan_retirement("b", &[]).await.unwrap();
+        admin.begin_moves(&first).await.unwrap();
+        let refused = admin.begin_moves(&second).await.unwrap_err();
+        assert!(refused.to_string().contains("broker a was drained"), "{refused}");
+        ended(&client).await;
+        assert_eq!(hosts(&client).await, ["b", "b"]);
+    });
+}
+
+#[test]
+fn rocketmq_clients_end_transactions_and_see_lag_after_a_retirement() {
+    const HEARTBEAT: i64 = 34;
+    const END_TRANSACTION: i64 = 37;
+    const CHECK_TRANSACTION: i64 = 39;
+    const CONSUME_STATS: i64 = 208;
+    const SEND: i64 = 310;
+    let mut site = site(&["--transaction-timeout=1s", "--transaction-check-interval=1s"]);
+    let names = site.namesrv();
+    for line in
+        ["group create billing", "group reset billing -t orders --to first", "cluster retire a"]
+    {
+        assert_eq!(ringmq(&names, &format!("{line} --yes")).code, Some(0), "{line}");
+    }
+    site.stop(0);
+    let gateway = gateway(&names, &[]);
+    let mut routes = Remoting::connect(gateway.address());
+    // The first never reads a check-back.
+    let [_hanging, mut producer] = ["1", "2"].map(|id| {
+        let (mut broker, groups) =
+            (routes.of_topic("orders"), serde_json::json!([{ "groupName": "shop" }]));
+        let beat = serde_json::json!({ "clientID": id, "producerDataSet": groups });
+        assert_eq!(broker.call(HEARTBEAT, &[], beat.to_string().as_bytes()).code, 0);
+        broker
+    });
+    let half = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}shop\u{2}";
+    let fields = [
+        ("a", "shop"),
+        ("b", "orders"),
+        ("e", "0"),
+        ("f", "4"),
+        ("g", "1"),
+        ("h", "0"),
+        ("i", half),
+    ];
+    assert_eq!(producer.call(SEND, &fields, b"paid").code, 0);
+    let (_, check) = producer.read().unwrap();
+    assert_eq!(check.code, CHECK_TRANSACTION);
+    let number = check.number("commitLogOffset").to_string();
+    assert_eq!(
+        producer
+            .call(END_TRANSACTION, &[("commitLogOffset", &number), ("commitOrRollback", "8")], b"")
+            .code,
+        0
+    );
+    eventually("the broker of the retry topic reports the lag", || {
+        let stats = routes.of_topic("%RETRY%billing").call(
+            CONSUME_STATS,
+            &[("consumerGroup", "billing")],
+            b"",
+        );
+        String::from_utf8_lossy(&stats.body).contains(r#""brokerOffset":1"#)
+    });
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 mod clients;
 mod containers;
-mod dashboard;
+pub(crate) mod dashboard;
 pub(crate) mod dashboard_access;
 mod dashboard_changes;
 mod dashboard_messages;

@@ -6,7 +6,7 @@ mod plan;
 
 pub use plan::{MovePlan, Obstacle, PlannedMove};
 
-use super::Admin;
+use super::{Admin, ShardStatus};
 use crate::boxed::BoxFuture;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
@@ -93,7 +93,7 @@ impl Admin {
             }
             let mut turn = plan.moves.iter().map(|it| turn_of(&it.queue)).min();
             if let Some(broker) = &plan.retires {
-                self.drain(broker).await?;
+                self.drain_for(broker, plan).await?;
                 let running = self.moves_from(broker).await?;
                 turn = running.iter().map(|it| turn_of(&it.queue)).chain(turn).min();
             }
@@ -124,6 +124,24 @@ impl Admin {
             }
             Ok(())
         })
+    }
+
+    /// Drains a broker, unless a target of its plan is drained: two that retire to each other would wait for ever.
+    async fn drain_for(&self, broker: &str, plan: &MovePlan) -> Result<()> {
+        let is_drained = |shards: Vec<ShardStatus>| shards.iter().any(|it| it.drained);
+        let was_drained = is_drained(self.shards(broker).await?);
+        // First, so that at least one of the two sees the other.
+        self.drain(broker).await?;
+        for target in plan.moves.iter().map(|it| &it.to).collect::<BTreeSet<_>>() {
+            if !was_drained && self.shards(target).await.is_ok_and(is_drained) {
+                self.undrain(broker).await?;
+                let text = format!(
+                    "broker {target} was drained after the plan was made; nothing has moved"
+                );
+                return Err(Error::invalid(BEGIN, text));
+            }
+        }
+        Ok(())
     }
 
     /// The moves that have not ended, sorted by queue. Those away from offline brokers are not known.

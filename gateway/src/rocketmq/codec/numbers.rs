@@ -17,8 +17,13 @@ fn mark(broker: &str) -> u64 {
 
 /// The number of a message of this queue, on a broker with this many shards.
 pub(crate) fn number(id: &StoredMessageId, queue: &Queue, shards: u16) -> u64 {
+    if id.broker == queue.broker { id.number(shards) } else { marked(id, shards) }
+}
+
+/// A number that a client can send to any broker's port.
+pub(crate) fn marked(id: &StoredMessageId, shards: u16) -> u64 {
     let plain = id.number(shards);
-    if id.broker == queue.broker || plain > PLAIN { plain } else { plain | mark(&id.broker) }
+    if plain > PLAIN { plain } else { plain | mark(&id.broker) }
 }
 
 /// Whether a number names its broker.

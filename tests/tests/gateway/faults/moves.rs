@@ -208,7 +208,10 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     let proxies: Vec<Proxy> =
         replicas.iter().map(|it| Proxy::new(&network, set.address(*it))).collect();
     for (replica, proxy) in replicas.iter().zip(&proxies) {
-        set.add_flags(*replica, &[&format!("--advertise={}", proxy.address), "--move-release=1s"]);
+        set.add_flags(
+            *replica,
+            &[&format!("--advertise={}", proxy.address), "--move-release=1s", "--max-moves=16"],
+        );
     }
     let kinds = [Fault::KillSource, Fault::Partition, Fault::KillTarget];
     let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;

@@ -154,6 +154,9 @@ pub(super) async fn list(
     admin: &Admin,
     global: &Global,
 ) -> Result<(), Failure> {
+    if let Some(topic) = topic {
+        admin.route(topic).await?;
+    }
     let mut moves = if cancel { admin.cancel_moves(topic).await? } else { admin.moves().await? };
     moves.retain(|it| topic.is_none_or(|name| *name == *it.queue.topic));
     let away = admin.brokers_away().await?.into_iter().filter(|it| it.broker_id == 0);
@@ -169,6 +172,7 @@ pub(super) async fn list(
     let rows: Vec<MoveRow> = moves.iter().map(row).collect();
     match global.output {
         Form::Json => output::json_beside("moves", &rows, &away, None)?,
+        _ if rows.is_empty() && cancel => say(global, "the moves are cancelled"),
         _ if rows.is_empty() => say(global, "no queue is moving"),
         form => output::list(form, "moves", &rows, MOVE_COLUMNS)?,
     }
@@ -274,7 +278,9 @@ async fn watch(admin: &Admin, sources: &BTreeSet<String>, global: &Global) -> Re
 fn progress(moves: &[QueueMove]) -> String {
     let left = bytes(moves.iter().map(|it| it.bytes_left).sum());
     let mut line = format!("{} moving, {left} left", count(moves.len() as u64, "queue"));
-    if let Some(time) = moves.iter().filter_map(|it| it.time_left).max() {
+    if let Some(time) =
+        moves.iter().filter_map(|it| it.time_left).max().filter(|it| it.as_secs() > 0)
+    {
         line += &format!(", about {}", age(time));
     }
     let waiting =

@@ -23,6 +23,18 @@ pub(super) async fn look(
     group: &str,
     topic: Option<&str>,
 ) -> Result<Vec<QueuePosition>, Refusal> {
+    let (mut all, broker) = (look_with_moved(call, group, topic).await?, call.broker().await?);
+    all.retain(|progress| progress.queue.broker == broker);
+    Ok(all)
+}
+
+/// The same with the queues that have moved to this broker. Tools ask about a group on the brokers of its retry
+/// topic, among which a retired one is not, and merge the responses by queue.
+async fn look_with_moved(
+    call: &Call,
+    group: &str,
+    topic: Option<&str>,
+) -> Result<Vec<QueuePosition>, Refusal> {
     let (admin, broker) = (&call.agent().admin, call.broker().await?);
     let mut all = match admin.positions(group, topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -36,7 +48,7 @@ pub(super) async fn look(
             }
         }
     }
-    all.retain(|progress| progress.queue.broker == broker);
+    all.retain(|it| it.queue.broker == broker || *it.queue.host() == broker);
     Ok(all)
 }
 
@@ -72,8 +84,10 @@ pub(super) async fn of_group(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (group, topic) =
         (fields.text("consumerGroup")?, fields.get("topic").filter(|topic| !topic.is_empty()));
-    let progress = look(call, group, topic).await?;
-    let rate = rates::consumed(call, (group, topic), &progress).await?.tps;
+    let (progress, broker) = (look_with_moved(call, group, topic).await?, call.broker().await?);
+    // Tools add up the rates.
+    let hosted = Vec::from_iter(progress.iter().filter(|it| *it.queue.host() == broker).cloned());
+    let rate = rates::consumed(call, (group, topic), &hosted).await?.tps;
     Ok(stats(call, &progress, rate).await.0.into())
 }
 
@@ -153,7 +167,7 @@ pub(super) async fn groups_of_topic(call: &Call) -> Answered {
 
 /// The topics that a group consumes.
 pub(super) async fn topics_of_group(call: &Call) -> Answered {
-    let progress = look(call, call.header.fields.text("group")?, None).await?;
+    let progress = look_with_moved(call, call.header.fields.text("group")?, None).await?;
     let topics: BTreeSet<&str> = progress.iter().map(|one| &*one.queue.topic).collect();
     Ok(named(&topics.into_iter().map(str::to_owned).collect::<Vec<_>>()))
 }
@@ -210,7 +224,7 @@ pub(super) async fn copy(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (from, to) = (fields.text("srcGroup")?, fields.text("destGroup")?);
     let topic = fields.get("topic").filter(|topic| !topic.is_empty());
-    for one in look(call, from, topic).await?.iter().filter(|one| one.has_consumed) {
+    for one in look_with_moved(call, from, topic).await?.iter().filter(|one| one.has_consumed) {
         let queues = std::slice::from_ref(&one.queue);
         move_group(call, to, queues, ResetTo::Offset(one.next_offset)).await?;
     }

@@ -8,9 +8,11 @@ use super::progress::look;
 use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::remoting::samples::Rate;
 use futures_util::future::try_join_all;
-use ringmq::{ErrorKind, QueuePosition, QueueStats, SeekTo, ShardStatus};
+use ringmq::{ErrorKind, Queue, QueuePosition, QueueStats, SeekTo, ShardStatus};
 use ringmq_schema::names::retry_topic;
 use serde_json::json;
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant, SystemTime};
 
 /// A minute, an hour and a day.
@@ -82,7 +84,11 @@ pub(super) async fn consumed(
     (group, topic): (&str, Option<&str>),
     progress: &[QueuePosition],
 ) -> Result<Rate, Refusal> {
-    let name = format!("{}@{group}", topic.unwrap_or_default());
+    // A queue that comes or goes begins a new series: its offset is not consumption.
+    let queues: BTreeSet<&Queue> =
+        progress.iter().map(|one| &one.queue).filter(|it| it.broker != *it.host()).collect();
+    let moved = BuildHasherDefault::<DefaultHasher>::default().hash_one((progress.len(), queues));
+    let name = format!("{}@{group} {moved}", topic.unwrap_or_default());
     sampled(call, &name, progress.iter().map(|one| one.next_offset).sum()).await
 }
 
