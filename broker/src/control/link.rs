@@ -12,12 +12,11 @@
 use super::dial::{SILENCE, connect};
 use super::elections::{Asks, is_answered_by_controller};
 use super::exchange::Known;
-use super::moves;
 use super::routes::Routes;
 use super::session::{Received, Session};
 use super::shared::lock;
 use super::topics::Topics;
-use super::{ControlConfig, Shared, until_stopped};
+use super::{ControlConfig, Shared, moves, until_stopped};
 use anyhow::{Context, bail};
 use bytes::{Buf, BytesMut};
 use ringmq_core::elect::{Candidate, Wish};

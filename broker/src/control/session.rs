@@ -153,7 +153,6 @@ impl Session {
     }
 
     /// Asks for the list of brokers.
-
     fn query_brokers(&mut self, out: &mut Vec<u8>) {
         self.until_brokers = BROKERS_BEATS;
         self.request(out, Opcode::QueryCluster, |fbb| {

@@ -8,14 +8,12 @@ use crate::filter::Filter;
 use crate::identity::MessageRef;
 use crate::record::Record;
 use crate::route::TopicRoute;
-
 use crate::types::{Queue, StoredMessageId, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::FIND_RECORDS_MAX;
 use ringmq_schema::opcode::Opcode;
-
 use ringmq_schema::record;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -8,7 +8,6 @@ use crate::types::{MessageId, Queue, RecallHandle, time_of};
 use ringmq_schema::admin::{ListTopics, ListTopicsAnswer, ListTopicsArgs};
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::opcode::Opcode;
-
 use ringmq_schema::timer as wire;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,11 +6,11 @@ use crate::access::{AccessKey, Signer, User, UserSpec};
 use crate::{
     BrokerReport, BrokerSetting, BrokerStatus, ConnectedClient, ControllerStatus, DeadLetters,
     Filter, FoundMessages, Function, Gone, GroupDescription, GroupSettings, GroupSpec, KeyQuery,
-    LagBounds, MessageRef, MessageTrace, OpenTransaction, PendingMessages, Pulled, Queue, QueueLag,
-    QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle, Record, ResetTo, SeekTo,
-    ShardStatus, StoredMessageId, TopicDescription, TopicFigures, TopicRoute, TopicSpec,
+    LagBounds, MessageRef, MessageTrace, MovePlan, OpenTransaction, PendingMessages, Pulled, Queue,
+    QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle,
+    Record, ResetTo, SeekTo, ShardStatus, StoredMessageId, TopicDescription, TopicFigures,
+    TopicRoute, TopicSpec,
 };
-use crate::{MovePlan, QueueMove};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;

@@ -12,7 +12,6 @@ use crate::connection::{Answer, Request};
 use crate::error::{ErrorKind, Result};
 use crate::race::{HEAD_START, side_by_side};
 use crate::route::BrokerRoute;
-
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;

@@ -17,7 +17,6 @@ use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
-
 use crate::types::{MessageId, Queue, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::{MessageError, MessageSpec, Origin, RecordBuilder};

@@ -2,8 +2,7 @@
 //! which seeds are run, and `RINGMQ_SIM_SEED` replays one.
 
 use crate::replicas::number;
-use ringmq_sim::cluster::moves;
-use ringmq_sim::cluster::{Bug, functions, run};
+use ringmq_sim::cluster::{Bug, functions, moves, run};
 
 /// promise: fifo
 #[test]

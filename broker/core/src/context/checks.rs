@@ -3,8 +3,7 @@
 use crate::context::Context;
 use crate::format::Format;
 use crate::log::room::Need;
-use crate::peer::QueueId;
-use crate::peer::TopicSettings;
+use crate::peer::{QueueId, TopicSettings};
 use crate::request::{Handled, Refuse, refuse};
 use crate::seam::Memory;
 use crate::state::registry::Topic;

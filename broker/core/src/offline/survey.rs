@@ -8,10 +8,8 @@
 use crate::hole::{Hole, Holes};
 use crate::offline::walk::{Damage, Event};
 use crate::state::snapshot::{self, Item};
-use ringmq_schema::record::FLAG_MOVED;
-use ringmq_schema::record::{Kind, RecordRef};
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use ringmq_schema::record::{FLAG_MOVED, Kind, RecordRef};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What one segment holds.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,15 +1,12 @@
 //! Changes that concern several subjects.
 
 use crate::context::waiting::Then;
-use crate::groups::commit::log_owner;
-use crate::groups::commit::wake_queue;
-use crate::peer::QueueId;
-use crate::peer::{Change, Ownership, PeerMessage, RegistryChange, WholeRegistry};
+use crate::groups::commit::{log_owner, wake_queue};
+use crate::peer::{Change, Ownership, PeerMessage, QueueId, RegistryChange, WholeRegistry};
 use crate::route::TopicRoutes;
 use crate::seam::{Action, Memory, Outbox};
 use crate::shard::Shard;
-use ringmq_schema::placement::HOME_SHARD;
-use ringmq_schema::placement::{is_holder, shard_of_group};
+use ringmq_schema::placement::{HOME_SHARD, is_holder, shard_of_group};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

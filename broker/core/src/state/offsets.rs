@@ -9,8 +9,7 @@
 use crate::peer::{Member, Ownership, QueueId};
 use crate::state::records::Committed;
 use ringmq_schema::placement::is_holder;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// State of a group in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

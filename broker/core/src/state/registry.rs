@@ -8,8 +8,9 @@
 //! - an id is never given out twice, not after a deletion and not by another copy of the log (see
 //!   `run`). So everything under an id belongs to that one topic or group.
 
-use crate::peer::QueueId;
-use crate::peer::{Change, GroupSettings, Origin, RegistryChange, TopicSettings, WholeRegistry};
+use crate::peer::{
+    Change, GroupSettings, Origin, QueueId, RegistryChange, TopicSettings, WholeRegistry,
+};
 use crate::settings::SharedSettings;
 use crate::state::accounts::Accounts;
 use crate::state::deleted::Marks;

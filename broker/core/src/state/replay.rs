@@ -25,8 +25,9 @@ use crate::state::snapshot::{self, Item};
 use crate::state::timer_key::Key;
 use crate::state::{State, Surroundings};
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::record::FLAG_MOVED;
-use ringmq_schema::record::{FLAG_DELAYED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordRef};
+use ringmq_schema::record::{
+    FLAG_DELAYED, FLAG_MOVED, FLAG_TRANSACTION, HEADER_BYTES, Kind, RecordRef,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A message whose time is more than this after the record before it, ms, may come from a clock

@@ -5,8 +5,7 @@
 //! table is read from these records, so it costs no others.
 
 use crate::peer::QueueId;
-use std::collections::BTreeSet;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 /// Batches that are remembered for each producer and queue. A client has at most 16 on their way to

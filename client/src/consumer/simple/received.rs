@@ -3,8 +3,7 @@
 use super::check_time;
 use super::engine::Engine;
 use super::places::TopicShard;
-use super::receipts::Settle;
-use super::receipts::{AckTarget, Receipts};
+use super::receipts::{AckTarget, Receipts, Settle};
 use crate::boxed::BoxFuture;
 use crate::consumer::following::is_closed;
 use crate::error::{Error, Result};
