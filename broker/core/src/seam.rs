@@ -663,3 +663,23 @@ impl OtherReplicas for NoReplicas {
     }
     fn report(&mut self, _: Finding) {}
 }
+
+/// A block for unit tests.
+#[cfg(test)]
+pub(crate) mod heap {
+    use super::Block;
+
+    pub(crate) struct Bytes(pub(crate) Vec<u8>);
+
+    impl Block for Bytes {
+        fn bytes(&self) -> &[u8] {
+            &self.0
+        }
+        fn bytes_mut(&mut self) -> &mut [u8] {
+            &mut self.0
+        }
+        fn truncate(&mut self, bytes: usize) {
+            self.0.truncate(bytes);
+        }
+    }
+}

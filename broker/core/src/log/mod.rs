@@ -490,6 +490,11 @@ impl<M: Memory> Log<M> {
         self.append(&bytes, durable, None, now, out, |h, _, _| h.store_ms = store_ms.into()).1
     }
 
+    /// Says that old messages are being copied in. New memory for them would only stall other writes.
+    pub(crate) fn note_import(&mut self, now: Now) {
+        self.tail.pause_growth(now.mono_us);
+    }
+
     /// Adapts the tail cache to the memory that the host can spare.
     pub(crate) fn fit_tail(&mut self, spare: SpareMemory, now: Now) {
         self.tail.fit(spare, now.mono_us, self.ends.flushed().0, self.ends.written().0);

@@ -36,6 +36,8 @@ pub(crate) struct Tail<B> {
     /// Units before this position expire. Those that were added to a grown cache are scattered over
     /// all of its pages, so keeping a few would keep most of the memory.
     grown_until: u64,
+    /// The cache does not grow until it is fitted at this time or later.
+    paused_until_us: u64,
     /// Readers that wait for records to be flushed, and then want them from memory.
     held: usize,
 }
@@ -51,6 +53,7 @@ impl<B: Block> Tail<B> {
             short_bytes_left: 0,
             fitted_us: 0,
             grown_until: 0,
+            paused_until_us: 0,
             held: 0,
         }
     }
@@ -68,8 +71,16 @@ impl<B: Block> Tail<B> {
         self.held -= 1;
     }
 
+    /// Keeps the cache from growing for a second or two.
+    pub(crate) fn pause_growth(&mut self, now_us: u64) {
+        self.paused_until_us = now_us + 1_000_000;
+    }
+
     /// Makes space for a unit of this length without evicting another, as far as memory is spare.
     pub(crate) fn grow(&mut self, bytes: usize, is_bulk: bool, is_ready: impl FnOnce() -> bool) {
+        if self.fitted_us < self.paused_until_us {
+            return;
+        }
         if is_bulk {
             self.short_bytes_left = bytes;
         } else if let Some(left) = self.short_bytes_left.checked_sub(bytes) {
@@ -158,5 +169,22 @@ impl<B: Block> Tail<B> {
         let end = start + bytes;
         (end as usize <= unit.block.bytes().len())
             .then(|| Slice { block: Rc::clone(&unit.block), range: start..end })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::seam::heap::Bytes;
+
+    #[test]
+    fn the_cache_does_not_grow_during_an_import() {
+        let (mut tail, spare) = (Tail::<Bytes>::new(10), SpareMemory { bytes: 100, keep_us: 0 });
+        tail.pause_growth(5);
+        for (now_us, limit) in [(1_000_000, 10), (2_000_000, 50)] {
+            tail.fit(spare, now_us, 0, 0);
+            tail.grow(50, true, || true);
+            assert_eq!(tail.limit, limit);
+        }
     }
 }

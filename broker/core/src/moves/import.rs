@@ -57,6 +57,7 @@ pub(crate) fn import_run<M: Memory>(
         kind @ (Import::Copy | Import::Tail | Import::Timers) => {
             let run = readdress(cx, frame.run, id, kind, &mut cursor)?;
             cx.raise_format(Format::MOVES, out);
+            cx.log.note_import(cx.now);
             cx.log.make_room(run.len() + CURSOR_BYTES, cx.now, out);
             match kind {
                 Import::Timers => _ = timers.append_timers(cx, &run, true, out),

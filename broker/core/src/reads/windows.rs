@@ -224,20 +224,7 @@ impl<B: Block> Windows<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    struct Bytes(Vec<u8>);
-
-    impl Block for Bytes {
-        fn bytes(&self) -> &[u8] {
-            &self.0
-        }
-        fn bytes_mut(&mut self) -> &mut [u8] {
-            &mut self.0
-        }
-        fn truncate(&mut self, bytes: usize) {
-            self.0.truncate(bytes);
-        }
-    }
+    use crate::seam::heap::Bytes;
 
     #[test]
     fn the_window_used_longest_ago_is_dropped_first() {
