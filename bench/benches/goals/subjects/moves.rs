@@ -39,6 +39,7 @@ pub struct Options {
 }
 
 pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
+    ensure!(options.rounds >= 2, "--rounds must be at least 2: one move in each direction");
     let flags = |name: &str| {
         // Three processes share two CPUs, so none has its own.
         let own = [

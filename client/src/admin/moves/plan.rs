@@ -12,9 +12,10 @@ use ringmq_schema::limits::MOVED_QUEUES_MAX;
 use ringmq_schema::names;
 use ringmq_units::{Precision, format_bytes};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PLAN: &str = "plan moves";
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// Which queues are to move. [`Admin::begin_moves`] carries it out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -201,8 +202,16 @@ impl Admin {
     }
 
     async fn host(&self, status: BrokerStatus, offline_replicas: usize) -> Result<Host> {
-        let (shards, report) =
+        let (mut shards, report) =
             (self.shards(&status.broker).await?, self.broker_report(&status).await?);
+        // A master reports its disk only a second after its start.
+        let deadline = Instant::now() + self.asker().limit;
+        while shards.iter().any(|it| it.disk_bytes == 0 && it.disk_free_bytes == 0)
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(PAUSE).await;
+            shards = self.shards(&status.broker).await?;
+        }
         let setting =
             |key: &str| report.settings.iter().find(|it| it.key == key).map_or("", |it| &it.value);
         let disks = 1 + setting("extra_data_dirs")
