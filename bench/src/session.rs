@@ -80,6 +80,19 @@ impl Session {
                 Err(error) => return Err(error).context("looking for the topic"),
             },
         };
+        if exists {
+            // A part of the topic would be measured and checked as if it were all.
+            let route = admin.route(&topic).await.context("looking for the topic")?;
+            let is_online = |name: &str| {
+                route.brokers.iter().any(|on| *on.broker == *name && on.broker_id == 0)
+            };
+            if let Some(queue) = route.queues().iter().find(|it| !is_online(it.host())) {
+                bail!(
+                    "broker {} has queues of {topic}, and is offline: start it, or use another topic",
+                    queue.host()
+                );
+            }
+        }
         if !exists && !may_create {
             bail!(
                 "there is no topic {topic}: fill one with `ringmq-bench produce --topic {topic}`"

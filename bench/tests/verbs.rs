@@ -145,6 +145,24 @@ fn consume_finds_planted_faults() {
     assert_eq!(correctness["duplicated"], 1, "{correctness}");
     assert_eq!(correctness["out_of_order"], 1, "{correctness}");
     assert_eq!(correctness["corrupt"], 1, "{correctness}");
+    let report = cluster.run(&[1], &["consume", "--topic", "kept", "--mode", "push"]);
+    assert_eq!(report["correctness"]["duplicated"], 1);
+}
+
+#[test]
+fn a_run_that_would_measure_nothing_or_a_part_says_so() {
+    let cluster = Cluster::start();
+    let second = cluster.add_broker("second");
+    let said = text(&cluster.bench(&["produce", "--topic=kept", "--count=5", "--warmup=1h"]));
+    assert!(said.contains("no send was measured"), "{said}");
+    second.stop().expect("a clean stop");
+    cluster.wait_for_brokers(1);
+    let refused = cluster.bench(&["consume", "--topic=kept"]);
+    assert!(
+        !refused.status.success() && text(&refused).contains("broker second has queues"),
+        "{}",
+        text(&refused)
+    );
 }
 
 #[test]

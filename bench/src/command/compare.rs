@@ -38,7 +38,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<u8> {
         .filter(|row| row.judgement == Judgement::Regression)
         .map(|row| row.figure.as_str())
         .collect();
-    if worse.is_empty() {
+    if comparison.rows.iter().all(|row| row.judgement == Judgement::NotJudged) {
+        println!("nothing was judged: the runs have too few samples");
+    } else if worse.is_empty() {
         println!("no regression");
     } else {
         println!("regression: {}", worse.join(", "));

@@ -77,6 +77,11 @@ pub(super) fn closing_lines(report: &Report) -> Vec<String> {
         }
         lines.push(line);
     }
+    if report.produce.as_ref().is_some_and(|it| it.messages == 0) {
+        lines.push(
+            "no send was measured after the warm-up: run for longer than --warmup".to_owned(),
+        );
+    }
     lines.extend(report.correctness.lines());
     if let Some(generator) = report.generator.as_ref().filter(|generator| generator.saturated) {
         lines.push(format!(

@@ -82,6 +82,13 @@ pub(super) async fn run(args: &Consume) -> anyhow::Result<u8> {
     conclude(&outcome, out)
 }
 
+/// How many stored messages have come, also those that a producer has stored twice or damaged.
+fn arrived(run: &Run) -> u64 {
+    let received = run.progress().received;
+    let checker = run.checker();
+    received + checker.foreign() + checker.so_far().duplicated + checker.so_far().corrupt
+}
+
 async fn by_push(
     args: &Consume,
     session: &Session,
@@ -97,13 +104,15 @@ async fn by_push(
         waiting: WAITING_PER_QUEUE,
     };
     let consumer = push(session.client(0), run, &settings, 0).await?;
-    let arrived = || run.progress().received + run.checker().foreign();
+
     let mut last = (0, std::time::Instant::now());
-    while arrived() < wanted {
-        if arrived() != last.0 {
-            last = (arrived(), std::time::Instant::now());
+    while arrived(run) < wanted {
+        if arrived(run) != last.0 {
+            last = (arrived(run), std::time::Instant::now());
         } else if last.1.elapsed() > SILENCE_MAX {
-            bail!("{} of {wanted} messages came, then none for {SILENCE_MAX:?}", last.0);
+            let hint =
+                if args.group.is_some() { "; the group continues at its offsets" } else { "" };
+            bail!("{} of {wanted} messages came, then none for {SILENCE_MAX:?}{hint}", last.0);
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -130,7 +139,7 @@ async fn by_pop(
         let (consumer, run) = (consumer.clone(), Arc::clone(run));
         workers.spawn(async move {
             let mut last = std::time::Instant::now();
-            while run.progress().received + run.checker().foreign() < wanted {
+            while arrived(&run) < wanted {
                 let received = consumer.receive(RECORDS_PER_POP, LOOK_EVERY).await?;
                 if !received.is_empty() {
                     last = std::time::Instant::now();

@@ -25,26 +25,33 @@ impl Cluster {
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let namesrv = NameServer::start(NamesrvConfig { listen, ..NamesrvConfig::default() })
             .expect("the name server starts");
-        let broker = Broker::start(BrokerConfig {
-            port: 0,
-            http_listen: None,
-            namesrv: vec![namesrv.address().to_string()],
-            data_dir: directory.path().join("data"),
-            shards: Some(2),
-            ..BrokerConfig::default()
-        });
-        let cluster =
-            Cluster { broker: Some(broker.expect("the broker starts")), namesrv, directory };
-        cluster.wait_for_the_broker();
+        let mut cluster = Cluster { broker: None, namesrv, directory };
+        cluster.broker = Some(cluster.add_broker("broker-a"));
         cluster
     }
 
-    fn wait_for_the_broker(&self) {
+    /// Starts the first broker, or a second one.
+    pub(crate) fn add_broker(&self, name: &str) -> BrokerHandle {
+        let broker = Broker::start(BrokerConfig {
+            broker: name.to_owned(),
+            port: 0,
+            http_listen: None,
+            namesrv: vec![self.namesrv.address().to_string()],
+            data_dir: self.path(name),
+            shards: Some(2),
+            ..BrokerConfig::default()
+        });
+        let broker = broker.expect("the broker starts");
+        self.wait_for_brokers(1 + usize::from(self.broker.is_some()));
+        broker
+    }
+
+    pub(crate) fn wait_for_brokers(&self, count: usize) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let client = Client::connect(self.namesrv.address().to_string()).await.expect("up");
             let begun = Instant::now();
-            while client.admin().brokers().await.expect("an answer").is_empty() {
+            while client.admin().brokers().await.expect("an answer").len() != count {
                 assert!(begun.elapsed() < REGISTERED_LIMIT, "the broker does not register");
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
