@@ -326,7 +326,7 @@ impl Session {
         Ok(wanted)
     }
 
-    fn publish(&mut self, publish: Publish) -> Option<Asked> {
+    fn publish(&mut self, mut publish: Publish) -> Option<Asked> {
         if publish.id == Some(0) {
             self.end(Refusal::new(Reason::Malformed, "a packet id is above 0"));
             return None;
@@ -334,6 +334,8 @@ impl Session {
         let number = self.first + self.storing.len() as u64;
         let (bytes, qos) = (publish.body.len(), publish.qos);
         if let Some(id) = publish.id.filter(|_| qos > 1) {
+            // Until its PUBREL, a packet id names the same message, whatever the DUP flag says.
+            publish.is_repeat |= self.incoming.get(&id) == Some(&Incoming::Unsure);
             match self.incoming.get(&id) {
                 None | Some(Incoming::Unsure) => drop(self.incoming.insert(id, Incoming::Storing)),
                 Some(Incoming::Stored) => {

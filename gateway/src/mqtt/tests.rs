@@ -262,6 +262,8 @@ fn both_sides_forget_packet_ids_of_an_earlier_connection() {
             let body: &[u8] = if is_5 { b"\0\x01a\0\x07\0x" } else { b"\0\x01a\0\x07x" };
             let mut packet = [&[0x3c, body.len() as u8], body].concat();
             packet[6] = id;
+            // Paho can resend without the DUP flag.
+            packet[0] &= if is_5 { 0xff } else { !0x08 };
             packet
         };
         let asked = take(&mut session, &repeated(7));
