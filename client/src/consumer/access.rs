@@ -17,6 +17,7 @@ use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::record::Record;
+use crate::route::TopicRoute;
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -213,7 +214,12 @@ impl GroupAccess {
         Box::pin(async move {
             let (asker, receipt) = (&self.client.admin().asker(), handle.receipt);
             let named = |error: Error| error.on(handle.to_string());
-            let topic = match handle.topic.clone() {
+            // A retired broker is not waited for.
+            let retired = || {
+                asker.pool.any_ready(&handle.broker).is_none().then_some(())?;
+                self.moved_route(handle).filter(|route| route.master(&handle.broker).is_none())
+            };
+            let topic = match handle.topic.clone().or_else(|| Some(Arc::clone(&retired()?.topic))) {
                 Some(topic) => topic,
                 None => {
                     let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
@@ -235,6 +241,12 @@ impl GroupAccess {
         })
     }
 
+    /// The route of a handle's topic, if queues of its broker have moved.
+    fn moved_route(&self, handle: &ReceiptHandle) -> Option<Arc<TopicRoute>> {
+        let mut routes = self.client.inner.routes().changed_since(0).into_iter();
+        routes.find(|route| route.places.topic_id(&handle.broker) == Some(handle.receipt.topic()))
+    }
+
     /// The topic of a handle whose request has failed because its queue moved.
     async fn moved_topic(
         &self,
@@ -243,8 +255,7 @@ impl GroupAccess {
     ) -> Option<Arc<str>> {
         sent.as_ref().err().filter(|error| error.is_retryable() || error.status().is_none())?;
         let (broker, id) = (&handle.broker, handle.receipt.topic());
-        let mut routes = self.client.inner.routes().changed_since(0).into_iter();
-        match routes.find(|route| route.places.topic_id(broker) == Some(id)) {
+        match self.moved_route(handle) {
             Some(route) => Some(Arc::clone(&route.topic)),
             None if is_closed(sent) => {
                 let topics = self.client.admin().topic_ids(broker, "").await.ok()?;

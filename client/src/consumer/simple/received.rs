@@ -130,6 +130,10 @@ impl Received {
     }
 
     async fn settle(&self, how: Settle) -> Result<Receipt> {
+        // Its old broker may be gone.
+        if self.engine.routes.moved_on(self.record.queue()).is_some() {
+            return self.follow(how).await.map_err(|error| error.on(self.name()));
+        }
         let mut done = self.engine.receipts.settle(self.ack_target(), self.receipt, how).await;
         if self.has_moved(&done) {
             done = self.follow(how).await;
@@ -202,10 +206,15 @@ async fn settle(
 async fn settle_run(receipts: &Receipts, run: &[Received], result: TraceResult) -> Vec<Result<()>> {
     let Some(first) = run.first() else { return Vec::new() };
     let of: Vec<Receipt> = run.iter().map(|message| message.receipt).collect();
-    let (mut done, how) = if result == TraceResult::Consumed {
-        (receipts.ack(first.ack_target(), of).await, Settle::Ack)
-    } else {
-        (receipts.give_back(&first.ack_target(), &of).await, Settle::GiveBack)
+    let how = if result == TraceResult::Consumed { Settle::Ack } else { Settle::GiveBack };
+    if first.engine.routes.moved_on(first.record.queue()).is_some() {
+        let each: Vec<_> = run.iter().map(|message| message.settle(how)).collect();
+        let done = futures_util::future::join_all(each).await;
+        return done.into_iter().map(|it| it.map(drop)).collect();
+    }
+    let mut done = match how {
+        Settle::Ack => receipts.ack(first.ack_target(), of).await,
+        _ => receipts.give_back(&first.ack_target(), &of).await,
     };
     let moved: Vec<usize> = (0..done.len()).filter(|at| run[*at].has_moved(&done[*at])).collect();
     let following: Vec<_> = moved.iter().map(|at| run[*at].follow(how)).collect();
