@@ -17,7 +17,7 @@ use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::record::Record;
-use crate::route::TopicRoute;
+use crate::route::{BrokerRoute, TopicRoute};
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -217,7 +217,10 @@ impl GroupAccess {
             // A retired broker is not waited for.
             let retired = || {
                 asker.pool.any_ready(&handle.broker).is_none().then_some(())?;
-                self.moved_route(handle).filter(|route| route.master(&handle.broker).is_none())
+                // Routes list it for a while after its stop. A new broker with its name has other topic ids.
+                let is_same = |on: &BrokerRoute| on.topic_id == receipt.topic();
+                self.moved_route(handle)
+                    .filter(|route| route.master(&handle.broker).is_none_or(is_same))
             };
             let topic = match handle.topic.clone().or_else(|| Some(Arc::clone(&retired()?.topic))) {
                 Some(topic) => topic,
