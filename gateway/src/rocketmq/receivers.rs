@@ -1,16 +1,22 @@
 //! The consumers that receive for clients: one for each user, group, topic and filter, which all its
 //! clients share. They know nothing that a restart would lose.
+//!
+//! Invariant: a consumer that no client asks keeps no message. Its client may have gone on to another
+//! gateway, filter or invisible time.
 
 use crate::base::users::Agent;
 use crate::rocketmq::RocketMq;
-use ringmq::{ConsumeFrom, Error, Filter, Queue, Result, SimpleConsumer};
+use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SimpleConsumer};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 /// How long a consumer may take to give back what nobody received from it.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+
+/// A consumer that is not asked for this long releases its prefetched messages.
+const IDLE: Duration = Duration::from_millis(500);
 
 /// What a client wants.
 #[derive(Debug, Clone)]
@@ -36,8 +42,58 @@ pub(crate) enum NoReceiver {
 /// Agent, group, topic, filter, and for how long messages are hidden.
 type Key = (Arc<str>, String, String, String, Duration);
 
+/// A consumer that clients share.
+#[derive(Clone)]
+pub(crate) struct Shared {
+    consumer: SimpleConsumer,
+    /// How many requests wait for it.
+    calls: watch::Sender<usize>,
+}
+
+/// Counts a request, also one that is dropped.
+struct Counted<'a>(&'a watch::Sender<usize>);
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|calls| *calls -= 1);
+    }
+}
+
+impl Shared {
+    /// Returns the next messages, or none after `wait`.
+    pub(crate) async fn receive(&self, most: usize, wait: Duration) -> Result<Vec<Received>> {
+        self.calls.send_modify(|calls| *calls += 1);
+        let _counted = Counted(&self.calls);
+        match self.consumer.receive(most, wait).await {
+            // The last client of the group has left. Another one asks again, and begins anew.
+            Err(error) if error.kind() == ErrorKind::Closed => Ok(Vec::new()),
+            received => received,
+        }
+    }
+
+    /// Releases messages. Those for which that fails are redelivered after their invisible time.
+    pub(crate) async fn give_back(&self, messages: Vec<Received>) {
+        drop(self.consumer.give_back(messages).await);
+    }
+}
+
+/// Lets a consumer rest whenever it is idle. Ends when nobody can ask it any more.
+async fn rest_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usize>) {
+    while calls.changed().await.is_ok() {
+        // A busy consumer wakes this once in that time, and not for each request.
+        tokio::time::sleep(IDLE).await;
+        if calls.has_changed().unwrap_or(true) || *calls.borrow() > 0 {
+            continue;
+        }
+        tokio::select! {
+            () = consumer.rest() => {}
+            _ = calls.changed() => calls.mark_changed(),
+        }
+    }
+}
+
 struct Receiver {
-    consumer: Arc<OnceCell<SimpleConsumer>>,
+    consumer: Arc<OnceCell<Shared>>,
     used: Instant,
 }
 
@@ -58,7 +114,7 @@ impl Receivers {
         rocketmq: &RocketMq,
         agent: &Agent,
         wanted: &Wanted,
-    ) -> std::result::Result<SimpleConsumer, NoReceiver> {
+    ) -> std::result::Result<Shared, NoReceiver> {
         let Wanted { group, topic, filter, invisible, .. } = wanted;
         filter.check()?;
         let who = Arc::clone(&agent.name);
@@ -88,7 +144,7 @@ impl Receivers {
 
     fn close(&self, ends: impl Fn(&Key, &Receiver) -> bool) {
         for (_, receiver) in self.lock().extract_if(|key, receiver| ends(key, receiver)) {
-            let Some(consumer) = receiver.consumer.get().cloned() else { continue };
+            let Some(Shared { consumer, .. }) = receiver.consumer.get().cloned() else { continue };
             tokio::spawn(async move {
                 if let Err(error) = consumer.close(CLOSE_LIMIT).await {
                     tracing::debug!(%error, "messages will be redelivered after their invisible \
@@ -99,12 +155,15 @@ impl Receivers {
     }
 }
 
-async fn build(rocketmq: &RocketMq, agent: &Agent, wanted: &Wanted) -> Result<SimpleConsumer> {
+async fn build(rocketmq: &RocketMq, agent: &Agent, wanted: &Wanted) -> Result<Shared> {
     let Wanted { group, topic, filter, invisible, from_first } = wanted;
     let is_first = *from_first || is_young(rocketmq, topic).await?;
     let from = if is_first { ConsumeFrom::First } else { ConsumeFrom::Last };
     let consumer = agent.client.simple_consumer(group).subscribe(topic, filter.clone());
-    consumer.invisible_for(*invisible).from(from).build().await
+    let consumer = consumer.invisible_for(*invisible).from(from).build().await?;
+    let (calls, watched) = watch::channel(0);
+    tokio::spawn(rest_when_idle(consumer.clone(), watched));
+    Ok(Shared { consumer, calls })
 }
 
 /// Whether a new group gets all messages of a topic.

@@ -7,6 +7,7 @@ use ringmq::{
 };
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, read_topic, send_all};
+use ringmq_tests::wait::until;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -493,6 +494,25 @@ fn a_member_that_closes_or_rests_keeps_no_message_that_its_polls_bring() {
             message.ack().await.unwrap();
             next.close(CLOSING).await.unwrap();
         }
+    });
+    site.end();
+}
+
+#[test]
+fn a_member_that_rests_releases_what_a_slow_broker_sends_later() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    site.run(async |client| {
+        topic(&client, 1).await;
+        send(&client, 0..1).await;
+        let first = consumer(&client, "g").await;
+        site.broker().freeze();
+        assert!(first.receive(1, NOW).await.unwrap().is_empty());
+        first.rest().await;
+        site.broker().thaw();
+        until("it is popped", async || site.broker().metric("ringmq_popped_total") > 0.0).await;
+        let next = consumer(&client, "g").await;
+        assert_eq!(receive(&next, 1).await[0].delivery_attempt(), 1);
     });
     site.end();
 }

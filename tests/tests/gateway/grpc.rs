@@ -1,7 +1,7 @@
 //! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as clients with gRPC see it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq::{Message, TopicSpec};
+use ringmq::{Message, Queue, TopicSpec};
 use ringmq_tests::grpc::{Fields, Grpc};
 use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::server::Process;
@@ -94,6 +94,32 @@ fn the_messages_of_a_killed_push_consumer_go_to_others() {
     });
     assert_eq!(gateway.terminate(), Some(0));
     site.end();
+}
+
+#[test]
+fn a_gateway_keeps_no_message_that_nobody_asks_it_for() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &["--shards=2"]);
+    site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap()
+    });
+    let gateways = [(); 2].map(|()| gateway(&site.namesrv(), &["--client-expiry=1h"]));
+    let mut first = connect(&gateways[0], "first");
+    let polling = std::thread::spawn(move || {
+        let (queue, hour) = (Fields::new().name(1, "t"), Fields::new().number(1, 3600));
+        let request = Fields::new().name(1, "g").part(2, &queue).number(4, 1).part(5, &hour);
+        first.call("ReceiveMessage", &request).unwrap()[1].get_part(2).get_text(4)
+    });
+    eventually("a poll waits at each shard", || site.broker().metric("ringmq_waiting_pops") > 1.0);
+    site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        for id in [0, 1] {
+            let queue = Queue::new("t", "broker-a", id);
+            drop(producer.send(Message::new("t", id.to_string()).queue(queue)).await.unwrap());
+        }
+    });
+    let other = if polling.join().unwrap() == "0" { "1" } else { "0" };
+    assert_eq!(awaited(&mut connect(&gateways[1], "second"), "g"), Ok((other.to_owned(), 1)));
 }
 
 #[test]

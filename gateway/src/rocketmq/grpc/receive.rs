@@ -14,7 +14,7 @@ use crate::rocketmq::filters;
 use crate::rocketmq::receivers::Wanted;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use ringmq::{ErrorKind, Filter, Received};
+use ringmq::{Filter, Received};
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use std::mem;
 use std::pin::pin;
@@ -126,11 +126,7 @@ async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending,
     }
     let consumer = rocketmq.receivers.get(rocketmq, call.agent(), &wanted).await?;
     let most = (request.batch_size.max(1) as usize).min(POP_RECORDS_MAX);
-    let received: Vec<Received> = match consumer.receive(most, wait).await {
-        // The last client of the group has left. Another one asks again, and begins anew.
-        Err(error) if error.kind() == ErrorKind::Closed => Vec::new(),
-        received => received?,
-    };
+    let received: Vec<Received> = consumer.receive(most, wait).await?;
     if received.is_empty() {
         return Err(Refusal::new(Code::MessageNotFound, "no message came"));
     }

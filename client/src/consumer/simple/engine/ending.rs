@@ -2,7 +2,7 @@
 
 use super::super::places::{TopicShard, TopicShardKey};
 use super::super::received::{Received, give_back_all};
-use super::{BEGIN_PAUSE, Engine};
+use super::{BEGIN_PAUSE, Engine, State};
 use crate::boxed::BoxFuture;
 use crate::client::Closing;
 use crate::error::{Error, ErrorKind, Result};
@@ -19,7 +19,7 @@ impl Engine {
     pub(in super::super) fn stop(self: &Arc<Self>) {
         let ready = self.end_calls();
         self.disconnect();
-        self.give_back_later(ready);
+        self.give_back_later(&mut self.lock(), ready);
     }
 
     /// Ends all waiting calls. Returns messages that were received and not handed out.
@@ -88,9 +88,23 @@ impl Engine {
     pub(in super::super) fn rest(self: &Arc<Self>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let _ = tokio::time::timeout(ANSWERS, self.answered()).await;
-            let ready = std::mem::take(&mut self.lock().ready);
-            self.give_back_later(ready.into());
+            let mut state = self.lock();
+            state.is_resting = true;
+            self.release_ready(&mut state);
         })
+    }
+
+    /// Gives back what a broker has sent too late for `rest`.
+    pub(super) fn release_if_resting(self: &Arc<Self>) {
+        let mut state = self.lock();
+        if state.is_resting && state.requests.calls == 0 {
+            self.release_ready(&mut state);
+        }
+    }
+
+    fn release_ready(self: &Arc<Self>, state: &mut State) {
+        let ready = std::mem::take(&mut state.ready);
+        self.give_back_later(state, ready.into());
     }
 
     /// Ends all requests.

@@ -99,6 +99,8 @@ struct State {
     throttled: HashMap<(Arc<str>, u32), Instant>,
     rotation: usize,
     tasks: JoinSet<()>,
+    /// No `receive` has begun since the last `rest`.
+    is_resting: bool,
     is_closed: bool,
 }
 
@@ -376,6 +378,7 @@ impl Engine {
                     Err(error)
                 }
             };
+            engine.release_if_resting();
             engine.changed.notify_waiters();
             // The caller may have been dropped.
             let _ = done.send(brought);
@@ -525,8 +528,7 @@ impl Engine {
                 late.push(message);
             }
         }
-        drop(state);
-        self.give_back_later(late);
+        self.give_back_later(&mut state, late);
         taken
     }
 
@@ -552,6 +554,7 @@ impl Engine {
         let deadline = Instant::now() + wait;
         let mut retry = RetryDeadline::new(wait);
         let _call = Counted::begin(self, |requests| &mut requests.calls);
+        self.lock().is_resting = false;
         loop {
             let routes = self.routes.changes();
             let places = self.places();
@@ -695,20 +698,19 @@ impl Engine {
             drop(state);
             return self.changed.notify_waiters();
         }
-        drop(state);
-        self.give_back_later(messages.into());
+        self.give_back_later(&mut state, messages.into());
     }
 
     /// Gives messages back in tasks of their own. Those for which that fails are redelivered when
     /// their invisible time is over. Each counts as a request at its place: a pop that overtook it
     /// would bring later messages first.
-    fn give_back_later(self: &Arc<Self>, messages: Vec<Received>) {
+    fn give_back_later(self: &Arc<Self>, state: &mut State, messages: Vec<Received>) {
         let mut by_place: HashMap<TopicShardKey, Vec<Received>> = HashMap::new();
         for message in messages {
             by_place.entry(message.place.key()).or_default().push(message);
         }
         for (place, messages) in by_place {
-            self.lock().requests.begin(&place, Kind::Brief);
+            state.requests.begin(&place, Kind::Brief);
             let engine = Arc::clone(self);
             drop(self.runtime.spawn(async move {
                 give_back_all(&engine.receipts, messages).await;

@@ -11,7 +11,7 @@ use crate::rocketmq::codec::codes::answer;
 use crate::rocketmq::codec::fields::Fields;
 use crate::rocketmq::filters::filter;
 use crate::rocketmq::receivers::Wanted;
-use ringmq::{ErrorKind, ReceiptHandle, Received};
+use ringmq::{ReceiptHandle, Received};
 use ringmq_access::Action;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use ringmq_schema::names::RETRY_PREFIX;
@@ -92,19 +92,14 @@ pub(super) async fn messages(call: &Call) -> Answered {
     };
     call.link.until_taken(rocketmq.config.answer_bytes_max).await;
     let consumer = rocketmq.receivers.get(rocketmq, call.agent(), &wanted).await?;
-    let mut received = match consumer.receive(most.clamp(1, POP_RECORDS_MAX), wait).await {
-        // The last client of the group has left. Another one asks again, and begins anew.
-        Err(error) if error.kind() == ErrorKind::Closed => Vec::new(),
-        received => received?,
-    };
+    let mut received = consumer.receive(most.clamp(1, POP_RECORDS_MAX), wait).await?;
     let code = if received.is_empty() { answer::POLLING_TIMEOUT } else { answer::SUCCESS };
     let popped_ms = unix_ms(SystemTime::now());
     let mut body = Vec::new();
     let texts: Vec<_> = received.iter().map(|one| receipt(one, popped_ms, invisible_ms)).collect();
     let all = received.iter().zip(&texts).map(|(one, text)| (one.record(), text.as_str()));
     let taken = call.append_records(&mut body, &all.collect::<Vec<_>>()).await?;
-    // Those that cannot be released are redelivered after their invisible time.
-    drop(consumer.give_back(received.split_off(taken)).await);
+    consumer.give_back(received.split_off(taken)).await;
     let fields = times(popped_ms, invisible_ms).with("restNum", 0);
     // With it, clients take the texts that the messages have.
     let fields = fields.with("startOffsetInfo", "0 0 0");
