@@ -30,7 +30,8 @@ use ringmq_schema::connection::{
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
 use ringmq_schema::frame::{
-    self, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_FIXED_TOPICS, Frame,
+    self, FEATURE_ACCESS, FEATURE_ACT_FOR, FEATURE_AUTHENTICATE, FEATURE_FIXED_TOPICS,
+    FEATURE_MOVES, Frame,
 };
 use ringmq_schema::opcode::{Opcode, Place};
 use ringmq_schema::route::{
@@ -420,7 +421,11 @@ impl Service {
             let broker = Some(fbb.create_string(name));
             let args = HelloAnswerArgs {
                 version: ours,
-                features: FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_FIXED_TOPICS | checks,
+                features: FEATURE_AUTHENTICATE
+                    | FEATURE_ACT_FOR
+                    | FEATURE_FIXED_TOPICS
+                    | FEATURE_MOVES
+                    | checks,
                 broker,
                 instance,
                 max_frame_bytes,

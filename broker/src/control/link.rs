@@ -360,7 +360,8 @@ impl Link<'_> {
             }
             match session.receive(&frame, out).map_err(anyhow::Error::msg)? {
                 Received::Nothing => {}
-                Received::Greeted { instance } => {
+                Received::Greeted { instance, features } => {
+                    self.links.shared.greeted_by(self.target.at, features);
                     if !self.links.claims(instance, self.server) {
                         *self.second = true;
                         bail!("the broker is registered there by another address");

@@ -99,7 +99,7 @@ pub(super) async fn follow(
             let target = Target::new(at, found.len() == 1, name.clone());
             let (shared, link) =
                 (links.shared.clone(), keep(target, links.clone(), news.clone(), left));
-            lock(&shared.name_servers).insert(at, spelt.clone());
+            lock(&shared.name_servers).insert(at, (spelt.clone(), None));
             tasks.spawn(async move {
                 link.await;
                 lock(&shared.name_servers).remove(&at);

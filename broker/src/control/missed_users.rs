@@ -24,9 +24,8 @@ pub(super) async fn ask(config: &ControlConfig, shared: &Arc<Shared>) -> Vec<Vec
         return Vec::new();
     }
     let (mut asking, mut pages) = (JoinSet::new(), Vec::new());
-    let servers = lock(&shared.name_servers).clone();
-    for server in servers {
-        asking.spawn(ask_one(config.clone(), Arc::clone(shared), server));
+    for (at, (name, _)) in shared.name_servers() {
+        asking.spawn(ask_one(config.clone(), Arc::clone(shared), (at, name)));
     }
     let mut limit = Duration::MAX;
     while let Ok(Some(Ok(asked))) = timeout(limit, asking.join_next()).await {

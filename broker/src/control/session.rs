@@ -49,7 +49,7 @@ pub(super) enum Received {
     /// Nothing that matters outside.
     Nothing,
     /// The name server answers. `instance` is a different number at each of its starts.
-    Greeted { instance: u64 },
+    Greeted { instance: u64, features: u64 },
     /// The name server accepted something, so the connection works.
     Accepted,
     /// Routes of topics.
@@ -256,7 +256,7 @@ impl Session {
         }
         self.topic_bytes = TOPIC_BYTES.min(frame_bytes_max as usize / 4 * 3);
         self.users_told = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
-        Ok(Received::Greeted { instance })
+        Ok(Received::Greeted { instance, features })
     }
 
     fn register(&mut self, config: &ControlConfig, topics: &Topics, out: &mut Vec<u8>) {

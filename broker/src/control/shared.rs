@@ -68,6 +68,10 @@ struct Shard {
     routes: Mutex<BTreeMap<String, TopicRoutes>>,
 }
 
+/// The addresses of the name servers. Each has the name that it was looked up by, and the features
+/// that it had when it last responded.
+type NameServers = BTreeMap<SocketAddr, (String, Option<u64>)>;
+
 /// See the module.
 #[derive(Debug)]
 pub struct Shared {
@@ -76,8 +80,7 @@ pub struct Shared {
     /// Other brokers were asked for their changes.
     settled: AtomicBool,
     pub(super) users: Mutex<Users>,
-    /// The addresses of the name servers, each with the name that it was looked up by.
-    pub(super) name_servers: Mutex<BTreeMap<SocketAddr, String>>,
+    pub(super) name_servers: Mutex<NameServers>,
     connections: AtomicI64,
     links: AtomicI64,
     /// Free bytes on the fullest disk, and its watermark.
@@ -137,6 +140,14 @@ impl Shared {
         if master.as_deref() != address {
             *master = address.map(str::to_owned);
         }
+    }
+
+    pub(super) fn greeted_by(&self, name_server: SocketAddr, features: u64) {
+        lock(&self.name_servers).entry(name_server).and_modify(|(_, seen)| *seen = Some(features));
+    }
+
+    pub(crate) fn name_servers(&self) -> NameServers {
+        lock(&self.name_servers).clone()
     }
 
     pub(crate) fn set_rival(&self, is_there: bool) {

@@ -47,11 +47,25 @@ impl Rooms {
     /// Returns the size and the number of shards of the disk that has the least space for each.
     /// A disk of unknown size counts as large.
     pub(crate) fn tightest(&self) -> Option<(u64, u16)> {
-        let sizes = self.disks.iter().enumerate().filter_map(|(index, room)| {
-            let shards = self.of_shard.iter().filter(|of| **of == index).count() as u16;
+        let sizes = self.with_shards().filter_map(|(room, shards)| {
             Some((room.look().ok().filter(|found| found.total > 0)?.total, shards))
         });
         sizes.min_by_key(|(total, shards)| total / u64::from(*shards))
+    }
+
+    /// Returns the bytes that fit until a disk is at its watermark, if all shards get the same.
+    pub(crate) fn usable_bytes(&self) -> u64 {
+        let of_a_shard = self.with_shards().map(|(room, shards)| {
+            let Found { free, wanted, .. } = room.noted();
+            free.saturating_sub(wanted) / u64::from(shards)
+        });
+        of_a_shard.min().unwrap_or(0).saturating_mul(self.of_shard.len() as u64)
+    }
+
+    /// Each disk with the number of its shards.
+    fn with_shards(&self) -> impl Iterator<Item = (&Room, u16)> {
+        let count = |index| self.of_shard.iter().filter(|of| **of == index).count() as u16;
+        self.disks.iter().enumerate().map(move |(index, room)| (room, count(index)))
     }
 }
 
@@ -188,6 +202,16 @@ impl Room {
 mod tests {
     use super::*;
     use crate::config::Bytes;
+
+    #[test]
+    fn the_disk_with_the_least_space_for_each_shard_limits_the_broker() {
+        let shards = [0, 0, 1].into_iter().map(|disk| (PathBuf::new(), disk));
+        let rooms = Rooms::new(&BrokerConfig::default(), shards);
+        for (room, free) in rooms.all().iter().zip([110, 80]) {
+            *room.noted.lock().unwrap() = Found { total: 200, free, wanted: 10 };
+        }
+        assert_eq!(rooms.usable_bytes(), 150);
+    }
 
     #[test]
     fn nothing_is_promised_below_the_watermark_or_twice() {

@@ -15,7 +15,7 @@ use ringmq_core::ConnectionId;
 use ringmq_core::settings::SettingsChange;
 use ringmq_schema::admin::{
     ChangeConfig, ChangeConfigAnswer, ChangeConfigAnswerArgs, QueryBroker, QueryBrokerAnswer,
-    QueryBrokerAnswerArgs, Setting, SettingArgs,
+    QueryBrokerAnswerArgs, SeenNameServer, SeenNameServerArgs, Setting, SettingArgs,
 };
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -100,12 +100,19 @@ fn query(
     let mut out = Vec::new();
     FrameBuilder::new().answer(&mut out, Opcode::QueryBroker.code(), correlation, 0, |fbb| {
         let settings = request.settings().then(|| write(fbb, &state.live.show()));
+        let seen = state.control.name_servers().into_values().map(|(name, features)| {
+            let name = Some(fbb.create_string(&name));
+            SeenNameServer::create(fbb, &SeenNameServerArgs { name, features })
+        });
+        let seen: Vec<_> = seen.collect();
         let args = QueryBrokerAnswerArgs {
             version: Some(fbb.create_string(env!("CARGO_PKG_VERSION"))),
             runtime: Some(fbb.create_string(runtime)),
             server_ms: wall_ms(),
             settings,
             metrics: figures.map(|figures| fbb.create_string(&figures)),
+            room_bytes: Some(state.rooms.usable_bytes()),
+            name_servers: Some(fbb.create_vector(&seen)),
         };
         QueryBrokerAnswer::create(fbb, &args)
     });

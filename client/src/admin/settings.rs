@@ -25,6 +25,10 @@ pub struct BrokerReport {
     pub settings: Vec<BrokerSetting>,
     /// All metrics, in the Prometheus text format.
     pub metrics: String,
+    /// What it can still store. Older brokers do not say.
+    pub(super) room_bytes: Option<u64>,
+    /// Its name servers, with the features of those that it has reached.
+    pub(super) name_servers: Vec<(String, Option<u64>)>,
 }
 
 /// A setting of a broker.
@@ -59,6 +63,7 @@ impl Admin {
         connection.close(Error::closed(operation));
         let answer = answer?;
         let table = answer.read::<wire::QueryBrokerAnswer<'_>>(operation)?;
+        let name_servers = table.name_servers().into_iter().flatten();
         Ok(BrokerReport {
             version: table.version().to_owned(),
             runtime: table.runtime().unwrap_or_default().to_owned(),
@@ -66,6 +71,8 @@ impl Admin {
             took_ms: u64::try_from(ended_ms - begun_ms).unwrap_or(0),
             settings: table.settings().into_iter().flatten().map(|s| read(&s)).collect(),
             metrics: table.metrics().unwrap_or_default().to_owned(),
+            room_bytes: table.room_bytes(),
+            name_servers: name_servers.map(|it| (it.name().to_owned(), it.features())).collect(),
         })
     }
 

@@ -8,6 +8,7 @@ use ringmq::{
 };
 use ringmq_tests::cli::{json, ringmq};
 use ringmq_tests::remoting::{Remoting, gateway};
+use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, send_all, wait_for_brokers};
 use ringmq_tests::wait::{eventually, until};
 use std::convert::Infallible;
@@ -439,5 +440,51 @@ fn a_plan_that_cannot_work_changes_nothing() {
     site.run(async |client| {
         assert!(client.admin().route("orders").await.unwrap().layout().is_none());
         assert!(!client.admin().shards("a").await.unwrap()[0].drained);
+    });
+}
+
+#[test]
+fn a_plan_is_refused_if_a_slave_of_the_target_has_too_little_space() {
+    let mut site = site(&[]);
+    let master = format!("--master={}", site.running(1).address());
+    let full = ["--disk-free-bytes=900TiB", "--disk-free-percent=99"];
+    let mut slave = site
+        .broker_options("b", &[&["--role=slave", "--broker-id=1", &master][..], &full].concat());
+    (slave.data_dir, slave.shards) = (site.folder().join("slave"), 3);
+    site.add_broker(slave);
+    eventually("the slave is named", || {
+        let ran = ringmq(&site.namesrv(), "cluster retire a --dry-run --force");
+        ran.code == Some(1) && ran.err.contains("slave 1 of broker b would get")
+    });
+}
+
+#[test]
+fn no_acknowledgement_waits_for_a_retired_broker_that_has_stopped() {
+    let mut site = site(&[]);
+    let (names, retired) = (site.namesrv(), site.take(0));
+    site.runtime().block_on(async {
+        let client = Client::builder(&names).request_timeout(HOUR).connect().await.unwrap();
+        send(&client, 0..4).await;
+        let popper = client.simple_consumer("pops").subscribe("orders", Filter::all());
+        let popper = popper.from(ConsumeFrom::First).invisible_for(HOUR).build().await.unwrap();
+        let mut held = Vec::new();
+        until("all are popped", async || {
+            held.extend(popper.receive(4, MOMENT).await.unwrap());
+            held.len() == 4
+        })
+        .await;
+        let handle = held.pop().unwrap().handle().to_string().parse().unwrap();
+        let retiring = tokio::task::spawn_blocking(move || {
+            assert_eq!(ringmq(&names, "cluster retire a --yes").code, Some(0));
+            assert_eq!(retired.terminate(), Some(0));
+        });
+        retiring.await.unwrap();
+        let acknowledging = async {
+            client.group_access("pops").ack(&handle).await.unwrap();
+            held.pop().unwrap().ack().await.unwrap();
+            assert!(popper.ack_batch(held).await.iter().all(Result::is_ok));
+        };
+        tokio::time::timeout(PATIENCE, acknowledging).await.unwrap();
+        assert!(client.admin().lag("pops").await.unwrap().iter().all(|it| it.messages == 0));
     });
 }

@@ -12,10 +12,9 @@ use ringmq_schema::limits::MOVED_QUEUES_MAX;
 use ringmq_schema::names;
 use ringmq_units::{Precision, format_bytes};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const PLAN: &str = "plan moves";
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// Which queues are to move. [`Admin::begin_moves`] carries it out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,7 +60,10 @@ struct Host {
     has_failed: bool,
     /// With offline ones, and only those that are in sync.
     replicas: (usize, usize),
-    free_bytes: u64,
+    /// What each online replica can still store, by its id.
+    rooms: BTreeMap<u32, Option<u64>>,
+    /// With the features of those that it has reached.
+    name_servers: Vec<(String, Option<u64>)>,
     /// Defaults; the greatest values for no limit.
     retention: (Duration, u64),
     topics: BTreeMap<String, TopicDescription>,
@@ -159,7 +161,8 @@ impl Admin {
     fn survey(&self) -> BoxFuture<'_, Result<Survey>> {
         Box::pin(async move {
             self.check_feature(PLAN, FEATURE_MOVES).await?;
-            let (masters, away) = (self.masters(PLAN).await?, self.brokers_away().await?);
+            let masters = self.masters(PLAN).await?;
+            let (online, away) = self.query_cluster().await?;
             let offline =
                 away.iter().filter(|it| it.broker_id == 0).map(|it| it.broker.clone()).collect();
             let mut survey = Survey {
@@ -173,8 +176,9 @@ impl Admin {
                     survey.refuse(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
                 }
                 let lost = away.iter().filter(|it| it.broker == status.broker).count();
-                survey.hosts.push(self.host(status, lost).await?);
+                survey.hosts.push(self.host(status, &online, lost).await?);
             }
+            survey.check_name_servers();
             Ok(survey)
         })
     }
@@ -201,25 +205,21 @@ impl Admin {
         Ok(older)
     }
 
-    async fn host(&self, status: BrokerStatus, offline_replicas: usize) -> Result<Host> {
-        let (mut shards, report) =
+    async fn host(
+        &self,
+        status: BrokerStatus,
+        online: &[BrokerStatus],
+        offline_replicas: usize,
+    ) -> Result<Host> {
+        let (shards, report) =
             (self.shards(&status.broker).await?, self.broker_report(&status).await?);
-        // A master reports its disk only a second after its start.
-        let deadline = Instant::now() + self.asker().limit;
-        while shards.iter().any(|it| it.disk_bytes == 0 && it.disk_free_bytes == 0)
-            && Instant::now() < deadline
-        {
-            tokio::time::sleep(PAUSE).await;
-            shards = self.shards(&status.broker).await?;
+        let mut rooms = BTreeMap::from([(0, report.room_bytes)]);
+        for slave in online.iter().filter(|it| it.broker == status.broker && it.broker_id > 0) {
+            let report = self.broker_report(slave).await;
+            rooms.insert(slave.broker_id, report.ok().and_then(|it| it.room_bytes));
         }
         let setting =
             |key: &str| report.settings.iter().find(|it| it.key == key).map_or("", |it| &it.value);
-        let disks = 1 + setting("extra_data_dirs")
-            .split(';')
-            .filter(|it| it.contains(char::is_alphanumeric))
-            .count();
-        let free =
-            shards.iter().map(|it| it.disk_free_bytes.saturating_sub(it.disk_reserve_bytes)).min();
         let slaves = shards.iter().map(|it| it.slaves.len()).max().unwrap_or(0);
         let in_sync =
             shards.iter().map(|it| it.slaves.iter().filter(|slave| slave.is_in_sync).count()).min();
@@ -237,7 +237,8 @@ impl Admin {
                 1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
                 1 + in_sync.unwrap_or(0),
             ),
-            free_bytes: free.unwrap_or(0).saturating_mul(disks.min(shards.len()) as u64),
+            rooms,
+            name_servers: report.name_servers,
             retention: (time.unwrap_or(Duration::MAX), bytes.unwrap_or(u64::MAX)),
             used: used.map(|it| it.topic).collect(),
             topics: self
@@ -282,6 +283,23 @@ impl Host {
         &self.status.broker
     }
 
+    /// Why its replicas may not have space for this, and whether that can be forced.
+    fn check_room(&self, needed: u64) -> impl Iterator<Item = (String, bool)> {
+        self.rooms.iter().filter_map(move |(id, room)| {
+            let replica = match id {
+                0 => format!("broker {}", self.name()),
+                _ => format!("slave {} of broker {}", id - 1, self.name()),
+            };
+            let Some(room) = *room else {
+                return Some((format!("{replica} does not report its free space"), true));
+            };
+            let (gets, has) = (size(needed), size(room));
+            let reason =
+                format!("{replica} would get {gets}, and has {has} above its minimum free space");
+            (needed >= room).then_some((reason, false))
+        })
+    }
+
     /// How long and how much it keeps of a topic. It gets the settings of `like` if it has none yet.
     fn keeps(&self, like: &TopicDescription) -> (Duration, u64) {
         let topic = self.topics.get(&like.name).unwrap_or(like);
@@ -303,6 +321,23 @@ impl Survey {
 
     fn refuse(&mut self, reason: String, can_be_forced: bool) {
         self.obstacles.insert(Obstacle { reason, can_be_forced });
+    }
+
+    /// An older name server drops the places from routes. Brokers are asked, because they also know the
+    /// name servers that are offline, or that this client was not given.
+    fn check_name_servers(&mut self) {
+        let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for (name, features) in self.hosts.iter().flat_map(|it| &it.name_servers) {
+            seen.entry(name.clone()).or_default().extend(features);
+        }
+        for (name, features) in seen {
+            if features.is_empty() {
+                let reason = "so its version is unknown: start it, with 0.3.0 or later";
+                self.refuse(format!("no broker has reached name server {name}, {reason}"), true);
+            } else if features.iter().any(|it| it & FEATURE_MOVES == 0) {
+                self.refuse(format!("name server {name} is older than 0.3.0: upgrade it"), false);
+            }
+        }
     }
 
     fn require_online(&mut self) {
@@ -382,10 +417,7 @@ impl Survey {
             let coming =
                 self.moving.iter().filter(|it| it.to == host.name()).map(|it| it.bytes_left);
             let needed = planned.chain(coming).fold(0, u64::saturating_add);
-            if needed >= host.free_bytes {
-                let (name, needed, free) = (host.name(), size(needed), size(host.free_bytes));
-                found.push((format!("broker {name} would get {needed}, and has {free} above its minimum free space"), false));
-            }
+            found.extend(host.check_room(needed));
         }
         found.into_iter().for_each(|(reason, can_be_forced)| self.refuse(reason, can_be_forced));
         plan.fixes.dedup();
