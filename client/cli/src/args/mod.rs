@@ -295,7 +295,7 @@ pub enum ClusterVerb {
         #[command(flatten)]
         options: MoveOptions,
     },
-    /// Move everything off a broker, so that it can be stopped for good
+    /// Move everything off a broker, so that it can be decommissioned
     Retire {
         /// Name of the broker
         broker: String,

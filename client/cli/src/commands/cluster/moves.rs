@@ -141,10 +141,13 @@ pub(super) async fn retire(
         if plan.moves.is_empty() && shards.iter().all(|it| it.behind == 0) {
             break;
         }
+        if !plan.fixes.is_empty() {
+            confirm::destructive(&format!("also {}", fixing(&plan)), global.yes)?;
+        }
         patiently(global, async || admin.begin_moves(&plan).await).await?;
         tokio::time::sleep(POLL).await;
     }
-    say(global, &format!("{broker} holds nothing any more, and can be stopped for good"));
+    say(global, &format!("{broker} holds nothing any more, and can be shut down"));
     Ok(())
 }
 
@@ -213,8 +216,7 @@ fn present(plan: &mut MovePlan, options: &MoveOptions, global: &Global) -> Resul
     let size = bytes(rows.iter().map(|it| it.bytes).sum());
     let mut effect = format!("moves {} with {size}", count(rows.len() as u64, "queue"));
     if !plan.fixes.is_empty() {
-        effect +=
-            &format!(", and fixes the number of queues of {} for good", fixed::named(&plan.fixes));
+        effect += &format!(", and {}", fixing(plan));
     }
     match options.dry_run {
         _ if rows.is_empty() => say(global, "no more queues have to move"),
@@ -223,6 +225,10 @@ fn present(plan: &mut MovePlan, options: &MoveOptions, global: &Global) -> Resul
         false => confirm::destructive(&effect, global.yes)?,
     }
     Ok(())
+}
+
+fn fixing(plan: &MovePlan) -> String {
+    format!("fixes the number of queues of {} permanently", fixed::named(&plan.fixes))
 }
 
 fn check_obstacles(plan: &mut MovePlan, options: &MoveOptions) -> Result<(), Failure> {
