@@ -30,7 +30,7 @@ pub struct Place {
     pub number: u32,
 }
 
-/// See the module. It is cheap to clone.
+/// Where the moved queues of a topic are. It is cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Places(Option<Arc<Table>>);
 

@@ -30,7 +30,7 @@ pub struct Move {
     pub bytes: u64,
 }
 
-/// See the module.
+/// The places of a topic's queues, and the moves in which this broker takes part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicMoves {
     pub(crate) broker: Arc<str>,

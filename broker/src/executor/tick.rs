@@ -105,7 +105,7 @@ fn look(executor: &Rc<Executor>) {
             slot.was_ready.set(true);
             executor.state.shard_is_ready();
         }
-        // Whoever sees this may stop the broker at once, which must then leave for good.
+        // Whoever sees this may stop the broker at once, which must then unregister.
         if shard.is_emptied() {
             executor.state.control.publish(slot.number, shard.figures(), &slot.latency.borrow());
         }

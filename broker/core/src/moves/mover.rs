@@ -24,7 +24,7 @@ const LINGER_MS: u64 = 1_000;
 /// A copy that was held up may make up for this much time.
 const BURST_US: u64 = 200_000;
 
-/// See the module.
+/// Takes the moves away from one broker through their stages.
 #[derive(Debug)]
 pub struct Mover<L> {
     link: L,

@@ -269,7 +269,7 @@ impl World {
             self.open_on_timeout(at)?;
         }
         match self.random.below(30) {
-            0 => self.sets[at].dies_in = Some(self.random.below(60)),
+            0 => self.sets[at].crashes_in = Some(self.random.below(60)),
             1 | 2 => self.exchange(at, (at + 1) % 3)?,
             3..6 if !self.late.is_empty() => {
                 let call = self.late.swap_remove(self.random.index(self.late.len()));
@@ -336,7 +336,7 @@ impl World {
     /// Ends the faults, waits for the moves, and lets all delayed messages fall due.
     fn heal(&mut self, journals: &mut [Journal]) -> Verdict {
         self.has_faults = false;
-        self.sets.iter_mut().for_each(|it| it.dies_in = None);
+        self.sets.iter_mut().for_each(|it| it.crashes_in = None);
         self.start_all()?;
         for round in 0.. {
             self.pass(200_000)?;

@@ -42,8 +42,8 @@ pub(super) struct Set {
     response: Option<Vec<u8>>,
     /// What it last told the name server, by topic.
     pub(super) announced: BTreeMap<String, TopicChange>,
-    /// It dies after so many actions.
-    pub(super) dies_in: Option<u64>,
+    /// It crashes after so many actions.
+    pub(super) crashes_in: Option<u64>,
     pub(super) crashes: u64,
     pub(super) failovers: u64,
     pub(super) unmarks_imports: bool,
@@ -89,7 +89,7 @@ impl Set {
             connection: SLAVE,
             response: None,
             announced: BTreeMap::new(),
-            dies_in: None,
+            crashes_in: None,
             crashes: 0,
             failovers: 0,
             unmarks_imports: false,
@@ -162,7 +162,7 @@ impl Set {
             self.failovers += 1;
         }
         self.events.clear();
-        (self.dies_in, self.crashes) = (None, self.crashes + 1);
+        (self.crashes_in, self.crashes) = (None, self.crashes + 1);
     }
 
     /// Returns the response, if it comes at once.
@@ -211,11 +211,11 @@ impl Set {
     fn act(&mut self, at: usize, mut out: Outbox<SimBlock>) -> Verdict {
         let shards = usize::from(self.shards);
         for mut action in out.actions.drain(..) {
-            if self.dies_in == Some(0) {
+            if self.crashes_in == Some(0) {
                 self.crash();
                 return Ok(());
             }
-            self.dies_in = self.dies_in.map(|left| left - 1);
+            self.crashes_in = self.crashes_in.map(|left| left - 1);
             if let Action::Write { block, .. } = &mut action
                 && self.unmarks_imports
             {
