@@ -385,6 +385,11 @@ impl Socket {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_AUTHENTICATE != 0
     }
 
+    /// Whether the name server passes on the features of brokers. That came with fixed topics.
+    pub(crate) fn reports_features(&self) -> bool {
+        self.features.load(Ordering::Relaxed) & frame::FEATURE_FIXED_TOPICS != 0
+    }
+
     /// Whether the server serves only users that it knows.
     pub(crate) fn asks_for_users(&self) -> bool {
         self.features.load(Ordering::Relaxed) & FEATURE_ACCESS != 0

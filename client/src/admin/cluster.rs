@@ -117,9 +117,12 @@ impl Admin {
         if older.is_empty() {
             return Ok(());
         }
+        let server = match self.routes().older_server() {
+            Some(address) => format!("name server {address}"),
+            None => format!("a replica of {older}"),
+        };
         let text = format!(
-            "this needs RingMQ 0.3.0 on all brokers and name servers, and a name server or a replica of \
-             {older} is older: `ringmq doctor` lists the versions"
+            "this needs RingMQ 0.3.0 on all brokers and name servers, and {server} is older"
         );
         Err(Error::new(ErrorKind::Unsupported, operation, text))
     }

@@ -171,14 +171,9 @@ impl Admin {
         Box::pin(async move {
             let checked = ringmq_filter::check_function_name(name);
             checked.map_err(|error| Error::invalid(operation, error).on(name))?;
-            let older = Vec::from_iter(self.without_feature(FEATURE_FUNCTIONS).await?).join(", ");
-            if !older.is_empty() {
-                let text = format!(
-                    "functions need RingMQ 0.3.0 on all brokers and name servers, and a name server or \
-                     a replica of {older} is older: `ringmq doctor` lists the versions"
-                );
-                return Err(Error::new(ErrorKind::Unsupported, operation, text).on(name));
-            }
+            self.check_feature(operation, FEATURE_FUNCTIONS)
+                .await
+                .map_err(|error| error.on(name))?;
             let masters = self.masters(operation).await?;
             let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
             let asked = Change { opcode: Opcode::ChangeFunction, operation, name, spreads: true };

@@ -150,6 +150,11 @@ impl Connection {
         self.socket.has_compacted_topics()
     }
 
+    /// Whether the name server passes on the features of brokers.
+    pub(crate) fn reports_features(&self) -> bool {
+        self.socket.reports_features()
+    }
+
     /// Whether the server serves only users that it knows.
     pub(crate) fn asks_for_users(&self) -> bool {
         self.socket.asks_for_users()

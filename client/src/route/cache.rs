@@ -298,6 +298,11 @@ impl Routes {
         Ok(answers.into_iter().map(|(_, answer)| answer).collect())
     }
 
+    /// The address of a connected name server that is older than 0.3.0.
+    pub(crate) fn older_server(&self) -> Option<Arc<str>> {
+        self.servers().iter().find(|it| it.is_older()).map(|it| Arc::clone(&it.address))
+    }
+
     /// Sends a request once, to the first name server that can be reached.
     pub(crate) async fn ask_one<T>(
         &self,

@@ -66,6 +66,11 @@ impl NameServer {
         is_connected && !self.is_late.load(Ordering::Relaxed)
     }
 
+    /// Whether it is connected, and older than 0.3.0.
+    pub(super) fn is_older(&self) -> bool {
+        self.connection.borrow().as_ref().is_some_and(|it| !it.reports_features())
+    }
+
     pub(super) fn was_late(&self, is_late: bool) {
         self.is_late.store(is_late, Ordering::Relaxed);
     }

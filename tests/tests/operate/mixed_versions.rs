@@ -81,8 +81,13 @@ fn an_old_broker_is_not_critical_and_keeps_a_compacted_topic_from_all_brokers() 
 /// Reads the features of a `Hello` or of its response.
 type Features = fn(&[u8]) -> u64;
 
-/// Copies a stream. With `features`, its first frame loses the feature of moves.
+fn of_server(table: &[u8]) -> u64 {
+    frame::read_table::<HelloAnswer<'_>>(table).unwrap().features()
+}
+
+/// Copies a stream. With `features`, its first frame loses the features of moves and fixed topics.
 fn pass(mut from: TcpStream, mut to: TcpStream, features: Option<Features>) -> std::io::Result<()> {
+    const NEW: u64 = frame::FEATURE_MOVES | frame::FEATURE_FIXED_TOPICS;
     let (mut first, mut byte) = (Vec::new(), [0]);
     while frame::parse(&first, u32::MAX).unwrap().is_none() {
         from.read_exact(&mut byte)?;
@@ -90,9 +95,9 @@ fn pass(mut from: TcpStream, mut to: TcpStream, features: Option<Features>) -> s
     }
     if let Some(features) = features {
         let all = features(frame::parse(&first, u32::MAX).unwrap().unwrap().table);
-        if all & frame::FEATURE_MOVES != 0 {
+        if all & NEW != 0 {
             let at = first.windows(8).position(|it| it == all.to_le_bytes()).unwrap();
-            first[at..at + 8].copy_from_slice(&(all ^ frame::FEATURE_MOVES).to_le_bytes());
+            first[at..at + 8].copy_from_slice(&(all & !NEW).to_le_bytes());
         }
     }
     let copied = std::io::copy(&mut first.chain(from), &mut to);
@@ -143,16 +148,19 @@ fn no_queue_moves_while_a_broker_is_older() {
     assert_refused(&names, "cluster retire a --yes --force", "a replica of b is older");
     site.kill(1);
     assert_refused(&names, "cluster retire a --yes --force", "a replica of b is older");
+    // At an older name server, all brokers seem to be older. So the error names that one.
+    let old = aging(site.name_servers[0].address(), None, Some(of_server)).to_string();
+    assert_refused(&old, "cluster retire a --yes", &format!("name server {old} is older"));
 }
 
 #[test]
 fn no_queue_moves_while_a_name_server_is_older_or_unknown() {
     let folder = tempfile::tempdir().unwrap();
     let mut site = Site::empty(folder.path(), &["new"]);
-    let hello: Features = |table| frame::read_table::<HelloAnswer<'_>>(table).unwrap().features();
+
     // Only `b` knows it, and the command line does not.
     let old = namesrv("old");
-    let both = vec![site.name_servers[0].address(), aging(old.address(), None, Some(hello))];
+    let both = vec![site.name_servers[0].address(), aging(old.address(), None, Some(of_server))];
     let older = format!("name server {} is older than 0.3.0", both[1]);
     let names = add_source_and_target(&mut site, both);
     eventually("b is registered twice", || site.running(1).metric("ringmq_namesrv_links") > 1.0);
