@@ -203,6 +203,7 @@ fn a_retired_broker_leaves_retries_dead_letters_and_the_start_of_an_idle_group()
     });
     let unconfirmed = ringmq(&site.namesrv(), "cluster retire a");
     assert!(unconfirmed.err.contains("fixes the number of queues of orders"), "{unconfirmed:?}");
+    assert!(unconfirmed.err.contains("has the brokers a, b;"), "{unconfirmed:?}");
     let ran = ringmq(&site.namesrv(), "cluster retire a --yes");
     assert!(ran.code == Some(0) && ran.err.contains("a holds nothing"), "{ran:?}");
     site.stop(0);

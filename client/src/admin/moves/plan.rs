@@ -24,6 +24,9 @@ pub struct MovePlan {
     pub moves: Vec<PlannedMove>,
     /// Topics that become [fixed](Admin::fix_topic), which cannot be undone.
     pub fixes: Vec<String>,
+    /// The brokers that are online. Check that none is missing before topics become fixed: without a
+    /// controller, name servers that have restarted do not know of offline brokers.
+    pub brokers: Vec<String>,
     /// Why the plan is refused. Remove those that you accept.
     pub obstacles: Vec<Obstacle>,
     pub(super) retires: Option<String>,
@@ -421,6 +424,7 @@ impl Survey {
         }
         found.into_iter().for_each(|(reason, can_be_forced)| self.refuse(reason, can_be_forced));
         plan.fixes.dedup();
+        plan.brokers = self.hosts.iter().map(|it| it.name().to_owned()).collect();
         if !plan.fixes.is_empty() {
             self.require_online();
         }

@@ -217,6 +217,8 @@ fn present(plan: &mut MovePlan, options: &MoveOptions, global: &Global) -> Resul
     let mut effect = format!("moves {} with {size}", count(rows.len() as u64, "queue"));
     if !plan.fixes.is_empty() {
         effect += &format!(", and {}", fixing(plan));
+        let advice = "if one is missing, start it first, or topics become fixed without its queues";
+        say(global, &format!("the cluster has the brokers {}; {advice}", plan.brokers.join(", ")));
     }
     match options.dry_run {
         _ if rows.is_empty() => say(global, "no more queues have to move"),
