@@ -311,16 +311,18 @@ pub async fn read_queues(
     }
     let mut consumer = consumer.build().await.expect("the queues can be read");
     let mut read: BTreeMap<u32, Vec<Record>> = BTreeMap::new();
-    let begun = Instant::now();
+    // Only a standstill fails: a long run leaves more than a busy machine reads in that time.
+    let mut last_read = Instant::now();
     loop {
         for record in consumer.poll(Duration::from_millis(50)).await.expect("it goes on") {
+            last_read = Instant::now();
             read.entry(record.queue().id).or_default().push(record);
         }
         let at: BTreeMap<Queue, u64> = consumer.positions().into_iter().collect();
         if queues.iter().all(|(queue, end)| at.get(queue).is_some_and(|at| at >= end)) {
             break;
         }
-        assert!(begun.elapsed() < PATIENCE, "it stands at {at:?}, {queues:?} are there");
+        assert!(last_read.elapsed() < PATIENCE, "it stands at {at:?}, {queues:?} are there");
     }
     consumer.close(CLOSING).await.expect("it ends");
     read
