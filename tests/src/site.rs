@@ -305,11 +305,18 @@ pub async fn read_queues(
     // A group of its own, so that it begins at the first offset.
     let group = format!("reads-{}", READS.fetch_add(1, Ordering::Relaxed));
     let queues: Vec<(Queue, u64)> = queues.into_iter().collect();
-    let mut consumer = client.pull_consumer(group).from(ConsumeFrom::First);
-    for (queue, _) in &queues {
-        consumer = consumer.assign(queue.clone(), Filter::all());
-    }
-    let mut consumer = consumer.build().await.expect("the queues can be read");
+    let deadline = Deadline::after(PATIENCE, "the queues are online");
+    let mut consumer = loop {
+        let mut consumer = client.pull_consumer(&group).from(ConsumeFrom::First);
+        for (queue, _) in &queues {
+            consumer = consumer.assign(queue.clone(), Filter::all());
+        }
+        match consumer.build().await {
+            // The client's cached route learns of a broker's return later than a query does.
+            Err(error) if error.is_retryable() => deadline.pause(&error).await,
+            built => break built.expect("the queues can be read"),
+        }
+    };
     let mut read: BTreeMap<u32, Vec<Record>> = BTreeMap::new();
     // Only a standstill fails: a long run leaves more than a busy machine reads in that time.
     let mut last_read = Instant::now();
