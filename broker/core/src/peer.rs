@@ -345,6 +345,13 @@ pub enum PeerMessage {
         /// Its name.
         name: String,
     },
+    /// To the home shard: create this group of another broker, unless it exists or was deleted.
+    AdoptGroup {
+        /// Its name.
+        name: String,
+        /// Its life on that broker.
+        life: u64,
+    },
     /// To the home shard: create the group's retry topic or its dead-letter topic if it does not
     /// exist.
     EnsureGroupTopic {

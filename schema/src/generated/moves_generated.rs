@@ -3464,6 +3464,7 @@ impl<'a> ::flatbuffers::Follow<'a> for StateSlice<'a> {
 impl<'a> StateSlice<'a> {
   pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
   pub const VT_BYTES: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LIFE: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3475,6 +3476,7 @@ impl<'a> StateSlice<'a> {
     args: &'args StateSliceArgs<'args>
   ) -> ::flatbuffers::WIPOffset<StateSlice<'bldr>> {
     let mut builder = StateSliceBuilder::new(_fbb);
+    builder.add_life(args.life);
     if let Some(x) = args.bytes { builder.add_bytes(x); }
     if let Some(x) = args.group { builder.add_group(x); }
     builder.finish()
@@ -3495,6 +3497,14 @@ impl<'a> StateSlice<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(StateSlice::VT_BYTES, None)}
   }
+  /// Of the group. The target creates it with this life, so that its deletion counts there too.
+  #[inline]
+  pub fn life(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(StateSlice::VT_LIFE, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for StateSlice<'_> {
@@ -3505,6 +3515,7 @@ impl ::flatbuffers::Verifiable for StateSlice<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("bytes", Self::VT_BYTES, false)?
+     .visit_field::<u64>("life", Self::VT_LIFE, false)?
      .finish();
     Ok(())
   }
@@ -3512,6 +3523,7 @@ impl ::flatbuffers::Verifiable for StateSlice<'_> {
 pub struct StateSliceArgs<'a> {
     pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub bytes: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub life: u64,
 }
 impl<'a> Default for StateSliceArgs<'a> {
   #[inline]
@@ -3519,6 +3531,7 @@ impl<'a> Default for StateSliceArgs<'a> {
     StateSliceArgs {
       group: None,
       bytes: None,
+      life: 0,
     }
   }
 }
@@ -3535,6 +3548,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> StateSliceBuilder<'a, 'b, A> 
   #[inline]
   pub fn add_bytes(&mut self, bytes: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(StateSlice::VT_BYTES, bytes);
+  }
+  #[inline]
+  pub fn add_life(&mut self, life: u64) {
+    self.fbb_.push_slot::<u64>(StateSlice::VT_LIFE, life, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> StateSliceBuilder<'a, 'b, A> {
@@ -3556,6 +3573,7 @@ impl ::core::fmt::Debug for StateSlice<'_> {
     let mut ds = f.debug_struct("StateSlice");
       ds.field("group", &self.group());
       ds.field("bytes", &self.bytes());
+      ds.field("life", &self.life());
       ds.finish()
   }
 }

@@ -6,7 +6,11 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, MoveStage, Queue,
     Record, ResetTo, Resolution, TopicSpec,
 };
+use ringmq_schema::frame::read_table;
+use ringmq_schema::moves::{Import, ImportRun};
+use ringmq_schema::opcode::Opcode;
 use ringmq_tests::cli::{json, ringmq};
+use ringmq_tests::proxy::Proxy;
 use ringmq_tests::remoting::{Remoting, gateway};
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::{Site, send_all, wait_for_brokers};
@@ -488,4 +492,34 @@ fn no_acknowledgement_waits_for_a_retired_broker_that_has_stopped() {
         tokio::time::timeout(PATIENCE, acknowledging).await.unwrap();
         assert!(client.admin().lag("pops").await.unwrap().iter().all(|it| it.messages == 0));
     });
+}
+
+#[test]
+fn a_group_that_is_deleted_during_a_move_stays_deleted() {
+    for kind in [Import::Probe, Import::State] {
+        let mut site = site(&[]).keeping_ports();
+        let proxy = Proxy::new(site.runtime(), site.running(1).address());
+        site.stop(1);
+        site.options[1].more.push(format!("--advertise={}", proxy.address));
+        site.restart(1);
+        proxy.cut_at(move |request| {
+            request.header.opcode() == Some(Opcode::ImportRun)
+                && read_table::<ImportRun<'_>>(request.table)
+                    .is_ok_and(|it| it.kind() == kind && it.state().is_some_and(|s| !s.is_empty()))
+        });
+        site.run(async |client| {
+            let admin = client.admin();
+            send(&client, 0..7).await;
+            admin.create_group(GroupSpec::new("billing")).await.unwrap();
+            admin.reset_offsets("billing", "orders", ResetTo::Last).await.unwrap();
+            begin(&client, "b").await;
+            until("the group's offsets are sent", async || proxy.cut_by().is_some()).await;
+            admin.delete_group("billing").await.unwrap();
+            proxy.cut(false);
+            ended(&client).await;
+            assert_eq!(hosts(&client).await, ["b", "b"]);
+            let groups = admin.groups("").await.unwrap();
+            assert!(groups.is_empty(), "{kind:?}: {groups:?}");
+        });
+    }
 }

@@ -92,19 +92,32 @@ impl Changes {
         name: String,
         out: &mut Outbox<M::Block>,
     ) {
-        let most = cx.config.groups;
-        let full = cx.state.registry.groups().len() >= most;
         if let Some(home) = self.home.as_mut().filter(|home| !home.agrees()) {
-            home.want_group(name, most);
-        } else if !cx.state.registry.is_staged(&name)
-            && cx.state.registry.group_named(&name).is_none()
-            && !full
+            home.want_group(name, cx.config.groups);
+        } else {
+            let life = cx.new_life(true, &name, 0);
+            self.adopt_group(cx, name, life, out);
+        }
+    }
+
+    /// Creates a group with default settings, unless it exists or this life of it was deleted.
+    pub(crate) fn adopt_group<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        name: String,
+        life: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let registry = &cx.state.registry;
+        if !registry.is_staged(&name)
+            && registry.group_named(&name).is_none()
+            && !registry.marks().has(true, &name, life)
+            && registry.groups().len() < cx.config.groups
             && self.check_home(cx).is_ok()
         {
             let id = cx.state.registry.next_group_id();
             let settings = GroupSettings::default();
             // Settings that somebody chose on another broker count as newer than these defaults.
-            let life = cx.new_life(true, &name, 0);
             let origin = Origin { life, ..Origin::default() };
             self.change(cx, origin, Change::Group { id, name, settings }, None, out);
         }

@@ -88,9 +88,11 @@ pub(crate) fn export_state<M: Memory>(
     cx.answer(asker, out, |fbb| {
         let mut slices = Vec::with_capacity(page.slices.len());
         for (group, slice) in &page.slices {
-            let group = group.as_deref().map(|name| fbb.create_string(name));
+            let life = group.as_ref().map_or(0, |(_, life)| *life);
+            let group = group.as_ref().map(|(name, _)| fbb.create_string(name));
             let bytes = Some(fbb.create_vector(slice.payload()));
-            slices.push(wire::StateSlice::create(fbb, &wire::StateSliceArgs { group, bytes }));
+            slices
+                .push(wire::StateSlice::create(fbb, &wire::StateSliceArgs { group, bytes, life }));
         }
         let args = wire::ExportStateAnswerArgs {
             slices: Some(fbb.create_vector(&slices)),
@@ -105,8 +107,8 @@ struct Page {
     id: QueueId,
     /// The hash of the topic's name.
     name: u64,
-    /// Each with the name of its group.
-    slices: Vec<(Option<String>, Slice)>,
+    /// Each with the name and the life of its group.
+    slices: Vec<(Option<(String, u64)>, Slice)>,
     bytes: usize,
 }
 
@@ -178,7 +180,7 @@ impl Page {
         if !slice.is_empty() {
             // With the header of its record, which also covers the group's name.
             self.bytes += ringmq_schema::record::record_bytes(slice.payload().len());
-            self.slices.push((group.map(|it| it.name.clone()), slice));
+            self.slices.push((group.map(|it| (it.name.clone(), it.origin.life)), slice));
         }
     }
 

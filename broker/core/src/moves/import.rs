@@ -239,6 +239,7 @@ fn set_bounds<M: Memory>(
 }
 
 /// Returns the items of each slice, with the id of their group here. Missing groups are created.
+/// One that was deleted stays missing, and the next attempt of the move exports the state without it.
 fn read_state<M: Memory>(
     cx: &mut Context<M>,
     state: &[u8],
@@ -268,7 +269,8 @@ fn read_state<M: Memory>(
             Some((_, Some(group))) => all.push((group.id, items)),
             Some((name, None)) => {
                 names::check_group(name).map_err(|_| malformed())?;
-                cx.send(HOME_SHARD, PeerMessage::EnsureGroup { name: name.to_owned() }, out);
+                let message = PeerMessage::AdoptGroup { name: name.to_owned(), life: slice.life() };
+                cx.send(HOME_SHARD, message, out);
                 missing = Some(name);
             }
         }

@@ -493,6 +493,9 @@ impl<M: Memory> Shard<M> {
                 self.changes.queues_emptied(&mut self.cx, from, (topic, version), out);
             }
             PeerMessage::EnsureGroup { name } => self.changes.ensure_group(&mut self.cx, name, out),
+            PeerMessage::AdoptGroup { name, life } => {
+                self.changes.adopt_group(&mut self.cx, name, life, out)
+            }
             PeerMessage::EnsureGroupTopic { group, dead_letters } => {
                 self.changes.ensure_group_topic(&mut self.cx, group, dead_letters, out);
             }
