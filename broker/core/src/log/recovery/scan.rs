@@ -34,7 +34,11 @@ impl Window {
         debug_assert!(position >= segment.base && end <= segment.end());
         if position < self.start || end > self.start + self.bytes.len() as u64 {
             let length = (segment.end() - position).min(WINDOW_BYTES.max(bytes) as u64) as usize;
-            self.bytes.resize(length, 0);
+            // `resize` would copy the old bytes, and in the build of tests write each zero singly.
+            if self.bytes.len() < length {
+                self.bytes = vec![0; length];
+            }
+            self.bytes.truncate(length);
             // The window is empty until the read succeeds.
             self.start = u64::MAX - length as u64;
             files.read(position, &mut self.bytes)?;
