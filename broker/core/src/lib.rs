@@ -12,13 +12,6 @@
 
 #![forbid(unsafe_code)]
 
-// Unit tests share this module with the tests in `tests/`.
-#[cfg(test)]
-extern crate self as ringmq_core;
-#[cfg(test)]
-#[path = "../tests/desk/mod.rs"]
-mod desk;
-
 mod calls;
 mod clients;
 mod clock;

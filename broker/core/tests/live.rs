@@ -113,3 +113,20 @@ fn a_fetch_that_waits_for_a_deleted_topic_is_answered_at_once() {
     desk.delete_topic("orders");
     assert!(desk.take(sent).is_some());
 }
+
+#[test]
+fn a_fetch_whose_wake_up_was_lost_is_found_and_counted() {
+    let mut desk = Desk::open(crate::desk::config(), Files::default());
+    let topic = desk.create_topic("orders", 1);
+    let fetch = desk.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 10_000);
+    desk.advance(1);
+    desk.is_live = false;
+    desk.shard.lose_wake_ups(topic, 0);
+    desk.produce(topic, 0, &run(topic, 0, 0, 1, 8), 1, Flush::Sync);
+    desk.handle(Input::TurnEnd);
+    assert!(desk.take(fetch).is_none());
+    assert_eq!(desk.shard.stalled().len(), 1);
+    desk.advance(1000);
+    assert_eq!(desk.take(fetch).unwrap().run.len(), run(topic, 0, 0, 1, 8).len());
+    assert_eq!((desk.shard.stalled().len(), desk.shard.figures().stalled_fetches), (0, 1));
+}

@@ -3,6 +3,7 @@
 use crate::calls::line::Caller;
 use crate::fetch::stalled::has_ready;
 use crate::fetch::turns::Turn;
+use crate::peer::QueueId;
 use crate::queue::Waiter;
 use crate::seam::Memory;
 use crate::shard::Shard;
@@ -40,34 +41,11 @@ impl<M: Memory> Shard<M> {
         stalled.sort_unstable();
         stalled
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use crate::desk::Desk;
-    use crate::desk::Files;
-    use crate::desk::config;
-    use crate::desk::run;
-    use crate::peer::QueueId;
-    use crate::seam::Input;
-    use ringmq_schema::consume::FetchQueue;
-    use ringmq_schema::produce::Flush;
-
-    #[test]
-    fn a_fetch_whose_wake_up_was_lost_is_found_and_counted() {
-        let mut desk = Desk::open(config(), Files::default());
-        let topic = desk.create_topic("orders", 1);
-        let fetch = desk.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 10_000);
-        desk.advance(1);
-        desk.is_live = false;
-        let slot = desk.shard.cx.state.queues.slot(QueueId { topic, queue: 0 }).unwrap();
-        desk.shard.cx.state.queues.at_mut(slot).waiting.clear();
-        desk.produce(topic, 0, &run(topic, 0, 0, 1, 8), 1, Flush::Sync);
-        desk.handle(Input::TurnEnd);
-        assert!(desk.take(fetch).is_none());
-        assert_eq!(desk.shard.stalled().len(), 1);
-        desk.advance(1000);
-        assert_eq!(desk.take(fetch).unwrap().run.len(), run(topic, 0, 0, 1, 8).len());
-        assert_eq!((desk.shard.stalled().len(), desk.shard.figures().stalled_fetches), (0, 1));
+    /// Forgets what waits for this queue, as such a fault would. It is for tests.
+    pub fn lose_wake_ups(&mut self, topic: u32, queue: u32) {
+        if let Some(slot) = self.cx.state.queues.slot(QueueId { topic, queue }) {
+            self.cx.state.queues.at_mut(slot).waiting.clear();
+        }
     }
 }

@@ -3,7 +3,6 @@
 
 mod files;
 
-#[allow(unused_imports)] // The unit tests of the core do not use `Limited`.
 pub use files::{Files, Limited};
 
 use ringmq_core::index::SegmentRows;
