@@ -54,15 +54,7 @@ impl Admin {
                     present_layout(&route, to_move)?
                 }
             };
-            let older = self.without_feature(FEATURE_FIXED_TOPICS).await?;
-            if !older.is_empty() {
-                let text = format!(
-                    "all name servers and brokers must be of 0.3.0 or later; upgrade the name \
-                     servers, then {}",
-                    Vec::from_iter(older).join(", ")
-                );
-                return Err(Error::new(ErrorKind::Unsupported, FIX, text).on(topic));
-            }
+            self.check_feature(FIX, FEATURE_FIXED_TOPICS).await.map_err(|error| error.on(topic))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
             self.send_layout((Opcode::AlterTopic, FIX), topic, &layout, &brokers).await?;
             self.wait_visible(FIX, topic, |route| route.layout.is_some()).await
