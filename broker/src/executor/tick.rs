@@ -85,7 +85,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         }
         executor.turn.set();
         let wanted = executor.slots.iter().filter_map(|slot| slot.shard.borrow().next_wake()).min();
-        // A shard whose disk fails at once never becomes ready.
+        // A shard whose disk fails immediately never becomes ready.
         let has_begun =
             |slot: &Slot| slot.was_ready.get() || slot.shard.borrow().failure().is_some();
         let has_begun = executor.slots.iter().all(has_begun);
@@ -105,7 +105,7 @@ fn look(executor: &Rc<Executor>) {
             slot.was_ready.set(true);
             executor.state.shard_is_ready();
         }
-        // Whoever sees this may stop the broker at once, which must then unregister.
+        // The broker may be stopped as soon as this is seen, and must then unregister.
         if shard.is_emptied() {
             executor.state.control.publish(slot.number, shard.figures(), &slot.latency.borrow());
         }

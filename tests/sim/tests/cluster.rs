@@ -1,17 +1,16 @@
 //! Several brokers that change under traffic. `RINGMQ_SIM_SEEDS` and `RINGMQ_SIM_FIRST` set
 //! which seeds are run, and `RINGMQ_SIM_SEED` replays one.
 
-use crate::replicas::number;
+use crate::seeds::{number, seeds};
 use ringmq_sim::cluster::{Bug, functions, moves, run};
 
 /// promise: fifo
 #[test]
 fn drains_and_new_brokers_reorder_no_message_group() {
-    let only = number("RINGMQ_SIM_SEED");
-    let first = only.or(number("RINGMQ_SIM_FIRST")).unwrap_or(1);
-    let count = only.map_or(number("RINGMQ_SIM_SEEDS").unwrap_or(100), |_| 1);
+    let (only, seeds) = (number("RINGMQ_SIM_SEED"), seeds(100, 100));
+    let count = seeds.end - seeds.start;
     let clean = |seed| run(seed, None).unwrap_or_else(|it| panic!("cluster: seed {seed}: {it}"));
-    let acknowledged: u64 = (first..first + count).map(clean).sum();
+    let acknowledged: u64 = seeds.map(clean).sum();
     ringmq_sim::say(format_args!("cluster: {count} seeds, {acknowledged} acknowledged, in order"));
     assert!(only.is_some() || acknowledged >= 10 * count, "there was hardly any traffic");
 }
@@ -28,13 +27,12 @@ fn planted_bugs_of_placement_are_caught() {
 /// promise: at-least-once
 #[test]
 fn functions_skip_nothing_through_deploys_faults_and_crashes() {
-    let only = number("RINGMQ_SIM_SEED");
-    let first = only.or(number("RINGMQ_SIM_FIRST")).unwrap_or(1);
-    let count = only.map_or(number("RINGMQ_SIM_SEEDS").unwrap_or(30), |_| 1);
+    let (only, seeds) = (number("RINGMQ_SIM_SEED"), seeds(30, 30));
+    let (first, count) = (seeds.start, seeds.end - seeds.start);
     let clean = |seed| {
         functions::run(seed, None).unwrap_or_else(|it| panic!("functions: seed {seed}: {it}"))
     };
-    let all: Vec<_> = (first..first + count).map(clean).collect();
+    let all: Vec<_> = seeds.map(clean).collect();
     assert_eq!(all[0], clean(first), "a seed replays, with the same fuel");
     let delivered: u64 = all.iter().map(|it| it.delivered).sum();
     ringmq_sim::say(format_args!("functions: {count} seeds, {delivered} delivered"));
@@ -52,12 +50,11 @@ fn planted_bugs_of_functions_are_caught() {
 
 #[test]
 fn a_moved_queue_is_whole_in_one_place() {
-    let only = number("RINGMQ_SIM_SEED");
-    let first = only.or(number("RINGMQ_SIM_FIRST")).unwrap_or(1);
-    let count = only.map_or(number("RINGMQ_SIM_SEEDS").unwrap_or(100), |_| 1);
+    let (only, seeds) = (number("RINGMQ_SIM_SEED"), seeds(100, 100));
+    let (first, count) = (seeds.start, seeds.end - seeds.start);
     let clean =
         |seed| moves::run(seed, None).unwrap_or_else(|it| panic!("moves: seed {seed}: {it}"));
-    let all: Vec<_> = (first..first + count).map(clean).collect();
+    let all: Vec<_> = seeds.map(clean).collect();
     assert_eq!(all[0], clean(first), "a seed replays");
     let sum = |of: fn(&moves::Outcome) -> u64| all.iter().map(of).sum::<u64>();
     let (moved, sent) = (sum(|it| it.moves), sum(|it| it.acknowledged));

@@ -2,4 +2,5 @@
 
 mod cluster;
 mod replicas;
+mod seeds;
 mod simulation;

@@ -4,11 +4,10 @@
 //! `RINGMQ_SIM_SEED=42 cargo test -p ringmq-sim replicas::sets`, and with a planted bug if
 //! `RINGMQ_SIM_BUG` names it.
 
+use crate::seeds::{each, number, seeds};
 use ringmq_sim::replicas::{Bug, Summary, run};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-const SEEDS: u64 = 400;
 /// Seeds that once found a fault.
 const FAULTS: &[(u64, &str)] = &[
     (7704, "a copy that ended with a hole left out what came after it in the same segment"),
@@ -43,30 +42,16 @@ const FAULTS: &[(u64, &str)] = &[
 ];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;
-
-pub(crate) fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")))
-}
-
-/// Does something with each number, on all CPUs.
-fn each(from: u64, count: u64, act: impl Fn(u64) + Sync) {
-    let next = AtomicU64::new(from);
-    let threads = std::thread::available_parallelism().map_or(2, |n| n.get());
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= from + count {
-                        break;
-                    }
-                    act(number);
-                }
-            });
-        }
-    });
-}
+/// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
+const HINTS: [(Bug, u64); 7] = [
+    (Bug::BelievesMaster, 81),
+    (Bug::CutIsReused, 46),
+    (Bug::EmptyIsPromoted, 38),
+    (Bug::EpochIdsIgnored, 62),
+    (Bug::LeadsUnrepaired, 71),
+    (Bug::PromiseIsForgotten, 73),
+    (Bug::SkipsWhileOffline, 229),
+];
 
 #[test]
 fn faults_that_were_found_stay_away() {
@@ -88,10 +73,10 @@ fn sets_of_replicas_lose_nothing() {
         }
         return;
     }
-    let first = number("RINGMQ_SIM_FIRST").unwrap_or(1);
-    let count = number("RINGMQ_SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = Vec::from_iter(seeds(80, 400));
+    let count = seeds.len();
     let (total, failures) = (Mutex::new(Summary::default()), Mutex::new(Vec::new()));
-    each(first, count, |seed| match run(seed, None, false) {
+    each(&seeds, |&seed| match run(seed, None, false) {
         Ok(summary) => *total.lock().unwrap() += summary,
         Err(found) => failures.lock().unwrap().push((seed, found)),
     });
@@ -108,10 +93,10 @@ fn sets_of_replicas_lose_nothing() {
 #[test]
 fn planted_bugs_of_replicas_are_caught() {
     let missed = Mutex::new(Vec::new());
-    each(0, Bug::ALL.len() as u64, |at| {
-        let bug = Bug::ALL[at as usize];
+    each(Bug::ALL, |&bug| {
         let catches = |seed: u64| Some((seed, run(seed, Some(bug), false).err()?));
-        match (1..=SEEDS_PER_BUG).find_map(catches) {
+        let hint = HINTS.iter().filter(|it| it.0 == bug).map(|it| it.1);
+        match hint.chain(1..=SEEDS_PER_BUG).find_map(catches) {
             Some((seed, found)) => {
                 let text: String = found.0.chars().take(150).collect();
                 println!("planted {bug:?}: caught by seed {seed}: {text}");

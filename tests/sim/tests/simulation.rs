@@ -4,24 +4,18 @@
 //! the distance between two (10: all are about the same, see `sim::plan`); `RINGMQ_SIM_SEED`
 //! replays one with a trace (`cargo xtask sim SEED`), `RINGMQ_SIM_BUG` with that planted bug.
 
+use crate::seeds::{each, number, seeds};
 use ringmq_sim::planted::Bug;
 use ringmq_sim::{Summary, Violation, run};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-const SEEDS: u64 = 1_200;
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 60;
 /// Clocks leap in few lives, and fewer have something to lose by it.
 const SEEDS_PER_LEAP: u64 = 300;
 /// With so many seeds a harmless one is tried.
 const SEEDS_PER_HARMLESS_BUG: usize = 30;
-
-fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")))
-}
 
 /// On a full disk a hole is punched before the index of its segment can be written.
 #[test]
@@ -55,27 +49,13 @@ fn simulation_seeds_are_clean() {
         }
         return;
     }
-    let first = number("RINGMQ_SIM_FIRST").unwrap_or(1);
-    let count = number("RINGMQ_SIM_SEEDS").unwrap_or(SEEDS);
-    let step = number("RINGMQ_SIM_STEP").unwrap_or(1);
-    let next = AtomicU64::new(first);
+    let (seeds, step) = (seeds(240, 1_200), number("RINGMQ_SIM_STEP").unwrap_or(1));
+    let count = seeds.end - seeds.start;
+    let seeds: Vec<u64> = (0..count).map(|n| seeds.start + n * step).collect();
     let (total, failures) = (Mutex::new(Summary::default()), Mutex::new(Vec::new()));
-    let threads = std::thread::available_parallelism().map_or(2, |n| n.get());
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(step, Ordering::Relaxed);
-                    if seed >= first + count * step {
-                        break;
-                    }
-                    match run(seed, None, false) {
-                        Ok(summary) => *total.lock().unwrap() += summary,
-                        Err(found) => failures.lock().unwrap().push((seed, found)),
-                    }
-                }
-            });
-        }
+    each(&seeds, |&seed| match run(seed, None, false) {
+        Ok(summary) => *total.lock().unwrap() += summary,
+        Err(found) => failures.lock().unwrap().push((seed, found)),
     });
     let (total, mut failures) = (total.into_inner().unwrap(), failures.into_inner().unwrap());
     failures.sort_by_key(|(seed, _)| *seed);
@@ -169,21 +149,6 @@ fn harmless_bugs_do_no_harm() {
             if let Err(found) = run(*seed, Some(*bug), false) {
                 panic!("{bug:?} must do no harm; seed {seed}: {found}");
             }
-        }
-    });
-}
-
-/// Does something with each of these, on all CPUs.
-fn each<T: Sync>(all: &[T], act: impl Fn(&T) + Sync) {
-    let next = AtomicUsize::new(0);
-    let threads = std::thread::available_parallelism().map_or(2, |n| n.get());
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                while let Some(one) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    act(one);
-                }
-            });
         }
     });
 }

@@ -1,7 +1,8 @@
 //! The cluster grows from one replica set to three and shrinks to one, under the traffic of all protocols
 //! and of Rust clients. In each step of a move, a master is killed or cut off from all other brokers.
 //!
-//! `RINGMQ_MOVE_FAULTS` is the number of faults; 18 are one of each kind in each step.
+//! `RINGMQ_MOVE_FAULTS` is the number of faults; 18 are one of each kind in each step. With up to
+//! three, the cluster only shrinks, from two replica sets to one.
 
 use super::session::PASSWORD;
 use super::{HEALING, run_on, start_with};
@@ -201,7 +202,7 @@ impl Operator<'_> {
 
 #[test]
 fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
-    let (folder, [a, b, c]) = (tempfile::tempdir().unwrap(), SETS);
+    let (folder, [a, b, _]) = (tempfile::tempdir().unwrap(), SETS);
     let mut set = ReplicaSet::with_spare_set(folder.path());
     let replicas: Vec<Server> = (0..9).map(Server::Replica).collect();
     let network = ringmq_tests::runtime::Runtime::new();
@@ -232,23 +233,30 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
         });
         operator.device("lamp").retain("lamp", b"on");
         traffic.wait_for_more(operator.set);
-        operator.carry_out(Some((b, a)));
-        replicas[6..].iter().for_each(|it| operator.set.start(*it));
-        (operator.faults, operator.sets) = (faults, 3);
+        let retired = if count > kinds.len() {
+            operator.carry_out(Some((b, a)));
+            replicas[6..].iter().for_each(|it| operator.set.start(*it));
+            operator.sets = 3;
+            &SETS[..2]
+        } else {
+            &SETS[..1]
+        };
+        operator.faults = faults;
         for cycle in 0.. {
-            for broker in SETS {
+            for broker in &SETS[..operator.sets] {
                 operator.ask("it is in service", async |admin| admin.undrain(broker).await);
             }
             operator.carry_out(None);
-            operator.carry_out(Some((a, c)));
-            operator.carry_out(Some((b, c)));
+            for broker in retired {
+                operator.carry_out(Some((broker, SETS[retired.len()])));
+            }
             if operator.faults.is_empty() {
                 break;
             }
             assert!(cycle < count, "no move reached {:?}", operator.faults[0]);
         }
-        operator.set.kill(&[&replicas[..6], &GATEWAYS].concat());
-        for broker in [a, b] {
+        operator.set.kill(&[&replicas[..3 * retired.len()], &GATEWAYS].concat());
+        for broker in retired {
             operator.ask("it is forgotten", async |admin| admin.forget_broker(broker).await);
         }
         GATEWAYS.iter().for_each(|it| operator.set.start(*it));

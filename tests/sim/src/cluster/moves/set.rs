@@ -42,7 +42,7 @@ pub(super) struct Set {
     response: Option<Vec<u8>>,
     /// What it last told the name server, by topic.
     pub(super) announced: BTreeMap<String, TopicChange>,
-    /// It crashes after so many actions.
+    /// It crashes after this many actions.
     pub(super) crashes_in: Option<u64>,
     pub(super) crashes: u64,
     pub(super) failovers: u64,
