@@ -15,7 +15,8 @@ fn run(args: &[&str]) -> (i32, String, String) {
 }
 
 fn terminate(child: &Child) {
-    let status = Command::new("kill").arg(child.id().to_string()).status().unwrap();
+    // The shell's own `kill`: the program of that name is missing from small images.
+    let status = Command::new("sh").args(["-c", &format!("kill {}", child.id())]).status().unwrap();
     assert!(status.success());
 }
 

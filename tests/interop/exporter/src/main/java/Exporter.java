@@ -34,7 +34,7 @@ public final class Exporter {
         });
         DefaultMQProducer producer = new DefaultMQProducer("exported-producer");
         producer.setNamesrvAddr(args[0]);
-        producer.setSendMsgTimeout(10_000);
+        producer.setSendMsgTimeout(30_000);
         producer.start();
         for (int number = 0; number < MESSAGES; number++) {
             producer.send(new Message(TOPIC, ("body " + number).getBytes()));

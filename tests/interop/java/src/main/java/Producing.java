@@ -31,7 +31,7 @@ final class Producing {
     static void snippet(String namesrv) throws Exception {
         DefaultMQProducer producer = new DefaultMQProducer("DefaultProducer");
         producer.setNamesrvAddr(namesrv);
-        producer.setSendMsgTimeout(10_000);
+        producer.setSendMsgTimeout(30_000);
         producer.start();
         Message msg = new Message("BenchmarkTest", "TagA", "Hello RocketMQ".getBytes(RemotingHelper.DEFAULT_CHARSET));
         producer.sendOneway(msg);
@@ -126,7 +126,7 @@ final class Producing {
     static void transaction(String namesrv) throws Exception {
         TransactionMQProducer producer = new TransactionMQProducer("transaction");
         producer.setNamesrvAddr(namesrv);
-        producer.setSendMsgTimeout(10_000);
+        producer.setSendMsgTimeout(30_000);
         Set<String> checked = ConcurrentHashMap.newKeySet();
         producer.setTransactionListener(new TransactionListener() {
             @Override

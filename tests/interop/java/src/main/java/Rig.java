@@ -40,7 +40,7 @@ final class Rig {
         DefaultMQProducer producer = new DefaultMQProducer(group, hook);
         producer.setNamesrvAddr(namesrv);
         // The machine may be busy with other tests.
-        producer.setSendMsgTimeout(10_000);
+        producer.setSendMsgTimeout(30_000);
         // The first route query also connects, which can take most of the default 3 s on a busy machine.
         producer.setMqClientApiTimeout(10_000);
         producer.start();

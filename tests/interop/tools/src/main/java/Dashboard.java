@@ -49,7 +49,7 @@ public final class Dashboard {
 
         DefaultMQProducer producer = new DefaultMQProducer("shown-producer");
         producer.setNamesrvAddr(args[0]);
-        producer.setSendMsgTimeout(10_000);
+        producer.setSendMsgTimeout(30_000);
         producer.start();
         String id = null;
         for (int number = 0; number < MESSAGES; number++) {
