@@ -156,10 +156,9 @@ fn lint_load_generators() -> anyhow::Result<()> {
     vet.args(["vet", "."]).current_dir(root().join("bench/peers/nats"));
     crate::run(vet)?;
     ["kafka", "rocketmq"].into_iter().try_for_each(|peer| {
-        let mut maven = Command::new("mvn");
-        maven.args(["-q", "-B", "compile", "-P", peer]);
-        maven.arg(format!("-Dfolder={}", results(&format!("peers-{peer}")).display()));
-        maven.current_dir(root().join("bench/peers/java"));
+        let folder = results(&format!("peers-{peer}"));
+        let mut maven = interop::compile_java(&root().join("bench/peers/java"), &folder);
+        maven.args(["-P", peer]);
         crate::run(maven)
     })
 }

@@ -41,8 +41,9 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("mosquitto_sub", "mosquitto-clients"),
         ("chromedriver", "chromium chromium-driver"),
     ];
+    let skips = |tests: &str| args.windows(2).any(|pair| pair == ["--skip", tests]);
     // The client for Rust takes minutes to build, and generates its messages.
-    let skips_rust = args.iter().any(|arg| arg == "official_rust");
+    let skips_rust = skips("official_rust");
     let protoc = (!skips_rust).then_some(("protoc", "protobuf-compiler"));
     let missing: Vec<_> = tools
         .into_iter()
@@ -54,13 +55,13 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     // At the same time: most of it is waiting for downloads.
     let building: Vec<(PathBuf, Child)> =
         CLIENTS.into_iter().map(build).collect::<Result<_, _>>()?;
-    let programs = [
-        ("INTEROP_TOOLS", TOOLS),
-        ("INTEROP_EXPORTER", EXPORTER),
-        ("INTEROP_BENCHMARK", BENCHMARK),
-        ("INTEROP_PRIORITY", PRIORITY),
-        ("INTEROP_JMS", JMS),
-    ];
+    let mut programs = vec![("INTEROP_TOOLS", TOOLS), ("INTEROP_JMS", JMS)];
+    if !skips("stock::") {
+        programs.extend([("INTEROP_EXPORTER", EXPORTER), ("INTEROP_BENCHMARK", BENCHMARK)]);
+    }
+    if !skips("priority::") {
+        programs.push(("INTEROP_PRIORITY", PRIORITY));
+    }
     let building_programs: Vec<_> = programs
         .into_iter()
         .map(|(variable, program)| Ok((variable, build(program)?)))
@@ -162,15 +163,21 @@ pub(crate) fn results(name: &str) -> PathBuf {
 
 /// The command that builds the Java programs in a folder of `tests/interop` with this client.
 pub(crate) fn maven(programs: &str, release: &str, folder: &Path) -> Command {
+    let mut maven = compile_java(&root().join("tests/interop").join(programs), folder);
+    maven.arg("dependency:copy-dependencies").arg(format!("-Dclient.version={release}"));
+    maven
+}
+
+/// The command that compiles a Maven project into this folder.
+pub(crate) fn compile_java(project: &Path, folder: &Path) -> Command {
     let mut maven = Command::new("mvn");
-    maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]);
-    maven.arg(format!("-Dclient.version={release}")).arg(format!("-Dfolder={}", folder.display()));
+    maven.args(["-q", "-B", "compile"]).arg(format!("-Dfolder={}", folder.display()));
     // It ends before optimised code would pay off.
     maven.env(
         "MAVEN_OPTS",
         std::env::var("MAVEN_OPTS").unwrap_or_default() + " -XX:TieredStopAtLevel=1",
     );
-    maven.current_dir(root().join("tests/interop").join(programs));
+    maven.current_dir(project);
     maven
 }
 
