@@ -16,7 +16,7 @@ use std::process::{Command, ExitCode};
 const USAGE: &str = "\
 Usage: cargo xtask <task>
 
-  check            formatting, clippy, documentation, tests: what .ci/run asks for first
+  check            formatting, clippy, documentation and tests
   sim [SEED...]    the simulated world; with seeds, each is replayed with its trace
   prove --minutes N [--seed FIRST]
                    fresh seeds of both simulations, and of real processes under pairs of
