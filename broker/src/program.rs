@@ -61,7 +61,7 @@ fn layers(matches: &clap::ArgMatches) -> Result<Layers, ConfigError> {
     if let Some(path) = matches.get_one::<std::path::PathBuf>("config") {
         layers.file(path)?;
     }
-    layers.environment(std::env::vars())?;
+    layers.environment(std::env::vars_os())?;
     layers.flags(matches)?;
     Ok(layers)
 }

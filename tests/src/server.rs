@@ -102,7 +102,7 @@ impl Process {
         // RINGMQ_* are a server's settings, and our own switches are none of them. All tests can
         // run on either runtime.
         let ours = |key: &str| key.starts_with("RINGMQ_") && key != "RINGMQ_RUNTIME";
-        for (key, _) in std::env::vars().filter(|(key, _)| ours(key)) {
+        for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_str().is_some_and(ours)) {
             command.env_remove(key);
         }
         let mut child = command

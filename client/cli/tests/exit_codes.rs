@@ -121,3 +121,29 @@ fn completions_go_to_stdout() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("quickstart"), "{shell}");
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_variable_that_is_not_utf_8_stops_a_server_only_if_it_is_a_setting() {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+    let latin = OsStr::from_bytes(b"caf\xe9");
+    for (server, setting) in [
+        ("broker", "RINGMQ_DATA_DIR"),
+        ("broker", "NAMESRV_ADDR"),
+        ("namesrv", "RINGMQ_NAMESRV_NAME"),
+        ("gateway", "RINGMQ_GATEWAY_NAMESRV"),
+    ] {
+        let with = |name: &OsStr| {
+            crate::program().args([server, "--print-config"]).env(name, latin).output().unwrap()
+        };
+        let ignored = with(latin);
+        assert!(ignored.status.success(), "{server}: {}", stderr(&ignored));
+        let refused = with(setting.as_ref());
+        let text = stderr(&refused);
+        assert!(
+            !refused.status.success() && text.contains(setting) && text.contains("not valid UTF-8"),
+            "{server}: {text}"
+        );
+    }
+}

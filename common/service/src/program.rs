@@ -101,7 +101,7 @@ fn run<S: Server>(matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(path) = matches.get_one::<String>("config") {
         layers.file(path.as_ref())?;
     }
-    layers.environment(std::env::vars())?;
+    layers.environment(std::env::vars_os())?;
     layers.flags(matches)?;
     if matches.get_flag(PRINT_CONFIG) {
         print!("{}", layers.printed()?);

@@ -337,7 +337,9 @@ fn a_broker_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
     std::fs::write(&file, "namesrv = \"file:1\"\nnamesrv_url = \"http://url:1/\"").unwrap();
     let shows = |args: &[&str], variables: &[(&str, &str)]| {
         let mut command = Command::new(binary("ringmq-broker"));
-        for (key, _) in std::env::vars().filter(|(key, _)| key.contains("NAMESRV")) {
+        for (key, _) in
+            std::env::vars_os().filter(|(key, _)| key.to_string_lossy().contains("NAMESRV"))
+        {
             command.env_remove(key);
         }
         command.arg("--config").arg(&file).args(args).arg("--print-config");

@@ -17,6 +17,7 @@ pub use value::{Bytes, Format, Seconds, Switch, Usual, Value};
 
 use ringmq_text::Text;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -210,12 +211,18 @@ impl<C: Config> Layers<C> {
         Ok(())
     }
 
-    /// Takes the settings of the environment.
-    pub fn environment(
+    /// Takes the settings of the environment. They must be UTF-8; other variables can hold any bytes.
+    pub fn environment<T: Into<OsString>>(
         &mut self,
-        variables: impl Iterator<Item = (String, String)>,
+        variables: impl Iterator<Item = (T, T)>,
     ) -> Result<(), ConfigError> {
+        let mut invalid = Vec::new();
         for (name, value) in variables {
+            let name = name.into().to_string_lossy().into_owned();
+            let value = value.into().into_string().unwrap_or_else(|bytes| {
+                invalid.push(Source::Environment(name.clone()));
+                bytes.to_string_lossy().into_owned()
+            });
             let Some(key) = name.strip_prefix(C::PREFIX) else {
                 let alias = C::ALIASES.iter().find(|(alias, _)| *alias == name);
                 if let Some((_, key)) = alias
@@ -244,7 +251,10 @@ impl<C: Config> Layers<C> {
                 done => done?,
             }
         }
-        Ok(())
+        self.values.iter().find(|(_, (_, at))| invalid.contains(at)).map_or(Ok(()), |(key, _)| {
+            Err(self
+                .placed(ConfigError::Refused { key, reason: "it is not valid UTF-8".to_owned() }))
+        })
     }
 
     /// Takes the settings of the command line, as [`arguments`] reads it.
