@@ -8,6 +8,21 @@ use std::process::Command;
 
 const PROGRAMS: [&str; 4] = ["ringmq", "ringmq-broker", "ringmq-gateway", "ringmq-namesrv"];
 
+/// The manual, and what it links to.
+const DOCUMENTS: [&str; 11] = [
+    "LICENSE",
+    "README.md",
+    "SECURITY.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "docs",
+    "bench/README.md",
+    "bench/RESULTS.md",
+    "bench/results",
+    "client/examples",
+    "schema/PROTOCOL.md",
+];
+
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let profile = match args {
         [] => "dist",
@@ -33,9 +48,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     }
     write_checksums(&folder, &PROGRAMS, "SHA256SUMS")?;
     let mut copy = Command::new("cp");
-    copy.args(["-R", "LICENSE", "README.md", "SECURITY.md", "docs"])
-        .arg(&folder)
-        .current_dir(root());
+    copy.args(["-R", "--parents"]).args(DOCUMENTS).arg(&folder).current_dir(root());
     crate::run(copy)?;
 
     let tarball = format!("{name}.tar.gz");
