@@ -276,7 +276,8 @@ fn read_state<M: Memory>(
         }
     }
     missing.map_or(Ok(all), |name| {
-        let text = format!("group {name} does not exist on broker {} yet", cx.config.broker);
+        let text =
+            format!("group {name} was deleted on broker {}, or is not there yet", cx.config.broker);
         Err(refuse(Status::NotReady, text))
     })
 }
