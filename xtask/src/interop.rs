@@ -103,8 +103,8 @@ pub(crate) fn test() -> Command {
         "interop",
         "--",
         "--nocapture",
-        // Each test has a cluster and many Java threads.
-        "--test-threads=2",
+        // Beside the Java threads of another test, route queries can exceed the 3 s that clients allow.
+        "--test-threads=1",
     ])
 }
 

@@ -32,6 +32,7 @@ final class Producing {
         DefaultMQProducer producer = new DefaultMQProducer("DefaultProducer");
         producer.setNamesrvAddr(namesrv);
         producer.setSendMsgTimeout(30_000);
+        producer.setMqClientApiTimeout(10_000);
         producer.start();
         Message msg = new Message("BenchmarkTest", "TagA", "Hello RocketMQ".getBytes(RemotingHelper.DEFAULT_CHARSET));
         producer.sendOneway(msg);
@@ -127,6 +128,7 @@ final class Producing {
         TransactionMQProducer producer = new TransactionMQProducer("transaction");
         producer.setNamesrvAddr(namesrv);
         producer.setSendMsgTimeout(30_000);
+        producer.setMqClientApiTimeout(10_000);
         Set<String> checked = ConcurrentHashMap.newKeySet();
         producer.setTransactionListener(new TransactionListener() {
             @Override
