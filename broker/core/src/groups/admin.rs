@@ -112,14 +112,10 @@ impl Changes {
         if !registry.is_staged(&name)
             && registry.group_named(&name).is_none()
             && !registry.marks().has(true, &name, life)
-            && registry.groups().len() < cx.config.groups
-            && self.check_home(cx).is_ok()
         {
-            let id = cx.state.registry.next_group_id();
-            let settings = GroupSettings::default();
             // Settings that somebody chose on another broker count as newer than these defaults.
             let origin = Origin { life, ..Origin::default() };
-            self.change(cx, origin, Change::Group { id, name, settings }, None, out);
+            self.add_group(cx, name, GroupSettings::default(), origin, out);
         }
     }
 

@@ -386,6 +386,23 @@ impl Changes {
         Taken::Changed
     }
 
+    /// Creates a missing group. Returns false at the limit of groups, or while nothing can be changed.
+    pub(crate) fn add_group<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        name: String,
+        settings: GroupSettings,
+        origin: Origin,
+        out: &mut Outbox<M::Block>,
+    ) -> bool {
+        if cx.state.registry.groups().len() >= cx.config.groups || self.check_home(cx).is_err() {
+            return false;
+        }
+        let id = cx.state.registry.next_group_id();
+        self.change(cx, origin, Change::Group { id, name, settings }, None, out);
+        true
+    }
+
     fn take_group<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -409,13 +426,8 @@ impl Changes {
             if !theirs.everywhere {
                 return Taken::Nothing;
             }
-            let is_full = cx.state.registry.groups().len() >= cx.config.groups;
-            if is_full || self.check_home(cx).is_err() {
-                return Taken::Left;
-            }
-            let id = cx.state.registry.next_group_id();
-            self.change(cx, theirs, Change::Group { id, name, settings }, None, out);
-            return Taken::Changed;
+            let is_added = self.add_group(cx, name, settings, theirs, out);
+            return if is_added { Taken::Changed } else { Taken::Left };
         };
         let (id, ours) = (*id, *origin);
         let origin = agree(ours, theirs);
