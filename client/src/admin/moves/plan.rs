@@ -372,10 +372,13 @@ impl Survey {
             |it: &Host| if may_get(it) && !it.is_drained { it.status.shards.into() } else { 0 };
         let shards: Vec<u64> = self.hosts.iter().map(shards).collect();
         if shards.iter().all(|it| *it == 0) {
-            return Err(Error::invalid(
-                PLAN,
+            let mut text = String::from(
                 "no broker can take the queues: it must be another one, online and not drained",
-            ));
+            );
+            if !self.offline.is_empty() {
+                text += &format!(" (offline: {})", self.offline.join(", "));
+            }
+            return Err(Error::invalid(PLAN, text));
         }
         let item = |it: &QueueStats| {
             let host = self.move_of(&it.queue).map_or(&**it.queue.host(), |moving| &moving.to);
