@@ -420,6 +420,18 @@ fn rocketmq_clients_end_transactions_and_see_lag_after_a_retirement() {
 }
 
 #[test]
+fn a_retirement_without_a_target_names_the_offline_brokers() {
+    let mut site = site(&[]);
+    site.run(async |client| move_to(&client, "b").await);
+    site.stop(1);
+    ringmq_tests::wait::eventually_ok("the offline broker is named", || {
+        let ran = ringmq(&site.namesrv(), "cluster retire a --yes");
+        assert_eq!(ran.code, Some(1));
+        ran.err.contains("(offline: b)").then_some(()).ok_or(ran.err)
+    });
+}
+
+#[test]
 fn a_plan_that_cannot_work_changes_nothing() {
     let mut site = site(&["--retention=1h", "--disk-free-bytes=900TiB"]);
     assert_eq!(ringmq(&site.namesrv(), "config set b disk_free_percent=99").code, Some(0));
@@ -502,6 +514,8 @@ fn a_group_that_is_deleted_during_a_move_stays_deleted() {
         site.stop(1);
         site.options[1].more.push(format!("--advertise={}", proxy.address));
         site.restart(1);
+        // The move must not depend on this limit, because senders wait while the queue is frozen.
+        assert_eq!(ringmq(&site.namesrv(), "config set a move_freeze=1h").code, Some(0));
         proxy.cut_at(move |request| {
             request.header.opcode() == Some(Opcode::ImportRun)
                 && read_table::<ImportRun<'_>>(request.table)

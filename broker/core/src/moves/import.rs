@@ -239,7 +239,7 @@ fn set_bounds<M: Memory>(
 }
 
 /// Returns the items of each slice, with the id of their group here. Missing groups are created.
-/// One that was deleted stays missing, and the next attempt of the move exports the state without it.
+/// One that was deleted stays missing, and the mover exports the page again.
 fn read_state<M: Memory>(
     cx: &mut Context<M>,
     state: &[u8],
@@ -278,7 +278,7 @@ fn read_state<M: Memory>(
     missing.map_or(Ok(all), |name| {
         let text =
             format!("group {name} was deleted on broker {}, or is not there yet", cx.config.broker);
-        Err(refuse(Status::NotReady, text))
+        Err(refuse(Status::UnknownGroup, text))
     })
 }
 

@@ -17,6 +17,8 @@ const CAUGHT_UP_BYTES: u64 = 1 << 20;
 const REPORT_US: u64 = 500_000;
 /// Pause while owners give up the queue.
 const RELEASE_PAUSE_MS: u64 = 10;
+/// Pause while the target creates consumer groups.
+const GROUP_PAUSE_MS: u64 = 20;
 /// Pause while delayed messages and transactions are awaited. It delays their delivery.
 const TAIL_PAUSE_MS: u64 = 100;
 /// The source keeps the messages for this time, for look-ups that began with the old route.
@@ -208,15 +210,39 @@ impl<L: Link> Run<'_, L> {
         for shard in (own..self.listed.shards).chain(0..own) {
             let mut next = Some(StateKey::default());
             while let Some(from) = next {
-                let response = self.caller.export_state(&self.listed, shard, from).await?;
-                let page = response.read::<ExportStateAnswer<'_>>()?;
-                if page.slices().is_some_and(|all| !all.is_empty()) {
-                    self.caller.import(&self.listed, target, kind, &response.table, (0, 0)).await?;
-                }
-                next = page.next().copied();
+                next = self.copy_page(target, kind, shard, from).await?;
             }
         }
         Ok(())
+    }
+
+    /// Returns where the next page begins. If the target lacks a group, the page is exported again,
+    /// because that group may have been deleted.
+    async fn copy_page(
+        &self,
+        target: &mut Target,
+        kind: Import,
+        shard: u16,
+        from: StateKey,
+    ) -> Attempt<Option<StateKey>> {
+        let (link, until_us) = (&self.mover.link, self.caller.limit_us());
+        loop {
+            let response = self.caller.export_state(&self.listed, shard, from).await?;
+            let page = response.read::<ExportStateAnswer<'_>>()?;
+            let next = page.next().copied();
+            if page.slices().is_none_or(|all| all.is_empty()) {
+                return Ok(next);
+            }
+            match self.caller.import(&self.listed, target, kind, &response.table, (0, 0)).await {
+                Err(failed) if failed.status == Status::UnknownGroup => {
+                    link.sleep(GROUP_PAUSE_MS).await;
+                    if link.now_us() >= until_us {
+                        return Err(failed);
+                    }
+                }
+                imported => return imported.map(|()| next),
+            }
+        }
     }
 
     /// Passes on what the closed queue has got. Returns a durable state that the target has caught up with.

@@ -108,8 +108,13 @@ impl<L: Link> Caller<'_, L> {
         sent.map_err(|it| failure(it.status, format!("broker {broker}: {}", it.reason)))
     }
 
+    /// Until when a request that begins at this moment may be retried.
+    pub(super) fn limit_us(&self) -> u64 {
+        self.deadline_us.unwrap_or(self.link.now_us() + REQUEST_MS * 1000)
+    }
+
     async fn send(&self, broker: &str, shard: u16, request: &[u8]) -> Attempt<Response> {
-        let until_us = self.deadline_us.unwrap_or(self.link.now_us() + REQUEST_MS * 1000);
+        let until_us = self.limit_us();
         let mut last = failure(Status::NotReady, "the queue was frozen for too long (move_freeze)");
         let mut pause_ms = RETRY_MS;
         while let left_ms @ 1.. = until_us.saturating_sub(self.link.now_us()) / 1000 {
