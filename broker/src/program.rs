@@ -24,7 +24,7 @@ const LOOK: Duration = Duration::from_millis(20);
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     ringmq_service::start_logging("info,glommio::sys::uring=error");
     let matches = command().get_matches_from(arguments);
-    let found = layers(&matches).and_then(|below| Ok((with_changes(&below)?, below)));
+    let found = Layers::of_process(&matches).and_then(|below| Ok((with_changes(&below)?, below)));
     let (layers, below) = match found {
         Ok(found) => found,
         Err(error) => return bad_settings(&error),
@@ -54,16 +54,6 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-fn layers(matches: &clap::ArgMatches) -> Result<Layers, ConfigError> {
-    let mut layers = Layers::default();
-    if let Some(path) = matches.get_one::<std::path::PathBuf>("config") {
-        layers.file(path)?;
-    }
-    layers.environment(std::env::vars_os())?;
-    layers.flags(matches)?;
-    Ok(layers)
 }
 
 /// Adds what `ringmq config set` changed. Only the other settings say where that is.

@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::runtime::Builder;
@@ -74,7 +75,13 @@ pub fn command<S: Server>() -> Command {
              the file. RINGMQ_LOG sets the log level (default: info).",
             S::Config::PREFIX
         ))
-        .arg(Arg::new("config").long("config").value_name("FILE").help("TOML file with settings"))
+        .arg(
+            Arg::new("config")
+                .long("config")
+                .value_name("FILE")
+                .value_parser(clap::value_parser!(PathBuf))
+                .help("TOML file with settings"),
+        )
         .args(actions())
         .args(arguments::<S::Config>())
 }
@@ -97,12 +104,7 @@ pub fn report_valid(program: &str, warnings: &[String]) {
 }
 
 fn run<S: Server>(matches: &ArgMatches) -> anyhow::Result<()> {
-    let mut layers = Layers::<S::Config>::default();
-    if let Some(path) = matches.get_one::<String>("config") {
-        layers.file(path.as_ref())?;
-    }
-    layers.environment(std::env::vars_os())?;
-    layers.flags(matches)?;
+    let layers = Layers::<S::Config>::of_process(matches)?;
     if matches.get_flag(PRINT_CONFIG) {
         print!("{}", layers.printed()?);
         return Ok(());

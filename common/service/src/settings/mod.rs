@@ -180,6 +180,17 @@ impl<C: Config> Default for Layers<C> {
 }
 
 impl<C: Config> Layers<C> {
+    /// Reads what a server was started with: the file of `--config`, the environment and the flags.
+    pub fn of_process(matches: &clap::ArgMatches) -> Result<Self, ConfigError> {
+        let mut layers = Self::default();
+        if let Some(path) = matches.get_one::<PathBuf>("config") {
+            layers.file(path)?;
+        }
+        layers.environment(std::env::vars_os())?;
+        layers.flags(matches)?;
+        Ok(layers)
+    }
+
     /// Takes the settings of a file.
     pub fn file(&mut self, path: &Path) -> Result<(), ConfigError> {
         let text = read(path)
