@@ -1,35 +1,35 @@
 //! Interrupts: SIGINT and SIGTERM, or Ctrl-C where there are no such signals.
 
 #[cfg(unix)]
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, poll_fn};
+#[cfg(unix)]
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::Failure;
 
 /// Remembers interrupts from its creation on, also while nothing waits for one.
 pub(super) struct Interrupt {
+    /// Commands check for an interrupt with every message. Polling a signal takes a lock, and this set
+    /// polls only those that were raised.
     #[cfg(unix)]
-    interrupt: Signal,
-    #[cfg(unix)]
-    terminate: Signal,
+    signals: SelectAll<BoxStream<'static, ()>>,
 }
 
 impl Interrupt {
     pub(super) fn listen() -> Result<Interrupt, Failure> {
         Ok(Interrupt {
             #[cfg(unix)]
-            interrupt: signal(SignalKind::interrupt())?,
-            #[cfg(unix)]
-            terminate: signal(SignalKind::terminate())?,
+            signals: [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]
+                .into_iter()
+                .map(|mut signal| poll_fn(move |cx| signal.poll_recv(cx)).boxed())
+                .collect(),
         })
     }
 
     /// Waits for an interrupt.
     pub(super) async fn wait(&mut self) {
         #[cfg(unix)]
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
+        self.signals.next().await;
         #[cfg(not(unix))]
         // If listening fails, the system itself ends the program.
         let _ = tokio::signal::ctrl_c().await;
