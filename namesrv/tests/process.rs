@@ -14,22 +14,41 @@ fn run(args: &[&str]) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-fn terminate(child: &Child) {
-    // The shell's own `kill`: the program of that name is missing from small images.
-    let status = Command::new("sh").args(["-c", &format!("kill {}", child.id())]).status().unwrap();
-    assert!(status.success());
+/// Is killed if its test fails.
+struct Server(Child);
+
+impl Server {
+    /// Also returns the ready line.
+    fn start(command: &mut Command) -> (Server, String) {
+        let mut server =
+            Server(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        let mut line = String::new();
+        BufReader::new(server.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        (server, line)
+    }
+
+    /// Returns the exit code.
+    fn terminate(mut self) -> Option<i32> {
+        // The shell's own `kill`: the program of that name is missing from small images.
+        let status = Command::new("sh").args(["-c", &format!("kill {}", self.0.id())]).status();
+        assert!(status.unwrap().success());
+        self.0.wait().unwrap().code()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
 }
 
 #[test]
 fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
-    let mut child = Command::new(BINARY)
-        .args(["--listen", "127.0.0.1:0", "--http-listen=127.0.0.1:0"])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    let (server, line) = Server::start(Command::new(BINARY).args([
+        "--listen",
+        "127.0.0.1:0",
+        "--http-listen=127.0.0.1:0",
+    ]));
     let mut words = line.split_whitespace();
     assert!(words.by_ref().take(2).eq(["ready", "namesrv"]), "{line}");
     let listen = words.next().and_then(|word| word.strip_prefix("listen=")).unwrap();
@@ -47,25 +66,17 @@ fn it_says_when_it_is_ready_serves_and_ends_on_sigterm() {
         stream.read_to_string(&mut text).unwrap();
         assert!(text.contains(part), "{path}: {text}");
     }
-    terminate(&child);
-    assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert_eq!(server.terminate(), Some(0));
 }
 
 #[test]
 fn without_a_controller_nothing_is_written() {
     let folder = tempfile::tempdir().unwrap();
-    let mut child = Command::new(BINARY)
-        .args(["--listen", "127.0.0.1:0"])
-        .current_dir(folder.path())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    let (server, line) = Server::start(
+        Command::new(BINARY).args(["--listen", "127.0.0.1:0"]).current_dir(folder.path()),
+    );
     assert!(line.starts_with("ready namesrv"), "{line}");
-    terminate(&child);
-    assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert_eq!(server.terminate(), Some(0));
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
 }
 
