@@ -55,16 +55,18 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     // At the same time: most of it is waiting for downloads.
     let building: Vec<(PathBuf, Child)> =
         CLIENTS.into_iter().map(build).collect::<Result<_, _>>()?;
-    let mut programs = vec![("INTEROP_TOOLS", TOOLS), ("INTEROP_JMS", JMS)];
-    if !skips("stock::") {
-        programs.extend([("INTEROP_EXPORTER", EXPORTER), ("INTEROP_BENCHMARK", BENCHMARK)]);
-    }
-    if !skips("priority::") {
-        programs.push(("INTEROP_PRIORITY", PRIORITY));
-    }
+    // With the filter of its tests, if only one module needs a program.
+    let programs = [
+        ("INTEROP_TOOLS", TOOLS, None),
+        ("INTEROP_JMS", JMS, Some("jms::")),
+        ("INTEROP_EXPORTER", EXPORTER, Some("stock::")),
+        ("INTEROP_BENCHMARK", BENCHMARK, Some("stock::")),
+        ("INTEROP_PRIORITY", PRIORITY, Some("priority::")),
+    ];
     let building_programs: Vec<_> = programs
         .into_iter()
-        .map(|(variable, program)| Ok((variable, build(program)?)))
+        .filter(|(_, _, tests)| !tests.is_some_and(skips))
+        .map(|(variable, program, _)| Ok((variable, build(program)?)))
         .collect::<anyhow::Result<_>>()?;
     let python = install_python("python", &[PYTHON_CLIENT, MQTT_CLIENT, AMQP_CLIENT])?;
     let node = install_node("node", &[NODE_CLIENT])?;

@@ -31,8 +31,7 @@ final class Producing {
     static void snippet(String namesrv) throws Exception {
         DefaultMQProducer producer = new DefaultMQProducer("DefaultProducer");
         producer.setNamesrvAddr(namesrv);
-        producer.setSendMsgTimeout(30_000);
-        producer.setMqClientApiTimeout(10_000);
+        Rig.raiseTimeouts(producer);
         producer.start();
         Message msg = new Message("BenchmarkTest", "TagA", "Hello RocketMQ".getBytes(RemotingHelper.DEFAULT_CHARSET));
         producer.sendOneway(msg);
@@ -127,8 +126,7 @@ final class Producing {
     static void transaction(String namesrv) throws Exception {
         TransactionMQProducer producer = new TransactionMQProducer("transaction");
         producer.setNamesrvAddr(namesrv);
-        producer.setSendMsgTimeout(30_000);
-        producer.setMqClientApiTimeout(10_000);
+        Rig.raiseTimeouts(producer);
         Set<String> checked = ConcurrentHashMap.newKeySet();
         producer.setTransactionListener(new TransactionListener() {
             @Override

@@ -39,12 +39,16 @@ final class Rig {
     static DefaultMQProducer producer(String namesrv, String group, RPCHook hook) throws Exception {
         DefaultMQProducer producer = new DefaultMQProducer(group, hook);
         producer.setNamesrvAddr(namesrv);
+        raiseTimeouts(producer);
+        producer.start();
+        return producer;
+    }
+
+    static void raiseTimeouts(DefaultMQProducer producer) {
         // The machine may be busy with other tests.
         producer.setSendMsgTimeout(30_000);
         // The first route query also connects, which can take most of the default 3 s on a busy machine.
         producer.setMqClientApiTimeout(10_000);
-        producer.start();
-        return producer;
     }
 
     static DefaultMQPushConsumer consumer(String namesrv, String group) {
