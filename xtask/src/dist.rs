@@ -9,7 +9,7 @@ use std::process::Command;
 const PROGRAMS: [&str; 4] = ["ringmq", "ringmq-broker", "ringmq-gateway", "ringmq-namesrv"];
 
 /// The manual, and what it links to.
-const DOCUMENTS: [&str; 11] = [
+const DOCUMENTS: [&str; 13] = [
     "LICENSE",
     "README.md",
     "SECURITY.md",
@@ -19,8 +19,10 @@ const DOCUMENTS: [&str; 11] = [
     "bench/README.md",
     "bench/RESULTS.md",
     "bench/results",
+    "bench/workloads",
     "client/examples",
     "schema/PROTOCOL.md",
+    "schema/fbs",
 ];
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
