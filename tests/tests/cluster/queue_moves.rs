@@ -420,6 +420,27 @@ fn rocketmq_clients_end_transactions_and_see_lag_after_a_retirement() {
 }
 
 #[test]
+fn a_move_that_exceeds_max_groups_names_that_limit() {
+    site(&["--max-groups=1"]).run(async |client| {
+        let admin = client.admin();
+        send(&client, 0..7).await;
+        admin.create_group(GroupSpec::new("audit")).await.unwrap();
+        // Only `a` creates it.
+        assert!(admin.create_group(GroupSpec::new("billing")).await.is_err());
+        admin.reset_offsets("billing", "orders", ResetTo::Last).await.unwrap();
+        begin(&client, "b").await;
+        until("the limit is named", async || {
+            let mut reasons = admin.moves().await.unwrap().into_iter().flat_map(|it| it.waits_for);
+            reasons.any(|it| it.contains("max_groups"))
+        })
+        .await;
+        admin.delete_group("audit").await.unwrap();
+        ended(&client).await;
+        assert_eq!(hosts(&client).await, ["b", "b"]);
+    });
+}
+
+#[test]
 fn a_retirement_without_a_target_names_the_offline_brokers() {
     let mut site = site(&[]);
     site.run(async |client| move_to(&client, "b").await);

@@ -1,8 +1,9 @@
 //! `docs/internals/guarantees.md`, "topic", "queue", "write permission": a topic keeps its settings.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use futures_util::future::join_all;
 use ringmq::{
-    Client, ErrorKind, Filter, Flush, Message, MessageType, Permission, Queue, TopicSpec,
+    Client, ErrorKind, Filter, Flush, GroupSpec, Message, MessageType, Permission, Queue, TopicSpec,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
@@ -441,4 +442,16 @@ fn a_topic_takes_messages_of_its_type_only() {
         producer.close(Duration::from_secs(10)).await.unwrap();
     });
     site.end();
+}
+
+#[test]
+fn concurrent_creations_stay_within_the_limits() {
+    let folder = tempfile::tempdir().unwrap();
+    Site::of(folder.path(), &["a"], &["--max-topics=3", "--max-groups=3"]).run(async |client| {
+        let admin = client.admin();
+        let names = || (0..20).map(|number| format!("name-{number}"));
+        let topics = join_all(names().map(|it| admin.create_topic(TopicSpec::new(it)))).await;
+        let groups = join_all(names().map(|it| admin.create_group(GroupSpec::new(it)))).await;
+        assert_eq!((topics.iter().flatten().count(), groups.iter().flatten().count()), (3, 3));
+    });
 }

@@ -45,13 +45,7 @@ impl Changes {
             cx.answer_group(asker, name, out);
             return Ok(());
         }
-        let most = cx.config.groups;
-        if cx.state.registry.groups().len() >= most {
-            return Err(refuse(
-                Status::TooMany,
-                format!("there are {most} groups, the most allowed"),
-            ));
-        }
+        cx.check_group_fits(name)?;
         cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
         let life = cx.new_life(true, name, 0);
@@ -208,6 +202,17 @@ impl Changes {
 }
 
 impl<M: Memory> Context<M> {
+    /// Checks that the broker may have one more group. Those that are being created count.
+    pub(crate) fn check_group_fits(&self, name: &str) -> Handled {
+        let (most, registry) = (self.config.groups, &self.state.registry);
+        let staged = registry.staged_groups().filter(|it| *it != name).count();
+        if registry.groups().len() + staged >= most {
+            let text = format!("there are {most} groups, the most allowed (max_groups)");
+            return Err(refuse(Status::TooMany, text));
+        }
+        Ok(())
+    }
+
     /// Settings of a group's retry topic or dead-letter topic: one queue on each shard, and only
     /// the broker writes to it.
     pub(crate) fn group_topic(&self, group: &str, dead_letters: bool) -> TopicSettings {

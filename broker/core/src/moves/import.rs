@@ -269,6 +269,7 @@ fn read_state<M: Memory>(
             Some((_, Some(group))) => all.push((group.id, items)),
             Some((name, None)) => {
                 names::check_group(name).map_err(|_| malformed())?;
+                cx.check_group_fits(name)?;
                 let message = PeerMessage::AdoptGroup { name: name.to_owned(), life: slice.life() };
                 cx.send(HOME_SHARD, message, out);
                 missing = Some(name);

@@ -389,11 +389,12 @@ impl Changes {
 }
 
 impl<M: Memory> Context<M> {
-    /// Checks that the broker may have one more topic, with its queues.
+    /// Checks that the broker may have one more topic, with its queues. Those that are being created count.
     pub(crate) fn check_topic_fits(&self, settings: &TopicSettings) -> Handled {
-        let most = self.config.topics;
-        if self.state.registry.topics().len() >= most {
-            let text = format!("there are {most} topics, the most allowed");
+        let (most, registry) = (self.config.topics, &self.state.registry);
+        let staged = registry.staged_topics().filter(|it| *it != settings.name).count();
+        if registry.topics().len() + staged >= most {
+            let text = format!("there are {most} topics, the most allowed (max_topics)");
             return Err(refuse(Status::TooMany, text));
         }
         check_queues(self, settings)

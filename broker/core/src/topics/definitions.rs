@@ -395,7 +395,7 @@ impl Changes {
         origin: Origin,
         out: &mut Outbox<M::Block>,
     ) -> bool {
-        if cx.state.registry.groups().len() >= cx.config.groups || self.check_home(cx).is_err() {
+        if cx.check_group_fits(&name).is_err() || self.check_home(cx).is_err() {
             return false;
         }
         let id = cx.state.registry.next_group_id();
