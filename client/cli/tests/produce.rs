@@ -3,14 +3,16 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Child, Output, Stdio};
 use std::time::Duration;
 
 use ringmq::{Client, Message};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, directory, json, numbers, told, words};
+use crate::dev::{Dev, directory, json, numbers, ringmq, signal, told, words};
 
 const BOM: &str = "\u{feff}";
 
@@ -188,6 +190,53 @@ fn a_refused_line_and_all_after_it_are_kept_byte_for_byte() {
     assert_eq!(dev.ok(&words("topic consume t")), "a\n");
     let text = told(&dev.pipe(&words("topic produce t"), b"a\0:\0\n\0"), 0);
     assert!(text.contains("looks like UTF-16"), "{text}");
+}
+
+/// Starts to send to a new topic `t`, with `--failed`.
+fn start_sending(dev: &Dev, input: Stdio, failed: &Path) -> Child {
+    dev.ok(&words("topic create t --queues 1"));
+    let mut command = ringmq();
+    command.args(["--namesrv", &dev.namesrv]).args(words("topic produce t --timeout 1m --failed"));
+    command.arg(failed).stdin(input).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+fn freeze_after_a_message(dev: &Dev) {
+    dev.ok(&words("topic consume t --from first --follow -n 1"));
+    signal(&dev.child, Signal::STOP);
+}
+
+#[test]
+fn the_rest_of_a_file_is_kept_after_an_interrupt() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    let [input, failed] = ["input", "failed"].map(|name| directory.path().join(name));
+    let lines: String = (0..400_000).map(|number| number.to_string() + "\n").collect();
+    fs::write(&input, &lines).unwrap();
+    let child = start_sending(&dev, fs::File::open(input).unwrap().into(), &failed);
+    freeze_after_a_message(&dev);
+    signal(&child, Signal::TERM);
+    signal(&dev.child, Signal::CONT);
+    let text = told(&child.wait_with_output().unwrap(), 1);
+    assert!(text.contains("sends the rest"), "{text}");
+    assert!(dev.ok(&words("topic consume t")) + &fs::read_to_string(failed).unwrap() == lines);
+}
+
+#[test]
+fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    let mut child = start_sending(&dev, Stdio::piped(), &directory.path().join("failed"));
+    let mut pipe = child.stdin.take().unwrap();
+    pipe.write_all(b"first\n").unwrap();
+    freeze_after_a_message(&dev);
+    // More than a pipe holds, so some lines are in flight afterwards.
+    pipe.write_all(format!("{:1000}\n", 0).repeat(2000).as_bytes()).unwrap();
+    signal(&child, Signal::INT);
+    signal(&child, Signal::TERM);
+    let text = told(&child.wait_with_output().unwrap(), 1);
+    for part in ["more may be stored", "nothing after line", "but not the unread input"] {
+        assert!(text.contains(part), "{text}");
+    }
 }
 
 #[test]

@@ -49,8 +49,9 @@ pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> 
         DlqVerb::Resend(args) => resend(args, &client, global).await,
         DlqVerb::Export(args) => export(args, &client, global).await,
     };
-    client.shutdown(CLOSE_LIMIT).await?;
-    done
+    let closed = client.shutdown(CLOSE_LIMIT).await;
+    done?;
+    Ok(closed?)
 }
 
 #[derive(Serialize)]

@@ -65,9 +65,9 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
     {
         say_what_follows(unacknowledged, args, &client).await;
     }
-    consumer.close(CLOSE_LIMIT).await?;
-    client.shutdown(CLOSE_LIMIT).await?;
+    let closed = consumer.close(CLOSE_LIMIT).await.and(client.shutdown(CLOSE_LIMIT).await);
     popped?;
+    closed?;
     losses.end()
 }
 

@@ -57,10 +57,13 @@ pub(super) async fn run(args: &Produce, global: &Global) -> Result<(), Failure> 
     let start = Instant::now();
     let mut sender = Sender::new(producer, client.admin(), args, messages, unsent);
     let sent = sender.send_all(source, &mut interrupt).await;
+    // Only a second interrupt leaves messages in flight, and it means not to wait for them.
+    let limit = if sender.waiting.is_empty() { CLOSE_LIMIT } else { Duration::ZERO };
     let Sender { stored, bytes, ids, .. } = sender;
-    client.shutdown(CLOSE_LIMIT).await?;
+    let closed = client.shutdown(limit).await;
     warn_dropped(&client);
     sent?;
+    closed?;
     let (topic, elapsed) = (args.topic.clone(), start.elapsed());
     let elapsed_ms = output::milliseconds(elapsed);
     let (first_message_id, last_message_id) =
@@ -319,7 +322,9 @@ impl<'a> Sender<'a> {
             return Ok(());
         }
         let (unit, stored) = (source.unit(), self.stored);
-        let is_within_a_line = source.is_within_a_line();
+        // An interrupt does not wait for the end of a pipe or a terminal.
+        let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
+        let leaves_input = !keeps_rest && !self.has_all;
         let mut notes = vec![format!("{} stored", count(stored, "message"))];
         if self.weaker > 0 {
             notes.push(format!("{} of them under-replicated or not flushed", self.weaker));
@@ -336,8 +341,9 @@ impl<'a> Sender<'a> {
         let mut advice = None;
         if let Some(path) = self.unsent.path() {
             let path = path.display();
-            let rest = (!interrupted).then_some(&mut source);
+            let rest = keeps_rest.then_some(&mut source);
             if let Some((number, failure)) = &first
+                && keeps_rest
                 && !self.has_all
             {
                 // The input may go on for long.
@@ -354,12 +360,17 @@ impl<'a> Sender<'a> {
                 Ok(lines) => {
                     notes.push(format!("{} not stored: see {path}", count(lines, "line")));
                     let topic = &self.args.topic;
+                    let what = if leaves_input {
+                        "these lines, but not the unread input"
+                    } else {
+                        "the rest"
+                    };
                     // Sending a refused line again would not help.
                     let refused = first.as_ref().filter(|(number, _)| *number > self.taken);
                     advice = Some(match refused {
                         Some((_, failure)) => failure.advice.clone(),
                         None => format!(
-                            "`ringmq topic produce {topic} --raw --file {path}` with the same options sends the rest"
+                            "`ringmq topic produce {topic} --raw --file {path}` with the same options sends {what}"
                         ),
                     });
                 }
@@ -375,9 +386,9 @@ impl<'a> Sender<'a> {
             if !numbers.is_empty() {
                 notes.push(format!("not stored: {unit} {numbers}"));
             }
-            if first.is_some() && !self.has_all {
-                notes.push(format!("nothing after {unit} {} was read", self.taken));
-            }
+        }
+        if leaves_input {
+            notes.push(format!("nothing after {unit} {} was read", self.taken));
         }
         if let Some((number, failure)) = first {
             let message = format!("{unit} {number}: {}; {}", failure.message, notes.join(", "));
@@ -388,7 +399,7 @@ impl<'a> Sender<'a> {
             });
             return Err(Failure { message, advice, exit: failure.exit });
         }
-        if is_within_a_line {
+        if leaves_input && source.is_within_a_line() {
             notes.push("the unfinished last line was not sent".to_owned());
         }
         let message = format!("interrupted: {}", notes.join(", "));

@@ -35,7 +35,7 @@ pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> 
         .fold(message, |message, (key, value)| message.property(key.as_str(), value.as_str()));
     let replied = producer.request(message, global.timeout).await;
     let elapsed_ms = output::milliseconds(begun.elapsed());
-    client.shutdown(CLOSE_LIMIT).await?;
+    let closed = client.shutdown(CLOSE_LIMIT).await;
     let reply = replied.map_err(|error| {
         // The request is stored, so the cluster works.
         let is_stored = error.receipt().is_some();
@@ -49,6 +49,7 @@ pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> 
         }
         failure
     })?;
+    closed?;
     print(&reply, &args.topic, elapsed_ms, global)
 }
 

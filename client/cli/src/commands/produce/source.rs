@@ -44,6 +44,7 @@ pub(super) enum Source {
 pub(super) struct Text {
     lines: Lines<Reader>,
     bytes_max: usize,
+    is_regular_file: bool,
     is_first: bool,
     /// The next line cannot be a message, and stays unread.
     is_refused: bool,
@@ -89,8 +90,10 @@ impl Source {
             return Ok(Source::Whole { from, read: Some(Vec::new()) });
         }
         let is_json = args.input == Input::Json;
+        let file = file.filter(|file| file.metadata().is_ok_and(|it| it.is_file()));
+        let is_regular_file = file.is_some();
         let ends_with_return = match file {
-            Some(file) if !args.raw && !is_json => each_line_ends_with_return(file)?,
+            Some(file) if !args.raw && !is_json => Some(each_line_ends_with_return(file)?),
             _ => None,
         };
         let bytes_max = match &args.key_separator {
@@ -101,6 +104,7 @@ impl Source {
         Ok(Source::Lines(Text {
             lines: Lines::new(from, bytes_max),
             bytes_max,
+            is_regular_file,
             is_first: true,
             is_refused: false,
             raw: args.raw && !is_json,
@@ -147,6 +151,11 @@ impl Source {
             Source::Lines(_) => "line",
             Source::Whole { .. } | Source::Generated { .. } => "message",
         }
+    }
+
+    /// Whether the lines can be read to their end without waiting for a writer.
+    pub(super) fn is_regular_file(&self) -> bool {
+        matches!(self, Source::Lines(text) if text.is_regular_file)
     }
 
     /// Whether a line was read in part.
@@ -263,16 +272,12 @@ fn redirected() -> Option<File> {
     None
 }
 
-/// Whether there is a newline and each one follows a carriage return. `None` for an input that can
-/// be read only once. Keeps the file's position.
-fn each_line_ends_with_return(mut file: File) -> io::Result<Option<bool>> {
-    if !file.metadata()?.is_file() {
-        return Ok(None);
-    }
+/// Whether there is a newline and each one follows a carriage return. Keeps the file's position.
+fn each_line_ends_with_return(mut file: File) -> io::Result<bool> {
     let begin = file.stream_position()?;
     let found = looks_at_newlines(&mut io::BufReader::with_capacity(1 << 16, &file));
     file.seek(SeekFrom::Start(begin))?;
-    found.map(Some)
+    found
 }
 
 /// Stops reading at the first newline without a carriage return.

@@ -2,7 +2,7 @@
 //! again.
 //!
 //! Invariant: each line of the input is either acknowledged or in the file, in the order of the
-//! input.
+//! input. Only an interrupt leaves input unread, and the command reports that.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
