@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use ringmq_broker::config::Bytes;
 use ringmq_broker::{Broker, BrokerConfig, BrokerHandle, FlushMode, WantedRuntime};
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
 
@@ -34,6 +35,8 @@ pub struct ServerSettings {
     /// Whether messages that do not choose for themselves are acknowledged only when they survive
     /// power loss.
     pub flush_sync: bool,
+    /// Whether the tail cache may grow into free memory, for consumers that read a backlog.
+    pub grows_cache: bool,
 }
 
 /// Running servers. Dropping them stops them, the broker first.
@@ -80,6 +83,7 @@ impl Servers {
             runtime: settings.runtime,
             flush: if settings.flush_sync { FlushMode::Sync } else { FlushMode::Async },
             auto_create_topics: true,
+            tail_cache_growth_bytes: (!settings.grows_cache).then_some(Bytes(0)),
             ..BrokerConfig::default()
         })
         .context("the broker did not start")?;

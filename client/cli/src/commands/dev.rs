@@ -42,6 +42,7 @@ pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
         shards: args.shards,
         runtime: args.runtime.into(),
         flush_sync: args.flush == Flush::Sync,
+        grows_cache: true,
     };
     with_client(async {
         // Listens before anything starts, so that an interrupt during recovery ends cleanly too.

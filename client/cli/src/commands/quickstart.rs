@@ -85,6 +85,8 @@ fn server_settings(args: &Quickstart, directory: &Path) -> ServerSettings {
         shards: args.shards,
         runtime: args.runtime.into(),
         flush_sync: args.flush == Flush::Sync,
+        // The consumer reads during the sends, so a larger cache would only cost CPU and memory.
+        grows_cache: false,
     }
 }
 
