@@ -34,6 +34,8 @@ const USERS: [&str; 2] = ["red", "blue"];
 /// The messages of each kind that a user has had by MQTT and AMQP before the first fault. In the end, it
 /// needs one for every two seconds of faults.
 const WARM_UP: usize = 15;
+/// No run needs more of each kind, so that a slow machine reaches it with a longer run.
+const TRAFFIC_MAX: usize = 300;
 /// Servers that are down at a time, unless all are.
 const DOWN_MAX: usize = 3;
 /// A lock from before the start of a broker may hold for a minute.
@@ -114,19 +116,27 @@ fn start_with(mut set: ReplicaSet) -> ReplicaSet {
     set
 }
 
-/// Takes servers down and brings them back, for this long. All are down at once in the middle, and then
-/// every two minutes. Returns the number of faults.
-fn trouble(set: &mut ReplicaSet, random: &mut Random, length: Duration) -> u64 {
+fn traffic_needed(faults_at: Instant) -> usize {
+    TRAFFIC_MAX.min(faults_at.elapsed().as_secs() as usize / 2)
+}
+
+/// Takes servers down and brings them back, for `length`, or up to twice as long while there was too
+/// little traffic. All are down together in the middle, and then every two minutes. Returns the number
+/// of faults.
+fn trouble(set: &mut ReplicaSet, random: &mut Random, world: &World, length: Duration) -> u64 {
     let (begun, servers, mut faults) = (Instant::now(), set.servers(), 0);
     let mut down: Vec<(Server, Instant)> = Vec::new();
     let mut all_at = (length / 2).min(Duration::from_secs(60));
     let ms = |random: &mut Random, most| Duration::from_millis(random.between(200, most));
-    while begun.elapsed() < length || !down.is_empty() {
+    let lacks_traffic =
+        || world.ledger().verdict(&Ledger::default(), traffic_needed(begun)).has_enough().is_err();
+    let mut is_on = true;
+    while is_on || !down.is_empty() {
         down.extract_if(.., |(_, at)| Instant::now() >= *at)
             .for_each(|(server, _)| set.start(server));
         set.supervise();
         let server = *random.pick(&servers);
-        let is_on = begun.elapsed() < length;
+        is_on = begun.elapsed() < length || begun.elapsed() < 2 * length && lacks_traffic();
         if is_on && begun.elapsed() >= all_at {
             eprintln!("[test] all servers are killed");
             set.kill(&servers);
@@ -193,7 +203,7 @@ fn run_on(
         });
         let faults_at = Instant::now();
         faults(&mut set, &mut random, &world);
-        let least = faults_at.elapsed().as_secs() as usize / 2;
+        let least = traffic_needed(faults_at);
         world.is_calm.store(true, Relaxed);
         let (before, begun) = (world.ledger().clone(), Instant::now());
         let mut wait = |is_done: &dyn Fn(&Ledger) -> bool| {
@@ -218,8 +228,9 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
     let is_clean = |seed: u64| {
         let mut faults = 0;
-        let verdict =
-            run(seed, None, HEALING, |set, random, _| faults = trouble(set, random, length));
+        let verdict = run(seed, None, HEALING, |set, random, world| {
+            faults = trouble(set, random, world, length)
+        });
         say(format_args!("gateway faults: seed {seed}, {length:?}, {faults} faults: {verdict}"));
         verdict.kinds().is_empty()
     };
