@@ -8,7 +8,7 @@ use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, Resolution, Topi
 use ringmq_tests::browser::Browser;
 use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::{Site, send_all};
-use ringmq_tests::wait::{eventually, eventually_ok};
+use ringmq_tests::wait::{eventually, eventually_ok, until_ok};
 use serde_json::{Value, json};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
@@ -166,10 +166,12 @@ fn among_10_000_topics_one_is_found_and_used_with_the_keyboard_alone() {
     site.run(async |client| {
         let admin = client.admin();
         let names = (0..TOPICS).map(|number| format!("topic-{number:05}"));
-        let making = names.map(|name| admin.create_topic(TopicSpec::new(name).queues(1)));
-        let made: Vec<ringmq::Result<()>> =
-            futures_util::stream::iter(making).buffer_unordered(64).collect().await;
-        made.into_iter().collect::<ringmq::Result<()>>().unwrap();
+        // On a busy machine, a request can time out behind the others.
+        let making = names.map(async |name| {
+            let spec = TopicSpec::new(name).queues(1);
+            until_ok("a topic is created", async || admin.create_topic(spec.clone()).await).await;
+        });
+        futures_util::stream::iter(making).buffer_unordered(64).count().await;
         let browser = Browser::start(folder.path());
         browser.resize(390, 900);
         let home = format!("http://{}/", dashboard.value("http"));
