@@ -17,8 +17,6 @@ const CAUGHT_UP_BYTES: u64 = 1 << 20;
 const REPORT_US: u64 = 500_000;
 /// Pause while owners give up the queue.
 const RELEASE_PAUSE_MS: u64 = 10;
-/// Pause while the target creates consumer groups.
-const GROUP_PAUSE_MS: u64 = 20;
 /// Pause while delayed messages and transactions are awaited. It delays their delivery.
 const TAIL_PAUSE_MS: u64 = 100;
 /// The source keeps the messages for this time, for look-ups that began with the old route.
@@ -225,7 +223,7 @@ impl<L: Link> Run<'_, L> {
         shard: u16,
         from: StateKey,
     ) -> Attempt<Option<StateKey>> {
-        let (link, until_us) = (&self.mover.link, self.caller.limit_us());
+        let mut backoff = self.caller.backoff();
         loop {
             let response = self.caller.export_state(&self.listed, shard, from).await?;
             let page = response.read::<ExportStateAnswer<'_>>()?;
@@ -235,8 +233,8 @@ impl<L: Link> Run<'_, L> {
             }
             match self.caller.import(&self.listed, target, kind, &response.table, (0, 0)).await {
                 Err(failed) if failed.status == Status::UnknownGroup => {
-                    link.sleep(GROUP_PAUSE_MS).await;
-                    if link.now_us() >= until_us {
+                    backoff.pause().await;
+                    if backoff.left_ms() == 0 {
                         return Err(failed);
                     }
                 }

@@ -94,6 +94,24 @@ pub(super) struct Target {
     pub(super) cursor: Cursor,
 }
 
+/// Growing pauses between the attempts of a request, and its time limit.
+pub(super) struct Backoff<'a, L> {
+    link: &'a L,
+    until_us: u64,
+    pause_ms: u64,
+}
+
+impl<L: Link> Backoff<'_, L> {
+    pub(super) fn left_ms(&self) -> u64 {
+        self.until_us.saturating_sub(self.link.now_us()) / 1000
+    }
+
+    pub(super) async fn pause(&mut self) {
+        self.link.sleep(self.pause_ms).await;
+        self.pause_ms = (2 * self.pause_ms).min(32 * RETRY_MS);
+    }
+}
+
 impl<L: Link> Caller<'_, L> {
     async fn ask<T>(
         &self,
@@ -108,16 +126,16 @@ impl<L: Link> Caller<'_, L> {
         sent.map_err(|it| failure(it.status, format!("broker {broker}: {}", it.reason)))
     }
 
-    /// Until when a request that begins at this moment may be retried.
-    pub(super) fn limit_us(&self) -> u64 {
-        self.deadline_us.unwrap_or(self.link.now_us() + REQUEST_MS * 1000)
+    /// The retries of a request that begins at this moment.
+    pub(super) fn backoff(&self) -> Backoff<'_, L> {
+        let until_us = self.deadline_us.unwrap_or(self.link.now_us() + REQUEST_MS * 1000);
+        Backoff { link: self.link, until_us, pause_ms: RETRY_MS }
     }
 
     async fn send(&self, broker: &str, shard: u16, request: &[u8]) -> Attempt<Response> {
-        let until_us = self.limit_us();
+        let mut backoff = self.backoff();
         let mut last = failure(Status::NotReady, "the queue was frozen for too long (move_freeze)");
-        let mut pause_ms = RETRY_MS;
-        while let left_ms @ 1.. = until_us.saturating_sub(self.link.now_us()) / 1000 {
+        while let left_ms @ 1.. = backoff.left_ms() {
             let bytes = self.link.call(broker, shard, request, left_ms).await;
             let bytes = bytes.map_err(|error| failure(Status::NotReady, error))?;
             let Ok(Some(frame)) = frame::parse(&bytes, u32::MAX) else {
@@ -132,8 +150,7 @@ impl<L: Link> Caller<'_, L> {
             if !matches!(status, Status::NotReady | Status::Busy) {
                 break;
             }
-            self.link.sleep(pause_ms).await;
-            pause_ms = (2 * pause_ms).min(32 * RETRY_MS);
+            backoff.pause().await;
         }
         Err(last)
     }
