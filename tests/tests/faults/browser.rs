@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use futures_util::StreamExt as _;
-use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, Resolution, TopicSpec};
+use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, Resolution, TopicSpec};
 use ringmq_tests::browser::Browser;
 use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::{Site, send_all};
@@ -169,7 +169,13 @@ fn among_10_000_topics_one_is_found_and_used_with_the_keyboard_alone() {
         // On a busy machine, a request can time out behind the others.
         let making = names.map(async |name| {
             let spec = TopicSpec::new(name).queues(1);
-            until_ok("a topic is created", async || admin.create_topic(spec.clone()).await).await;
+            let create = async || match admin.create_topic(spec.clone()).await {
+                Err(error) if matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unknown) => {
+                    Err(error)
+                }
+                created => Ok(created),
+            };
+            until_ok("a topic is created", create).await.unwrap();
         });
         futures_util::stream::iter(making).buffer_unordered(64).count().await;
         let browser = Browser::start(folder.path());

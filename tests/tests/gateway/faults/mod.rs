@@ -34,8 +34,6 @@ const USERS: [&str; 2] = ["red", "blue"];
 /// The messages of each kind that a user has had by MQTT and AMQP before the first fault. In the end, it
 /// needs one for every two seconds of faults.
 const WARM_UP: usize = 15;
-/// No run needs more of each kind, so that a slow machine reaches it with a longer run.
-const TRAFFIC_MAX: usize = 300;
 /// Servers that are down at a time, unless all are.
 const DOWN_MAX: usize = 3;
 /// A lock from before the start of a broker may hold for a minute.
@@ -116,8 +114,8 @@ fn start_with(mut set: ReplicaSet) -> ReplicaSet {
     set
 }
 
-fn traffic_needed(faults_at: Instant) -> usize {
-    TRAFFIC_MAX.min(faults_at.elapsed().as_secs() as usize / 2)
+fn traffic_needed(length: Duration) -> usize {
+    length.as_secs() as usize / 2
 }
 
 /// Takes servers down and brings them back, for `length`, or up to twice as long while there was too
@@ -129,7 +127,7 @@ fn trouble(set: &mut ReplicaSet, random: &mut Random, world: &World, length: Dur
     let mut all_at = (length / 2).min(Duration::from_secs(60));
     let ms = |random: &mut Random, most| Duration::from_millis(random.between(200, most));
     let lacks_traffic =
-        || world.ledger().verdict(&Ledger::default(), traffic_needed(begun)).has_enough().is_err();
+        || world.ledger().verdict(&Ledger::default(), traffic_needed(length)).has_enough().is_err();
     let mut is_on = true;
     while is_on || !down.is_empty() {
         down.extract_if(.., |(_, at)| Instant::now() >= *at)
@@ -163,12 +161,13 @@ fn trouble(set: &mut ReplicaSet, random: &mut Random, world: &World, length: Dur
     faults
 }
 
-/// Runs the traffic during `faults`, and then until it has caught up or `healing` is over.
+/// Runs the traffic during `faults`, and then until it has caught up or `healing` is over. `faults` returns
+/// how many messages of each kind the run needs.
 fn run(
     seed: u64,
     planted: Option<Planted>,
     healing: Duration,
-    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World),
+    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World) -> usize,
 ) -> Verdict {
     let folder = tempfile::tempdir().unwrap();
     run_on(start_with(ReplicaSet::with_gateways(folder.path())), seed, planted, healing, faults)
@@ -179,7 +178,7 @@ fn run_on(
     seed: u64,
     planted: Option<Planted>,
     healing: Duration,
-    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World),
+    faults: impl FnOnce(&mut ReplicaSet, &mut Random, &World) -> usize,
 ) -> Verdict {
     let mut random = Random::new(seed);
     let world = World::new(&set, planted);
@@ -201,9 +200,7 @@ fn run_on(
             sleep(Duration::from_millis(200));
             is_warm(&world.ledger())
         });
-        let faults_at = Instant::now();
-        faults(&mut set, &mut random, &world);
-        let least = traffic_needed(faults_at);
+        let least = faults(&mut set, &mut random, &world);
         world.is_calm.store(true, Relaxed);
         let (before, begun) = (world.ledger().clone(), Instant::now());
         let mut wait = |is_done: &dyn Fn(&Ledger) -> bool| {
@@ -229,7 +226,8 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     let is_clean = |seed: u64| {
         let mut faults = 0;
         let verdict = run(seed, None, HEALING, |set, random, world| {
-            faults = trouble(set, random, world, length)
+            faults = trouble(set, random, world, length);
+            traffic_needed(length)
         });
         say(format_args!("gateway faults: seed {seed}, {length:?}, {faults} faults: {verdict}"));
         verdict.kinds().is_empty()
@@ -253,6 +251,7 @@ fn catch(planted: Planted, shows: fn(&Verdict) -> bool) {
             world.has_struck().then_some(()).ok_or_else(String::new)
         });
         world.is_planted.store(false, Relaxed);
+        0
     });
     assert!(shows(&verdict), "{planted:?}: {verdict}");
 }

@@ -5,7 +5,7 @@
 //! three, the cluster only shrinks, from two replica sets to one.
 
 use super::session::PASSWORD;
-use super::{HEALING, run_on, start_with};
+use super::{HEALING, run_on, start_with, traffic_needed};
 use ringmq::{Filter, MoveStage, Queue, TopicSpec};
 use ringmq_schema::frame::{Frame, read_table};
 use ringmq_schema::moves::{AcceptMove, Import, ImportRun, Stage};
@@ -218,7 +218,7 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;
     let faults = (0..count).map(|n| (Step::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
     let verdict = run_on(start_with(set), 1, None, HEALING, |set, _, _| {
-        let traffic = Traffic::start(set);
+        let (traffic, begun) = (Traffic::start(set), Instant::now());
         // It never finishes a message, so moves wait for it.
         let slow = set.client().push_consumer("slow").subscribe("plain", Filter::all());
         let _slow = set
@@ -271,6 +271,7 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
             "moves: {} queues, {count} faults, {} messages of Rust clients",
             operator.moves, verdict.acknowledged
         ));
+        traffic_needed(begun.elapsed())
     });
     say(format_args!("moves: {verdict}"));
     assert!(verdict.kinds().is_empty());
