@@ -101,12 +101,7 @@ struct Producing {
 
 impl Producing {
     fn start(dev: &Dev, topic: &str) -> Producing {
-        let mut child = ringmq()
-            .args(["--namesrv", &dev.namesrv, "topic", "produce", topic])
-            .stdin(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("it runs");
+        let mut child = dev.spawn(&["topic", "produce", topic], Stdio::piped());
         let stdin = child.stdin.take().expect("it is piped");
         Producing { child, stdin }
     }

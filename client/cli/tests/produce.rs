@@ -12,7 +12,7 @@ use ringmq::{Client, Message};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, directory, json, numbers, ringmq, signal, told, words};
+use crate::dev::{Dev, directory, json, numbers, signal, told, words};
 
 const BOM: &str = "\u{feff}";
 
@@ -195,9 +195,8 @@ fn a_refused_line_and_all_after_it_are_kept_byte_for_byte() {
 /// Starts to send to a new topic `t`, with `--failed`.
 fn start_sending(dev: &Dev, input: Stdio, failed: &Path) -> Child {
     dev.ok(&words("topic create t --queues 1"));
-    let mut command = ringmq();
-    command.args(["--namesrv", &dev.namesrv]).args(words("topic produce t --timeout 1m --failed"));
-    command.arg(failed).stdin(input).stderr(Stdio::piped()).spawn().unwrap()
+    let failed = failed.to_str().unwrap();
+    dev.spawn(&["topic", "produce", "t", "--timeout=1m", "--failed", failed], input)
 }
 
 fn freeze_after_a_message(dev: &Dev) {

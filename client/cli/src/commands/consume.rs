@@ -25,7 +25,7 @@ use ringmq::{
 use super::away::Away;
 use super::interrupt::Interrupt;
 use super::trace::warn_dropped;
-use super::{CLOSE_LIMIT, connect_tracing, stdout};
+use super::{CLOSE_LIMIT, close, connect_tracing, stdout};
 use crate::args::{Consume, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::{Form, count};
@@ -62,7 +62,7 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
         let printed = newest::print(&client, most, &ends, args, global).await;
         if !args.follow {
             away.warn(&format!("messages of {} there are not shown", args.topic));
-            return printed.and(client.shutdown(CLOSE_LIMIT).await.map_err(Failure::from));
+            return close(&client, CLOSE_LIMIT, printed).await;
         }
         printed?;
     }
@@ -104,8 +104,8 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
     let left = leaving.await;
     warn_dropped(&client);
     printed?;
-    left?;
-    losses.end()
+    losses.end()?;
+    Ok(left?)
 }
 
 /// Copies messages to stdout.

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::away::{self, Away};
 use super::consume::{Losses, onlooker};
-use super::{CLOSE_LIMIT, connect};
+use super::{CLOSE_LIMIT, close, connect};
 use crate::args::{Chosen, DlqVerb, Export, Global, Show};
 use crate::confirm;
 use crate::failure::{Exit, Failure};
@@ -49,9 +49,7 @@ pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> 
         DlqVerb::Resend(args) => resend(args, &client, global).await,
         DlqVerb::Export(args) => export(args, &client, global).await,
     };
-    let closed = client.shutdown(CLOSE_LIMIT).await;
-    done?;
-    Ok(closed?)
+    close(&client, CLOSE_LIMIT, done).await
 }
 
 #[derive(Serialize)]

@@ -236,6 +236,13 @@ async fn connect_tracing(global: &Global, trace: bool) -> Result<Client, Failure
     Ok(client)
 }
 
+/// Shuts the client down. The command's own failure comes before a failure to close.
+async fn close(client: &Client, limit: Duration, done: Result<(), Failure>) -> Result<(), Failure> {
+    let closed = client.shutdown(limit).await;
+    trace::warn_dropped(client);
+    done.and(closed.map_err(Failure::from))
+}
+
 /// Runs `work`, and says what it waits for if it takes longer than `patience`.
 async fn patiently<T>(
     global: &Global,

@@ -7,7 +7,7 @@ use ringmq::{Client, ConsumeFrom, Filter, Received, SeekTo, SimpleConsumer};
 use super::away::Away;
 use super::consume::{Losses, note_ignored_start};
 use super::interrupt::Interrupt;
-use super::{CLOSE_LIMIT, connect, stdout};
+use super::{CLOSE_LIMIT, close, connect, stdout};
 use crate::args::{Global, Pop};
 use crate::failure::Failure;
 use crate::output::{Form, age, count};
@@ -65,10 +65,7 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
     {
         say_what_follows(unacknowledged, args, &client).await;
     }
-    let closed = consumer.close(CLOSE_LIMIT).await.and(client.shutdown(CLOSE_LIMIT).await);
-    popped?;
-    closed?;
-    losses.end()
+    close(&client, CLOSE_LIMIT, popped.and_then(|_| losses.end())).await
 }
 
 /// Prints messages. Returns the delivery attempts of those that it did not acknowledge.

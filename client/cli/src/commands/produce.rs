@@ -15,12 +15,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use ringmq::{Admin, Client, Delivery, ErrorKind, MessageId, Producer, SendReceipt};
+use ringmq::{Admin, Client, Delivery, ErrorKind, MessageId, Producer};
 use serde::Serialize;
 
 use super::interrupt::Interrupt;
-use super::trace::warn_dropped;
-use super::{CLOSE_LIMIT, connect_tracing};
+use super::{CLOSE_LIMIT, close, connect_tracing};
 use crate::args::{Global, Input, Produce};
 use crate::failure::{Failure, note};
 use crate::output::{self, Form, count};
@@ -60,10 +59,7 @@ pub(super) async fn run(args: &Produce, global: &Global) -> Result<(), Failure> 
     // Only a second interrupt leaves messages in flight, and it means not to wait for them.
     let limit = if sender.waiting.is_empty() { CLOSE_LIMIT } else { Duration::ZERO };
     let Sender { stored, bytes, ids, .. } = sender;
-    let closed = client.shutdown(limit).await;
-    warn_dropped(&client);
-    sent?;
-    closed?;
+    close(&client, limit, sent).await?;
     let (topic, elapsed) = (args.topic.clone(), start.elapsed());
     let elapsed_ms = output::milliseconds(elapsed);
     let (first_message_id, last_message_id) =
@@ -90,16 +86,9 @@ async fn keep_all(
     source: &mut Source,
     interrupt: &mut Interrupt,
 ) -> Failure {
-    let Some(path) = unsent.path().map(|path| path.display().to_string()) else { return failure };
-    eprintln!("{}; the input goes to {path}", failure.message);
-    let written = tokio::select! {
-        written = unsent.write(Some(source)) => written,
-        () = interrupt.wait() => Err(Failure::new("interrupted", "")),
-    };
-    let kept = match written {
-        Ok(lines) => format!("{} not stored: see {path}", count(lines, "line")),
-        Err(fault) => format!("{path} is missing the rest of the input: {}", fault.message),
-    };
+    let Some(path) = unsent.path() else { return failure };
+    eprintln!("{}; the input goes to {}", failure.message, path.display());
+    let kept = unsent::describe(path, &unsent.write_until(Some(source), interrupt).await);
     Failure { message: format!("{}; {kept}", failure.message), ..failure }
 }
 
@@ -128,15 +117,17 @@ fn report(summary: &Summary, elapsed: Duration, global: &Global) -> Result<(), F
 /// A message in flight, with its number in the input, from 1.
 struct Numbered {
     number: u64,
+    /// For the file of `--failed`.
+    line: Bytes,
     delivery: Delivery,
 }
 
 impl Future for Numbered {
-    type Output = (u64, ringmq::Result<SendReceipt>);
+    type Output = Result<(), (u64, Bytes, ringmq::Error)>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let number = self.number;
-        Pin::new(&mut self.delivery).poll(context).map(|result| (number, result))
+        let sent = Pin::new(&mut self.delivery).poll(context).map_ok(drop);
+        sent.map_err(|error| (self.number, std::mem::take(&mut self.line), error))
     }
 }
 
@@ -217,12 +208,10 @@ impl<'a> Sender<'a> {
                     is_over = true;
                 }
                 // Before the input, so that a failure shows at once while the input waits.
-                Some((number, result)) = self.waiting.next(), if !self.waiting.is_empty() => {
-                    match result {
-                        Ok(_receipt) => self.note_stored(number),
-                        Err(error) => self.note_failed(number, error),
-                    }
-                }
+                Some(sent) = self.waiting.next(), if !self.waiting.is_empty() => match sent {
+                    Ok(()) => self.stored += 1,
+                    Err((number, line, error)) => self.note_failed(number, line, error),
+                },
                 body = source.next(), if has_room => match body {
                     Ok(Some(body)) => self.send(body, source.unit()).await,
                     Ok(None) => (is_over, self.has_all) = (true, true),
@@ -230,6 +219,9 @@ impl<'a> Sender<'a> {
                 },
             }
             is_over |= self.failed + self.weaker > 0;
+        }
+        for abandoned in &self.waiting {
+            self.unsent.add(abandoned.number, abandoned.line.clone());
         }
         self.verdict(source, interrupt, interrupts > 0).await
     }
@@ -239,11 +231,14 @@ impl<'a> Sender<'a> {
         if self.messages.skips(&line) {
             return;
         }
-        let line = Bytes::from(line);
-        self.unsent.begin(self.taken, &line);
-        let message = match self.messages.read(line) {
+        let input = Bytes::from(line);
+        let line = self.unsent.copy_of(&input);
+        let message = match self.messages.read(input) {
             Ok(message) => message,
-            Err(failure) => return self.fail(self.taken, failure),
+            Err(failure) => {
+                self.unsent.add(self.taken, line);
+                return self.fail(self.taken, failure);
+            }
         };
         self.bytes += message.body().len() as u64;
         if message.body().is_empty() && std::mem::take(&mut self.doubts_empty) {
@@ -253,9 +248,9 @@ impl<'a> Sender<'a> {
             Ok(delivery) => {
                 let id = delivery.message_id();
                 self.ids.get_or_insert((id, id)).1 = id;
-                self.waiting.push(Numbered { number: self.taken, delivery });
+                self.waiting.push(Numbered { number: self.taken, line, delivery });
             }
-            Err(error) => self.note_failed(self.taken, error),
+            Err(error) => self.note_failed(self.taken, line, error),
         }
     }
 
@@ -275,20 +270,16 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn note_stored(&mut self, number: u64) {
-        self.stored += 1;
-        self.unsent.stored(number);
-    }
-
-    fn note_failed(&mut self, number: u64, error: ringmq::Error) {
+    fn note_failed(&mut self, number: u64, line: Bytes, error: ringmq::Error) {
         // An error with a receipt means: stored, but weaker than asked for.
         if error.receipt().is_some() {
-            self.note_stored(number);
+            self.stored += 1;
             self.weaker += 1;
             let advice = "the message is stored, but under-replicated or not flushed; `ringmq \
                           cluster status` shows what is wrong";
             return self.note_first(number, Failure { advice: advice.to_owned(), ..error.into() });
         }
+        self.unsent.add(number, line);
         self.unknown += u64::from(error.kind() == ErrorKind::Unknown);
         let mut failure = Failure::from(error);
         // The broker has no status of its own for this.
@@ -309,23 +300,9 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Reports what is stored, what is not, and where the rest was written.
-    async fn verdict(
-        &mut self,
-        mut source: Source,
-        interrupt: &mut Interrupt,
-        interrupted: bool,
-    ) -> Result<(), Failure> {
-        let first = self.first.take();
-        if first.is_none() && !interrupted {
-            self.unsent.write(None).await?;
-            return Ok(());
-        }
-        let (unit, stored) = (source.unit(), self.stored);
-        // An interrupt does not wait for the end of a pipe or a terminal.
-        let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
-        let leaves_input = !keeps_rest && !self.has_all;
-        let mut notes = vec![format!("{} stored", count(stored, "message"))];
+    /// How many messages had each outcome.
+    fn counts(&self) -> Vec<String> {
+        let mut notes = vec![format!("{} stored", count(self.stored, "message"))];
         if self.weaker > 0 {
             notes.push(format!("{} of them under-replicated or not flushed", self.weaker));
         }
@@ -338,9 +315,29 @@ impl<'a> Sender<'a> {
         if !self.waiting.is_empty() {
             notes.push(format!("{} more may be stored", self.waiting.len()));
         }
+        notes
+    }
+
+    /// Reports what is stored, what is not, and where the rest was written.
+    async fn verdict(
+        &mut self,
+        mut source: Source,
+        interrupt: &mut Interrupt,
+        interrupted: bool,
+    ) -> Result<(), Failure> {
+        let first = self.first.take();
+        if first.is_none() && !interrupted {
+            self.unsent.write(None).await?;
+            return Ok(());
+        }
+        let unit = source.unit();
+        // An interrupt does not wait for the end of a pipe or a terminal.
+        let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
+        let leaves_input = !keeps_rest && !self.has_all;
+        let mut notes = self.counts();
         let mut advice = None;
-        if let Some(path) = self.unsent.path() {
-            let path = path.display();
+        if let Some(file) = self.unsent.path() {
+            let path = file.display();
             let rest = keeps_rest.then_some(&mut source);
             if let Some((number, failure)) = &first
                 && keeps_rest
@@ -350,36 +347,22 @@ impl<'a> Sender<'a> {
                 let message = &failure.message;
                 eprintln!("{unit} {number}: {message}; the rest of the input goes to {path}");
             }
-            // An input that never ends can still be interrupted.
-            let written = tokio::select! {
-                written = self.unsent.write(rest) => written,
-                () = interrupt.wait() => Err(Failure::new("interrupted", "")),
-            };
-            match written {
-                Ok(0) => {}
-                Ok(lines) => {
-                    notes.push(format!("{} not stored: see {path}", count(lines, "line")));
-                    let topic = &self.args.topic;
-                    let what = if leaves_input {
-                        "these lines, but not the unread input"
-                    } else {
-                        "the rest"
-                    };
-                    // Sending a refused line again would not help.
-                    let refused = first.as_ref().filter(|(number, _)| *number > self.taken);
-                    advice = Some(match refused {
-                        Some((_, failure)) => failure.advice.clone(),
-                        None => format!(
-                            "`ringmq topic produce {topic} --raw --file {path}` with the same options sends {what}"
-                        ),
-                    });
-                }
-                Err(failure) => {
-                    notes.push(format!(
-                        "{path} is missing the rest of the input: {}",
-                        failure.message
-                    ));
-                }
+            let written = self.unsent.write_until(rest, interrupt).await;
+            if !matches!(written, Ok(0)) {
+                notes.push(unsent::describe(file, &written));
+            }
+            if matches!(written, Ok(1..)) {
+                let topic = &self.args.topic;
+                let what =
+                    if leaves_input { "these lines, but not the unread input" } else { "the rest" };
+                // Sending a refused line again would not help.
+                let refused = first.as_ref().filter(|(number, _)| *number > self.taken);
+                advice = Some(match refused {
+                    Some((_, failure)) => failure.advice.clone(),
+                    None => format!(
+                        "`ringmq topic produce {topic} --raw --file {path}` with the same options sends {what}"
+                    ),
+                });
             }
         } else {
             let numbers = self.unsent.numbers();

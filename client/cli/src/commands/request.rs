@@ -5,7 +5,7 @@ use std::time::Instant;
 use ringmq::{Message, Reply};
 use serde::Serialize;
 
-use super::{CLOSE_LIMIT, connect};
+use super::{CLOSE_LIMIT, close, connect};
 use crate::args::{Global, Request};
 use crate::failure::Failure;
 use crate::output::{self, Form};
@@ -35,7 +35,6 @@ pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> 
         .fold(message, |message, (key, value)| message.property(key.as_str(), value.as_str()));
     let replied = producer.request(message, global.timeout).await;
     let elapsed_ms = output::milliseconds(begun.elapsed());
-    let closed = client.shutdown(CLOSE_LIMIT).await;
     let reply = replied.map_err(|error| {
         // The request is stored, so the cluster works.
         let is_stored = error.receipt().is_some();
@@ -48,9 +47,9 @@ pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> 
             );
         }
         failure
-    })?;
-    closed?;
-    print(&reply, &args.topic, elapsed_ms, global)
+    });
+    let printed = reply.and_then(|reply| print(&reply, &args.topic, elapsed_ms, global));
+    close(&client, CLOSE_LIMIT, printed).await
 }
 
 fn print(reply: &Reply, topic: &str, elapsed_ms: u64, global: &Global) -> Result<(), Failure> {

@@ -87,6 +87,13 @@ impl Dev {
         String::from_utf8(output.stdout).expect("text")
     }
 
+    /// Starts a command with this input, and with its stderr in a pipe.
+    pub fn spawn(&self, arguments: &[&str], input: Stdio) -> Child {
+        let mut command = ringmq();
+        command.args(["--namesrv", &self.namesrv]).args(arguments);
+        command.stdin(input).stderr(Stdio::piped()).spawn().expect("it runs")
+    }
+
     /// Runs a command with this input in a pipe.
     pub fn pipe(&self, arguments: &[&str], input: &[u8]) -> Output {
         let mut command = ringmq();

@@ -90,7 +90,10 @@ impl Source {
             return Ok(Source::Whole { from, read: Some(Vec::new()) });
         }
         let is_json = args.input == Input::Json;
-        let file = file.filter(|file| file.metadata().is_ok_and(|it| it.is_file()));
+        let file = match file {
+            Some(file) if file.metadata()?.is_file() => Some(file),
+            _ => None,
+        };
         let is_regular_file = file.is_some();
         let ends_with_return = match file {
             Some(file) if !args.raw && !is_json => Some(each_line_ends_with_return(file)?),

@@ -12,6 +12,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::source::Source;
+use crate::commands::interrupt::Interrupt;
 use crate::failure::Failure;
 use crate::output::count;
 
@@ -22,7 +23,7 @@ const RANGES_MAX: usize = 20;
 #[derive(Default)]
 pub(super) struct Unsent<'a> {
     to: Option<(&'a Path, File)>,
-    /// Messages in flight and failed ones, by number. The bodies are empty if there is no file.
+    /// Failed and abandoned messages, by number. The bodies are empty if there is no file.
     bodies: BTreeMap<u64, Bytes>,
 }
 
@@ -39,15 +40,14 @@ impl<'a> Unsent<'a> {
         Ok(Unsent { to: path.map(open).transpose()?, bodies: BTreeMap::new() })
     }
 
-    /// Notes that a message is in flight.
-    pub(super) fn begin(&mut self, number: u64, body: &Bytes) {
-        let body = if self.to.is_some() { body.clone() } else { Bytes::new() };
-        self.bodies.insert(number, body);
+    /// What [`Unsent::add`] needs of a line: nothing if there is no file.
+    pub(super) fn copy_of(&self, line: &Bytes) -> Bytes {
+        if self.to.is_some() { line.clone() } else { Bytes::new() }
     }
 
-    /// Notes that a message is stored.
-    pub(super) fn stored(&mut self, number: u64) {
-        self.bodies.remove(&number);
+    /// Notes a message that failed, or whose acknowledgement is not awaited.
+    pub(super) fn add(&mut self, number: u64, line: Bytes) {
+        self.bodies.insert(number, line);
     }
 
     /// The numbers of these messages, as in `3, 5-9`.
@@ -104,9 +104,32 @@ impl<'a> Unsent<'a> {
         Ok(lines)
     }
 
+    /// Like [`Unsent::write`], but an interrupt ends it, because an input may never end.
+    pub(super) async fn write_until(
+        &mut self,
+        rest: Option<&mut Source>,
+        interrupt: &mut Interrupt,
+    ) -> Result<u64, Failure> {
+        tokio::select! {
+            // A pending interrupt must not keep the failed messages out of the file.
+            biased;
+            written = self.write(rest) => written,
+            () = interrupt.wait() => Err(Failure::new("interrupted", "")),
+        }
+    }
+
     /// The file's path, until the file is written.
     pub(super) fn path(&self) -> Option<&'a Path> {
         self.to.as_ref().map(|(path, _)| *path)
+    }
+}
+
+/// Says what the file at `path` has after it was written.
+pub(super) fn describe(path: &Path, written: &Result<u64, Failure>) -> String {
+    let path = path.display();
+    match written {
+        Ok(lines) => format!("{} not stored: see {path}", count(*lines, "line")),
+        Err(failure) => format!("{path} is missing the rest of the input: {}", failure.message),
     }
 }
 
