@@ -98,11 +98,14 @@ impl Producer {
     /// println!("stored at offset {} of {}", receipt.offset, receipt.queue);
     /// # Ok(()) }
     /// ```
-    pub async fn send(&self, message: Message) -> Result<SendReceipt> {
+    pub async fn send(&self, mut message: Message) -> Result<SendReceipt> {
         let span = tracing::debug_span!("send", topic = %message.topic);
         async {
             let deadline = Instant::now() + self.inner.engine.settings.timeout;
-            self.take(message, Some(deadline)).await?.await
+            let delivery = self.take(&mut message, Some(deadline)).await?;
+            // Its batch has a copy.
+            drop(message);
+            delivery.await
         }
         .instrument(span)
         .await
@@ -134,14 +137,13 @@ impl Producer {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn enqueue(&self, message: Message) -> Result<Delivery> {
-        self.take(message, None).await
+    pub async fn enqueue(&self, mut message: Message) -> Result<Delivery> {
+        self.take(&mut message, None).await
     }
 
-    async fn take(&self, message: Message, deadline: Option<Instant>) -> Result<Delivery> {
-        let mut message = [message];
-        let mut sending = Sending::begin(&mut message);
-        let [message] = message;
+    /// Borrows the message, because each `async fn` that owned it would copy it twice.
+    async fn take(&self, message: &mut Message, deadline: Option<Instant>) -> Result<Delivery> {
+        let mut sending = Sending::begin(std::slice::from_mut(message));
         let mut taken = self.accept(message, deadline).await;
         match &mut taken {
             Ok(delivery) => delivery.sending = sending,
@@ -150,16 +152,16 @@ impl Producer {
         taken
     }
 
-    async fn accept(&self, mut message: Message, deadline: Option<Instant>) -> Result<Delivery> {
+    async fn accept(&self, message: &mut Message, deadline: Option<Instant>) -> Result<Delivery> {
         // A loop that only enqueues must let the tasks of the connections run.
         tokio::task::coop::consume_budget().await;
         let engine = &self.inner.engine;
-        engine.settings.compression.apply(&mut message);
-        let (size, topic) = ((1, estimate(&message)), message.topic());
+        engine.settings.compression.apply(message);
+        let (size, topic) = ((1, estimate(message)), message.topic());
         let mut taken = Some(self.room(&engine.window, size, deadline, topic).await?);
         let mut until = deadline;
         loop {
-            match engine.accept(&message, &mut taken, false, until) {
+            match engine.accept(message, &mut taken, false, until) {
                 Ok(Some(delivery)) => return Ok(delivery),
                 Ok(None) => {
                     let end = until.unwrap_or_else(|| Instant::now() + engine.settings.timeout);

@@ -52,7 +52,8 @@ impl Agent {
     /// The producer for clients that do not send again by themselves.
     pub(crate) async fn patient(&self, config: &Config) -> Result<&Producer> {
         let build = || {
-            self.ordered(NAME, config).timeout(config.mqtt_send_timeout).idempotent(true).build()
+            let builder = self.ordered(NAME, config).timeout(config.mqtt_send_timeout);
+            Box::pin(builder.idempotent(true).build())
         };
         self.patient.get_or_try_init(build).await
     }

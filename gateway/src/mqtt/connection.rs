@@ -23,7 +23,7 @@ use crate::base::tls;
 use crate::base::users::Identity;
 use bytes::BytesMut;
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
+use futures_util::future::{BoxFuture, FutureExt, Join, OptionFuture, Ready, join, ready};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use ringmq::ErrorKind;
 use std::cell::Cell;
@@ -96,7 +96,7 @@ struct Client {
     session: Session,
     /// What is decided at the moment. The next packet is read afterwards.
     asking: Option<BoxFuture<'static, Answered>>,
-    storing: FuturesUnordered<BoxFuture<'static, (u64, Result<(), Refusal>)>>,
+    storing: FuturesUnordered<Join<Ready<u64>, Storing>>,
     turn: Turn,
     /// Records of the session that are on their way, and the step that waits for each.
     noting: FuturesOrdered<BoxFuture<'static, Noted>>,
@@ -454,7 +454,7 @@ impl Client {
             Answered::Admitted(Err(refusal)) => self.session.admitted(Err(refusal)),
             Answered::Taken(number, Ok((storing, turn))) => {
                 self.turn = turn;
-                self.storing.push(storing.map(move |stored| (number, stored)).boxed());
+                self.storing.push(join(ready(number), storing));
             }
             Answered::Taken(number, Err(refusal)) => self.stored(number, Err(refusal)),
             Answered::Subscribed(results) => {

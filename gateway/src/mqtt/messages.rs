@@ -58,8 +58,10 @@ pub(crate) fn stored(
         message = message.property(RETAIN, "1");
     }
     message = message.property(CLIENT, client);
-    for (key, value) in written(properties, now_ms)? {
-        message = message.property(key, value);
+    if properties != Properties::default() {
+        for (key, value) in written(properties, now_ms)? {
+            message = message.property(key, value);
+        }
     }
     // Messages of a group stay in order.
     Ok(message.group(name))

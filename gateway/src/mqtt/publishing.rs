@@ -12,7 +12,7 @@ use super::retained;
 use crate::base::time::now_ms;
 use crate::base::users::Identity;
 use crate::config::MqttOrder;
-use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, ready};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, TryFutureExt, ready};
 use futures_util::stream::{self, StreamExt};
 use ringmq::gateway::Fence;
 use ringmq::{ErrorKind, Message, MessageId, Producer};
@@ -37,6 +37,10 @@ pub(crate) struct Turn(Option<Shared<oneshot::Receiver<()>>>);
 impl Turn {
     pub(crate) async fn come(self) {
         OptionFuture::from(self.0).await;
+    }
+
+    fn has_come(&self) -> bool {
+        self.clone().come().now_or_never().is_some()
     }
 }
 
@@ -89,6 +93,8 @@ fn message(mqtt: &Mqtt, user: &str, client: &str, publish: Publish) -> Result<Me
 
 /// Gives a message to the producer, and keeps it if its publisher wants that. Messages are stored
 /// in the order of their turns. Returns the next one.
+///
+/// This future is allocated and copied for each message, so it boxes the steps that most do not need.
 pub(crate) async fn take(
     mqtt: &Mqtt,
     identity: &Identity,
@@ -106,40 +112,48 @@ pub(crate) async fn take(
         keeper.confirm(mqtt).boxed().await.map_err(|refusal| undecided(refusal.text))?;
     }
     let once = keeper.zip(publish.id.filter(|_| qos > 1));
-    let keeping = retained::check(mqtt, client, &publish).await;
+    let keeping = if publish.retain {
+        retained::check(mqtt, client, &publish).boxed().await
+    } else {
+        Ok(None)
+    };
     let mut message = message(mqtt, &identity.user, client, publish)?;
     let producer = identity.agent.patient(&mqtt.config).await.map_err(refused)?;
     if let Some((keeper, id)) = &once {
-        // Boxed, so that other messages have no room for it.
         if is_repeat && is_stored(mqtt, producer, keeper, &message, *id).boxed().await? {
             return Ok((ready(Ok(())).boxed(), turn));
         }
         // This gateway may have been frozen for longer than brokers remember a fence.
-        keeper.confirm(mqtt).await.map_err(|refusal| undecided(refusal.text))?;
+        keeper.confirm(mqtt).boxed().await.map_err(|refusal| undecided(refusal.text))?;
         message = message.id(keeper.message_id(*id, is_repeat).to_string());
     }
     if let Some(fence) = &fence {
         message = ringmq::gateway::fenced(message, fence);
     }
     let outcome = move |sent| outcome(fence.as_deref(), qos, sent);
-    match enqueue(producer, message, keeping?, turn.clone()).await {
+    let keeping = keeping?;
+    let enqueued = if keeping.is_none() && turn.has_come() {
+        let delivery = producer.enqueue(message).await;
+        delivery.map(|delivery| (delivery.map_ok(drop).left_future(), Turn::default()))
+    } else {
+        let enqueued = enqueue_in_turn(producer, message, keeping, turn.clone()).boxed().await;
+        enqueued.map(|(storing, turn)| (storing.right_future(), turn))
+    };
+    match enqueued {
         Ok((storing, turn)) => Ok((storing.map(outcome).boxed(), turn)),
         Err(error) => Ok((ready(outcome(Err(error))).boxed(), turn)),
     }
 }
 
-/// Returns the end of the send, and the turn of the next message.
-async fn enqueue(
+/// Sends a message after its retained copy and after earlier messages. Returns the end of the send, and
+/// the turn of the next message.
+async fn enqueue_in_turn(
     producer: &Producer,
     message: Message,
     keeping: Option<retained::Keeping>,
     turn: Turn,
-) -> ringmq::Result<(impl Future<Output = ringmq::Result<()>> + use<>, Turn)> {
+) -> ringmq::Result<(BoxFuture<'static, ringmq::Result<()>>, Turn)> {
     let kept = OptionFuture::from(keeping.map(retained::Keeping::begin)).await.transpose()?;
-    if kept.is_none() && turn.clone().come().now_or_never().is_some() {
-        let stored = producer.enqueue(message).await?;
-        return Ok((stored.map(|stored| stored.map(drop)).left_future(), Turn::default()));
-    }
     let (producer, (passed, next)) = (producer.clone(), oneshot::channel());
     let storing = async move {
         turn.come().await;
@@ -151,7 +165,7 @@ async fn enqueue(
         OptionFuture::from(reading).await;
         Ok(())
     };
-    Ok((storing.boxed().right_future(), Turn(Some(next.shared()))))
+    Ok((storing.boxed(), Turn(Some(next.shared()))))
 }
 
 /// Publishes the will of a client. Nobody else sends it again, so this waits out an outage while `is_due`.

@@ -71,24 +71,24 @@ impl Store {
 pub(crate) struct Keeping {
     table: Arc<Table<Kept>>,
     name: String,
-    message: Message,
+    message: Box<Message>,
 }
 
 impl Keeping {
     /// The order of these calls is that of the messages of a name.
     pub(crate) async fn begin(self) -> Result<Writing> {
-        self.table.begin_write(&self.name, self.message).await
+        self.table.begin_write(&self.name, *self.message).await
     }
 }
 
-/// Checks whether a message may be kept. `None`: it need not be.
+/// Checks whether a message with the retain flag may be kept. `None`: it need not be.
 pub(crate) async fn check(
     mqtt: &Mqtt,
     client: &str,
     publish: &Publish,
 ) -> Result<Option<Keeping>, Refusal> {
     let config = &mqtt.config;
-    if !publish.retain || config.mqtt_forget_retained {
+    if config.mqtt_forget_retained {
         return Ok(None);
     }
     let table = mqtt.retained.table(mqtt).await;
@@ -97,7 +97,7 @@ pub(crate) async fn check(
     check_room(config, &table, publish)?;
     let topic = Arc::from(TOPIC);
     let place = Place { topic: &topic, tag: None, is_ambiguous: false };
-    let message = messages::stored(publish.clone(), &place, client, now_ms())?;
+    let message = Box::new(messages::stored(publish.clone(), &place, client, now_ms())?);
     Ok(Some(Keeping { table, name: publish.name.clone(), message }))
 }
 
