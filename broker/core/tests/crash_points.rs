@@ -58,7 +58,7 @@ const POINTS: [&str; 19] = [
 ];
 
 /// Names the step that the shard is about to take.
-fn name(action: &Action<crate::desk::Heap>) -> &'static str {
+fn name(action: &Action<ringmq_sim::memory::SimBlock>) -> &'static str {
     let segment_bytes = config().segment_bytes;
     match action {
         Action::Write { position, block, .. } => {
@@ -328,7 +328,7 @@ fn recovery_may_stop_before_anything_it_writes() {
             let mut limited = crate::desk::Limited { files: files.clone(), calls };
             let opened = Shard::open(
                 config(),
-                crate::desk::Pool,
+                ringmq_sim::memory::SimMemory,
                 &mut limited,
                 Now { mono_us: 1, wall_ms: 1_700_000_000_000 },
                 &mut Outbox::default(),

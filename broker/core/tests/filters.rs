@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Answer, Desk, Files, numbers};
+use crate::desk::{Answer, Desk, Files, numbered_body, numbers};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::connection::Refusal;
@@ -34,8 +34,7 @@ fn config() -> ShardConfig {
 
 /// Message `n`. Its number and region are properties, and its tag says whether the number is even.
 fn message(topic: u32, queue: u32, n: u64, bytes: usize, out: &mut Vec<u8>) {
-    let mut body = n.to_le_bytes().to_vec();
-    body.resize(bytes.max(8), n as u8);
+    let body = numbered_body(n, bytes);
     let number = n.to_string();
     let region = ["eu", "us", "asia"][(n % 3) as usize];
     let properties = [("region", region), ("n", number.as_str())];
@@ -242,8 +241,7 @@ fn a_damaged_payload_goes_to_the_consumer() {
     for file in files.0.borrow_mut().values_mut() {
         // One byte in the body of each of these is damaged.
         for n in [100u64, 101, 301] {
-            let mut body = n.to_le_bytes().to_vec();
-            body.resize(64, n as u8);
+            let body = numbered_body(n, 64);
             if let Some(at) = file.windows(64).position(|window| window == body) {
                 file[at + 10] ^= 1;
                 damaged += 1;

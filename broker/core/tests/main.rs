@@ -1,5 +1,4 @@
-//! Tests of the shard as a whole, one file for each subject. They are one program, because each
-//! program would compile the core again.
+//! Tests of the shard as a whole, one file for each subject.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 mod again;

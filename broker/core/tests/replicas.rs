@@ -1,6 +1,6 @@
 //! A master and a slave that copies its log.
 
-use crate::desk::{Answer, Desk, Files, Heap, Pool, START, config, numbers, read_answer, run};
+use crate::desk::{Answer, Desk, Files, START, config, numbers, read_answer, run};
 use ringmq_core::config::{Counted, Elected, InSync};
 use ringmq_core::replicate::page::Page;
 use ringmq_core::{
@@ -14,15 +14,16 @@ use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, ProduceAnswer, SendStatus};
 use ringmq_schema::record::UnitHeader;
+use ringmq_sim::memory::{SimBlock, SimMemory};
 use std::rc::Rc;
 
 /// The slave's connection at its master.
 pub(crate) const LINK: u64 = 70;
 
 pub(crate) struct Slave {
-    pub(crate) follower: Follower<Pool>,
+    pub(crate) follower: Follower<SimMemory>,
     pub(crate) files: Files,
-    out: Outbox<Heap>,
+    out: Outbox<SimBlock>,
     /// Answers of the master that did not arrive yet.
     pub(crate) is_cut_off: bool,
     /// Its disk takes no more segments.
@@ -56,7 +57,8 @@ impl Slave {
     }
 
     pub(crate) fn open_with(config: ShardConfig, files: Files, now: Now) -> Slave {
-        let follower = Follower::open(config, Pool, &mut files.clone(), now).expect("it opens");
+        let follower =
+            Follower::open(config, SimMemory, &mut files.clone(), now).expect("it opens");
         let out = Outbox::default();
         let (is_cut_off, is_full, wants_reopening, stopped) = (false, false, false, false);
         let trouble = Vec::new();
@@ -82,7 +84,7 @@ impl Slave {
     }
 
     /// Carries out what the slave asks for, until nothing is left to do.
-    pub(crate) fn handle(&mut self, master: &mut Desk, input: Input<'_, Heap>) {
+    pub(crate) fn handle(&mut self, master: &mut Desk, input: Input<'_, SimBlock>) {
         self.follower.handle(master.now, input, &mut self.out);
         while !self.out.actions.is_empty() {
             let mut out = std::mem::take(&mut self.out);
@@ -165,12 +167,12 @@ impl Slave {
                         self.reads += 1;
                         let mut block = vec![0; bytes as usize];
                         self.files.read_at(position, &mut block);
-                        Input::Read { read, result: Ok(Rc::new(Heap(block))) }
+                        Input::Read { read, result: Ok(Rc::new(SimBlock::holding(block))) }
                     }
                     Action::ReadIndex { read, base, at, bytes } => {
                         let mut block = vec![0; bytes as usize];
                         self.files.read_index(base, at, &mut block).unwrap();
-                        Input::IndexRead { read, result: Ok(Rc::new(Heap(block))) }
+                        Input::IndexRead { read, result: Ok(Rc::new(SimBlock::holding(block))) }
                     }
                     Action::Answer { connection, head, slices } => {
                         let mut bytes = out.heads[head].to_vec();
@@ -183,7 +185,7 @@ impl Slave {
                     Action::Transfer { connection, head, position, bytes: length } => {
                         let mut bytes = out.heads[head].to_vec();
                         let at = bytes.len();
-                        bytes.resize(at + length as usize, 0);
+                        bytes.append(&mut vec![0; length as usize]);
                         self.files.read_at(position, &mut bytes[at..]);
                         self.answers.push(read_answer(connection, &bytes));
                         continue;

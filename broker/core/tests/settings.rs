@@ -1,6 +1,6 @@
 //! Settings of a replica set in its log, and the format that their record needs.
 
-use crate::desk::{Desk, Files, Pool, START, config};
+use crate::desk::{Desk, Files, START, config};
 use crate::replicas::{LINK, Slave, fill, master, master_with, settings, take};
 use ringmq_core::settings::{Retention, SettingsChange, SharedSettings};
 use ringmq_core::{Format, Input, OpenError, Outbox, Replication, Shard, ShardConfig};
@@ -13,6 +13,7 @@ use ringmq_schema::replicate::{
     ReplicateEpochs, ReplicateEpochsArgs, ReplicateFetch, ReplicateFetchArgs,
 };
 use ringmq_schema::zerocopy::FromBytes as _;
+use ringmq_sim::memory::SimMemory;
 use std::sync::Arc;
 
 /// Correlation of changes.
@@ -173,7 +174,7 @@ fn an_intact_record_of_a_newer_version_is_neither_corruption_nor_a_torn_tail() {
             header.seal();
         }
         let before = files.0.borrow().clone();
-        let opened = Shard::open(config(), Pool, &mut files, START, &mut Outbox::default());
+        let opened = Shard::open(config(), SimMemory, &mut files, START, &mut Outbox::default());
         let error = opened.unwrap_err();
         assert!(matches!(error, OpenError::Newer { .. }), "{error}");
         assert!(*files.0.borrow() == before, "nothing was changed");

@@ -1,7 +1,7 @@
 //! Transactions: nobody sees a half message before its commit, and no end is lost or changed.
 #![allow(clippy::unwrap_used)]
 
-use crate::desk::{Answer, Desk, Files, Random, numbers};
+use crate::desk::{Answer, Desk, Files, Random, numbered_body, numbers};
 use ringmq_core::{DiskError, FlushMode, Input, ShardConfig};
 use ringmq_schema::admin::{DescribeTopic, DescribeTopicArgs, TopicAnswer};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -36,8 +36,7 @@ fn config() -> ShardConfig {
 
 fn record(topic: u32, number: u64, half_of: Option<&str>, check_ms: i64) -> Vec<u8> {
     let (mut builder, mut out) = (RecordBuilder::new(), Vec::new());
-    let mut body = number.to_le_bytes().to_vec();
-    body.resize(100, number as u8);
+    let body = numbered_body(number, 100);
     let message_id = u128::from(number + 1).to_be_bytes();
     let spec = MessageSpec {
         body: &body,

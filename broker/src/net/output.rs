@@ -212,7 +212,7 @@ mod tests {
             while output.bytes() > 0 {
                 let mut ranges = Vec::new();
                 output.ranges(&mut ranges);
-                let all: Vec<u8> = ranges.iter().flat_map(|r| r.to_vec()).collect();
+                let all = ranges.iter().map(|range| &range[..]).collect::<Vec<_>>().concat();
                 assert_eq!(all.len(), output.bytes());
                 let part = step.min(all.len());
                 got.extend_from_slice(&all[..part]);

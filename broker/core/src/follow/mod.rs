@@ -156,6 +156,7 @@ impl<M: Memory> std::fmt::Debug for Follower<M> {
 
 impl<M: Memory> Follower<M> {
     /// Handles one `input` at `now` and adds the resulting actions to `out`.
+    #[inline(never)] // So that crates share one instance.
     pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
         let paused_us = now.mono_us.saturating_sub(self.last_step_us);
         if self.link == Link::Copies && paused_us > self.config.replication.silence_ms * 1000 {

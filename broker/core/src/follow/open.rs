@@ -21,6 +21,7 @@ impl<M: Memory> Follower<M> {
     /// Recovers the log from its files. Nothing is copied before [`Input::Linked`].
     ///
     /// [`Input::Linked`]: crate::Input::Linked
+    #[inline(never)] // So that crates share one instance.
     pub fn open(
         config: ShardConfig,
         memory: M,

@@ -95,6 +95,7 @@ impl<M: Memory> std::fmt::Debug for Shard<M> {
 
 impl<M: Memory> Shard<M> {
     /// Handles one `input` at `now` and adds the resulting actions to `out`.
+    #[inline(never)] // So that crates share one instance.
     pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
         self.cx.now = now;
         match input {
@@ -210,6 +211,7 @@ impl<M: Memory> Shard<M> {
 
     /// Returns when the next `Tick` is due at the latest, in `Now::mono_us`. A time that has passed
     /// means at once.
+    #[inline(never)] // So that crates share one instance.
     pub fn next_wake(&self) -> Option<u64> {
         let log = self.cx.log.next_wake();
         let itself = (!self.cx.to_itself.is_empty()).then_some(0);

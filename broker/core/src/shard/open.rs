@@ -153,6 +153,7 @@ impl<M: Memory> Shard<M> {
 
     /// The same for a master that has other replicas. Corruption that recovery finds is repaired from
     /// them first. That may take long, and `now` is the time before it.
+    #[inline(never)] // So that crates share one instance.
     pub fn open_in_set(
         config: ShardConfig,
         memory: M,

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 impl<M: Memory> Shard<M> {
     /// Describes each request that waits although nothing will wake it. The list is empty unless
     /// this crate has a fault. It examines everything that waits, so it is for tests.
+    #[inline(never)] // So that crates share one instance.
     pub fn stalled(&self) -> Vec<String> {
         let mut reads = BTreeMap::<Waiter, u32>::new();
         for waiter in self.cx.reads.waiters() {

@@ -9,8 +9,8 @@ use ringmq_core::index::SegmentRows;
 use ringmq_core::offline::{self, Report};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
-    Action, Block, DiskError, Finding, Input, Left, LogFiles, Memory, NoReplicas, Now,
-    OtherReplicas, Outbox, SegmentFile, Shard, ShardConfig,
+    Action, Block, DiskError, Finding, Input, Left, LogFiles, NoReplicas, Now, OtherReplicas,
+    Outbox, SegmentFile, Shard, ShardConfig,
 };
 use ringmq_schema::admin::{
     CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
@@ -22,40 +22,16 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
+use ringmq_sim::memory::{SimBlock, SimMemory};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
 
-#[derive(Debug)]
-pub struct Heap(pub Vec<u8>);
-
-impl Block for Heap {
-    fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-    fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut self.0
-    }
-    fn truncate(&mut self, bytes: usize) {
-        self.0.truncate(bytes);
-    }
-}
-
-#[derive(Clone, Default)]
-pub struct Pool;
-
-impl Memory for Pool {
-    type Block = Heap;
-    fn allocate(&mut self, bytes: usize) -> Heap {
-        Heap(vec![0xEE; bytes])
-    }
-}
-
 /// Stops before the action with this number, and names all actions until then.
 #[derive(Clone, Copy)]
 pub struct Watch {
-    pub name: fn(&Action<Heap>) -> &'static str,
+    pub name: fn(&Action<SimBlock>) -> &'static str,
     pub stop_at: usize,
 }
 
@@ -89,8 +65,8 @@ pub struct Answer {
 }
 
 pub struct Desk {
-    pub shard: Shard<Pool>,
-    pub out: Outbox<Heap>,
+    pub shard: Shard<SimMemory>,
+    pub out: Outbox<SimBlock>,
     pub files: Files,
     pub now: Now,
     /// The connection that requests are sent on.
@@ -127,13 +103,13 @@ pub struct Desk {
     punched: BTreeSet<u64>,
     /// Segments are created only by `finish_segments`.
     pub hold_segments: bool,
-    held_segments: Vec<Action<Heap>>,
+    held_segments: Vec<Action<SimBlock>>,
     /// Indexes are written only by `finish_indexes`.
     pub hold_indexes: bool,
     pub held_indexes: Vec<Arc<SegmentRows>>,
     /// Reads are carried out by `finish_reads`.
     pub hold_reads: bool,
-    pub held_reads: Vec<Action<Heap>>,
+    pub held_reads: Vec<Action<SimBlock>>,
     /// All reads fail.
     pub failing_reads: bool,
     /// Reads of the log that touch these ranges fail.
@@ -240,7 +216,7 @@ impl Desk {
     ) -> Desk {
         let mut out = Outbox::default();
         let mut log_files = files.clone();
-        let shard = Shard::open_in_set(config, Pool, (&mut log_files, others), now, &mut out)
+        let shard = Shard::open_in_set(config, SimMemory, (&mut log_files, others), now, &mut out)
             .expect("opens");
         Desk {
             shard,
@@ -287,7 +263,7 @@ impl Desk {
         }
     }
 
-    pub fn handle(&mut self, input: Input<'_, Heap>) {
+    pub fn handle(&mut self, input: Input<'_, SimBlock>) {
         let is_tick = matches!(input, Input::Tick);
         self.shard.handle(self.now, input, &mut self.out);
         let is_idle = is_tick && self.out.actions.is_empty();
@@ -383,8 +359,8 @@ impl Desk {
                     }
                     Action::Read { read, position, bytes } => {
                         self.reads += 1;
-                        let mut block = Heap(vec![0; bytes as usize]);
-                        self.files.read_at(position, &mut block.0);
+                        let mut block = SimBlock::holding(vec![0; bytes as usize]);
+                        self.files.read_at(position, block.bytes_mut());
                         next.push(Input::Read { read, result: Ok(Rc::new(block)) });
                     }
                     Action::Answer { connection, head, slices } if slices.is_empty() => {
@@ -408,7 +384,7 @@ impl Desk {
                         self.transfers += 1;
                         let mut bytes = out.heads[head].to_vec();
                         let at = bytes.len();
-                        bytes.resize(at + length as usize, 0);
+                        bytes.append(&mut vec![0; length as usize]);
                         self.files.read_at(position, &mut bytes[at..]);
                         self.answers.push(read_answer(connection, &bytes));
                     }
@@ -430,8 +406,8 @@ impl Desk {
                     Action::ReadIndex { read, base, at, bytes } => {
                         self.index_reads += 1;
                         self.index_bytes += u64::from(bytes);
-                        let mut block = Heap(vec![0; bytes as usize]);
-                        self.files.read_index(base, at, &mut block.0).unwrap();
+                        let mut block = SimBlock::holding(vec![0; bytes as usize]);
+                        self.files.read_index(base, at, block.bytes_mut()).unwrap();
                         next.push(Input::IndexRead { read, result: Ok(Rc::new(block)) });
                     }
                     Action::Retire { base } => {
@@ -512,16 +488,16 @@ impl Desk {
             return false;
         }
         self.reads += 1;
-        let block = |bytes: u32| Heap(vec![0; bytes as usize]);
+        let block = |bytes: u32| SimBlock::holding(vec![0; bytes as usize]);
         match self.held_reads.remove(0) {
             Action::Read { read, position, bytes } => {
                 let mut block = block(bytes);
-                self.files.read_at(position, &mut block.0);
+                self.files.read_at(position, block.bytes_mut());
                 self.handle(Input::Read { read, result: Ok(Rc::new(block)) });
             }
             Action::ReadIndex { read, base, at, bytes } => {
                 let mut block = block(bytes);
-                self.files.read_index(base, at, &mut block.0).unwrap();
+                self.files.read_index(base, at, block.bytes_mut()).unwrap();
                 self.handle(Input::IndexRead { read, result: Ok(Rc::new(block)) });
             }
             _ => unreachable!("only reads are held"),
@@ -692,13 +668,19 @@ pub fn survey(disk: &BTreeMap<u64, Vec<u8>>, log: Option<offline::Log>) -> Repor
     survey.finish(walk.flushed())
 }
 
+/// A body of at least 8 bytes that begins with its number.
+pub fn numbered_body(number: u64, bytes: usize) -> Vec<u8> {
+    let mut body = vec![number as u8; bytes.max(8)];
+    body[..8].copy_from_slice(&number.to_le_bytes());
+    body
+}
+
 /// A run of messages. Their bodies have `bytes` bytes and begin with the numbers from `first` on.
 pub fn run(topic: u32, queue: u32, first: u64, count: u64, bytes: usize) -> Vec<u8> {
     let mut builder = RecordBuilder::new();
     let mut out = Vec::new();
     for n in first..first + count {
-        let mut body = n.to_le_bytes().to_vec();
-        body.resize(bytes.max(8), n as u8);
+        let body = numbered_body(n, bytes);
         let tag = if n % 2 == 0 { "even" } else { "odd" };
         let spec = MessageSpec { body: &body, tag: Some(tag), ..MessageSpec::default() };
         builder.append(&mut out, topic, queue, &spec).expect("fits");
@@ -713,7 +695,7 @@ pub fn numbers(run: &[u8]) -> Vec<u64> {
             let record = record.unwrap();
             record.check_header().unwrap();
             record.check_payload().unwrap();
-            let body = record.message().unwrap().body().unwrap().bytes().to_vec();
+            let body = record.message().unwrap().body().unwrap().bytes();
             u64::from_le_bytes(body[..8].try_into().unwrap())
         })
         .collect()

@@ -6,6 +6,7 @@
 mod damage;
 mod world;
 
+use crate::desk::numbered_body;
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FindMessages, FindMessagesArgs, GetMessageAnswer, OffsetAt};
@@ -136,8 +137,7 @@ fn long_messages_are_found_and_an_answer_has_a_limit() {
     let mut world = World::open(ShardConfig { segment_bytes: 4 << 20, ..small() });
     let mut builder = RecordBuilder::new();
     for n in 0..6u64 {
-        let mut body = n.to_le_bytes().to_vec();
-        body.resize(700_000, n as u8);
+        let body = numbered_body(n, 700_000);
         let spec = MessageSpec {
             body: &body,
             keys: &["long"],

@@ -1,6 +1,6 @@
 //! One shard with two topics, and the messages that were sent to it.
 
-use crate::desk::{self, Answer, Desk, Files};
+use crate::desk::{self, Answer, Desk, Files, numbered_body};
 use ringmq_core::{DiskError, Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{
@@ -64,8 +64,7 @@ impl World {
 
     pub(super) fn send(&mut self, topic: u32, queue: u32, keys: &[&str]) {
         let number = self.sent.len() as u64;
-        let mut body = number.to_le_bytes().to_vec();
-        body.resize(1500, number as u8);
+        let body = numbered_body(number, 1500);
         let spec =
             MessageSpec { body: &body, keys, message_id: id(number), ..MessageSpec::default() };
         let mut run = Vec::new();

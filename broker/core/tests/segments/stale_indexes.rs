@@ -1,12 +1,13 @@
 //! An index says what its segment has, also after the segment lost a part.
 
 use super::{QUEUES, config, copy, fill, read_all};
-use crate::desk::{Desk, Files, Limited, Pool, START, run};
+use crate::desk::{Desk, Files, Limited, START, run};
 use ringmq_core::index::{Coverage, read_rows};
 use ringmq_core::{Input, Outbox, Shard};
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
+use ringmq_sim::memory::SimMemory;
 
 /// promise: prefix. The next segment is empty, so no later unit says that the lost part was durable.
 #[test]
@@ -43,7 +44,7 @@ fn a_segment_cut_after_a_clean_stop_is_corrupt_at_each_attempt_to_start() {
     for calls in 0..2 {
         let files = copy(&desk.files);
         let limited = &mut Limited { files: files.clone(), calls };
-        assert!(Shard::open(config(), Pool, limited, START, &mut Outbox::default()).is_err());
+        assert!(Shard::open(config(), SimMemory, limited, START, &mut Outbox::default()).is_err());
         let opened = Desk::open(config(), files);
         let ranges: Vec<_> = opened.shard.damage().iter().map(|r| (r.from, r.to)).collect();
         assert_eq!(ranges, [(end - 5 * 4096, end)], "after {calls} calls");

@@ -6,7 +6,7 @@ mod delivery;
 mod random;
 mod retention;
 
-use crate::desk::Desk;
+use crate::desk::{Desk, numbered_body};
 use ringmq_core::ShardConfig;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
@@ -42,8 +42,7 @@ fn id_of(number: u64) -> [u8; 16] {
 fn delayed(topic: u32, messages: &[(u64, i64)], bytes: usize) -> Vec<u8> {
     let (mut builder, mut out) = (RecordBuilder::new(), Vec::new());
     for &(number, deliver_ms) in messages {
-        let mut body = number.to_le_bytes().to_vec();
-        body.resize(bytes.max(8), number as u8);
+        let body = numbered_body(number, bytes);
         let message_id = id_of(number);
         let spec = MessageSpec { body: &body, deliver_ms, message_id, ..MessageSpec::default() };
         builder.append(&mut out, topic, 0, &spec).expect("fits");
