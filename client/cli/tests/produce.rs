@@ -233,7 +233,9 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
     signal(&child, Signal::INT);
     signal(&child, Signal::TERM);
     let text = told(&child.wait_with_output().unwrap(), 1);
-    for part in ["more may be stored", "nothing after line", "but not the unread input"] {
+    let kept = fs::read_to_string(directory.path().join("failed")).unwrap().lines().count();
+    let in_flight = format!(" {kept} more may be stored");
+    for part in [in_flight.as_str(), "nothing after line", "but not the unread input"] {
         assert!(text.contains(part), "{text}");
     }
 }
