@@ -140,8 +140,8 @@ fn lint() -> anyhow::Result<()> {
     let mut eslint = Command::new(modules.join(".bin/eslint"));
     eslint.env("NODE_PATH", &modules).current_dir(&sources);
     crate::run(eslint)?;
-    let mut vet = Command::new("go");
-    vet.args(["vet", "./compare", "./amqp"]).current_dir(root().join("tests/interop/go"));
+    let mut vet = interop::go("vet", "tests/interop/go");
+    vet.args(["./compare", "./amqp"]);
     crate::run(vet)?;
     lint_load_generators()?;
     ["java-5.3.3", "grpc-5.2.2", "spring-2.3.3", "amqp-jms-2.10.0", "amqp-spring-7.0.11"]
@@ -152,8 +152,8 @@ fn lint() -> anyhow::Result<()> {
 
 /// The same for the programs with which the benchmark drives other brokers.
 fn lint_load_generators() -> anyhow::Result<()> {
-    let mut vet = Command::new("go");
-    vet.args(["vet", "."]).current_dir(root().join("bench/peers/nats"));
+    let mut vet = interop::go("vet", "bench/peers/nats");
+    vet.arg(".");
     crate::run(vet)?;
     ["kafka", "rocketmq"].into_iter().try_for_each(|peer| {
         let folder = results(&format!("peers-{peer}"));

@@ -136,14 +136,20 @@ pub(crate) fn install_node(name: &str, packages: &[&str]) -> anyhow::Result<Path
     Ok(folder.join("node_modules"))
 }
 
+/// A command of Go in a folder of the workspace. All have the same flags, and so share their cache.
+pub(crate) fn go(verb: &str, folder: &str) -> Command {
+    let mut go = Command::new("go");
+    // The programs end before optimised code would pay off.
+    go.args([verb, "-gcflags=all=-N -l -dwarf=false"]).env("CGO_ENABLED", "0");
+    go.current_dir(root().join(folder));
+    go
+}
+
 /// Builds a program with the client for Go.
 pub(crate) fn build_go_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
     let program = results("go").join(name);
-    let mut go = Command::new("go");
-    go.args(["build", "-o"])
-        .arg(&program)
-        .arg(package)
-        .current_dir(root().join("tests/interop/go"));
+    let mut go = go("build", "tests/interop/go");
+    go.arg("-o").arg(&program).arg(package);
     crate::run(go)?;
     Ok(program)
 }
