@@ -6,7 +6,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Child, Output, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringmq::{Client, Message};
 use rustix::process::Signal;
@@ -228,14 +228,25 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
     let mut pipe = child.stdin.take().unwrap();
     pipe.write_all(b"first\n").unwrap();
     freeze_after_a_message(&dev);
-    // More than a pipe holds, so some lines are in flight afterwards.
-    pipe.write_all(format!("{:1000}\n", 0).repeat(2000).as_bytes()).unwrap();
+    // More lines than may be in flight, so the last ones stay in the command's buffer.
+    let lines = "ab\n".repeat(4200);
+    pipe.write_all(format!("{lines}unfinished").as_bytes()).unwrap();
+    let begun = Instant::now();
+    while rustix::io::ioctl_fionread(&pipe).unwrap() > 0 {
+        assert!(begun.elapsed() < Duration::from_secs(30), "the pipe is not read");
+        std::thread::sleep(Duration::from_millis(5));
+    }
     signal(&child, Signal::INT);
     signal(&child, Signal::TERM);
     let text = told(&child.wait_with_output().unwrap(), 1);
-    let kept = fs::read_to_string(directory.path().join("failed")).unwrap().lines().count();
-    let in_flight = format!(" {kept} more may be stored");
-    for part in [in_flight.as_str(), "nothing after line", "but not the unread input"] {
+    let kept = fs::read_to_string(directory.path().join("failed")).unwrap();
+    assert!(kept.trim_start_matches("first\n") == lines, "{text}");
+    for part in [
+        "more may be stored",
+        "nothing after line 4201",
+        "unfinished last line",
+        "but not the unread input",
+    ] {
         assert!(text.contains(part), "{text}");
     }
 }

@@ -4,8 +4,12 @@
 //! for the rest is dropped.
 
 use std::io;
+use std::time::Duration;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
+
+/// Wait for a read that another thread has begun.
+const LAST_READ: Duration = Duration::from_millis(100);
 
 /// A stream of lines.
 pub(super) struct Lines<R> {
@@ -53,6 +57,19 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 return Ok(Some(std::mem::take(&mut self.begun)));
             }
         }
+    }
+
+    /// The complete lines that have left the stream, or leave it with one last read.
+    pub(super) async fn take_buffered(&mut self) -> Vec<Vec<u8>> {
+        // A read that fails or still waits has taken nothing.
+        if let Ok(Ok(bytes)) = tokio::time::timeout(LAST_READ, self.from.fill_buf()).await {
+            let length = bytes.len();
+            self.begun.extend_from_slice(bytes);
+            self.from.consume(length);
+        }
+        let mut lines: Vec<_> = self.begun.split(|byte| *byte == b'\n').map(Vec::from).collect();
+        self.begun = lines.pop().unwrap_or_default();
+        lines
     }
 
     /// Undoes the last [`Lines::next`], which returned this line.

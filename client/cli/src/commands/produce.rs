@@ -300,6 +300,16 @@ impl<'a> Sender<'a> {
         }
     }
 
+    /// Keeps the lines that were read ahead, because a pipe does not give them again.
+    async fn keep_buffered(&mut self, source: &mut Source) {
+        for line in source.take_buffered().await {
+            self.taken += 1;
+            if !self.messages.skips(&line) {
+                self.unsent.add(self.taken, line.into());
+            }
+        }
+    }
+
     /// How many messages had each outcome.
     fn counts(&self) -> Vec<String> {
         let mut notes = vec![format!("{} stored", count(self.stored, "message"))];
@@ -338,6 +348,9 @@ impl<'a> Sender<'a> {
         let mut advice = None;
         if let Some(file) = self.unsent.path() {
             let path = file.display();
+            if leaves_input {
+                self.keep_buffered(&mut source).await;
+            }
             let rest = keeps_rest.then_some(&mut source);
             if let Some((number, failure)) = &first
                 && keeps_rest
@@ -372,6 +385,9 @@ impl<'a> Sender<'a> {
         }
         if leaves_input {
             notes.push(format!("nothing after {unit} {} was read", self.taken));
+            if interrupted && source.is_within_a_line() {
+                notes.push("the unfinished last line was not sent".to_owned());
+            }
         }
         if let Some((number, failure)) = first {
             let message = format!("{unit} {number}: {}; {}", failure.message, notes.join(", "));
@@ -382,9 +398,7 @@ impl<'a> Sender<'a> {
             });
             return Err(Failure { message, advice, exit: failure.exit });
         }
-        if leaves_input && source.is_within_a_line() {
-            notes.push("the unfinished last line was not sent".to_owned());
-        }
+
         let message = format!("interrupted: {}", notes.join(", "));
         Err(Failure::new(message, advice.unwrap_or_default()))
     }

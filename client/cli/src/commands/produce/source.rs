@@ -148,6 +148,14 @@ impl Source {
         }
     }
 
+    /// See [`Lines::take_buffered`].
+    pub(super) async fn take_buffered(&mut self) -> Vec<Vec<u8>> {
+        match self {
+            Source::Lines(text) => text.lines.take_buffered().await,
+            Source::Whole { .. } | Source::Generated { .. } => Vec::new(),
+        }
+    }
+
     /// The word for one body in errors.
     pub(super) fn unit(&self) -> &'static str {
         match self {
