@@ -46,15 +46,17 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     block(PATIENCE, what, &mut || if condition() { Ok(()) } else { Err(String::new()) });
 }
 
-/// Waits until `condition` is `Ok`; panics with its last error when that takes longer than
+/// Returns the first `Ok` of `attempt`; panics with its last error when that takes longer than
 /// [`PATIENCE`].
-pub fn eventually_ok(what: &str, mut condition: impl FnMut() -> Result<(), String>) {
-    block(PATIENCE, what, &mut condition);
+pub fn eventually_ok<T>(what: &str, attempt: impl FnMut() -> Result<T, String>) -> T {
+    within(PATIENCE, what, attempt)
 }
 
 /// Like [`eventually_ok`], with another limit.
-pub fn within(limit: Duration, what: &str, mut condition: impl FnMut() -> Result<(), String>) {
-    block(limit, what, &mut condition);
+pub fn within<T>(limit: Duration, what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+    let mut done = None;
+    block(limit, what, &mut || attempt().map(|value| done = Some(value)));
+    done.expect("the last attempt succeeded")
 }
 
 fn block(limit: Duration, what: &str, condition: &mut dyn FnMut() -> Result<(), String>) {
@@ -72,7 +74,7 @@ pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// [`eventually_ok`] in async code. Returns the first `Ok`.
+/// [`eventually_ok`] in async code.
 pub async fn until_ok<T, E: Display>(
     what: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,

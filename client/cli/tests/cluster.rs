@@ -6,9 +6,10 @@ mod operate;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::dev::{Dev, directory, json, ringmq, signal, wait};
+use crate::wait::{eventually, until_ok};
 use rustix::process::Signal;
 
 #[test]
@@ -120,11 +121,8 @@ impl Producing {
 
 /// Waits until a topic's only queue has this many messages.
 fn until_stored(dev: &Dev, topic: &str, messages: u64) {
-    let begun = Instant::now();
     let stored = || json(&dev.ok(&["topic", "stats", topic, "-o", "json"]))["queues"][0].clone();
-    while stored()["max_offset"] != messages {
-        assert!(begun.elapsed() < Duration::from_secs(30), "never {messages} messages");
-    }
+    eventually(&format!("{messages} messages"), || stored()["max_offset"] == messages);
 }
 
 #[test]
@@ -356,15 +354,12 @@ pub(crate) fn fail_all(dev: &Dev, group: &str, topic: &str, count: u64) {
         let consumer = client.push_consumer(group).subscribe(topic, ringmq::Filter::all());
         let consumer = consumer.from(ringmq::ConsumeFrom::First);
         let consumer = consumer.listen(async |_| Err::<(), _>("no money")).await.expect("it joins");
-        let begun = Instant::now();
-        loop {
+        until_ok("the dead letters are stored", async || {
             let stats = admin.topic_stats(&format!("%DLQ%{group}")).await.unwrap_or_default();
-            if stats.iter().map(|stat| stat.max_offset).sum::<u64>() >= count {
-                break;
-            }
-            assert!(begun.elapsed() < Duration::from_secs(60), "{stats:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            let stored: u64 = stats.iter().map(|stat| stat.max_offset).sum();
+            if stored >= count { Ok(()) } else { Err(format!("{stats:?}")) }
+        })
+        .await;
         consumer.close(Duration::from_secs(10)).await.expect("it leaves");
         client.shutdown(Duration::from_secs(10)).await.expect("it ends");
     });
@@ -522,10 +517,7 @@ fn a_pop_that_waits_takes_only_what_it_prints() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("it runs");
-    let begun = Instant::now();
-    while !dev.ok(&["group", "describe", "g"]).contains("t ") {
-        assert!(begun.elapsed() < Duration::from_secs(30), "the group never began in the topic");
-    }
+    eventually("the group begins", || dev.ok(&["group", "describe", "g"]).contains("t "));
     let sent: Vec<String> = (1..=200).map(|n| n.to_string()).collect();
     dev.produce_lines("t", &(sent.join("\n") + "\n"), &[]);
     let output = waiting.wait_with_output().expect("it ends");

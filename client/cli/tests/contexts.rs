@@ -6,10 +6,10 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Output;
-use std::time::{Duration, Instant};
 
 use crate::dev::{Dev, directory, json, ringmq, told, words};
 use crate::servers::Server;
+use crate::wait::eventually_ok;
 
 /// A user's configuration in a temporary directory, in which commands also run.
 struct Home<'a>(&'a Path);
@@ -123,11 +123,10 @@ fn a_context_has_the_user_and_the_ca_but_no_password() {
     let allow = |mode| fs::set_permissions(&password, Permissions::from_mode(mode)).unwrap();
     fs::write(&password, "correct-horse\n").unwrap();
     home.ok(&format!("context save prod --namesrv {} --tls-ca tls/ca.pem --use", names.1));
-    let (first, begun) =
-        ("user create root --administrator yes --new-password-file password", Instant::now());
-    while let Some(output) = Some(home.run(first)).filter(|output| !output.status.success()) {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{output:?}");
-    }
+    eventually_ok("the first user is created", || {
+        let output = home.run("user create root --administrator yes --new-password-file password");
+        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    });
 
     let save = "context save prod --user root --password-file password";
     allow(0o644);

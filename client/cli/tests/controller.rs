@@ -4,9 +4,9 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Output;
-use std::time::{Duration, Instant};
 
 use crate::dev::{directory, json, ringmq};
+use crate::wait::{eventually, eventually_ok};
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs};
@@ -82,10 +82,7 @@ fn the_controller_is_shown_and_another_master_asked_for() {
     let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
     let server = NameServer::start(config).expect("a name server");
     let address = server.address();
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !run(address, &["controller"]).status.success() {
-        assert!(Instant::now() < deadline, "the controller has no leader");
-    }
+    eventually("the controller has a leader", || run(address, &["controller"]).status.success());
     register(address, 0, 7);
 
     let shown = json(&text(&run(address, &["controller", "-o", "json"]).stdout));
@@ -107,15 +104,12 @@ fn the_controller_is_shown_and_another_master_asked_for() {
 
     // The master has sent nothing since.
     let silent = |what: &str| {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        let status = eventually_ok(what, || {
             let shown = run(address, &["controller"]);
-            if text(&shown.stderr).contains(what) {
-                return assert_eq!(shown.status.code(), Some(5));
-            }
-            assert!(Instant::now() < deadline, "{}", text(&shown.stderr));
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            let error = text(&shown.stderr);
+            if error.contains(what) { Ok(shown.status) } else { Err(error) }
+        });
+        assert_eq!(status.code(), Some(5));
     };
     silent("its master is unreachable, and no other broker is in sync");
     let table = text(&run(address, &["controller"]).stdout);
@@ -159,18 +153,13 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     let data_dir = directory.path().join("controller");
     let config = NamesrvConfig { listen, controller: 1, data_dir, ..NamesrvConfig::default() };
     let shows = |address: SocketAddr, command: &[&str], what: &str, before: &dyn Fn()| {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        eventually_ok(what, || {
             before();
             let mut program = ringmq();
             program.args(["--namesrv", &address.to_string()]).args(command);
             let shown = text(&program.output().expect("it runs").stdout);
-            if shown.contains(what) {
-                return shown;
-            }
-            assert!(Instant::now() < deadline, "{what:?} is not in {shown}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            if shown.contains(what) { Ok(shown) } else { Err(shown) }
+        })
     };
     let server = NameServer::start(config.clone()).expect("a name server");
     let address = server.address();

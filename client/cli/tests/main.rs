@@ -27,6 +27,9 @@ mod servers;
 mod top;
 mod trace;
 mod tune;
+#[allow(dead_code, unreachable_pub)] // These tests use a part of it.
+#[path = "../../../tests/src/wait.rs"]
+mod wait;
 
 /// The program, without the address, contexts and `client.toml` of whoever runs the tests.
 fn program() -> std::process::Command {

@@ -6,13 +6,14 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Child, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringmq::{Client, Message};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::dev::{Dev, directory, json, numbers, signal, told, words};
+use crate::wait::eventually;
 
 const BOM: &str = "\u{feff}";
 
@@ -231,11 +232,7 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
     // More lines than may be in flight, so the last ones stay in the command's buffer.
     let lines = "ab\n".repeat(4200);
     pipe.write_all(format!("{lines}unfinished").as_bytes()).unwrap();
-    let begun = Instant::now();
-    while rustix::io::ioctl_fionread(&pipe).unwrap() > 0 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "the pipe is not read");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    eventually("the pipe is read", || rustix::io::ioctl_fionread(&pipe).unwrap() == 0);
     signal(&child, Signal::INT);
     signal(&child, Signal::TERM);
     let text = told(&child.wait_with_output().unwrap(), 1);

@@ -4,7 +4,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use ringmq::{Client, Message, Queue};
 use rustix::process::Signal;
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::dev::{Dev, directory, json, numbers, ringmq, signal, told, wait, words};
 use crate::servers::Server;
+use crate::wait::within;
 
 const MESSAGES: usize = 120;
 
@@ -132,16 +133,11 @@ fn describe_shows_what_is_stored_what_is_estimated_and_what_is_unknown() {
     let run =
         |line: &str| ringmq().args(["--namesrv", &names.1]).args(words(line)).output().unwrap();
     let until = |line: &str, holds: &dyn Fn(&Value) -> bool| {
-        let begun = Instant::now();
-        loop {
+        within(Duration::from_secs(90), line, || {
             let output = run(&format!("{line} -o json"));
             let value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            if holds(&value) {
-                return value;
-            }
-            assert!(begun.elapsed() < Duration::from_secs(90), "{line}: {output:?}");
-            std::thread::park_timeout(Duration::from_millis(100));
-        }
+            if holds(&value) { Ok(value) } else { Err(format!("{output:?}")) }
+        })
     };
     let printed = |line: &str| String::from_utf8(run(line).stdout).unwrap();
     until("cluster brokers", &|value| value["brokers"][1].is_object());

@@ -1,26 +1,24 @@
 //! `message trace` against the servers of `ringmq dev`.
 #![cfg(target_os = "linux")]
 
-use std::time::{Duration, Instant};
-
 use crate::dev::{Dev, directory, json};
+use crate::wait::eventually_ok;
 use rustix::process::Signal;
 
 /// What `message trace` shows, once there are this many events. Reports are visible when they are
 /// durable.
 fn events(dev: &Dev, id: &str, count: usize) -> Vec<serde_json::Value> {
-    let begun = Instant::now();
-    loop {
+    eventually_ok("the events are stored", || {
         let output = dev.run(&["message", "trace", id, "-o", "json"]);
         if output.status.success() {
             let traced = json(&String::from_utf8_lossy(&output.stdout));
             let events = traced["events"].as_array().expect("a list");
             if events.len() == count {
-                return events.clone();
+                return Ok(events.clone());
             }
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "{output:?}");
-    }
+        Err(format!("{output:?}"))
+    })
 }
 
 #[test]

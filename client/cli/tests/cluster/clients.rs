@@ -1,12 +1,11 @@
 //! `cluster clients` and `group members`.
 
 use super::{Dev, directory, json};
+use crate::wait::{PATIENCE, eventually_ok};
 use ringmq::{Client, ClientInfo, Filter};
 use rustix::process::Signal;
 use std::convert::Infallible;
-use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// A name that would colour the terminal.
 const NAME: &str = "sh\u{1b}[31mop";
 
@@ -16,15 +15,10 @@ fn until(
     command: &[&str],
     holds: impl Fn(&serde_json::Value) -> bool,
 ) -> serde_json::Value {
-    let begun = Instant::now();
-    loop {
+    eventually_ok(&command.join(" "), || {
         let document = json(&dev.ok(&[command, &["-o", "json"]].concat()));
-        if holds(&document) {
-            return document;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{command:?}: {document:#}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        if holds(&document) { Ok(document) } else { Err(format!("{document:#}")) }
+    })
 }
 
 #[test]

@@ -4,10 +4,12 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+
+use crate::wait::within;
 
 /// A directory on the disk of the build, because the system's temporary directory may be in memory.
 pub fn directory() -> TempDir {
@@ -24,14 +26,8 @@ pub fn signal(child: &Child, signal: Signal) {
 }
 
 pub fn wait(child: &mut Child, limit: Duration) -> Option<i32> {
-    let begun = Instant::now();
-    loop {
-        if let Some(status) = child.try_wait().expect("the child is ours") {
-            return status.code();
-        }
-        assert!(begun.elapsed() < limit, "the process did not end within {limit:?}");
-        std::thread::park_timeout(Duration::from_millis(5));
-    }
+    let ended = || child.try_wait().expect("the child is ours").ok_or_else(String::new);
+    within(limit, "the process ends", ended).code()
 }
 
 /// A running `ringmq dev`. It is killed if it is dropped without a stop.
@@ -76,7 +72,13 @@ impl Dev {
     }
 
     pub fn run(&self, arguments: &[&str]) -> Output {
-        ringmq().args(["--namesrv", &self.namesrv]).args(arguments).output().expect("it runs")
+        self.command(arguments).output().expect("it runs")
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = ringmq();
+        command.args(["--namesrv", &self.namesrv]).args(arguments);
+        command
     }
 
     /// Returns the output of a command that must succeed.
@@ -89,15 +91,12 @@ impl Dev {
 
     /// Starts a command with this input, and with its stderr in a pipe.
     pub fn spawn(&self, arguments: &[&str], input: Stdio) -> Child {
-        let mut command = ringmq();
-        command.args(["--namesrv", &self.namesrv]).args(arguments);
-        command.stdin(input).stderr(Stdio::piped()).spawn().expect("it runs")
+        self.command(arguments).stdin(input).stderr(Stdio::piped()).spawn().expect("it runs")
     }
 
     /// Runs a command with this input in a pipe.
     pub fn pipe(&self, arguments: &[&str], input: &[u8]) -> Output {
-        let mut command = ringmq();
-        command.args(["--namesrv", &self.namesrv]).args(arguments);
+        let mut command = self.command(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("it runs");
         // A command that fails need not read its input.
@@ -115,8 +114,8 @@ impl Dev {
     }
 
     pub fn produce_lines(&self, topic: &str, lines: &str, more: &[&str]) {
-        let mut child = ringmq()
-            .args(["--namesrv", &self.namesrv, "topic", "produce", topic])
+        let mut child = self
+            .command(&["topic", "produce", topic])
             .args(more)
             .stdin(Stdio::piped())
             .spawn()
