@@ -24,7 +24,6 @@ use ringmq::{
 
 use super::away::Away;
 use super::interrupt::Interrupt;
-use super::trace::warn_dropped;
 use super::{CLOSE_LIMIT, close, connect_tracing, stdout};
 use crate::args::{Consume, Global};
 use crate::failure::{Exit, Failure};
@@ -94,7 +93,7 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
     }
     let leaving = async {
         printer.consumer.close(CLOSE_LIMIT).await?;
-        client.shutdown(CLOSE_LIMIT).await
+        close(&client, CLOSE_LIMIT, Ok(())).await
     };
     if printed.as_ref().is_err_and(|failure| failure.exit == Exit::Unreachable) {
         // The command has already waited for them.
@@ -102,10 +101,8 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
         return printed;
     }
     let left = leaving.await;
-    warn_dropped(&client);
     printed?;
-    losses.end()?;
-    Ok(left?)
+    losses.end().and(left)
 }
 
 /// Copies messages to stdout.

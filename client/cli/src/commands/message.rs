@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::away::{self, Away};
 use super::dlq::send_again;
-use super::{CLOSE_LIMIT, connect};
+use super::{CLOSE_LIMIT, close, connect};
 use crate::args::{Find, Get, Global, MessageVerb, Print};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Column, Form, epoch_ms, utc};
@@ -27,8 +27,8 @@ pub(super) async fn run(verb: &MessageVerb, global: &Global) -> Result<(), Failu
         MessageVerb::Find(args) => find(args, &admin, global).await,
         MessageVerb::Resend { id } => {
             let record = look_up(None, id, &admin, global).await?;
-            send_again(&client, std::slice::from_ref(&record), global).await?;
-            client.shutdown(CLOSE_LIMIT).await?;
+            let sent = send_again(&client, std::slice::from_ref(&record), global).await;
+            close(&client, CLOSE_LIMIT, sent.map(drop)).await?;
             if !global.quiet {
                 eprintln!("resent {}", record.message_id());
             }

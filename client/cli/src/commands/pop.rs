@@ -65,7 +65,9 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
     {
         say_what_follows(unacknowledged, args, &client).await;
     }
-    close(&client, CLOSE_LIMIT, popped.and_then(|_| losses.end())).await
+    let closed = close(&client, CLOSE_LIMIT, Ok(())).await;
+    popped?;
+    losses.end().and(closed)
 }
 
 /// Prints messages. Returns the delivery attempts of those that it did not acknowledge.
