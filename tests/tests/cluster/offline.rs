@@ -283,6 +283,8 @@ fn what_is_not_shown_while_a_broker_is_away_is_said() {
     is_partial(&["message", "find", "--topic", "t", "--key", "k"], 5);
     is_partial(&["message", "get", "01934f00-0000-7000-8000-000000000001"], 5);
     is_partial(&["message", "get", "b/0000-0000000000000000"], 5);
+    is_partial(&["dlq", "show", "g"], 5);
+    is_partial(&["dlq", "retry", "g", "--all"], 5);
     let elsewhere = ["message", "get", "a/0000-0000000000000000"];
     assert_eq!(operator.run(&elsewhere).0, Some(3), "its broker is there");
     kill_process(pid, Signal::CONT).unwrap();

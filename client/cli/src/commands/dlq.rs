@@ -324,10 +324,12 @@ async fn find(
 ) -> Result<(Vec<DeadLetters>, Away), Failure> {
     match away::ask(admin, global, async || admin.dead_letters(group).await).await {
         Ok(queues) => Ok((queues, Away::with(&format!("{PREFIX}{group}"), admin).await?)),
-        Err(failure) if failure.exit == Exit::NotFound => Err(Failure::not_found(
-            format!("the group {group} has no dead letters"),
-            "`ringmq dlq ls` lists the groups that have some",
-        )),
+        Err(failure) if failure.exit == Exit::NotFound => {
+            Err(Away::anywhere(admin).await?.doubt(Failure::not_found(
+                format!("the group {group} has no dead letters"),
+                "`ringmq dlq ls` lists the groups that have some",
+            )))
+        }
         Err(failure) => Err(failure),
     }
 }
