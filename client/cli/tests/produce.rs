@@ -6,6 +6,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Child, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use ringmq::{Client, Message};
@@ -246,6 +247,53 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
     ] {
         assert!(text.contains(part), "{text}");
     }
+}
+
+#[test]
+fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    let failed = directory.path().join("failed");
+    let (rest, mut pipe) = std::io::pipe().unwrap();
+    let child = start_sending(&dev, rest.try_clone().unwrap().into(), &failed);
+    pipe.write_all(b"first\n").unwrap();
+    freeze_after_a_message(&dev);
+    // They fit into the pipe, are more than may be in flight, and no read ends with a line.
+    let lines: String = (100_000..108_000).map(|number| number.to_string() + "\n").collect();
+    pipe.write_all(lines.as_bytes()).unwrap();
+    eventually("the pipe is read", || rustix::io::ioctl_fionread(&pipe).unwrap() < 30_000);
+    drop(pipe);
+    signal(&child, Signal::INT);
+    signal(&child, Signal::TERM);
+    let text = told(&child.wait_with_output().unwrap(), 1);
+    let left = fs::read_to_string(failed).unwrap() + &std::io::read_to_string(rest).unwrap();
+    assert!(left.trim_start_matches("first\n") == lines, "{text}");
+}
+
+#[test]
+fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    let failed = directory.path().join("failed");
+    let (rest, mut pipe) = std::io::pipe().unwrap();
+    let command = ["topic", "produce", "no topic", "--failed", failed.to_str().unwrap()];
+    let child = dev.spawn(&command, rest.try_clone().unwrap().into());
+    let (block, is_over) = ("abcdef\n".repeat(500), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let blocks = (0..100_000).take_while(|_| !is_over.load(Relaxed));
+            let written = blocks.inspect(|_| pipe.write_all(block.as_bytes()).unwrap()).count();
+            drop(pipe);
+            written
+        });
+        eventually("lines are copied", || fs::metadata(&failed).is_ok_and(|file| file.len() > 0));
+        signal(&child, Signal::TERM);
+        let text = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+        is_over.store(true, Relaxed);
+        let left = fs::read_to_string(&failed).unwrap() + &std::io::read_to_string(rest).unwrap();
+        assert!(left == block.repeat(writer.join().unwrap()), "{text}");
+        assert!(text.contains("is missing the rest of the input: interrupted"), "{text}");
+    });
 }
 
 #[test]

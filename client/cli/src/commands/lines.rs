@@ -4,16 +4,14 @@
 //! for the rest is dropped.
 
 use std::io;
-use std::time::Duration;
 
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
-
-/// Wait for a read that another thread has begun.
-const LAST_READ: Duration = Duration::from_millis(100);
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
+use tokio::task::coop::unconstrained;
 
 /// A stream of lines.
 pub(super) struct Lines<R> {
-    from: R,
+    from: BufReader<R>,
     /// The part of the next line that was read.
     begun: Vec<u8>,
     /// Longest allowed line, without its newline.
@@ -30,8 +28,8 @@ pub(super) enum LineError {
     Io(io::Error),
 }
 
-impl<R: AsyncBufRead + Unpin> Lines<R> {
-    pub(super) fn new(from: R, bytes_max: usize) -> Lines<R> {
+impl<R: AsyncRead + Unpin> Lines<R> {
+    pub(super) fn new(from: BufReader<R>, bytes_max: usize) -> Lines<R> {
         Lines { from, begun: Vec::new(), bytes_max, has_ended: false }
     }
 
@@ -59,16 +57,20 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         }
     }
 
-    /// The complete lines that have left the stream, or leave it with one last read.
-    pub(super) async fn take_buffered(&mut self) -> Vec<Vec<u8>> {
-        // A read that fails or still waits has taken nothing.
-        if let Ok(Ok(bytes)) = tokio::time::timeout(LAST_READ, self.from.fill_buf()).await {
-            let length = bytes.len();
-            self.begun.extend_from_slice(bytes);
-            self.from.consume(length);
-        }
+    /// The complete lines that have left the stream. It finishes a begun line if that needs no wait,
+    /// so that the stream's next reader starts with a whole line.
+    pub(super) fn take_buffered(&mut self) -> Vec<Vec<u8>> {
+        self.begun.extend_from_slice(self.from.buffer());
+        self.from.consume(self.from.buffer().len());
         let mut lines: Vec<_> = self.begun.split(|byte| *byte == b'\n').map(Vec::from).collect();
         self.begun = lines.pop().unwrap_or_default();
+        while (1..=self.bytes_max).contains(&self.begun.len()) {
+            match unconstrained(self.from.get_mut().read_u8()).now_or_never() {
+                Some(Ok(b'\n')) => lines.push(std::mem::take(&mut self.begun)),
+                Some(Ok(byte)) => self.begun.push(byte),
+                Some(Err(_)) | None => break,
+            }
+        }
         lines
     }
 
@@ -103,12 +105,12 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
 mod tests {
     use std::task::Poll;
 
-    use tokio::io::{AsyncWriteExt as _, BufReader};
+    use tokio::io::AsyncWriteExt as _;
 
     use super::*;
 
     async fn all(text: &[u8]) -> Vec<Vec<u8>> {
-        let mut lines = Lines::new(text, 8);
+        let mut lines = Lines::new(BufReader::new(text), 8);
         let mut all = Vec::new();
         while let Some(line) = lines.next().await.unwrap() {
             all.push(line);

@@ -6,6 +6,8 @@
 
 mod json;
 mod messages;
+#[cfg(unix)]
+mod pipe;
 mod source;
 mod unsent;
 
@@ -88,7 +90,7 @@ async fn keep_all(
 ) -> Failure {
     let Some(path) = unsent.path() else { return failure };
     eprintln!("{}; the input goes to {}", failure.message, path.display());
-    let kept = unsent::describe(path, &unsent.write_until(Some(source), interrupt).await);
+    let kept = unsent::describe(path, &unsent.write(Some(source), interrupt).await);
     Failure { message: format!("{}; {kept}", failure.message), ..failure }
 }
 
@@ -301,8 +303,8 @@ impl<'a> Sender<'a> {
     }
 
     /// Keeps the lines that were read ahead, because a pipe does not give them again.
-    async fn keep_buffered(&mut self, source: &mut Source) {
-        for line in source.take_buffered().await {
+    fn keep_buffered(&mut self, source: &mut Source) {
+        for line in source.take_buffered() {
             self.taken += 1;
             if !self.messages.skips(&line) {
                 self.unsent.add(self.taken, line.into());
@@ -337,7 +339,7 @@ impl<'a> Sender<'a> {
     ) -> Result<(), Failure> {
         let first = self.first.take();
         if first.is_none() && !interrupted {
-            self.unsent.write(None).await?;
+            self.unsent.write(None, interrupt).await?;
             return Ok(());
         }
         let unit = source.unit();
@@ -349,7 +351,7 @@ impl<'a> Sender<'a> {
         if let Some(file) = self.unsent.path() {
             let path = file.display();
             if leaves_input {
-                self.keep_buffered(&mut source).await;
+                self.keep_buffered(&mut source);
             }
             let rest = keeps_rest.then_some(&mut source);
             if let Some((number, failure)) = &first
@@ -360,7 +362,7 @@ impl<'a> Sender<'a> {
                 let message = &failure.message;
                 eprintln!("{unit} {number}: {message}; the rest of the input goes to {path}");
             }
-            let written = self.unsent.write_until(rest, interrupt).await;
+            let written = self.unsent.write(rest, interrupt).await;
             if !matches!(written, Ok(0)) {
                 notes.push(unsent::describe(file, &written));
             }
@@ -373,7 +375,7 @@ impl<'a> Sender<'a> {
                 advice = Some(match refused {
                     Some((_, failure)) => failure.advice.clone(),
                     None => format!(
-                        "`ringmq topic produce {topic} --raw --file {path}` with the same options sends {what}"
+                        "`ringmq topic produce {topic} --raw --file {path}` with the same options and another --failed sends {what}"
                     ),
                 });
             }
@@ -392,6 +394,7 @@ impl<'a> Sender<'a> {
         if let Some((number, failure)) = first {
             let message = format!("{unit} {number}: {}; {}", failure.message, notes.join(", "));
             let advice = advice.unwrap_or_else(|| match unit {
+                _ if self.args.failed.is_some() => failure.advice,
                 "line" if failure.advice.is_empty() => KEEP_ADVICE.to_owned(),
                 "line" => format!("{}; {KEEP_ADVICE}", failure.advice),
                 _ => failure.advice,

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use ringmq::Message;
 use ringmq_schema::limits::RECORD_BYTES_MAX;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
 use super::super::lines::{LineError, Lines};
 use crate::args::{Global, Input, Produce};
@@ -23,14 +23,14 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Longest line of JSON: a byte takes up to six characters, and keys and properties come on top.
 const JSON_BYTES_MAX: usize = 7 * Message::BODY_BYTES_MAX;
 
-type Reader = Box<dyn AsyncBufRead + Unpin>;
+type Reader = Box<dyn AsyncRead + Unpin>;
 
 /// Yields the input of each message.
 pub(super) enum Source {
     Lines(Text),
     /// `read` is `None` after the one message.
     Whole {
-        from: Reader,
+        from: BufReader<Reader>,
         read: Option<Vec<u8>>,
     },
     Generated {
@@ -75,7 +75,7 @@ impl Source {
                     let message = format!("cannot read {}: {error}", path.display());
                     Failure::new(message, "choose another --file, or omit it to read stdin")
                 })?;
-                (Some(clone), Box::new(BufReader::new(tokio::fs::File::from_std(file))))
+                (Some(clone), Box::new(tokio::fs::File::from_std(file)))
             }
             None => {
                 if stdin().is_terminal() && !global.quiet {
@@ -83,9 +83,15 @@ impl Source {
                     let what = if is_whole { "the message" } else { "one message per line" };
                     eprintln!("type {what}; Ctrl-D ends the input");
                 }
-                (redirected(), Box::new(BufReader::new(tokio::io::stdin())))
+                (redirected(), Box::new(tokio::io::stdin()))
             }
         };
+        #[cfg(unix)]
+        let from: Reader = match file.as_ref().map_or(Ok(None), super::pipe::Pipe::open)? {
+            Some(pipe) => Box::new(pipe),
+            None => from,
+        };
+        let from = BufReader::new(from);
         if args.input == Input::Whole {
             return Ok(Source::Whole { from, read: Some(Vec::new()) });
         }
@@ -148,11 +154,11 @@ impl Source {
         }
     }
 
-    /// See [`Lines::take_buffered`].
-    pub(super) async fn take_buffered(&mut self) -> Vec<Vec<u8>> {
+    /// See [`Lines::take_buffered`]. A regular file still has these lines.
+    pub(super) fn take_buffered(&mut self) -> Vec<Vec<u8>> {
         match self {
-            Source::Lines(text) => text.lines.take_buffered().await,
-            Source::Whole { .. } | Source::Generated { .. } => Vec::new(),
+            Source::Lines(text) if !text.is_regular_file => text.lines.take_buffered(),
+            _ => Vec::new(),
         }
     }
 
@@ -250,7 +256,10 @@ impl Text {
 }
 
 /// Reads to the end. What was read stays in `read`, so dropping the future loses nothing.
-async fn whole(from: &mut Reader, read: &mut Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Failure> {
+async fn whole(
+    from: &mut BufReader<Reader>,
+    read: &mut Option<Vec<u8>>,
+) -> Result<Option<Vec<u8>>, Failure> {
     const MAX: usize = Message::BODY_BYTES_MAX;
     while let Some(body) = read {
         let bytes = from.fill_buf().await.map_err(|error| unreadable(LineError::Io(error), MAX))?;

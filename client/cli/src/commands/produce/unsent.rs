@@ -72,29 +72,26 @@ impl<'a> Unsent<'a> {
     }
 
     /// Writes these messages to the file, and after them the rest of the input, if it is given.
-    /// Returns the number of lines. Removes the file if there is none.
-    pub(super) async fn write(&mut self, rest: Option<&mut Source>) -> Result<u64, Failure> {
+    /// An interrupt ends that, because an input may never end. Returns the number of lines. Removes
+    /// the file if there is none.
+    pub(super) async fn write(
+        &mut self,
+        rest: Option<&mut Source>,
+        interrupt: &mut Interrupt,
+    ) -> Result<u64, Failure> {
         let Some((path, file)) = self.to.take() else { return Ok(0) };
-        let (mut to, mut lines) = (BufWriter::new(file), 0);
-        let mut put = |body: &[u8]| -> io::Result<()> {
-            lines += 1;
-            to.write_all(body)?;
-            to.write_all(b"\n")
-        };
-        for body in self.bodies.values() {
-            put(body)?;
-        }
+        let (mut to, mut lines) = (BufWriter::new(file), self.bodies.len() as u64);
+        self.bodies.values().try_for_each(|body| write_line(&mut to, body))?;
         if let Some(source) = rest {
-            while !source.is_refused() {
-                match source.next().await {
-                    Ok(Some(body)) => put(&body)?,
-                    Ok(None) => break,
-                    Err(_) if source.is_refused() => {}
-                    Err(failure) => return Err(failure),
+            tokio::select! {
+                // First, because a pipe that is always full uses up the task's budget.
+                biased;
+                () = interrupt.wait() => {
+                    source.take_buffered().iter().try_for_each(|line| write_line(&mut to, line))?;
+                    to.flush()?;
+                    return Err(Failure::new("interrupted after the file's last line", ""));
                 }
-            }
-            if source.is_refused() {
-                lines += copy(source, &mut to).await?;
+                copied = copy_lines(source, &mut to) => lines += copied?,
             }
         }
         to.flush()?;
@@ -102,20 +99,6 @@ impl<'a> Unsent<'a> {
             fs::remove_file(path)?;
         }
         Ok(lines)
-    }
-
-    /// Like [`Unsent::write`], but an interrupt ends it, because an input may never end.
-    pub(super) async fn write_until(
-        &mut self,
-        rest: Option<&mut Source>,
-        interrupt: &mut Interrupt,
-    ) -> Result<u64, Failure> {
-        tokio::select! {
-            // A pending interrupt must not keep the failed messages out of the file.
-            biased;
-            written = self.write(rest) => written,
-            () = interrupt.wait() => Err(Failure::new("interrupted", "")),
-        }
     }
 
     /// The file's path, until the file is written.
@@ -133,8 +116,28 @@ pub(super) fn describe(path: &Path, written: &Result<u64, Failure>) -> String {
     }
 }
 
+fn write_line(to: &mut impl io::Write, line: &[u8]) -> io::Result<()> {
+    to.write_all(line)?;
+    to.write_all(b"\n")
+}
+
+/// Copies the rest of the input. Returns the number of lines.
+async fn copy_lines(source: &mut Source, to: &mut impl io::Write) -> Result<u64, Failure> {
+    let mut lines = 0;
+    while !source.is_refused() {
+        match source.next().await {
+            Ok(Some(line)) => write_line(to, &line)?,
+            Ok(None) => return Ok(lines),
+            Err(_) if source.is_refused() => break,
+            Err(failure) => return Err(failure),
+        }
+        lines += 1;
+    }
+    Ok(lines + copy_bytes(source, to).await?)
+}
+
 /// Copies the input from a refused line on, byte for byte. Returns the number of lines.
-async fn copy(source: &mut Source, to: &mut impl io::Write) -> io::Result<u64> {
+async fn copy_bytes(source: &mut Source, to: &mut impl io::Write) -> io::Result<u64> {
     let (mut lines, mut is_begun) = (0, false);
     loop {
         let bytes = source.next_bytes().await?;
