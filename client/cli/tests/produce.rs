@@ -297,6 +297,21 @@ fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
 }
 
 #[test]
+fn lines_that_left_a_pipe_after_a_malformed_one_are_named_or_kept() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create t --queues 1"));
+    let (command, input) = (words("topic produce t -K :"), b"k:a\nb\nk:c\n");
+    let text = told(&dev.pipe(&command, input), 1);
+    assert!(text.contains("not stored: line 2-3, nothing after line 3 was read"), "{text}");
+    let failed = directory.path().join("failed");
+    let command = [&command[..], &["--failed", failed.to_str().unwrap()]].concat();
+    let text = told(&dev.pipe(&command, input), 1);
+    assert!(text.contains("correct the copy of line 2, then "), "{text}");
+    assert_eq!(fs::read_to_string(failed).unwrap(), "b\nk:c\n");
+}
+
+#[test]
 fn json_that_is_no_message_is_refused_with_its_line() {
     let directory = directory();
     let dev = Dev::small(directory.path());

@@ -35,6 +35,10 @@ impl<R: AsyncRead + Unpin> Lines<R> {
 
     /// The next line without its newline, or `None` at the end. A last line may lack the newline.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
+        // A terminal reports its end only once.
+        if self.has_ended {
+            return Ok(None);
+        }
         loop {
             // Only this line waits. It consumes nothing, so dropping the future loses nothing.
             let bytes = self.from.fill_buf().await.map_err(LineError::Io)?;
@@ -139,6 +143,14 @@ mod tests {
         }
         writer.write_all(b"\n").await.unwrap();
         assert_eq!(lines.next().await.unwrap().unwrap(), b"first half, second half");
+    }
+
+    #[tokio::test]
+    async fn nothing_is_read_after_the_end() {
+        let mut lines = Lines::new(BufReader::new(&b"one"[..]), 8);
+        assert_eq!(lines.next().await.unwrap().unwrap(), b"one");
+        *lines.from.get_mut() = b"typed later\n";
+        assert_eq!(lines.next().await.unwrap(), None);
     }
 
     #[tokio::test]

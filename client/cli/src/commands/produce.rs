@@ -11,6 +11,7 @@ mod pipe;
 mod source;
 mod unsent;
 
+use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -45,9 +46,10 @@ struct Summary {
 }
 
 pub(super) async fn run(args: &Produce, global: &Global) -> Result<(), Failure> {
-    let mut interrupt = Interrupt::listen()?;
     let messages = Messages::new(args)?;
+    // Opening a FIFO waits for its writer. Until then, a signal just ends the process.
     let mut source = Source::open(args, global)?;
+    let mut interrupt = Interrupt::listen()?;
     let mut unsent = Unsent::new(args.failed.as_deref())?;
     let (client, producer) = match begin(args, global).await {
         Ok(begun) => begun,
@@ -152,6 +154,8 @@ struct Sender<'a> {
     bytes: u64,
     /// Whether the input was read to its end.
     has_all: bool,
+    /// The number of the line that is no message.
+    malformed: Option<u64>,
     unsent: Unsent<'a>,
     /// Number of messages that failed.
     failed: u64,
@@ -184,6 +188,7 @@ impl<'a> Sender<'a> {
             stored: 0,
             bytes: 0,
             has_all: false,
+            malformed: None,
             unsent,
             failed: 0,
             weaker: 0,
@@ -238,6 +243,7 @@ impl<'a> Sender<'a> {
         let message = match self.messages.read(input) {
             Ok(message) => message,
             Err(failure) => {
+                self.malformed = Some(self.taken);
                 self.unsent.add(self.taken, line);
                 return self.fail(self.taken, failure);
             }
@@ -302,7 +308,7 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Keeps the lines that were read ahead, because a pipe does not give them again.
+    /// Counts the lines that were read ahead as not stored, because a pipe does not give them again.
     fn keep_buffered(&mut self, source: &mut Source) {
         for line in source.take_buffered() {
             self.taken += 1;
@@ -330,6 +336,19 @@ impl<'a> Sender<'a> {
         notes
     }
 
+    fn advise_to_resend(&self, file: &Path, leaves_input: bool) -> String {
+        let first =
+            self.malformed.map(|number| format!("correct the copy of line {number}, then "));
+        format!(
+            "{}`ringmq topic produce {} --raw --file {}` with the same options and another \
+             --failed sends {}",
+            first.unwrap_or_default(),
+            self.args.topic,
+            file.display(),
+            if leaves_input { "these lines, but not the unread input" } else { "the rest" }
+        )
+    }
+
     /// Reports what is stored, what is not, and where the rest was written.
     async fn verdict(
         &mut self,
@@ -346,13 +365,13 @@ impl<'a> Sender<'a> {
         // An interrupt does not wait for the end of a pipe or a terminal.
         let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
         let leaves_input = !keeps_rest && !self.has_all;
+        if leaves_input {
+            self.keep_buffered(&mut source);
+        }
         let mut notes = self.counts();
         let mut advice = None;
         if let Some(file) = self.unsent.path() {
             let path = file.display();
-            if leaves_input {
-                self.keep_buffered(&mut source);
-            }
             let rest = keeps_rest.then_some(&mut source);
             if let Some((number, failure)) = &first
                 && keeps_rest
@@ -367,16 +386,11 @@ impl<'a> Sender<'a> {
                 notes.push(unsent::describe(file, &written));
             }
             if matches!(written, Ok(1..)) {
-                let topic = &self.args.topic;
-                let what =
-                    if leaves_input { "these lines, but not the unread input" } else { "the rest" };
                 // Sending a refused line again would not help.
                 let refused = first.as_ref().filter(|(number, _)| *number > self.taken);
                 advice = Some(match refused {
                     Some((_, failure)) => failure.advice.clone(),
-                    None => format!(
-                        "`ringmq topic produce {topic} --raw --file {path}` with the same options and another --failed sends {what}"
-                    ),
+                    None => self.advise_to_resend(file, leaves_input),
                 });
             }
         } else {
@@ -386,7 +400,9 @@ impl<'a> Sender<'a> {
             }
         }
         if leaves_input {
-            notes.push(format!("nothing after {unit} {} was read", self.taken));
+            // A part of a refused line was read.
+            let done = if source.is_refused() { "sent" } else { "read" };
+            notes.push(format!("nothing after {unit} {} was {done}", self.taken));
             if interrupted && source.is_within_a_line() {
                 notes.push("the unfinished last line was not sent".to_owned());
             }

@@ -218,7 +218,7 @@ impl Text {
                     "note: only some lines end with a carriage return, so their messages keep it"
                 ),
                 None => eprintln!(
-                    "note: the lines and so the messages end with a carriage return; with --file it is left out"
+                    "note: the lines and so the messages end with a carriage return; with a regular --file it is left out"
                 ),
             }
         }
