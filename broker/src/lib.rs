@@ -14,6 +14,10 @@
 #[global_allocator]
 static ALLOCATOR: ringmq_blocks::BlockAllocator = ringmq_blocks::BlockAllocator;
 
+// Replaces std's macro, which panics if stderr cannot be written.
+#[macro_use(eprintln)]
+extern crate ringmq_service;
+
 mod advertise;
 mod broker;
 mod clock;

@@ -6,9 +6,8 @@ use crate::config::{ConfigError, Layers, command};
 use crate::{Broker, BrokerConfig, Signals};
 use anyhow::Context;
 use ringmq_service::Supervisor;
-use ringmq_service::program::{CHECK_CONFIG, PRINT_CONFIG, report_valid};
+use ringmq_service::program::{CHECK_CONFIG, PRINT_CONFIG, announce, report_valid};
 use std::ffi::OsString;
-use std::io::Write;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,11 +66,9 @@ fn with_changes(below: &Layers) -> Result<Layers, ConfigError> {
 
 fn bad_settings(error: &ConfigError) -> ExitCode {
     use std::error::Error;
-    eprint!("ringmq-broker: {error}");
-    if let Some(source) = error.source() {
-        eprint!(": {source}");
-    }
-    eprintln!("\nTry --help, or --print-config, which shows the settings in force.");
+    let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();
+    eprintln!("ringmq-broker: {error}{cause}");
+    eprintln!("Try --help, or --print-config, which shows the settings in force.");
     ExitCode::from(2)
 }
 
@@ -98,10 +95,9 @@ fn run(config: BrokerConfig, below: Layers) -> anyhow::Result<()> {
         broker.http_address().map_or_else(|| "off".to_owned(), |address| address.to_string());
     let (listen, advertise) = (broker.address(), broker.advertised());
     let runtime = broker.runtime();
-    println!(
+    announce(&format!(
         "ready broker={name} listen={listen} http={http} advertise={advertise} runtime={runtime}"
-    );
-    std::io::stdout().flush()?;
+    ));
     let mut supervisor = Supervisor::ready();
     let signal = loop {
         match told.recv_timeout(LOOK) {

@@ -15,6 +15,10 @@
 
 #![forbid(unsafe_code)]
 
+// Replaces std's macro, which panics if stderr cannot be written.
+#[macro_use(eprintln)]
+extern crate ringmq_service;
+
 pub mod args;
 pub mod commands;
 pub mod confirm;

@@ -13,7 +13,7 @@ use ringmq::{Client, Message};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::dev::{Dev, directory, json, numbers, signal, told, words};
+use crate::dev::{Dev, directory, full_disk, json, numbers, signal, told, words};
 use crate::wait::eventually;
 
 const BOM: &str = "\u{feff}";
@@ -309,6 +309,17 @@ fn lines_that_left_a_pipe_after_a_malformed_one_are_named_or_kept() {
     let text = told(&dev.pipe(&command, input), 1);
     assert!(text.contains("correct the copy of line 2, then "), "{text}");
     assert_eq!(fs::read_to_string(failed).unwrap(), "b\nk:c\n");
+}
+
+#[test]
+fn lines_are_kept_if_stderr_cannot_be_written() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create t --queues 1"));
+    fs::write(directory.path().join("input"), "k:a\nb\nk:c\n").unwrap();
+    let mut command = dev.command(&words("topic produce t -K : --file input --failed failed"));
+    told(&command.current_dir(&directory).stderr(full_disk()).output().unwrap(), 1);
+    assert_eq!(fs::read_to_string(directory.path().join("failed")).unwrap(), "b\nk:c\n");
 }
 
 #[test]

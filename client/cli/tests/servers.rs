@@ -8,14 +8,19 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::dev::{directory, ringmq, signal, wait};
+use crate::dev::{directory, full_disk, ringmq, signal, wait};
 
 /// A running server and the address in its ready line. It is killed if it is dropped.
 pub(crate) struct Server(Child, pub(crate) String);
 
 impl Server {
     pub(crate) fn start(arguments: &[&str]) -> Server {
-        let mut child = ringmq().args(arguments).stdout(Stdio::piped()).spawn().unwrap();
+        Server::start_logging_to(Stdio::inherit(), arguments)
+    }
+
+    fn start_logging_to(log: Stdio, arguments: &[&str]) -> Server {
+        let mut child =
+            ringmq().args(arguments).stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         let ready = BufReader::new(child.stdout.take().unwrap()).lines().next();
         let mut server = Server(child, String::new());
         let ready = ready.expect("it gets ready").unwrap();
@@ -33,10 +38,19 @@ impl Drop for Server {
 
 #[test]
 fn the_three_servers_form_a_cluster_and_stop_on_sigterm() {
+    form_a_cluster_and_stop(Server::start);
+}
+
+#[test]
+fn servers_run_if_their_log_cannot_be_written() {
+    form_a_cluster_and_stop(|arguments| Server::start_logging_to(full_disk(), arguments));
+}
+
+fn form_a_cluster_and_stop(start: fn(&[&str]) -> Server) {
     let folder = directory();
-    let names = Server::start(&["namesrv", "--listen=127.0.0.1:0", "--http-listen=off"]);
+    let names = start(&["namesrv", "--listen=127.0.0.1:0", "--http-listen=off"]);
     // `--namesrv` is a global option of commands too: it must reach the server.
-    let broker = Server::start(&[
+    let broker = start(&[
         "broker",
         "--namesrv",
         &names.1,
@@ -51,7 +65,7 @@ fn the_three_servers_form_a_cluster_and_stop_on_sigterm() {
         "--data-dir",
         folder.path().to_str().unwrap(),
     ]);
-    let gateway = Server::start(&[
+    let gateway = start(&[
         "gateway",
         "--namesrv",
         &names.1,

@@ -58,7 +58,7 @@ pub fn main<S: Server>(arguments: Vec<OsString>) -> ExitCode {
     match run::<S>(&command::<S>().get_matches_from(arguments)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{}: {error:#}", S::NAME);
+            crate::eprintln!("{}: {error:#}", S::NAME);
             ExitCode::FAILURE
         }
     }
@@ -98,7 +98,7 @@ pub fn actions() -> [Arg; 2] {
 /// Ends a `--check-config` that found no error.
 pub fn report_valid(program: &str, warnings: &[String]) {
     for warning in warnings {
-        eprintln!("{program}: {warning}");
+        crate::eprintln!("{program}: {warning}");
     }
     println!("the settings are valid");
 }
@@ -150,7 +150,8 @@ async fn serve<S: Server>(config: S::Config) -> anyhow::Result<()> {
     server.stop().await
 }
 
-fn announce(line: &str) {
+/// Prints the line that says that a server is ready.
+pub fn announce(line: &str) {
     let mut out = std::io::stdout().lock();
     // The program that started it may not read this. A closed pipe is no reason to stop.
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());

@@ -20,6 +20,11 @@ pub fn ringmq() -> Command {
     crate::program()
 }
 
+/// An output that fails like a file on a full disk.
+pub fn full_disk() -> Stdio {
+    std::fs::File::create("/dev/full").expect("Linux has it").into()
+}
+
 pub fn signal(child: &Child, signal: Signal) {
     let pid = Pid::from_child(child);
     kill_process(pid, signal).expect("the child is ours and was not waited for");
@@ -75,7 +80,7 @@ impl Dev {
         self.command(arguments).output().expect("it runs")
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = ringmq();
         command.args(["--namesrv", &self.namesrv]).args(arguments);
         command
