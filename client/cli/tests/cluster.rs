@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::dev::{Dev, directory, json, ringmq, signal, wait};
-use crate::wait::{eventually, until_ok};
+use crate::wait::{until_ok, within};
 use rustix::process::Signal;
 
 #[test]
@@ -122,7 +122,10 @@ impl Producing {
 /// Waits until a topic's only queue has this many messages.
 fn until_stored(dev: &Dev, topic: &str, messages: u64) {
     let stored = || json(&dev.ok(&["topic", "stats", topic, "-o", "json"]))["queues"][0].clone();
-    eventually(&format!("{messages} messages"), || stored()["max_offset"] == messages);
+    within(Duration::from_secs(30), &format!("{messages} messages"), || {
+        let queue = stored();
+        if queue["max_offset"] == messages { Ok(()) } else { Err(queue.to_string()) }
+    });
 }
 
 #[test]
@@ -517,7 +520,10 @@ fn a_pop_that_waits_takes_only_what_it_prints() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("it runs");
-    eventually("the group begins", || dev.ok(&["group", "describe", "g"]).contains("t "));
+    within(Duration::from_secs(30), "the group begins", || {
+        let shown = dev.ok(&["group", "describe", "g"]);
+        if shown.contains("t ") { Ok(()) } else { Err(shown) }
+    });
     let sent: Vec<String> = (1..=200).map(|n| n.to_string()).collect();
     dev.produce_lines("t", &(sent.join("\n") + "\n"), &[]);
     let output = waiting.wait_with_output().expect("it ends");
