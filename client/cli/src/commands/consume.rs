@@ -92,8 +92,8 @@ pub(super) async fn run(args: &Consume, global: &Global) -> Result<(), Failure> 
         away.warn(&format!("messages of {} there are not shown", args.topic));
     }
     let leaving = async {
-        printer.consumer.close(CLOSE_LIMIT).await?;
-        close(&client, CLOSE_LIMIT, Ok(())).await
+        let closed = printer.consumer.close(CLOSE_LIMIT).await;
+        close(&client, CLOSE_LIMIT, closed.map_err(Failure::from)).await
     };
     if printed.as_ref().is_err_and(|failure| failure.exit == Exit::Unreachable) {
         // The command has already waited for them.
