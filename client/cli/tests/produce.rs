@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::fs;
-use std::io::Write as _;
+use std::io::{Seek as _, Write as _};
 use std::path::Path;
 use std::process::{Child, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::dev::{Dev, directory, full_disk, json, numbers, signal, told, words};
-use crate::wait::eventually;
+use crate::wait::{eventually, within};
 
 const BOM: &str = "\u{feff}";
 
@@ -223,7 +223,27 @@ fn the_rest_of_a_file_is_kept_after_an_interrupt() {
 }
 
 #[test]
-fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
+fn a_file_is_kept_after_an_interrupt_while_its_line_ends_are_examined() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    let [input, failed] = ["input", "failed"].map(|name| directory.path().join(name));
+    let lines = |end| ("x".repeat(1000) + end).repeat(20_000);
+    fs::write(&input, lines("\r\n")).unwrap();
+    let mut input = fs::File::open(input).unwrap();
+    dev.ok(&words("topic create t --queues 1"));
+    signal(&dev.child, Signal::STOP);
+    let command = ["topic", "produce", "t", "--timeout=1m", "--failed", failed.to_str().unwrap()];
+    let child = dev.spawn(&command, input.try_clone().unwrap().into());
+    eventually("the file is read", || input.stream_position().unwrap() > 0 || failed.exists());
+    signal(&child, Signal::TERM);
+    signal(&dev.child, Signal::CONT);
+    let text = told(&child.wait_with_output().unwrap(), 1);
+    assert!(fs::read_to_string(failed).unwrap() == lines("\n"), "{text}");
+}
+
+/// Interrupts the command after it has read a pipe whose last line has no newline. Returns the error,
+/// and what `--failed` has of that line.
+fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
     let directory = directory();
     let dev = Dev::small(directory.path());
     let mut child = start_sending(&dev, Stdio::piped(), &directory.path().join("failed"));
@@ -233,12 +253,30 @@ fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
     // More lines than may be in flight, so the last ones stay in the command's buffer.
     let lines = "ab\n".repeat(4200);
     pipe.write_all(format!("{lines}unfinished").as_bytes()).unwrap();
-    eventually("the pipe is read", || rustix::io::ioctl_fionread(&pipe).unwrap() == 0);
+    within(Duration::from_secs(30), "the pipe is read", || {
+        let unread = rustix::io::ioctl_fionread(&pipe).unwrap();
+        if unread == 0 { Ok(()) } else { Err(format!("{unread} bytes are left")) }
+    });
+    let _open = (!closes_pipe).then_some(pipe);
     signal(&child, Signal::INT);
     signal(&child, Signal::TERM);
     let text = told(&child.wait_with_output().unwrap(), 1);
     let kept = fs::read_to_string(directory.path().join("failed")).unwrap();
-    assert!(kept.trim_start_matches("first\n") == lines, "{text}");
+    let last = kept.trim_start_matches("first\n").strip_prefix(&lines).expect(&text).to_owned();
+    (text, last)
+}
+
+#[test]
+fn the_last_line_of_a_closed_pipe_is_kept_after_an_interrupt() {
+    let (text, last) = interrupt_within_a_line(true);
+    assert_eq!(last, "unfinished\n", "{text}");
+    assert!(text.contains("has no newline and may be incomplete"), "{text}");
+}
+
+#[test]
+fn the_unread_rest_of_an_interrupted_pipe_is_reported() {
+    let (text, last) = interrupt_within_a_line(false);
+    assert_eq!(last, "", "{text}");
     for part in [
         "more may be stored",
         "nothing after line 4201",

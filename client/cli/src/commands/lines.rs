@@ -17,6 +17,8 @@ pub(super) struct Lines<R> {
     /// Longest allowed line, without its newline.
     bytes_max: usize,
     has_ended: bool,
+    /// Whether [`Lines::next_bytes`] has returned only the beginning of a line that is too long.
+    is_split: bool,
 }
 
 /// Why there is no next line.
@@ -30,7 +32,7 @@ pub(super) enum LineError {
 
 impl<R: AsyncRead + Unpin> Lines<R> {
     pub(super) fn new(from: BufReader<R>, bytes_max: usize) -> Lines<R> {
-        Lines { from, begun: Vec::new(), bytes_max, has_ended: false }
+        Lines { from, begun: Vec::new(), bytes_max, has_ended: false, is_split: false }
     }
 
     /// The next line without its newline, or `None` at the end. A last line may lack the newline.
@@ -62,20 +64,36 @@ impl<R: AsyncRead + Unpin> Lines<R> {
     }
 
     /// The complete lines that have left the stream. It finishes a begun line if that needs no wait,
-    /// so that the stream's next reader starts with a whole line.
+    /// so that the stream's next reader starts with a whole line. A line that is too long may never
+    /// end: it is returned as far as it was read.
     pub(super) fn take_buffered(&mut self) -> Vec<Vec<u8>> {
         self.begun.extend_from_slice(self.from.buffer());
         self.from.consume(self.from.buffer().len());
         let mut lines: Vec<_> = self.begun.split(|byte| *byte == b'\n').map(Vec::from).collect();
         self.begun = lines.pop().unwrap_or_default();
-        while (1..=self.bytes_max).contains(&self.begun.len()) {
-            match unconstrained(self.from.get_mut().read_u8()).now_or_never() {
-                Some(Ok(b'\n')) => lines.push(std::mem::take(&mut self.begun)),
-                Some(Ok(byte)) => self.begun.push(byte),
+        self.is_split &= lines.is_empty();
+        if (self.is_split || !self.begun.is_empty()) && self.finish_line() {
+            lines.push(std::mem::take(&mut self.begun));
+        }
+        lines
+    }
+
+    /// Reads up to the end of the begun line, without waiting. Returns whether the line has ended or
+    /// is too long, so that it cannot be mistaken for a shorter message.
+    fn finish_line(&mut self) -> bool {
+        for _ in 0..self.bytes_max {
+            if self.has_ended {
+                break;
+            }
+            let mut byte = [0];
+            match unconstrained(self.from.get_mut().read(&mut byte)).now_or_never() {
+                Some(Ok(0)) => self.has_ended = true,
+                Some(Ok(_)) if byte == *b"\n" => return true,
+                Some(Ok(_)) => self.begun.extend(byte),
                 Some(Err(_)) | None => break,
             }
         }
-        lines
+        self.has_ended || self.is_split || self.begun.len() > self.bytes_max
     }
 
     /// Undoes the last [`Lines::next`], which returned this line.
@@ -84,14 +102,16 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         self.begun.extend((!self.has_ended).then_some(b'\n'));
     }
 
-    /// The next bytes that no line has had, whatever they are. Empty at the end.
+    /// The next line with its newline, or the next part of one that is too long. Empty at the end.
     pub(super) async fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
-        if !self.begun.is_empty() {
-            return Ok(std::mem::take(&mut self.begun));
+        if !self.has_ended && !self.begun.ends_with(b"\n") {
+            let room = (self.bytes_max + 1).saturating_sub(self.begun.len());
+            (&mut self.from).take(room as u64).read_until(b'\n', &mut self.begun).await?;
+            let lacks_newline = !self.begun.ends_with(b"\n");
+            self.is_split = lacks_newline && self.begun.len() > self.bytes_max;
+            self.has_ended = lacks_newline && !self.is_split;
         }
-        let bytes = self.from.fill_buf().await?.to_vec();
-        self.from.consume(bytes.len());
-        Ok(bytes)
+        Ok(std::mem::take(&mut self.begun))
     }
 
     /// Whether the end of the stream was read. A line that came with it has no newline.
@@ -143,6 +163,51 @@ mod tests {
         }
         writer.write_all(b"\n").await.unwrap();
         assert_eq!(lines.next().await.unwrap().unwrap(), b"first half, second half");
+    }
+
+    /// Copies `text` like `--failed`, and is interrupted after `steps`. Returns the copy and the rest.
+    async fn interrupted(text: &[u8], buffer: usize, steps: usize) -> (Vec<u8>, &[u8]) {
+        let mut lines = Lines::new(BufReader::with_capacity(buffer, text), 4);
+        let (mut copy, mut is_refused) = (Vec::new(), false);
+        let ended = |line: Vec<u8>| line.into_iter().chain(*b"\n");
+        for _ in 0..steps {
+            if is_refused {
+                copy.extend(lines.next_bytes().await.unwrap());
+            } else if let Ok(line) = lines.next().await {
+                copy.extend(line.into_iter().flat_map(ended));
+            } else {
+                is_refused = true;
+            }
+        }
+        copy.extend(lines.take_buffered().into_iter().flat_map(ended));
+        (copy, lines.from.into_inner())
+    }
+
+    #[tokio::test]
+    async fn no_interrupt_loses_a_byte_or_splits_a_line_within_the_limit() {
+        for text in ["a\n\nbcde\nfg", "a\n12345\nbcd\nefg\n", "1234567\n\nab\n123456\ncd"] {
+            for (buffer, steps) in (1..4).flat_map(|buffer| (0..24).map(move |at| (buffer, at))) {
+                let (mut copy, rest) = interrupted(text.as_bytes(), buffer, steps).await;
+                let case = format!("{text:?} by {buffer}, after {steps}");
+                assert!(copy.is_empty() || rest.is_empty() || copy.ends_with(b"\n"), "{case}");
+                let last = copy.rsplit(|byte| *byte == b'\n').nth(1).unwrap_or_default();
+                if last.len() > 4 && copy.len() + rest.len() > text.len() {
+                    // A line that is too long may be split.
+                    copy.pop();
+                }
+                let both = String::from_utf8([&copy, rest].concat()).unwrap();
+                assert_eq!(both.trim_end(), text.trim_end(), "{case}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_interrupt_keeps_the_beginning_of_an_endless_line() {
+        for steps in 1..4 {
+            let (copy, rest) = interrupted(&[b'x'; 100], 3, steps).await;
+            assert!(!rest.is_empty(), "the line is not read to its end");
+            assert_eq!(copy.trim_ascii_end().len() + rest.len(), 100);
+        }
     }
 
     #[tokio::test]

@@ -48,8 +48,9 @@ struct Summary {
 pub(super) async fn run(args: &Produce, global: &Global) -> Result<(), Failure> {
     let messages = Messages::new(args)?;
     // Opening a FIFO waits for its writer. Until then, a signal just ends the process.
-    let mut source = Source::open(args, global)?;
+    let file = source::open_file(args)?;
     let mut interrupt = Interrupt::listen()?;
+    let mut source = Source::new(file, args, global)?;
     let mut unsent = Unsent::new(args.failed.as_deref())?;
     let (client, producer) = match begin(args, global).await {
         Ok(begun) => begun,
@@ -365,7 +366,8 @@ impl<'a> Sender<'a> {
         // An interrupt does not wait for the end of a pipe or a terminal.
         let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
         let leaves_input = !keeps_rest && !self.has_all;
-        if leaves_input {
+        // The rest of a refused line is worth reading only if it goes to the file.
+        if leaves_input && (self.unsent.path().is_some() || !source.is_refused()) {
             self.keep_buffered(&mut source);
         }
         let mut notes = self.counts();
@@ -405,6 +407,9 @@ impl<'a> Sender<'a> {
             notes.push(format!("nothing after {unit} {} was {done}", self.taken));
             if interrupted && source.is_within_a_line() {
                 notes.push("the unfinished last line was not sent".to_owned());
+            } else if interrupted && source.has_ended() {
+                // Ctrl-C also ends the pipe's writer, perhaps within a line.
+                notes.push("the last line has no newline and may be incomplete".to_owned());
             }
         }
         if let Some((number, failure)) = first {

@@ -58,8 +58,22 @@ pub(super) struct Text {
     has_warned: bool,
 }
 
+/// Opens `--file`, unless the input is stdin or generated.
+pub(super) fn open_file(args: &Produce) -> Result<Option<File>, Failure> {
+    let Some(path) = args.file.as_ref().filter(|path| is_file_name(path)) else { return Ok(None) };
+    File::open(path).map(Some).map_err(|error| {
+        let message = format!("cannot read {}: {error}", path.display());
+        Failure::new(message, "choose another --file, or omit it to read stdin")
+    })
+}
+
 impl Source {
-    pub(super) fn open(args: &Produce, global: &Global) -> Result<Source, Failure> {
+    /// `file` is the result of [`open_file`].
+    pub(super) fn new(
+        file: Option<File>,
+        args: &Produce,
+        global: &Global,
+    ) -> Result<Source, Failure> {
         if let Some(count) = args.count {
             let bytes = usize::try_from(args.size.unwrap_or(SIZE_DEFAULT)).unwrap_or(usize::MAX);
             if bytes > Message::BODY_BYTES_MAX {
@@ -68,15 +82,8 @@ impl Source {
             }
             return Ok(Source::Generated { next: 0, count, bytes });
         }
-        let (file, from): (_, Reader) = match args.file.as_ref().filter(|path| is_file_name(path)) {
-            Some(path) => {
-                let opened = File::open(path).and_then(|file| Ok((file.try_clone()?, file)));
-                let (clone, file) = opened.map_err(|error| {
-                    let message = format!("cannot read {}: {error}", path.display());
-                    Failure::new(message, "choose another --file, or omit it to read stdin")
-                })?;
-                (Some(clone), Box::new(tokio::fs::File::from_std(file)))
-            }
+        let (file, from): (_, Reader) = match file {
+            Some(file) => (Some(file.try_clone()?), Box::new(tokio::fs::File::from_std(file))),
             None => {
                 if stdin().is_terminal() && !global.quiet {
                     let is_whole = args.input == Input::Whole;
@@ -173,6 +180,11 @@ impl Source {
     /// Whether the lines can be read to their end without waiting for a writer.
     pub(super) fn is_regular_file(&self) -> bool {
         matches!(self, Source::Lines(text) if text.is_regular_file)
+    }
+
+    /// See [`Lines::has_ended`].
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self, Source::Lines(text) if text.lines.has_ended())
     }
 
     /// Whether a line was read in part.

@@ -143,7 +143,7 @@ async fn copy_bytes(source: &mut Source, to: &mut impl io::Write) -> io::Result<
         let bytes = source.next_bytes().await?;
         let Some(last) = bytes.last() else { return Ok(lines + u64::from(is_begun)) };
         is_begun = *last != b'\n';
-        lines += bytes.split(|byte| *byte == b'\n').count() as u64 - 1;
+        lines += u64::from(!is_begun);
         to.write_all(&bytes)?;
     }
 }
