@@ -246,8 +246,9 @@ fn a_file_is_kept_after_an_interrupt_while_its_line_ends_are_examined() {
 fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
     let directory = directory();
     let dev = Dev::small(directory.path());
-    let mut child = start_sending(&dev, Stdio::piped(), &directory.path().join("failed"));
-    let mut pipe = child.stdin.take().unwrap();
+    let (rest, mut pipe) = std::io::pipe().unwrap();
+    let child =
+        start_sending(&dev, rest.try_clone().unwrap().into(), &directory.path().join("failed"));
     pipe.write_all(b"first\n").unwrap();
     freeze_after_a_message(&dev);
     // More lines than may be in flight, so the last ones stay in the command's buffer.
@@ -257,7 +258,11 @@ fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
         let unread = rustix::io::ioctl_fionread(&pipe).unwrap();
         if unread == 0 { Ok(()) } else { Err(format!("{unread} bytes are left")) }
     });
-    let _open = (!closes_pipe).then_some(pipe);
+    if closes_pipe {
+        drop(pipe);
+        // A process that another test is starting may hold the pipe open for a moment.
+        assert_eq!(std::io::read_to_string(rest).unwrap(), "");
+    }
     signal(&child, Signal::INT);
     signal(&child, Signal::TERM);
     let text = told(&child.wait_with_output().unwrap(), 1);
@@ -270,7 +275,7 @@ fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
 fn the_last_line_of_a_closed_pipe_is_kept_after_an_interrupt() {
     let (text, last) = interrupt_within_a_line(true);
     assert_eq!(last, "unfinished\n", "{text}");
-    assert!(text.contains("has no newline and may be incomplete"), "{text}");
+    assert!(text.contains("the last line may be incomplete"), "{text}");
 }
 
 #[test]
@@ -332,6 +337,30 @@ fn an_interrupt_ends_the_copy_of_a_busy_pipe_between_two_lines() {
         assert!(left == block.repeat(writer.join().unwrap()), "{text}");
         assert!(text.contains("is missing the rest of the input: interrupted"), "{text}");
     });
+}
+
+#[test]
+fn an_interrupted_copy_has_all_refused_bytes_and_names_a_dropped_line() {
+    let directory = directory();
+    let dev = Dev::small(directory.path());
+    dev.ok(&words("topic create t --queues 1"));
+    let (utf_16, long) = (b"\xff\xfea\0\n\0b\0\n\0", vec![b'x'; 6_000_000]);
+    let cases: [(&[u8], &[u8], &str); 3] = [
+        (utf_16, utf_16, "may be incomplete"),
+        (&long, &long, "may be incomplete"),
+        (b"no key\nk:a\nk:", b"no key\nk:a\n", "unfinished last line"),
+    ];
+    for (number, (input, kept, note)) in cases.into_iter().enumerate() {
+        let failed = directory.path().join(format!("failed-{number}"));
+        let command = ["topic", "produce", "t", "-K:", "--failed", failed.to_str().unwrap()];
+        let mut child = dev.spawn(&command, Stdio::piped());
+        let mut pipe = child.stdin.take().unwrap();
+        pipe.write_all(input).unwrap();
+        eventually("the pipe is read", || rustix::io::ioctl_fionread(&pipe).unwrap() == 0);
+        signal(&child, Signal::TERM);
+        let text = told(&child.wait_with_output().unwrap(), 1);
+        assert!(fs::read(failed).unwrap() == kept && text.contains(note), "case {number}: {text}");
+    }
 }
 
 #[test]

@@ -21,6 +21,14 @@ pub(super) struct Lines<R> {
     is_split: bool,
 }
 
+/// What has left the stream, and was not returned yet.
+#[derive(Default)]
+pub(super) struct Buffered {
+    pub(super) lines: Vec<Vec<u8>>,
+    /// The bytes after these lines, if they cannot be sent.
+    pub(super) refused: Vec<u8>,
+}
+
 /// Why there is no next line.
 #[derive(Debug)]
 pub(super) enum LineError {
@@ -63,37 +71,40 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         }
     }
 
-    /// The complete lines that have left the stream. It finishes a begun line if that needs no wait,
-    /// so that the stream's next reader starts with a whole line. A line that is too long may never
-    /// end: it is returned as far as it was read.
-    pub(super) fn take_buffered(&mut self) -> Vec<Vec<u8>> {
+    /// Takes what has left the stream, except for an unfinished line that could pass for a message.
+    /// `is_refused`: no more messages are cut from this stream, so every byte is taken.
+    pub(super) fn take_buffered(&mut self, is_refused: bool) -> Buffered {
         self.begun.extend_from_slice(self.from.buffer());
         self.from.consume(self.from.buffer().len());
         let mut lines: Vec<_> = self.begun.split(|byte| *byte == b'\n').map(Vec::from).collect();
         self.begun = lines.pop().unwrap_or_default();
         self.is_split &= lines.is_empty();
-        if (self.is_split || !self.begun.is_empty()) && self.finish_line() {
+        lines.extend(self.finish_line());
+        let mut refused = Vec::new();
+        if is_refused || self.is_too_long() {
+            refused = std::mem::take(&mut self.begun);
+        } else if self.has_ended && !self.begun.is_empty() {
             lines.push(std::mem::take(&mut self.begun));
         }
-        lines
+        Buffered { lines, refused }
     }
 
-    /// Reads up to the end of the begun line, without waiting. Returns whether the line has ended or
-    /// is too long, so that it cannot be mistaken for a shorter message.
-    fn finish_line(&mut self) -> bool {
-        for _ in 0..self.bytes_max {
-            if self.has_ended {
-                break;
-            }
+    /// Reads up to the newline of the begun line if that needs no wait, so that the stream's next
+    /// reader starts with a whole line. A line that is too long may never end, and stays split.
+    fn finish_line(&mut self) -> Option<Vec<u8>> {
+        while !self.begun.is_empty() && !self.has_ended && !self.is_too_long() {
             let mut byte = [0];
-            match unconstrained(self.from.get_mut().read(&mut byte)).now_or_never() {
-                Some(Ok(0)) => self.has_ended = true,
-                Some(Ok(_)) if byte == *b"\n" => return true,
-                Some(Ok(_)) => self.begun.extend(byte),
-                Some(Err(_)) | None => break,
+            match unconstrained(self.from.get_mut().read(&mut byte)).now_or_never()?.ok()? {
+                0 => self.has_ended = true,
+                _ if byte == *b"\n" => return Some(std::mem::take(&mut self.begun)),
+                _ => self.begun.extend(byte),
             }
         }
-        self.has_ended || self.is_split || self.begun.len() > self.bytes_max
+        None
+    }
+
+    fn is_too_long(&self) -> bool {
+        self.is_split || self.begun.len() > self.bytes_max
     }
 
     /// Undoes the last [`Lines::next`], which returned this line.
@@ -179,7 +190,8 @@ mod tests {
                 is_refused = true;
             }
         }
-        copy.extend(lines.take_buffered().into_iter().flat_map(ended));
+        let buffered = lines.take_buffered(is_refused);
+        copy.extend(buffered.lines.into_iter().flat_map(ended).chain(buffered.refused));
         (copy, lines.from.into_inner())
     }
 
@@ -187,14 +199,10 @@ mod tests {
     async fn no_interrupt_loses_a_byte_or_splits_a_line_within_the_limit() {
         for text in ["a\n\nbcde\nfg", "a\n12345\nbcd\nefg\n", "1234567\n\nab\n123456\ncd"] {
             for (buffer, steps) in (1..4).flat_map(|buffer| (0..24).map(move |at| (buffer, at))) {
-                let (mut copy, rest) = interrupted(text.as_bytes(), buffer, steps).await;
+                let (copy, rest) = interrupted(text.as_bytes(), buffer, steps).await;
                 let case = format!("{text:?} by {buffer}, after {steps}");
-                assert!(copy.is_empty() || rest.is_empty() || copy.ends_with(b"\n"), "{case}");
-                let last = copy.rsplit(|byte| *byte == b'\n').nth(1).unwrap_or_default();
-                if last.len() > 4 && copy.len() + rest.len() > text.len() {
-                    // A line that is too long may be split.
-                    copy.pop();
-                }
+                let begun = copy.rsplit(|byte| *byte == b'\n').next().unwrap().len();
+                assert!(begun == 0 || begun > 4 || rest.is_empty(), "{case}");
                 let both = String::from_utf8([&copy, rest].concat()).unwrap();
                 assert_eq!(both.trim_end(), text.trim_end(), "{case}");
             }
@@ -202,11 +210,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_interrupt_keeps_the_beginning_of_an_endless_line() {
-        for steps in 1..4 {
+    async fn an_interrupt_reads_no_more_of_a_line_that_is_too_long() {
+        for (steps, read) in [(1, 6), (2, 6), (3, 12)] {
             let (copy, rest) = interrupted(&[b'x'; 100], 3, steps).await;
-            assert!(!rest.is_empty(), "the line is not read to its end");
-            assert_eq!(copy.trim_ascii_end().len() + rest.len(), 100);
+            assert_eq!((copy.len(), rest.len()), (read, 100 - read));
         }
     }
 

@@ -311,7 +311,9 @@ impl<'a> Sender<'a> {
 
     /// Counts the lines that were read ahead as not stored, because a pipe does not give them again.
     fn keep_buffered(&mut self, source: &mut Source) {
-        for line in source.take_buffered() {
+        let buffered = source.take_buffered();
+        self.unsent.end_with(buffered.refused);
+        for line in buffered.lines {
             self.taken += 1;
             if !self.messages.skips(&line) {
                 self.unsent.add(self.taken, line.into());
@@ -366,8 +368,7 @@ impl<'a> Sender<'a> {
         // An interrupt does not wait for the end of a pipe or a terminal.
         let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
         let leaves_input = !keeps_rest && !self.has_all;
-        // The rest of a refused line is worth reading only if it goes to the file.
-        if leaves_input && (self.unsent.path().is_some() || !source.is_refused()) {
+        if leaves_input {
             self.keep_buffered(&mut source);
         }
         let mut notes = self.counts();
@@ -405,11 +406,8 @@ impl<'a> Sender<'a> {
             // A part of a refused line was read.
             let done = if source.is_refused() { "sent" } else { "read" };
             notes.push(format!("nothing after {unit} {} was {done}", self.taken));
-            if interrupted && source.is_within_a_line() {
-                notes.push("the unfinished last line was not sent".to_owned());
-            } else if interrupted && source.has_ended() {
-                // Ctrl-C also ends the pipe's writer, perhaps within a line.
-                notes.push("the last line has no newline and may be incomplete".to_owned());
+            if interrupted {
+                notes.extend(source.doubt_about_last_line().map(str::to_owned));
             }
         }
         if let Some((number, failure)) = first {

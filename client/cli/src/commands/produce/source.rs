@@ -12,7 +12,7 @@ use ringmq::Message;
 use ringmq_schema::limits::RECORD_BYTES_MAX;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
-use super::super::lines::{LineError, Lines};
+use super::super::lines::{Buffered, LineError, Lines};
 use crate::args::{Global, Input, Produce};
 use crate::failure::Failure;
 use crate::password::is_stdin;
@@ -162,10 +162,14 @@ impl Source {
     }
 
     /// See [`Lines::take_buffered`]. A regular file still has these lines.
-    pub(super) fn take_buffered(&mut self) -> Vec<Vec<u8>> {
+    pub(super) fn take_buffered(&mut self) -> Buffered {
         match self {
-            Source::Lines(text) if !text.is_regular_file => text.lines.take_buffered(),
-            _ => Vec::new(),
+            Source::Lines(text) if !text.is_regular_file => {
+                let buffered = text.lines.take_buffered(text.is_refused);
+                text.is_refused |= !buffered.refused.is_empty();
+                buffered
+            }
+            _ => Buffered::default(),
         }
     }
 
@@ -182,14 +186,15 @@ impl Source {
         matches!(self, Source::Lines(text) if text.is_regular_file)
     }
 
-    /// See [`Lines::has_ended`].
-    pub(super) fn has_ended(&self) -> bool {
-        matches!(self, Source::Lines(text) if text.lines.has_ended())
-    }
-
-    /// Whether a line was read in part.
-    pub(super) fn is_within_a_line(&self) -> bool {
-        matches!(self, Source::Lines(text) if text.lines.begun_bytes() > 0)
+    /// What to say about the last line after an interrupt and [`Source::take_buffered`].
+    pub(super) fn doubt_about_last_line(&self) -> Option<&'static str> {
+        let Source::Lines(text) = self else { return None };
+        if text.lines.begun_bytes() > 0 {
+            return Some("the unfinished last line was not sent");
+        }
+        // Ctrl-C also ends a pipe's writer, perhaps within a line.
+        let may_be_cut = !text.is_regular_file && (text.lines.has_ended() || text.is_refused);
+        may_be_cut.then_some("the last line may be incomplete")
     }
 }
 

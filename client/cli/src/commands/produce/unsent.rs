@@ -25,6 +25,8 @@ pub(super) struct Unsent<'a> {
     to: Option<(&'a Path, File)>,
     /// Failed and abandoned messages, by number. The bodies are empty if there is no file.
     bodies: BTreeMap<u64, Bytes>,
+    /// Input after them that cannot be sent.
+    refused: Vec<u8>,
 }
 
 impl<'a> Unsent<'a> {
@@ -37,7 +39,7 @@ impl<'a> Unsent<'a> {
                 Err(Failure::new(message, "choose another --failed"))
             }
         };
-        Ok(Unsent { to: path.map(open).transpose()?, bodies: BTreeMap::new() })
+        Ok(Unsent { to: path.map(open).transpose()?, ..Unsent::default() })
     }
 
     /// What [`Unsent::add`] needs of a line: nothing if there is no file.
@@ -48,6 +50,11 @@ impl<'a> Unsent<'a> {
     /// Notes a message that failed, or whose acknowledgement is not awaited.
     pub(super) fn add(&mut self, number: u64, line: Bytes) {
         self.bodies.insert(number, line);
+    }
+
+    /// Notes the bytes with which the file ends.
+    pub(super) fn end_with(&mut self, refused: Vec<u8>) {
+        self.refused = refused;
     }
 
     /// The numbers of these messages, as in `3, 5-9`.
@@ -82,15 +89,15 @@ impl<'a> Unsent<'a> {
         let Some((path, file)) = self.to.take() else { return Ok(0) };
         let (mut to, mut lines) = (BufWriter::new(file), self.bodies.len() as u64);
         self.bodies.values().try_for_each(|body| write_line(&mut to, body))?;
+        to.write_all(&self.refused)?;
+        lines += u64::from(!self.refused.is_empty());
+        // The rest of the input may take long, and the process may be killed meanwhile.
+        to.flush()?;
         if let Some(source) = rest {
             tokio::select! {
                 // First, because a pipe that is always full uses up the task's budget.
                 biased;
-                () = interrupt.wait() => {
-                    source.take_buffered().iter().try_for_each(|line| write_line(&mut to, line))?;
-                    to.flush()?;
-                    return Err(Failure::new("interrupted after the file's last line", ""));
-                }
+                () = interrupt.wait() => return Err(end_copy(source, &mut to)?),
                 copied = copy_lines(source, &mut to) => lines += copied?,
             }
         }
@@ -119,6 +126,17 @@ pub(super) fn describe(path: &Path, written: &Result<u64, Failure>) -> String {
 fn write_line(to: &mut impl io::Write, line: &[u8]) -> io::Result<()> {
     to.write_all(line)?;
     to.write_all(b"\n")
+}
+
+/// Writes what an interrupted copy has read. Returns what to report.
+fn end_copy(source: &mut Source, to: &mut impl io::Write) -> io::Result<Failure> {
+    let buffered = source.take_buffered();
+    buffered.lines.iter().try_for_each(|line| write_line(to, line))?;
+    to.write_all(&buffered.refused)?;
+    to.flush()?;
+    let mut notes = vec!["interrupted after the file's last line"];
+    notes.extend(source.doubt_about_last_line());
+    Ok(Failure::new(notes.join(", "), ""))
 }
 
 /// Copies the rest of the input. Returns the number of lines.
