@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::dev::{Dev, directory, json, numbers, ringmq, signal, told, wait, words};
 use crate::servers::Server;
-use crate::wait::within;
+use crate::wait::{eventually, within};
 
 const MESSAGES: usize = 120;
 
@@ -38,6 +38,8 @@ fn fill(dev: &Dev) -> Vec<usize> {
         }
         client.shutdown(Duration::from_secs(10)).await.unwrap();
     });
+    // ASYNC acknowledges a message before consumers can read it.
+    eventually("all messages can be read", || read(dev, "").len() == MESSAGES);
     queues
 }
 
