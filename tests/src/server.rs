@@ -207,16 +207,7 @@ impl Process {
 
     /// SIGSTOP: it still takes connections, and answers nothing.
     pub fn freeze(&self) {
-        self.signal(Signal::STOP);
-        // Other threads run on until they notice. One that waits for a disk does nothing either.
-        let runs = |task: std::fs::DirEntry| {
-            let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
-            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
-        };
-        eventually("it is frozen", || {
-            let tasks = std::fs::read_dir(format!("/proc/{}/task", self.pid()));
-            !tasks.into_iter().flatten().flatten().any(runs)
-        });
+        crate::wait::freeze(&self.child);
     }
 
     /// SIGCONT.

@@ -66,6 +66,23 @@ fn block(limit: Duration, what: &str, condition: &mut dyn FnMut() -> Result<(), 
     }
 }
 
+/// Sends SIGSTOP, and waits until it has taken effect: a server's threads go on responding until
+/// they notice the signal.
+#[cfg(unix)]
+pub fn freeze(child: &std::process::Child) {
+    use rustix::process::{Pid, Signal, kill_process};
+    kill_process(Pid::from_child(child), Signal::STOP).expect("it runs");
+    // A thread that waits for a disk stops before it does anything else.
+    let runs = |task: std::fs::DirEntry| {
+        let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
+    };
+    eventually("it is frozen", || {
+        let tasks = std::fs::read_dir(format!("/proc/{}/task", child.id()));
+        !tasks.into_iter().flatten().flatten().any(runs)
+    });
+}
+
 /// [`eventually`] in async code.
 pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Deadline::after(PATIENCE, what);

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io::{Seek as _, Write as _};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Child, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::dev::{Dev, directory, full_disk, json, numbers, signal, told, words};
-use crate::wait::{eventually, within};
+use crate::wait::{eventually, freeze, within};
 
 const BOM: &str = "\u{feff}";
 
@@ -201,9 +202,16 @@ fn start_sending(dev: &Dev, input: Stdio, failed: &Path) -> Child {
     dev.spawn(&["topic", "produce", "t", "--timeout=1m", "--failed", failed], input)
 }
 
+fn wait_until_read(pipe: impl AsFd, unread_max: u64) {
+    within(Duration::from_secs(30), "the pipe is read", || {
+        let unread = rustix::io::ioctl_fionread(&pipe).unwrap();
+        if unread <= unread_max { Ok(()) } else { Err(format!("{unread} bytes are left")) }
+    });
+}
+
 fn freeze_after_a_message(dev: &Dev) {
     dev.ok(&words("topic consume t --from first --follow -n 1"));
-    signal(&dev.child, Signal::STOP);
+    freeze(&dev.child);
 }
 
 #[test]
@@ -231,7 +239,7 @@ fn a_file_is_kept_after_an_interrupt_while_its_line_ends_are_examined() {
     fs::write(&input, lines("\r\n")).unwrap();
     let mut input = fs::File::open(input).unwrap();
     dev.ok(&words("topic create t --queues 1"));
-    signal(&dev.child, Signal::STOP);
+    freeze(&dev.child);
     let command = ["topic", "produce", "t", "--timeout=1m", "--failed", failed.to_str().unwrap()];
     let child = dev.spawn(&command, input.try_clone().unwrap().into());
     eventually("the file is read", || input.stream_position().unwrap() > 0 || failed.exists());
@@ -254,10 +262,7 @@ fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
     // More lines than may be in flight, so the last ones stay in the command's buffer.
     let lines = "ab\n".repeat(4200);
     pipe.write_all(format!("{lines}unfinished").as_bytes()).unwrap();
-    within(Duration::from_secs(30), "the pipe is read", || {
-        let unread = rustix::io::ioctl_fionread(&pipe).unwrap();
-        if unread == 0 { Ok(()) } else { Err(format!("{unread} bytes are left")) }
-    });
+    wait_until_read(&pipe, 0);
     if closes_pipe {
         drop(pipe);
         // A process that another test is starting may hold the pipe open for a moment.
@@ -304,7 +309,7 @@ fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
     // They fit into the pipe, are more than may be in flight, and no read ends with a line.
     let lines: String = (100_000..108_000).map(|number| number.to_string() + "\n").collect();
     pipe.write_all(lines.as_bytes()).unwrap();
-    eventually("the pipe is read", || rustix::io::ioctl_fionread(&pipe).unwrap() < 30_000);
+    wait_until_read(&pipe, 29_999);
     drop(pipe);
     signal(&child, Signal::INT);
     signal(&child, Signal::TERM);
@@ -356,7 +361,7 @@ fn an_interrupted_copy_has_all_refused_bytes_and_names_a_dropped_line() {
         let mut child = dev.spawn(&command, Stdio::piped());
         let mut pipe = child.stdin.take().unwrap();
         pipe.write_all(input).unwrap();
-        eventually("the pipe is read", || rustix::io::ioctl_fionread(&pipe).unwrap() == 0);
+        wait_until_read(&pipe, 0);
         signal(&child, Signal::TERM);
         let text = told(&child.wait_with_output().unwrap(), 1);
         assert!(fs::read(failed).unwrap() == kept && text.contains(note), "case {number}: {text}");

@@ -11,7 +11,6 @@ use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process};
 use ringmq_tests::site::{wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{Deadline, eventually};
-use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -71,7 +70,6 @@ impl Host {
     /// It is away for this long: ended, killed, frozen, or back at another port.
     fn is_away(&mut self, draws: &mut Draws, time: Duration) -> String {
         let process = self.process.take().unwrap();
-        let pid = Pid::from_raw(i32::try_from(process.pid()).unwrap()).unwrap();
         let moves = self.program == "ringmq-broker";
         let (what, restarts) = match draws.below(if moves { 4 } else { 3 }) {
             0 => ("frozen", false),
@@ -80,9 +78,9 @@ impl Host {
             _ => ("moved", true),
         };
         if !restarts {
-            kill_process(pid, Signal::STOP).unwrap();
+            process.freeze();
             std::thread::sleep(time);
-            kill_process(pid, Signal::CONT).unwrap();
+            process.thaw();
             self.process = Some(process);
             return format!("{} {what}", self.name);
         }

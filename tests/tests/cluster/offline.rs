@@ -6,7 +6,6 @@ use ringmq_tests::elections::free_address;
 use ringmq_tests::server::{BrokerOptions, Process, binary, namesrv, namesrv_at};
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -100,10 +99,9 @@ fn changes_reach_brokers_that_were_away_frozen_or_are_new() {
         names.iter().map(|topic| topic["name"].as_str().unwrap()).eq(["altered", "here", "new"])
     });
 
-    let pid = Pid::from_raw(running_b.pid().cast_signed()).unwrap();
-    kill_process(pid, Signal::STOP).unwrap();
+    running_b.freeze();
     let (code, _, error) = operator.run(&["topic", "create", "late"]);
-    kill_process(pid, Signal::CONT).unwrap();
+    running_b.thaw();
     assert_eq!(code, Some(5), "{error}");
     assert!(error.contains("done on a, c; b did not respond"), "{error}");
     operator.until_topic("late", 3, None);
@@ -254,7 +252,6 @@ fn what_is_not_shown_while_a_broker_is_away_is_said() {
     let (mut site, operator) = two_brokers(folder.path());
     operator.ok(&["topic", "create", "t", "--queues", "1"]);
     operator.ok(&["topic", "consume", "t", "--group", "g"]);
-    let pid = Pid::from_raw(site.running(1).pid().cast_signed()).unwrap();
     let is_partial = |arguments: &[&str], code: i32| {
         let (ended, out, error) = operator.run(arguments);
         assert_eq!(ended, Some(code), "{arguments:?}: {out}{error}");
@@ -262,7 +259,7 @@ fn what_is_not_shown_while_a_broker_is_away_is_said() {
         (out, error)
     };
     // While the name servers still take it for connected, too.
-    kill_process(pid, Signal::STOP).unwrap();
+    site.running(1).freeze();
     let (out, error) = is_partial(&["group", "describe", "g"], 0);
     assert!(error.contains("no response from b") && out.contains("\nt "), "{out}{error}");
     for shown in [
@@ -287,6 +284,6 @@ fn what_is_not_shown_while_a_broker_is_away_is_said() {
     is_partial(&["dlq", "retry", "g", "--all"], 5);
     let elsewhere = ["message", "get", "a/0000-0000000000000000"];
     assert_eq!(operator.run(&elsewhere).0, Some(3), "its broker is there");
-    kill_process(pid, Signal::CONT).unwrap();
+    site.running(1).thaw();
     site.stop(1);
 }

@@ -7,9 +7,8 @@ use ringmq::{
     TopicSpec,
 };
 use ringmq_tests::runtime::Runtime;
-use ringmq_tests::server::{Process, namesrv_at};
+use ringmq_tests::server::namesrv_at;
 use ringmq_tests::site::{Site, wait_for_brokers};
-use rustix::process::{Pid, Signal, kill_process};
 use std::time::{Duration, Instant};
 
 /// Limit of calls during an outage that does not end in time.
@@ -40,10 +39,6 @@ const OUTAGES: [Outage; 7] = [
     Outage::FirstOfTwoNamesFrozen,
 ];
 
-fn signal(process: &Process, signal: Signal) {
-    kill_process(Pid::from_raw(process.pid() as i32).unwrap(), signal).unwrap();
-}
-
 fn cluster(name_servers: usize) -> Site {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::empty(folder.path(), &vec!["names"; name_servers]).owning(folder);
@@ -58,11 +53,9 @@ fn begin(site: &mut Site, outage: Outage) {
     match outage {
         Outage::BrokerRestarts => drop(site.take(0).terminate()),
         Outage::BrokerKilled | Outage::BrokerMoves => site.kill(0),
-        Outage::BrokerFrozen => signal(site.broker(), Signal::STOP),
+        Outage::BrokerFrozen => site.broker().freeze(),
         Outage::NamesKilled => site.name_servers.remove(0).kill(),
-        Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => {
-            signal(&site.name_servers[0], Signal::STOP);
-        }
+        Outage::NamesFrozen | Outage::FirstOfTwoNamesFrozen => site.name_servers[0].freeze(),
     }
 }
 
