@@ -5,7 +5,8 @@ use futures_util::future::{join_all, try_join_all};
 use ringmq::{Client, Error, Message, TopicSpec};
 use ringmq_tests::server::{PATIENCE, binary};
 use ringmq_tests::site::{Site, wait_for_brokers};
-use std::io::{BufRead, BufReader};
+use ringmq_tests::wait::until;
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -112,4 +113,66 @@ fn new_followers_get_what_the_others_have() {
             std::thread::park_timeout(Duration::from_millis(20));
         }
     }
+}
+
+/// Starts `group pop` for more than the 120 messages of `t`. It blocks on its output after one batch,
+/// so every broker still has messages.
+fn blocked_pop(site: &Site, timeout: &str) -> Child {
+    site.runtime().block_on(async {
+        let producer = client(site).await.producer("p").timeout(PATIENCE).build().await.unwrap();
+        for queue in producer.queues("t").await.unwrap() {
+            let message = |_| Message::new("t", "x".repeat(8192)).queue(queue.clone());
+            let _ = producer.send_batch((0..20).map(message)).await.unwrap();
+        }
+    });
+    let mut command = command(site, &["group", "pop", "g", "--topic=t", "--count=999", "--quiet"]);
+    command.args(["--invisible=1h", "--wait=1m", "--timeout", timeout]);
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    child
+}
+
+/// Returns the number of printed messages, and the warnings.
+fn finish_pop(child: Child) -> (usize, String) {
+    let ended = child.wait_with_output().unwrap();
+    let warnings = String::from_utf8(ended.stderr).unwrap();
+    assert!(ended.status.success(), "{warnings}");
+    (ended.stdout.lines().count(), warnings)
+}
+
+#[test]
+fn group_pop_does_not_take_a_slow_broker_for_an_empty_one() {
+    let site = cluster();
+    let child = blocked_pop(&site, "1m");
+    site.running(1).freeze();
+    let popping = std::thread::spawn(|| finish_pop(child));
+    // The length of the outage: more than a `receive` waits for one shard.
+    std::thread::sleep(Duration::from_secs(2));
+    site.running(1).thaw();
+    assert_eq!(popping.join().unwrap(), (120, String::new()));
+}
+
+#[test]
+fn group_pop_warns_of_a_broker_that_does_not_respond() {
+    let site = cluster();
+    let child = blocked_pop(&site, "4s");
+    site.running(1).freeze();
+    let (printed, warnings) = finish_pop(child);
+    assert!((80..120).contains(&printed), "{printed}");
+    assert!(warnings.contains("messages there are not received"), "{warnings}");
+}
+
+#[test]
+fn group_pop_warns_of_a_broker_that_goes_offline_meanwhile() {
+    let mut site = cluster();
+    let child = blocked_pop(&site, "1m");
+    site.kill(1);
+    site.runtime().block_on(async {
+        let client = client(&site).await;
+        until("it is offline", async || !client.admin().brokers_away().await.unwrap().is_empty())
+            .await;
+    });
+    let (printed, warnings) = finish_pop(child);
+    assert!((80..120).contains(&printed), "{printed}");
+    assert!(warnings.contains("b is offline: messages there are not received"), "{warnings}");
 }

@@ -20,6 +20,7 @@ const AT_ONCE: u64 = 32;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long an interrupt waits for the answer to a request.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const NOT_RECEIVED: &str = "messages there are not received";
 
 pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
     let from = match args.from.unwrap_or(Place::First).seek() {
@@ -55,11 +56,9 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
         .on_missed(move |missed| noted.add(missed))
         .build()
         .await?;
-    if let Ok(away) = Away::with(&args.topic, &client.admin()).await {
-        away.warn("messages there are not received");
-    }
+    let offline = warn_of_offline(&client, &args.topic, &[]).await;
     let mut interrupt = Interrupt::listen()?;
-    let popped = pop(&client, &consumer, args, global, &mut interrupt).await;
+    let popped = pop(&client, &consumer, args, global, &offline, &mut interrupt).await;
     if let Ok(unacknowledged) = &popped
         && !global.quiet
     {
@@ -76,17 +75,17 @@ async fn pop(
     consumer: &SimpleConsumer,
     args: &Pop,
     global: &Global,
+    offline: &[String],
     interrupt: &mut Interrupt,
 ) -> Result<Vec<u32>, Failure> {
     let mut unacknowledged = Vec::new();
     let (deadline, mut printed) = (Instant::now() + args.wait, 0u64);
     let mut is_interrupted = false;
     while printed < args.count && !is_interrupted {
-        // A `receive` that waits asks all shards at once and may get more messages than wanted,
-        // which would use up attempts of messages that nobody saw. Without a wait, it asks them one
-        // after the other, for no more than is wanted.
-        let most = (args.count - printed).min(AT_ONCE) as usize;
-        let receiving = consumer.receive(most, Duration::ZERO);
+        let asked = Instant::now();
+        // `--wait` counts for the first message only.
+        let may_wait = printed == 0 && asked < deadline;
+        let receiving = receive(consumer, args.count - printed, may_wait);
         tokio::pin!(receiving);
         let received = tokio::select! {
             received = &mut receiving => received,
@@ -97,18 +96,14 @@ async fn pop(
                 tokio::time::timeout(ANSWER_LIMIT, receiving).await.unwrap_or(Ok(Vec::new()))
             }
         };
-        // `--wait` counts for the first message only.
-        let may_wait = printed == 0 && Instant::now() < deadline;
         let received = match received {
             Err(error) if !(error.is_retryable() && may_wait) => return Err(error.into()),
             received => received.unwrap_or_default(),
         };
         if received.is_empty() {
-            let is_throttled = async || {
-                let group = client.admin().describe_group(&args.group).await;
-                group.is_ok_and(|group| group.throttled.is_some())
-            };
-            if is_interrupted || !(may_wait || is_throttled().await) {
+            if is_interrupted
+                || !may_wait && is_finished(client, args, global, offline, asked.elapsed()).await
+            {
                 break;
             }
             tokio::select! {
@@ -133,6 +128,56 @@ async fn pop(
         eprintln!("no message received; those that do not match the filter count as consumed");
     }
     Ok(unacknowledged)
+}
+
+/// Asks the shards once. Waits for slow ones if no further round follows an empty result.
+async fn receive(
+    consumer: &SimpleConsumer,
+    wanted: u64,
+    asks_again: bool,
+) -> ringmq::Result<Vec<Received>> {
+    // A `receive` that waits asks all shards at once and may get more messages than wanted, which
+    // would use up attempts of messages that nobody saw. Without a wait, it asks them one after the
+    // other, for no more than is wanted.
+    let most = wanted.min(AT_ONCE) as usize;
+    if asks_again {
+        consumer.receive(most, Duration::ZERO).await
+    } else {
+        ringmq::gateway::drain(consumer, most).await
+    }
+}
+
+/// Whether to stop after an empty result that `took` this long. Warns if a broker may have more.
+async fn is_finished(
+    client: &Client,
+    args: &Pop,
+    global: &Global,
+    offline: &[String],
+    took: Duration,
+) -> bool {
+    if took >= global.timeout {
+        eprintln!(
+            "a broker did not respond within {} (--timeout): {NOT_RECEIVED}; `ringmq cluster status` \
+             shows the brokers",
+            age(global.timeout)
+        );
+        return true;
+    }
+    let group = client.admin().describe_group(&args.group).await;
+    if group.is_ok_and(|group| group.throttled.is_some()) {
+        return false;
+    }
+    warn_of_offline(client, &args.topic, offline).await;
+    true
+}
+
+/// Returns the topic's offline brokers, and warns unless they are the `known` ones.
+async fn warn_of_offline(client: &Client, topic: &str, known: &[String]) -> Vec<String> {
+    let Ok(away) = Away::with(topic, &client.admin()).await else { return Vec::new() };
+    if away.names() != known {
+        away.warn(NOT_RECEIVED);
+    }
+    away.names().to_vec()
 }
 
 /// Says what will become of messages that were not acknowledged, by their delivery attempts.
