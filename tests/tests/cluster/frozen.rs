@@ -115,21 +115,30 @@ fn new_followers_get_what_the_others_have() {
     }
 }
 
-/// Starts `group pop` for more than the 120 messages of `t`. It blocks on its output after one batch,
-/// so every broker still has messages.
-fn blocked_pop(site: &Site, timeout: &str) -> Child {
+/// Starts `group pop` for more than the 240 messages of `t`. It blocks on its output after one batch,
+/// and each queue has more than a batch, so every broker still has messages.
+fn blocked_pop(site: &Site, options: &[&str]) -> Child {
     site.runtime().block_on(async {
         let producer = client(site).await.producer("p").timeout(PATIENCE).build().await.unwrap();
         for queue in producer.queues("t").await.unwrap() {
             let message = |_| Message::new("t", "x".repeat(8192)).queue(queue.clone());
-            let _ = producer.send_batch((0..20).map(message)).await.unwrap();
+            let _ = producer.send_batch((0..40).map(message)).await.unwrap();
         }
     });
-    let mut command = command(site, &["group", "pop", "g", "--topic=t", "--count=999", "--quiet"]);
-    command.args(["--invisible=1h", "--wait=1m", "--timeout", timeout]);
+    let mut command = command(site, &["group", "pop", "g", "--topic=t", "--count=999"]);
+    command.args(["--invisible=1h", "--wait=1m"]).args(options);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     child
+}
+
+fn take_offline(site: &mut Site, brokers: &[usize]) {
+    brokers.iter().for_each(|broker| site.kill(*broker));
+    site.runtime().block_on(async {
+        let client = client(site).await;
+        let offline = async || client.admin().brokers_away().await.unwrap().len();
+        until("they are offline", async || offline().await == brokers.len()).await;
+    });
 }
 
 /// Returns the number of printed messages, and the warnings.
@@ -143,36 +152,43 @@ fn finish_pop(child: Child) -> (usize, String) {
 #[test]
 fn group_pop_does_not_take_a_slow_broker_for_an_empty_one() {
     let site = cluster();
-    let child = blocked_pop(&site, "1m");
+    let child = blocked_pop(&site, &["--timeout=1m", "--quiet"]);
     site.running(1).freeze();
     let popping = std::thread::spawn(|| finish_pop(child));
     // The length of the outage: more than a `receive` waits for one shard.
     std::thread::sleep(Duration::from_secs(2));
     site.running(1).thaw();
-    assert_eq!(popping.join().unwrap(), (120, String::new()));
+    assert_eq!(popping.join().unwrap(), (240, String::new()));
 }
 
 #[test]
 fn group_pop_warns_of_a_broker_that_does_not_respond() {
     let site = cluster();
-    let child = blocked_pop(&site, "4s");
+    let created = command(&site, &["group", "create", "g", "--max-attempts=1"]).output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    let child = blocked_pop(&site, &["--timeout=4s"]);
     site.running(1).freeze();
     let (printed, warnings) = finish_pop(child);
-    assert!((80..120).contains(&printed), "{printed}");
+    assert!((160..240).contains(&printed), "{printed}");
     assert!(warnings.contains("messages there are not received"), "{warnings}");
+    assert!(warnings.contains("dead-letter topic"), "{warnings}");
 }
 
 #[test]
 fn group_pop_warns_of_a_broker_that_goes_offline_meanwhile() {
     let mut site = cluster();
-    let child = blocked_pop(&site, "1m");
-    site.kill(1);
-    site.runtime().block_on(async {
-        let client = client(&site).await;
-        until("it is offline", async || !client.admin().brokers_away().await.unwrap().is_empty())
-            .await;
-    });
+    let child = blocked_pop(&site, &["--timeout=1m", "--quiet"]);
+    take_offline(&mut site, &[1]);
     let (printed, warnings) = finish_pop(child);
-    assert!((80..120).contains(&printed), "{printed}");
+    assert!((160..240).contains(&printed), "{printed}");
     assert!(warnings.contains("b is offline: messages there are not received"), "{warnings}");
+}
+
+#[test]
+fn group_pop_fails_if_all_brokers_go_offline_meanwhile() {
+    let mut site = cluster();
+    let child = blocked_pop(&site, &["--timeout=4s"]);
+    take_offline(&mut site, &[0, 1, 2]);
+    let ended = child.wait_with_output().unwrap();
+    assert_eq!(ended.status.code(), Some(5), "{}", String::from_utf8_lossy(&ended.stderr));
 }

@@ -9,7 +9,7 @@ use super::consume::{Losses, note_ignored_start};
 use super::interrupt::Interrupt;
 use super::{CLOSE_LIMIT, close, connect, stdout};
 use crate::args::{Global, Pop};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{Form, age, count};
 use crate::record_format::write_json;
 use crate::values::Place;
@@ -56,7 +56,7 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
         .on_missed(move |missed| noted.add(missed))
         .build()
         .await?;
-    let offline = warn_of_offline(&client, &args.topic, &[]).await;
+    let offline = warn_of_offline(&client, &args.topic, &[]).await.unwrap_or_default();
     let mut interrupt = Interrupt::listen()?;
     let popped = pop(&client, &consumer, args, global, &offline, &mut interrupt).await;
     if let Ok(unacknowledged) = &popped
@@ -102,7 +102,7 @@ async fn pop(
         };
         if received.is_empty() {
             if is_interrupted
-                || !may_wait && is_finished(client, args, global, offline, asked.elapsed()).await
+                || !may_wait && is_finished(client, args, global, offline, asked.elapsed()).await?
             {
                 break;
             }
@@ -154,30 +154,36 @@ async fn is_finished(
     global: &Global,
     offline: &[String],
     took: Duration,
-) -> bool {
+) -> Result<bool, Failure> {
     if took >= global.timeout {
         eprintln!(
             "a broker did not respond within {} (--timeout): {NOT_RECEIVED}; `ringmq cluster status` \
              shows the brokers",
             age(global.timeout)
         );
-        return true;
+        return Ok(true);
     }
     let group = client.admin().describe_group(&args.group).await;
     if group.is_ok_and(|group| group.throttled.is_some()) {
-        return false;
+        return Ok(false);
     }
-    warn_of_offline(client, &args.topic, offline).await;
-    true
+    match warn_of_offline(client, &args.topic, offline).await {
+        Err(failure) if failure.exit == Exit::Unreachable => Err(failure),
+        _ => Ok(true),
+    }
 }
 
 /// Returns the topic's offline brokers, and warns unless they are the `known` ones.
-async fn warn_of_offline(client: &Client, topic: &str, known: &[String]) -> Vec<String> {
-    let Ok(away) = Away::with(topic, &client.admin()).await else { return Vec::new() };
+async fn warn_of_offline(
+    client: &Client,
+    topic: &str,
+    known: &[String],
+) -> Result<Vec<String>, Failure> {
+    let away = Away::with(topic, &client.admin()).await?;
     if away.names() != known {
         away.warn(NOT_RECEIVED);
     }
-    away.names().to_vec()
+    Ok(away.names().to_vec())
 }
 
 /// Says what will become of messages that were not acknowledged, by their delivery attempts.
@@ -185,10 +191,18 @@ async fn say_what_follows(attempts: &[u32], args: &Pop, client: &Client) {
     if attempts.is_empty() {
         return;
     }
-    let group = client.admin().describe_group(&args.group).await;
-    let attempts_max = group.map_or(u32::MAX, |group| group.settings.max_attempts.into());
+    let time = age(args.invisible);
+    let Ok(group) = client.admin().describe_group(&args.group).await else {
+        let messages = count(attempts.len() as u64, "message");
+        eprintln!(
+            "not acknowledged (--ack does that): {messages} will be redelivered after {time}, or go \
+             to the dead-letter topic if this was the last attempt"
+        );
+        return;
+    };
+    let attempts_max = u32::from(group.settings.max_attempts);
     let last = attempts.iter().filter(|attempt| **attempt >= attempts_max).count() as u64;
-    let (again, time) = (attempts.len() as u64 - last, age(args.invisible));
+    let again = attempts.len() as u64 - last;
     if again > 0 {
         let messages = count(again, "message");
         eprintln!(
