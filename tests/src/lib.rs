@@ -20,6 +20,7 @@ pub mod member;
 #[path = "../sim/src/modules.rs"]
 pub mod modules;
 pub mod mqtt;
+mod programs;
 pub mod proxy;
 // The generator of the simulation, without the core that its crate would bring along.
 #[path = "../sim/src/random.rs"]

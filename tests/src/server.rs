@@ -5,55 +5,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 
+pub use crate::programs::{all_binaries, binary, example};
 pub use crate::wait::{PATIENCE, eventually};
-
-/// Path of a binary of this workspace, in the profile of the test that asks.
-pub fn binary(name: &str) -> PathBuf {
-    built().join(name)
-}
-
-/// Path of an example of the client, or of a program in `tests/examples`.
-pub fn example(name: &str) -> PathBuf {
-    built().join("examples").join(name)
-}
-
-/// The folder with all programs. They are built first: cargo builds for a test only those of its own
-/// package.
-fn built() -> &'static Path {
-    static FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-        let test = std::env::current_exe().expect("a test has a path");
-        let folder = test.parent().and_then(Path::parent).expect("target/PROFILE/deps/test");
-        let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        forget_package(&mut cargo);
-        // With these targets every dependency has the features that `cargo test --workspace` gave it,
-        // so nothing is compiled again.
-        cargo.args(["build", "--quiet", "--workspace", "--bins", "--examples"]);
-        if folder.ends_with("release") {
-            cargo.arg("--release");
-        }
-        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        assert!(cargo.status().expect("cargo runs").success(), "the programs do not build");
-        folder.to_owned()
-    });
-    &FOLDER
-}
-
-/// Removes what cargo tells a program of its package. The build script of `ring` watches these
-/// variables, so with them cargo would build it again, and everything that depends on it.
-fn forget_package(cargo: &mut Command) {
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("CARGO_PKG_")
-            || text.starts_with("CARGO_MANIFEST_")
-            || text == "OUT_DIR"
-        {
-            cargo.env_remove(name);
-        }
-    }
-}
 
 /// A process that is killed when it is dropped.
 #[derive(Debug)]

@@ -1,14 +1,13 @@
 //! The Helm chart, with its pods run as processes. `tests/kubernetes` has the runner and the scenarios.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::binary;
+use ringmq_tests::server::all_binaries;
 use std::process::Command;
 
 fn run(test: &str) {
-    let programs = ["ringmq", "ringmq-broker", "ringmq-namesrv", "ringmq-gateway"].map(binary);
     let output = Command::new("python3")
         .args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/run.py")])
-        .arg(programs[0].parent().unwrap())
+        .arg(all_binaries())
         .arg(test)
         .output()
         .unwrap();

@@ -1,7 +1,7 @@
 //! Runs the commands of `docs/operating/operations.md`, in a network of their own, where the usual ports are free.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::binary;
+use ringmq_tests::server::all_binaries;
 use std::process::Command;
 
 /// The shell blocks of a page, one after the other.
@@ -25,7 +25,7 @@ fn every_command_of_the_operations_page_works() {
          ringmq() {{ command ringmq \"$@\" || [ \"$1\" = doctor ]; }}\n\
          {commands}\necho the end\n"
     );
-    let programs = binary("ringmq").parent().unwrap().display().to_string();
+    let programs = all_binaries().display().to_string();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
     let output = Command::new("unshare")
         .args(["--net", "timeout", "-k", "5", "120", "bash", "-c", &script])

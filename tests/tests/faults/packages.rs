@@ -58,7 +58,7 @@ chroot "$1/root" sh -ec '
 #[test]
 fn the_debian_package_installs_and_leaves_nothing() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let programs = binary("ringmq").parent().unwrap().to_owned();
+    let programs = ringmq_tests::server::all_binaries();
     let mut build = Command::new(deploy("debian/build"));
     let build = build.arg(programs).current_dir(&folder).env("DEB_COMPRESSION", "none").output();
     let build = build.unwrap();

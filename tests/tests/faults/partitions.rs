@@ -53,7 +53,7 @@ fn a_master_that_is_cut_off_is_replaced_and_nothing_is_lost() {
     let rounds = ringmq_tests::rounds("RINGMQ_PARTITIONS", 3, 60);
     let folder = tempfile::tempdir().unwrap();
     // Programs are built where the package registry can be reached.
-    ringmq_tests::server::binary("ringmq");
+    ringmq_tests::server::all_binaries();
     let network = Network::new("partitions");
     let names = (1..=3).map(|n| SocketAddr::new(HUB.parse().unwrap(), 9875 + n)).collect();
     let brokers = network.hosts.iter().cloned().zip((0..).map(address)).collect();

@@ -1,7 +1,7 @@
 //! The templates of `ringmq function new`, with their real compilers and the commands of the manual.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::binary;
+use ringmq_tests::server::all_binaries;
 use ringmq_tests::site::Site;
 use serde_json::json;
 use std::process::Command;
@@ -14,11 +14,7 @@ fn block(language: &str) -> &'static str {
 }
 
 fn shell(site: &Site, script: &str) -> String {
-    let path = format!(
-        "{}:{}",
-        binary("ringmq").parent().unwrap().display(),
-        std::env::var("PATH").unwrap()
-    );
+    let path = format!("{}:{}", all_binaries().display(), std::env::var("PATH").unwrap());
     let mut bash = Command::new("bash");
     bash.args(["-ec", script]).current_dir(site.folder()).env_remove("CARGO_TARGET_DIR");
     let output = bash.env("PATH", path).env("NAMESRV_ADDR", site.namesrv()).output().unwrap();

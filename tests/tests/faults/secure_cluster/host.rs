@@ -1,6 +1,6 @@
 //! A host with the Debian package, made of namespaces. Only its home folder is on the real disk.
 
-use ringmq_tests::server::binary;
+use ringmq_tests::server::all_binaries;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -23,7 +23,7 @@ impl Host {
             .arg(format!("--net=/run/netns/{network}"))
             .args(["unshare", "--mount", "--pid", "--fork", "--mount-proc"])
             .args(["sh", "-c", include_str!("boot.sh"), "boot.sh"])
-            .args([&memory, binary("ringmq").parent().unwrap()])
+            .args([&memory, &all_binaries()])
             .args([concat!(env!("CARGO_MANIFEST_DIR"), "/.."), hosts])
             .env("PATH", PATH)
             .stdin(Stdio::piped())

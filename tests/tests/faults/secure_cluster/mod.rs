@@ -11,7 +11,7 @@ use crate::network::{Network, address, ip};
 use clients::Clients;
 use host::Host;
 use pages::{Section, file_for, replaced};
-use ringmq_tests::server::binary;
+use ringmq_tests::server::all_binaries;
 use ringmq_tests::signatures::Key;
 use ringmq_tests::wait::eventually_ok;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -141,7 +141,7 @@ fn master(workstation: &Host) -> usize {
 #[test]
 fn the_manual_leads_from_empty_hosts_to_a_secure_replicated_cluster() {
     // Programs are built where the package registry can be reached.
-    binary("ringmq");
+    all_binaries();
     keep_to_two_cpus();
     let (folder, network) = (tempfile::tempdir().unwrap(), Network::new("manual"));
     let names = [0, 1, 2].map(|at| format!("{} {}\n", address(at), HOSTS[at])).concat();
