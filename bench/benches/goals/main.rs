@@ -1,6 +1,6 @@
 //! The goals of RingMQ: each figure beside the least code that does the same work, in one run.
 //!
-//! `cargo bench -p ringmq-bench --bench goals -- NAME [--options]` measures a subject. Its sides
+//! `cargo bench -p ringmq-benchmarks --bench goals -- NAME [--options]` measures a subject. Its sides
 //! take turns, because a machine drifts by more than the difference that matters; a figure is the
 //! median of the rounds. Data lies in a temporary folder below `--dir`, which should be on the disk
 //! to measure.

@@ -117,7 +117,7 @@ pub const SUBJECTS: [Subject; 36] = [
 impl Subject {
     /// The arguments of cargo that measure it.
     pub fn arguments(&self) -> Vec<&'static str> {
-        let head = ["bench", "-p", "ringmq-bench", "--bench", "goals", "--", self.command];
+        let head = ["bench", "-p", "ringmq-benchmarks", "--bench", "goals", "--", self.command];
         head.into_iter().chain(self.options.iter().copied()).collect()
     }
 }

@@ -11,7 +11,7 @@ pub fn maven(project: &str, name: &str, flags: &[String]) -> anyhow::Result<Stri
     let mut maven = Command::new("mvn");
     maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]).args(flags);
     maven.arg(format!("-Dfolder={}", folder.display()));
-    maven.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(project));
+    maven.current_dir(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(project));
     ensure!(maven.status().context("starting mvn: install maven")?.success(), "mvn failed");
     Ok(format!("{0}/classes:{0}/lib/*", folder.display()))
 }

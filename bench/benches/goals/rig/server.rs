@@ -72,7 +72,7 @@ pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
             build.args(["-p", "ringmq-cli"]);
         }
         build.args(["--profile", "dist", "--target-dir"]).arg(target);
-        build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+        build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
         if !build.status().context("starting cargo")?.success() {
             bail!("the servers do not build");
         }

@@ -69,7 +69,8 @@ fn build(place: &Place, source: &str) -> anyhow::Result<Vec<u8>> {
     rustc.args(["--edition=2024", "--crate-type=cdylib", "--target=wasm32-unknown-unknown"]);
     rustc.args(["-Copt-level=3", "-Clto", "-Ccodegen-units=1", "-Cstrip=symbols"]);
     rustc.args(["-Clink-arg=-zstack-size=65536", "-o"]).arg(&module);
-    let built = rustc.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(source)).status();
+    let built =
+        rustc.arg(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(source)).status();
     ensure!(built.context("running rustc")?.success(), "{source} cannot be built");
     Ok(std::fs::read(module)?)
 }

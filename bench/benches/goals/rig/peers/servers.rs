@@ -83,7 +83,7 @@ fn build_nats_generator() -> anyhow::Result<String> {
     let program = concat!(env!("CARGO_TARGET_TMPDIR"), "/peers-nats");
     let mut go = Command::new("go");
     go.args(["build", "-buildvcs=false", "-o", program]).env("CGO_ENABLED", "0");
-    go.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/nats"));
+    go.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../peers/nats"));
     ensure!(go.status().context("starting go: install Go")?.success(), "go build failed");
     Ok(program.to_owned())
 }
@@ -100,7 +100,7 @@ fn build_iggy_generator() -> anyhow::Result<String> {
     let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/peers-iggy");
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--release", "--locked", "--target-dir", target]);
-    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/iggy"));
+    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../peers/iggy"));
     ensure!(cargo.status().context("starting cargo")?.success(), "cargo build failed");
     Ok(format!("{target}/release/peers-iggy"))
 }

@@ -1,7 +1,7 @@
 //! Counts the instructions of a gateway for each message of RocketMQ's Java client.
 //!
-//! `cargo bench -p ringmq-gateway --bench instructions --profile release` counts each path twice,
-//! once with double the requests. The difference is compared with `instructions.txt` beside this
+//! `cargo bench -p ringmq-benchmarks -F gateway --bench gateway --profile release` counts each path twice,
+//! once with double the requests. The difference is compared with `gateway.txt` beside this
 //! file, and fails if a path takes over a tenth more; `-- --write` writes a new file.
 //!
 //! The counted process has the gateway, and a client that repeats one frame. The broker is real, and
@@ -23,7 +23,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
+const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/gateway.txt");
 /// Requests of the shorter count.
 const REQUESTS: usize = 400;
 const BATCH: usize = 100;
