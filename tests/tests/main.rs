@@ -5,9 +5,9 @@
 mod access;
 mod cluster;
 mod consume;
+mod examples;
 mod gateway;
 mod operate;
 mod produce;
-mod project;
 mod replication;
 mod storage;

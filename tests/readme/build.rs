@@ -10,7 +10,7 @@ const REPLACEMENT: &str = "std::env::args().nth(1).expect(\"the name server's ad
 fn main() {
     let out = std::env::var_os("OUT_DIR").expect("cargo sets it");
     for (source, prefix, name) in
-        [("../README.md", "", "readme.rs"), ("../client/src/lib.rs", "//!", "crate.rs")]
+        [("../../README.md", "", "readme.rs"), ("../../client/src/lib.rs", "//!", "crate.rs")]
     {
         println!("cargo::rerun-if-changed={source}");
         let code = match std::fs::read_to_string(source) {

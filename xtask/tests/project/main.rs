@@ -1,0 +1,5 @@
+//! Rules for the files of the repository. They need no server.
+
+mod files;
+mod guarantees;
+mod imports;
