@@ -6,25 +6,16 @@
 //! is an ordinary client of the brokers. It keeps nothing on disk, so any number of them can run, and one
 //! can be replaced at any time. `docs/clients/rocketmq.md`, `docs/clients/mqtt.md` and `docs/clients/jms.md` say what works.
 //!
-//! | in `src/` | |
+//! | in `gateway/` | |
 //! |---|---|
-//! | `server.rs` | listeners and background tasks; it alone knows all protocols |
-//! | `rocketmq/`, `mqtt/`, `amqp/` | one protocol each, with its own state. None imports another |
-//! | `base/` | what they build on: the client of the cluster, users, sockets, TLS, metrics |
+//! | `src/server.rs` | listeners and background tasks; it alone knows all protocols |
+//! | `rocketmq/`, `mqtt/`, `amqp/` | one crate for each protocol, with its own state. None imports another |
+//! | `base/` | what they build on: settings, the client of the cluster, users, sockets, TLS, metrics |
+//! | `mirror/` | reads a RocketMQ cluster for `ringmq mirror`; no gateway links it |
 
-mod amqp;
-mod base;
-mod config;
-#[doc(hidden)]
-pub mod fuzzing;
-mod mqtt;
 pub mod program;
-mod rocketmq;
 mod server;
 
-pub use base::metrics::{METRICS, Metric};
-#[doc(hidden)]
-pub use base::{compacted, homes};
-pub use config::{Config, MqttOrder};
-pub use rocketmq::mirror;
+pub use ringmq_gateway_base::metrics::{METRICS, Metric};
+pub use ringmq_gateway_base::{Config, MqttOrder};
 pub use server::{Running, run, start};

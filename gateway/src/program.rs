@@ -1,8 +1,8 @@
 //! The program of a gateway. `ringmq-gateway` and `ringmq gateway` run it.
 
-use crate::base::Secrets;
 use crate::{Config, Running};
 use anyhow::Context;
+use ringmq_gateway_base::Secrets;
 use ringmq_service::program::{self, Server};
 use std::ffi::OsString;
 use std::process::ExitCode;

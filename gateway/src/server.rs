@@ -2,14 +2,12 @@
 //!
 //! Invariant: every task belongs to the running gateway, and ends with it.
 
-use crate::amqp::{self, Amqp};
-use crate::base::{Base, metrics, readiness, socket};
-use crate::config::Config;
-use crate::mqtt::{self, Mqtt};
-use crate::rocketmq::{Listening, RocketMq, grpc, register, remoting};
 use anyhow::Context;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use ringmq_gateway_amqp::{self as amqp, Amqp};
+use ringmq_gateway_base::{Base, Config, metrics, readiness, socket};
+use ringmq_gateway_mqtt::{self as mqtt, Mqtt};
+use ringmq_gateway_rocketmq::{self as rocketmq, Listening, RocketMq};
 use ringmq_service::settings::Config as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -106,10 +104,7 @@ impl Running {
         Box::pin(async move {
             let Protocols { base, mqtt, amqp, .. } = &self.protocols;
             base.stopping.send_replace(true);
-            tokio::join!(
-                mqtt.close(base.config.mqtt_drain_time, FAREWELL_LIMIT),
-                amqp.close(FAREWELL_LIMIT)
-            );
+            tokio::join!(mqtt::close(mqtt, FAREWELL_LIMIT), amqp::close(amqp, FAREWELL_LIMIT));
             self.tasks.shutdown().await;
             base.close(CLOSE_LIMIT).await
         })
@@ -145,7 +140,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         let protocols = Protocols {
             mqtt: Arc::new(Mqtt::new(Arc::clone(&base))?),
             amqp: Arc::new(Amqp::new(Arc::clone(&base))),
-            rocketmq: RocketMq::open(Arc::clone(&base), open).await?,
+            rocketmq: rocketmq::open(Arc::clone(&base), open).await?,
             base: Arc::clone(&base),
         };
         let mut listeners = vec![(listener, Port::Remoting(None))];
@@ -185,8 +180,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         tasks.spawn(look_after(protocols.clone()));
         protocols.rocketmq.spawn(&mut tasks);
         if mqtt_port.is_some() {
-            tasks.spawn(mqtt::watch_gateways(Arc::clone(&protocols.mqtt)));
-            tasks.spawn(mqtt::look_after(Arc::clone(&protocols.mqtt)));
+            mqtt::spawn(&protocols.mqtt, &mut tasks);
         }
         if base.config.access {
             let base = Arc::clone(&base);
@@ -200,7 +194,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             let base = Arc::clone(&base);
             tasks.spawn(async move {
                 tokio::select! {
-                    () = register::keep(Arc::clone(&base), address) => {}
+                    () = rocketmq::keep_registered(Arc::clone(&base), address) => {}
                     () = base.stops() => {}
                 }
             });
@@ -283,12 +277,11 @@ async fn serve(protocols: Protocols, stream: TcpStream, port: Port, _place: Owne
         Port::Mqtt { .. } => |figures| &figures.mqtt,
         Port::Amqp { .. } => |figures| &figures.amqp,
     });
-    // Boxed, or a silent device would take as much memory as the largest protocol needs.
     let served = match port {
-        Port::Remoting(broker) => remoting::serve(rocketmq, stream, broker).boxed(),
-        Port::Grpc => grpc::serve(rocketmq, stream).boxed(),
-        Port::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls).boxed(),
-        Port::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls).boxed(),
+        Port::Remoting(broker) => rocketmq::serve_remoting(rocketmq, stream, broker),
+        Port::Grpc => rocketmq::serve_grpc(rocketmq, stream),
+        Port::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls),
+        Port::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls),
     };
     match base.figures.stalls.watch(served).await {
         Ok(()) => tracing::debug!(peer, "connection closed"),
@@ -311,7 +304,7 @@ async fn look_after(Protocols { base, rocketmq, amqp, .. }: Protocols) {
     loop {
         tokio::time::sleep(LOOK).await;
         base.agents.expire(base.config.client_expiry).await;
-        rocketmq.look_after().await;
+        rocketmq::expire(&rocketmq).await;
         if base.config.amqp_port.is_some() {
             finish_transactions(&amqp).await;
         }

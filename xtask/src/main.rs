@@ -21,7 +21,7 @@ Usage: cargo xtask <task>
   prove --minutes N [--seed FIRST]
                    fresh seeds of both simulations, and of real processes under pairs of
                    faults; prints a command that replays each failure
-  codegen          makes the committed code from schema/fbs and gateway/proto again (needs
+  codegen          makes the committed code from schema/fbs and gateway/rocketmq/proto again (needs
                    flatc 25.x)
   dev [ARG...]     name server and broker that stay up, data in ./ringmq-data
   dist             a tarball of stripped programs with checksums, in target/dist; with

@@ -1,4 +1,4 @@
 //! AMQP: everything that a client may send.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| ringmq_gateway::fuzzing::converse_amqp(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| ringmq_gateway_amqp::fuzzing::converse_amqp(bytes));

@@ -5,7 +5,7 @@
 use super::gateway_site;
 use crate::access::users::{Guarded, password};
 use ringmq::{ConsumeFrom, Filter, Message};
-use ringmq_gateway::compacted::Table;
+use ringmq_gateway_base::compacted::Table;
 use ringmq_schema::names::AMQP_COMMIT_TOPIC;
 use ringmq_tests::amqp::{ACCEPTED, Amqp, REJECTED, RELEASED, Value, list, symbol, text};
 use ringmq_tests::remoting::gateway;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use ringmq::Client;
-use ringmq_gateway::compacted::Table;
+use ringmq_gateway_base::compacted::Table;
 use ringmq_tests::runtime::Runtime;
 use ringmq_tests::server::PATIENCE;
 use ringmq_tests::site::Site;

@@ -12,11 +12,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// A message for topic T, as Java's client 5.3.3 sent it.
-const SEND: &[u8] = include_bytes!("../../../gateway/tests/frames/send-5.3.3.bin");
+const SEND: &[u8] = include_bytes!("../../../gateway/rocketmq/tests/frames/send-5.3.3.bin");
 /// The same in its binary encoding.
-const SEND_BINARY: &[u8] = include_bytes!("../../../gateway/tests/frames/send-5.3.3-binary.bin");
+const SEND_BINARY: &[u8] =
+    include_bytes!("../../../gateway/rocketmq/tests/frames/send-5.3.3-binary.bin");
 /// The heartbeat of a producer.
-const HEARTBEAT: &[u8] = include_bytes!("../../../gateway/tests/frames/heartbeat-4.9.8.bin");
+const HEARTBEAT: &[u8] =
+    include_bytes!("../../../gateway/rocketmq/tests/frames/heartbeat-4.9.8.bin");
 
 const SEND_MESSAGE: i64 = 10;
 const SEND_MESSAGE_V2: i64 = 310;

@@ -93,7 +93,7 @@ fn circle(imports: &Imports, start: &str) -> Option<String> {
 #[test]
 fn no_import_leads_in_a_circle_from_folder_to_folder() {
     let mut circles = Vec::new();
-    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src", "gateway/src"] {
+    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src"] {
         let imports = imports(crate_folder);
         let count: usize = imports.values().map(BTreeMap::len).sum();
         assert!(count > 10, "{crate_folder} has {count} imports");
@@ -105,11 +105,12 @@ fn no_import_leads_in_a_circle_from_folder_to_folder() {
 
 #[test]
 fn the_protocols_of_the_gateway_know_only_their_base() {
-    let imports = imports("gateway/src");
-    for module in ["base", "rocketmq", "mqtt", "amqp"] {
-        let is_other = |(other, _): &(&String, &String)| !["base", "config"].contains(&&other[..]);
-        let others: Vec<_> = imports[module].iter().filter(is_other).collect();
-        assert!(others.is_empty(), "{module} imports {others:?}");
+    let gateway = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway");
+    for protocol in ["rocketmq", "mqtt", "amqp"] {
+        let manifest = std::fs::read_to_string(gateway.join(protocol).join("Cargo.toml")).unwrap();
+        let used: Vec<_> =
+            manifest.lines().filter(|line| line.starts_with("ringmq-gateway")).collect();
+        assert_eq!(used, ["ringmq-gateway-base.workspace = true"], "{protocol}");
     }
 }
 

@@ -4,7 +4,7 @@ mod forget;
 mod moves;
 
 use ringmq::{Admin, BrokerStatus, ErrorKind, ShardStatus, SlaveStatus};
-use ringmq_gateway::homes;
+use ringmq_gateway_base::homes;
 use ringmq_inspect::cluster::{Health, NoResponse, Offline, Probe, Replication};
 use ringmq_inspect::findings::{self, Finding, Kind};
 use ringmq_inspect::text::quoted;

@@ -1,7 +1,7 @@
 //! AMQP frames, values and message sections, up to the messages that are stored for them.
 
 use super::{Shape, each, name, with_u32_length};
-use ringmq_gateway::fuzzing::read_amqp;
+use ringmq_gateway_amqp::fuzzing::read_amqp;
 
 const NULL: &[u8] = &[0x40];
 const TRUE: &[u8] = &[0x41];

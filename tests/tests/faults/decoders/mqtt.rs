@@ -1,7 +1,7 @@
 //! MQTT packets, up to the messages that are stored for them.
 
 use super::{Shape, each, name, with_u16_length as string, with_varint_length};
-use ringmq_gateway::fuzzing::read_mqtt;
+use ringmq_gateway_mqtt::fuzzing::read_mqtt;
 
 /// Ten times as many user properties are still allowed.
 const ALLOWED: usize = 12;

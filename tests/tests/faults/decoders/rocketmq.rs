@@ -1,7 +1,8 @@
 //! RocketMQ's remoting frames, the stored messages that `ringmq mirror` reads, and gRPC messages.
 
 use super::{Shape, each, name, with_u16_length, with_u32_length, with_varint_length};
-use ringmq_gateway::fuzzing::{read_frames, read_grpc, read_messages};
+use ringmq_gateway_mirror::fuzzing::read_messages;
+use ringmq_gateway_rocketmq::fuzzing::{read_frames, read_grpc};
 use serde_json::json;
 
 const JSON: u8 = 0;

@@ -2,7 +2,7 @@
 
 use super::mqtt::{connect, messages, publish};
 use super::{Shape, each, name, with_u16_length};
-use ringmq_gateway::fuzzing::read_websocket;
+use ringmq_gateway_mqtt::fuzzing::read_websocket;
 
 const FINAL: u8 = 0x80;
 const BINARY: u8 = 2;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use ringmq::{Admin, BrokerStatus, ErrorKind, TopicRoute};
-use ringmq_gateway::homes;
+use ringmq_gateway_base::homes;
 use ringmq_inspect::cluster::Roster;
 
 use super::super::fixed;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmq_gateway::mirror::{Comparison, Finding, GroupComparison, Mirror, Step, TopicComparison};
+use ringmq_gateway_mirror::{Comparison, Finding, GroupComparison, Mirror, Step, TopicComparison};
 use serde_json::{Value, json};
 
 use super::connect;

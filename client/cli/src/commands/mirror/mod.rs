@@ -5,7 +5,7 @@ mod check;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmq_gateway::mirror::{Board, Mirror, Progress, Source};
+use ringmq_gateway_mirror::{Board, Mirror, Progress, Source};
 use ringmq_service::MetricsToken;
 use ringmq_tls::{Connector, files};
 use serde::Serialize;

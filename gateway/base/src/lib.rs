@@ -1,0 +1,44 @@
+//! What every protocol of the gateway builds on. It knows none of them.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
+//! | | |
+//! |---|---|
+//! | `config/` | the settings of all protocols |
+//! | `cluster.rs` | the client of the cluster, and the signal to stop |
+//! | `users.rs`, `passwords.rs` | who a client is, and how its requests get to brokers with the rights of that user |
+//! | `accounts.rs`, `login.rs` | the users of the cluster; a connection that ends with its user, and its quotas |
+//! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
+//! | `compacted.rs`, `homes.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
+//! | `kv_config.rs` | a few values that all brokers have |
+//! | `invisible.rs`, `corrupt.rs` | messages that are with a client, and those that cannot be read |
+//! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
+//! | `expressions.rs` | names in the SQL expressions of other systems |
+//! | `time.rs` | times in milliseconds since 1970 |
+//! | `listing.rs`, `metrics.rs`, `readiness.rs` | what operators see: clients, metrics and health |
+
+#![allow(missing_docs)] // Items are public only for the protocols: a name often says enough.
+
+pub mod accounts;
+mod cluster;
+pub mod compacted;
+mod config;
+pub mod corrupt;
+pub mod expressions;
+pub mod homes;
+pub mod invisible;
+pub mod kv_config;
+pub mod listing;
+pub mod login;
+pub mod metrics;
+pub mod passwords;
+pub mod readiness;
+pub mod seek;
+pub mod socket;
+pub mod stalls;
+pub mod time;
+pub mod tls;
+pub mod users;
+
+pub use cluster::{Base, NAME, Secrets};
+pub use config::{Config, MqttOrder};

@@ -1,0 +1,233 @@
+//! Figures of a gateway, and the listener for metrics and health checks.
+
+use super::Base;
+use super::readiness::Readiness;
+use super::stalls::Stalls;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use ringmq_service::http::{self, Report};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+/// What is counted since the gateway started.
+#[derive(Debug, Default)]
+pub struct Figures {
+    /// Open connections, of each protocol.
+    pub remoting: AtomicU64,
+    pub grpc: AtomicU64,
+    pub mqtt: AtomicU64,
+    pub amqp: AtomicU64,
+    /// Messages of MQTT clients that were stored.
+    pub mqtt_in: AtomicU64,
+    /// And those that were not.
+    pub mqtt_refused: AtomicU64,
+    /// Messages sent to MQTT clients.
+    pub mqtt_out: AtomicU64,
+    /// Messages that a client did not get.
+    pub mqtt_dropped: AtomicU64,
+    /// Messages that were read from the log for clients that resumed a session or lagged.
+    pub mqtt_reread: AtomicU64,
+    /// Messages that have no name for MQTT clients.
+    pub mqtt_unnamed: AtomicU64,
+    /// Sessions of MQTT clients that continued on a new connection.
+    pub mqtt_resumed: AtomicU64,
+    /// Messages of AMQP clients that were stored.
+    pub amqp_in: AtomicU64,
+    /// And those that were not.
+    pub amqp_refused: AtomicU64,
+    /// Messages sent to AMQP clients.
+    pub amqp_out: AtomicU64,
+    /// When the certificate expires, in seconds since 1970.
+    certificate_expiry: AtomicU64,
+    pub stalls: Stalls,
+}
+
+/// Counts a connection for as long as it exists.
+pub struct Counted(Arc<Figures>, fn(&Figures) -> &AtomicU64);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        (self.1)(&self.0).fetch_sub(1, Relaxed);
+    }
+}
+
+impl Figures {
+    /// Counts a connection in one of the gauges.
+    pub fn count(self: &Arc<Self>, of: fn(&Figures) -> &AtomicU64) -> Counted {
+        of(self).fetch_add(1, Relaxed);
+        Counted(Arc::clone(self), of)
+    }
+}
+
+/// Numbers, with the protocol that each is about.
+type Values = Vec<(Option<&'static str>, u64)>;
+
+/// A metric of gateways.
+pub struct Metric {
+    /// Its name, without the ending of counters.
+    pub name: &'static str,
+    /// What it is.
+    pub help: &'static str,
+    /// Whether it only grows.
+    pub is_counter: bool,
+    /// Its value, or one for each protocol.
+    values: fn(&Figures) -> Values,
+}
+
+impl fmt::Debug for Metric {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// All metrics of gateways.
+pub const METRICS: &[Metric] = &[
+    Metric {
+        name: "ringmq_gateway_connections",
+        help: "Open client connections; the protocol label is remoting, grpc, mqtt or amqp.",
+        is_counter: false,
+        values: |figures| {
+            let Figures { remoting, grpc, mqtt, amqp, .. } = figures;
+            let all = [("remoting", remoting), ("grpc", grpc), ("mqtt", mqtt), ("amqp", amqp)];
+            all.map(|(protocol, count)| (Some(protocol), count.load(Relaxed))).to_vec()
+        },
+    },
+    Metric {
+        name: "ringmq_certificate_expiry_seconds",
+        help: "Expiry time of tls_certificate as a Unix timestamp; 0 if there is none.",
+        is_counter: false,
+        values: |figures| vec![(None, figures.certificate_expiry.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_longest_stall_microseconds",
+        help: "Longest time for which a connection or a request held a thread of the runtime, in the \
+               last one to two minutes. Other clients wait meanwhile.",
+        is_counter: false,
+        values: |figures| vec![(None, figures.stalls.longest(Instant::now()).as_micros() as u64)],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_in",
+        help: "Messages from MQTT clients that were stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_in.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_refused",
+        help: "Messages from MQTT clients that were rejected or could not be stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_refused.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_out",
+        help: "Messages sent to MQTT clients.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_out.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_dropped",
+        help: "Messages not delivered to an MQTT client: expired, too large for the client, with \
+               a control character in the topic, or QoS 0 while the client was lagging.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_dropped.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_reread",
+        help: "Messages read from the log for MQTT clients that resumed a session or were lagging.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_reread.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_messages_unnamed",
+        help: "Messages not visible to MQTT clients because their tag does not match mqtt_topics.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_unnamed.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_mqtt_sessions_resumed",
+        help: "MQTT sessions resumed on a new connection.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.mqtt_resumed.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_amqp_messages_in",
+        help: "Messages from AMQP clients that were stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.amqp_in.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_amqp_messages_refused",
+        help: "Messages from AMQP clients that were rejected or could not be stored.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.amqp_refused.load(Relaxed))],
+    },
+    Metric {
+        name: "ringmq_gateway_amqp_messages_out",
+        help: "Messages sent to AMQP clients.",
+        is_counter: true,
+        values: |figures| vec![(None, figures.amqp_out.load(Relaxed))],
+    },
+];
+
+#[derive(Debug)]
+struct All(Arc<Figures>);
+
+impl Collector for All {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        for Metric { name, help, is_counter, values } in METRICS {
+            let kind = if *is_counter { MetricType::Counter } else { MetricType::Gauge };
+            let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
+            for (protocol, value) in values(&self.0) {
+                let Some(protocol) = protocol else {
+                    match is_counter {
+                        true => ConstCounter::new(value).encode(metric)?,
+                        false => ConstGauge::new(value as i64).encode(metric)?,
+                    }
+                    break;
+                };
+                let labels = [("protocol", protocol)];
+                ConstGauge::new(value as i64).encode(metric.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+struct GatewayReport {
+    base: Arc<Base>,
+    readiness: watch::Receiver<Readiness>,
+}
+
+impl Report for GatewayReport {
+    fn metrics(&self) -> Result<String, fmt::Error> {
+        let figures = Arc::clone(&self.base.figures);
+        let expiry = self.base.tls.given().map_or(0, |tls| tls.expiry());
+        figures.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(All(figures)));
+        encode(&mut text, &registry).map(|()| text)
+    }
+
+    fn readiness(&self) -> Result<String, String> {
+        if self.base.is_stopping() {
+            return Err("stopping".to_owned());
+        }
+        self.readiness.borrow().clone().map(|()| "ready".to_owned())
+    }
+}
+
+/// Serves `/metrics`, `/healthz` and `/readyz` until the task is ended.
+pub async fn serve(listener: TcpListener, base: Arc<Base>, readiness: watch::Receiver<Readiness>) {
+    let tls = base.tls.given().filter(|_| base.config.tls_required).cloned();
+    let token = base.metrics_token;
+    http::serve(listener, tls, token, Arc::new(GatewayReport { base, readiness })).await;
+}

@@ -1,0 +1,122 @@
+//! Keeps requests from holding the threads of the runtime, and measures how long they do.
+
+use std::future::poll_fn;
+use std::num::NonZero;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
+
+/// Packing, unpacking or parsing more than this takes too long for a thread of the runtime.
+pub const LARGE_BYTES: usize = 64 << 10;
+/// A stall is reported for one or two such periods.
+const PERIOD: Duration = Duration::from_secs(60);
+/// The low bits of an entry are µs, and the others the number of its period.
+const MICROS_BITS: u32 = 36;
+
+/// The longest times for which a task held its thread, and the turns of large work.
+#[derive(Debug)]
+pub struct Stalls {
+    begun: Instant,
+    /// Of even and odd periods.
+    longest: [AtomicU64; 2],
+    turns: Semaphore,
+}
+
+impl Default for Stalls {
+    fn default() -> Stalls {
+        let turns = Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get));
+        Stalls { begun: Instant::now(), longest: Default::default(), turns }
+    }
+}
+
+thread_local! {
+    /// The task that this thread polls has handed the runtime's work to another thread.
+    static IS_ASIDE: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+impl Stalls {
+    /// Runs a task, and notes how long it holds its thread at a time.
+    pub async fn watch<T>(&self, task: impl Future<Output = T> + Unpin) -> T {
+        let mut task = pin!(task);
+        poll_fn(|context| {
+            let begun = Instant::now();
+            let polled = task.as_mut().poll(context);
+            if !IS_ASIDE.take() {
+                self.note(begun, begun.elapsed());
+            }
+            polled
+        })
+        .await
+    }
+
+    /// Does large work on a thread that the runtime does not miss, as many at a time as there are CPUs.
+    /// The turn ends when the work first waits.
+    pub async fn aside<T>(&self, is_large: bool, work: impl Future<Output = T> + Unpin) -> T {
+        if !is_large || Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
+            return work.await;
+        }
+        let (mut turn, mut work) = (self.turns.acquire().await.ok(), pin!(work));
+        poll_fn(|context| {
+            IS_ASIDE.set(true);
+            let polled = tokio::task::block_in_place(|| work.as_mut().poll(context));
+            drop(turn.take());
+            polled
+        })
+        .await
+    }
+
+    fn period(&self, at: Instant) -> u64 {
+        at.saturating_duration_since(self.begun).as_secs() / PERIOD.as_secs()
+    }
+
+    fn note(&self, at: Instant, took: Duration) {
+        let period = self.period(at);
+        let micros = (took.as_micros() as u64).min((1 << MICROS_BITS) - 1);
+        let (longest, entry) = (&self.longest[period as usize % 2], period << MICROS_BITS | micros);
+        // Most polls write nothing, so threads share the cache line.
+        if longest.load(Relaxed) < entry {
+            longest.fetch_max(entry, Relaxed);
+        }
+    }
+
+    /// The longest stall of this period and the one before.
+    pub fn longest(&self, now: Instant) -> Duration {
+        let entries = self.longest.iter().map(|entry| entry.load(Relaxed));
+        let recent = entries.filter(|entry| (entry >> MICROS_BITS) + 1 >= self.period(now));
+        Duration::from_micros(recent.map(|entry| entry % (1 << MICROS_BITS)).max().unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_is_reported_until_the_next_period_is_over() {
+        let stalls = Stalls::default();
+        let (at, ms) = (|periods| stalls.begun + PERIOD * periods, Duration::from_millis);
+        stalls.note(at(0), ms(30));
+        stalls.note(at(0), ms(5));
+        stalls.note(at(1), ms(7));
+        assert_eq!([1, 2, 3].map(|now| stalls.longest(at(now))), [ms(30), ms(7), ms(0)]);
+        stalls.note(at(2), ms(1));
+        assert_eq!(stalls.longest(at(2)), ms(7));
+    }
+
+    #[test]
+    fn large_work_lets_other_tasks_run() {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let large = runtime.spawn(async {
+            let (done, is_done) = std::sync::mpsc::channel();
+            let work = async move {
+                tokio::spawn(async move { done.send(()).unwrap() });
+                is_done.recv_timeout(Duration::from_secs(60))
+            };
+            Stalls::default().aside(true, pin!(work)).await
+        });
+        assert_eq!(runtime.block_on(large).unwrap(), Ok(()));
+    }
+}

@@ -1,0 +1,138 @@
+//! Compares the messages of a source queue with their copies, one by one and in order.
+
+use super::super::context::Context;
+use super::super::copies::{self, PAGE};
+use super::super::ledger::Assignment;
+use super::super::records::Original;
+use super::super::requests::MOST;
+use ringmq::{Queue, Record};
+use ringmq_gateway_rocketmq::codec::properties::SHARDING_KEY;
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// Messages with something wrong: how many, and the source offset of the first.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Wrong {
+    pub(super) count: u64,
+    pub(super) first: u64,
+}
+
+impl Wrong {
+    fn add(&mut self, offset: u64) {
+        self.first = if self.count == 0 { offset } else { self.first };
+        self.count += 1;
+    }
+}
+
+/// How far a queue has been compared. Each round continues where the last one ended.
+#[derive(Debug, Default)]
+pub(super) struct Compared {
+    /// The offsets that the source has, and its end when the check began.
+    pub(super) bounds: Range<u64>,
+    pub(super) goal: Option<u64>,
+    /// The next source offset to compare, and the next offset here to read.
+    pub(super) next: u64,
+    next_here: u64,
+    copies: VecDeque<Record>,
+    /// The offset here behind the last copy that was compared.
+    pub(super) copies_end: u64,
+    /// The queue here has lost messages from its beginning.
+    pub(super) has_expired: bool,
+    /// The ranges of orphans that were known.
+    orphans: usize,
+    pub(super) equal: u64,
+    pub(super) different: Wrong,
+    pub(super) missing: Wrong,
+    /// Copies that have expired here, and those that are there twice.
+    pub(super) expired: u64,
+    pub(super) repeated: u64,
+    /// Messages that producers have sent since the check began.
+    pub(super) arrivals: u64,
+    pub(super) has_sharding_keys: bool,
+}
+
+impl Compared {
+    pub(super) async fn advance(
+        &mut self,
+        cx: &Context,
+        from: &Queue,
+        to: Option<&Assignment>,
+    ) -> anyhow::Result<()> {
+        let link = cx.link(&from.broker).await?;
+        if let Some(orphans) = to.map(|to| to.orphans.len()).filter(|it| *it != self.orphans) {
+            // The mirror has found that the source has other messages at offsets that may have been compared.
+            *self = Compared { orphans, goal: self.goal, ..Compared::default() };
+        }
+        self.bounds = link.bounds(from).await?;
+        let goal = *self.goal.get_or_insert(self.bounds.end);
+        self.next = self.next.max(self.bounds.start);
+        let Some(to) = to else { return Ok(()) };
+        while self.next < self.bounds.end {
+            let pulled = link.pull(from, self.next, MOST, false).await?;
+            anyhow::ensure!(
+                pulled.next > self.next,
+                "{from} of the source cannot be read at offset {}",
+                self.next
+            );
+            for original in &pulled.originals {
+                if !self.compare(cx, (from, to), original).await? {
+                    return Ok(());
+                }
+                self.next = original.offset + 1;
+                self.arrivals += u64::from(original.offset >= goal && !original.was_held());
+                self.has_sharding_keys |= original.property(SHARDING_KEY).is_some();
+            }
+            self.next = pulled.next;
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if the copy is still to come.
+    async fn compare(
+        &mut self,
+        cx: &Context,
+        (from, to): (&Queue, &Assignment),
+        original: &Original,
+    ) -> anyhow::Result<bool> {
+        if to.skipped.contains(&original.offset) {
+            return Ok(true);
+        }
+        let name = copies::name(from);
+        loop {
+            let Some(copy) = self.copies.front() else {
+                let at = self.next_here.max(to.floor);
+                let pulled = cx.admin.pull(&to.queue(from), at, PAGE as usize).await?;
+                self.has_expired |= pulled.min_offset > at;
+                if pulled.next_offset <= at {
+                    return Ok(false);
+                }
+                (self.copies, self.next_here) = (pulled.records.into(), pulled.next_offset);
+                continue;
+            };
+            match copies::own(copy, &name, to).map(|mark| mark.offset) {
+                Some(offset) if offset > original.offset => {
+                    if self.has_expired {
+                        self.expired += 1
+                    } else {
+                        self.missing.add(original.offset)
+                    }
+                    return Ok(true);
+                }
+                Some(offset) if offset == original.offset => {
+                    if original.is(copy) {
+                        self.equal += 1
+                    } else {
+                        self.different.add(offset)
+                    }
+                    (self.has_expired, self.copies_end) = (false, copy.offset() + 1);
+                    self.copies.pop_front();
+                    return Ok(true);
+                }
+                // Before the first match, these are copies of messages that the source has deleted.
+                Some(_) => self.repeated += u64::from(self.equal > 0),
+                None => {}
+            }
+            self.copies.pop_front();
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Moves a RocketMQ cluster to this one while both are in use: topics, messages, groups with their offsets,
+//! delayed messages, retries and dead letters.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
+//! Invariants:
+//! - the copies of a source queue are in one queue, in their order;
+//! - each copy names its original, so the copies themselves say where the next run continues: none is
+//!   missing and none is there twice, however a run ended;
+//! - a broker of the source that cannot be asked holds up no other, and counts as unknown, never as empty.
+//!
+//! | | |
+//! |---|---|
+//! | `source`, `requests`, `gather`, `records`, `cluster`, `waiting`, `failures` | read the source |
+//! | `ledger`, `copies`, `targets` | read what has been copied |
+//! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
+//! | `check` | compares both clusters |
+
+mod check;
+mod cluster;
+mod context;
+mod copies;
+mod copying;
+mod delayed;
+mod errors;
+mod failures;
+pub mod fuzzing;
+mod gather;
+mod groups;
+mod handover;
+mod ledger;
+mod progress;
+mod records;
+mod requests;
+mod source;
+mod targets;
+mod tasks;
+mod topics;
+mod waiting;
+
+pub use check::{Comparison, Finding, GroupComparison, Step, TopicComparison};
+pub use progress::{Board, Progress};
+pub use source::Source;
+
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use ringmq::Client;
+use std::time::Duration;
+
+/// What is copied, and how.
+#[derive(Debug, Clone)]
+pub struct Mirror {
+    /// The RocketMQ cluster.
+    pub source: Source,
+    /// Which topics; empty: all but those that RocketMQ keeps for itself.
+    pub topics: Vec<String>,
+    /// Brokers that were removed from the source for good.
+    pub removed_brokers: Vec<String>,
+    /// Ends when everything is copied that was there at the start.
+    pub until_end: bool,
+    /// Skips messages that are beyond the limits of this cluster, instead of ending at them.
+    pub skip_invalid: bool,
+    /// Ends when an error that may pass has lasted this long.
+    pub max_outage: Option<Duration>,
+    /// The retries of a group are copied after it has had no consumer in the source for this long, even if it
+    /// has none here.
+    pub idle_group: Duration,
+}
+
+impl Mirror {
+    /// Copies to the cluster of `client`. Without `until_end` this returns only if something is wrong that does
+    /// not pass by itself.
+    pub fn run<'a>(
+        &'a self,
+        client: &'a Client,
+        board: &'a Board,
+    ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+        tasks::run(self, client, board).boxed_local()
+    }
+
+    /// Compares both clusters until it is safe to take the step, or `wait` is over. Changes nothing.
+    pub fn check<'a>(
+        &'a self,
+        client: &'a Client,
+        step: Step,
+        wait: Duration,
+    ) -> LocalBoxFuture<'a, anyhow::Result<Comparison>> {
+        check::run(self, client, step, wait).boxed_local()
+    }
+}

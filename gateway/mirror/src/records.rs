@@ -1,0 +1,175 @@
+//! Messages as RocketMQ stores them, read back: the reverse of `codec/stored.rs`.
+//!
+//! Invariant: whatever arrives, it is read within its bounds, or refused.
+
+use bytes::{Buf, Bytes};
+use ringmq::gateway::lenient;
+use ringmq::{Flush, Message, Queue, Record};
+use ringmq_gateway_rocketmq::codec::compressed::unpack;
+use ringmq_gateway_rocketmq::codec::properties as names;
+use ringmq_gateway_rocketmq::codec::stored::MIRRORED;
+use std::borrow::Cow;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Begins a record, by the size of the topic's length.
+const MAGIC: u32 = 0xDAA3_20A7;
+const MAGIC_LONG_TOPIC: u32 = 0xDAA3_20AB;
+/// The host of the producer, or of the broker, is an IPv6 address.
+const BORN_IPV6: i32 = 16;
+const STORE_IPV6: i32 = 32;
+
+/// Properties of a message that RocketMQ holds back: where it goes, and when a timer is due.
+pub(super) const REAL_TOPIC: &str = "REAL_TOPIC";
+pub(super) const REAL_QUEUE: &str = "REAL_QID";
+pub(super) const TIMER_OUT_MS: &str = "TIMER_OUT_MS";
+
+/// A message as it is in the source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Original {
+    pub(super) queue: u32,
+    pub(super) offset: u64,
+    flag: i32,
+    flags: i32,
+    born_ms: i64,
+    born_host: SocketAddr,
+    pub(super) stored_ms: u64,
+    /// How often it was delivered before.
+    pub(super) attempts: u32,
+    pub(super) body: Bytes,
+    pub(super) topic: String,
+    properties: String,
+}
+
+/// Takes the next record. `None`: there is none.
+pub(crate) fn take(input: &mut Bytes) -> Result<Option<Original>, String> {
+    if input.is_empty() {
+        return Ok(None);
+    }
+    let cut = || "a record is cut off".to_owned();
+    let size = (&input[..]).try_get_u32().map_err(|_| cut())? as usize;
+    if size < 8 || size > input.len() {
+        return Err(format!("a record of {size} bytes, where {} are left", input.len()));
+    }
+    let mut record = input.split_to(size);
+    record.advance(4);
+    read(&mut record).ok_or_else(cut)?.map(Some)
+}
+
+/// `None`: it is shorter than it says.
+fn read(record: &mut Bytes) -> Option<Result<Original, String>> {
+    let magic = record.try_get_u32().ok()?;
+    if ![MAGIC, MAGIC_LONG_TOPIC].contains(&magic) {
+        return Some(Err(format!("a record begins with {magic:08X}, which is unknown")));
+    }
+    let _crc = record.try_get_u32().ok()?;
+    let queue = record.try_get_u32().ok()?;
+    let flag = record.try_get_i32().ok()?;
+    let offset = record.try_get_u64().ok()?;
+    let _position = record.try_get_u64().ok()?;
+    let flags = record.try_get_i32().ok()?;
+    let born_ms = record.try_get_i64().ok()?;
+    let born_host = host(record, flags & BORN_IPV6 != 0)?;
+    let stored_ms = record.try_get_i64().ok()?.max(0).unsigned_abs();
+    host(record, flags & STORE_IPV6 != 0)?;
+    let (attempts, _prepared) = (record.try_get_u32().ok()?, record.try_get_u64().ok()?);
+    let length = record.try_get_u32().ok()?;
+    let body = part(record, length as usize)?;
+    let length = match magic {
+        MAGIC => record.try_get_u8().ok()?.into(),
+        _ => record.try_get_u16().ok()?,
+    };
+    let topic = part(record, length.into())?;
+    let length = record.try_get_u16().ok()?;
+    let properties = part(record, length.into())?;
+    let text = |bytes: Bytes| String::from_utf8(bytes.into());
+    let (Ok(topic), Ok(properties)) = (text(topic), text(properties)) else {
+        return Some(Err(format!(
+            "message {offset} of queue {queue} has text that is not valid UTF-8"
+        )));
+    };
+    Some(Ok(Original {
+        queue,
+        offset,
+        flag,
+        flags,
+        born_ms,
+        born_host,
+        stored_ms,
+        attempts,
+        body,
+        topic,
+        properties,
+    }))
+}
+
+fn part(record: &mut Bytes, length: usize) -> Option<Bytes> {
+    (length <= record.len()).then(|| record.split_to(length))
+}
+
+fn host(record: &mut Bytes, is_ipv6: bool) -> Option<SocketAddr> {
+    let ip: IpAddr = if is_ipv6 {
+        Ipv6Addr::from(record.try_get_u128().ok()?).into()
+    } else {
+        Ipv4Addr::from(record.try_get_u32().ok()?).into()
+    };
+    Some(SocketAddr::new(ip, record.try_get_u32().ok()? as u16))
+}
+
+impl Original {
+    /// About as much as it takes in a batch.
+    pub(super) fn bytes(&self) -> usize {
+        self.body.len() + self.properties.len() + 256
+    }
+
+    /// RocketMQ appends the properties of a batch to those of each message, and its consumers take the last
+    /// value. So all messages of a batch can have one ID.
+    pub(super) fn property(&self, name: &str) -> Option<&str> {
+        names::read(&self.properties).filter(|(key, _)| *key == name).last().map(|(_, value)| value)
+    }
+
+    /// Tells apart messages with one ID, and stays the same when RocketMQ moves the message.
+    pub(super) fn checksum(&self) -> u32 {
+        crc32fast::hash(&self.body)
+    }
+
+    /// Its ID. If its producer set none, one that stays the same when RocketMQ moves the message.
+    pub(super) fn id(&self) -> Cow<'_, str> {
+        let made = || format!("{:016X}{:08X}", self.born_ms, self.checksum()).into();
+        self.property(names::UNIQ_KEY).map_or_else(made, Cow::from)
+    }
+
+    /// Whether RocketMQ has held it back before it got into its queue: it was delayed or transactional.
+    pub(super) fn was_held(&self) -> bool {
+        self.properties.contains(REAL_TOPIC) || self.properties.contains(TIMER_OUT_MS)
+    }
+
+    /// Whether a record has its ID and its body.
+    pub(super) fn is(&self, record: &Record) -> bool {
+        self.property(names::UNIQ_KEY).is_none_or(|id| record.id() == id)
+            && unpack(self.flags, self.body.clone()).is_ok_and(|body| body == record.body())
+    }
+
+    /// The same message for a queue of this cluster, without a delay and without these properties.
+    pub(super) fn copy(&self, to: &Queue, without: &[&str]) -> Result<Message, String> {
+        let body = unpack(self.flags, self.body.clone())?;
+        let born = UNIX_EPOCH + Duration::from_millis(self.born_ms.max(0) as u64);
+        let mut message = lenient(Message::new(to.topic.clone(), body))
+            .queue(to.clone())
+            .flag(self.flag)
+            .born(born)
+            .born_host(self.born_host.to_string());
+        if self.property(names::UNIQ_KEY).is_none() {
+            message = message.id(self.id());
+        }
+        // With `WAIT`, a copy could be acknowledged before it is durable.
+        let is_kept = |key: &str| key != names::WAIT && key != MIRRORED && !without.contains(&key);
+        for (key, value) in names::read(&self.properties).filter(|(key, _)| is_kept(key)) {
+            message = names::add(message, key, value);
+        }
+        Ok(message.flush(Flush::Sync))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

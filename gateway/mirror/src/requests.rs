@@ -1,0 +1,234 @@
+//! What the mirror asks a broker of RocketMQ. None of it changes a message or an offset there.
+
+use super::records::{self, Original};
+use super::source::Link;
+use anyhow::{Context, anyhow};
+use ringmq::Queue;
+use ringmq_gateway_rocketmq::codec::codes::{answer, request};
+use ringmq_gateway_rocketmq::codec::fields::Fields;
+use ringmq_gateway_rocketmq::codec::frame::Frame;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Flags of a pull: it may wait for messages, and says which ones it wants.
+const MAY_WAIT: u32 = 2;
+const HAS_FILTER: u32 = 4;
+/// Longest wait for new messages.
+const WAIT_MS: u64 = 15_000;
+/// Messages of one pull. RocketMQ returns at most 32 unless it is set otherwise.
+pub(super) const MOST: u32 = 1024;
+
+/// The response to a pull.
+#[derive(Debug)]
+pub(super) struct Pulled {
+    pub(super) originals: Vec<Original>,
+    pub(super) next: u64,
+    pub(super) max: u64,
+}
+
+/// The committed offsets on one broker: by `topic@group`, by queue.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Offsets {
+    offset_table: BTreeMap<String, BTreeMap<u32, i64>>,
+}
+
+impl Offsets {
+    pub(super) fn get(&self, group: &str, queue: &Queue) -> Option<u64> {
+        let offset = self.offset_table.get(&format!("{}@{group}", queue.topic))?.get(&queue.id)?;
+        u64::try_from(*offset).ok()
+    }
+
+    /// Each group with a topic that it consumes, and the sum of its offsets there.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&str, &str, i64)> {
+        self.offset_table.iter().filter_map(|(key, queues)| {
+            let (topic, group) = key.split_once('@')?;
+            Some((group, topic, queues.values().fold(0_i64, |sum, it| sum.wrapping_add(*it))))
+        })
+    }
+}
+
+impl Link {
+    /// Asks for a body of JSON.
+    pub(super) async fn json<T: DeserializeOwned>(&self, code: i32) -> anyhow::Result<T> {
+        let found = self.ask(code, Fields::default(), &[]).await?;
+        let read = serde_json::from_str(&strict(&found.body));
+        read.with_context(|| format!("the response of {} to request {code}", self.address))
+    }
+
+    pub(super) async fn offsets(&self) -> anyhow::Result<Offsets> {
+        self.json(request::GET_ALL_CONSUMER_OFFSET).await
+    }
+
+    /// The settings of the broker.
+    pub(super) async fn settings(&self) -> anyhow::Result<BTreeMap<String, String>> {
+        let found = self.ask(request::GET_BROKER_CONFIG, Fields::default(), &[]).await?;
+        let text = String::from_utf8_lossy(&found.body);
+        let pairs = text.lines().filter_map(|line| line.split_once('='));
+        Ok(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+    }
+
+    /// Whether consumers of a group are connected.
+    pub(super) async fn has_consumers(&self, group: &str) -> anyhow::Result<bool> {
+        let (fields, offline) =
+            (Fields::default().with("consumerGroup", group), answer::CONSUMER_NOT_ONLINE);
+        let found = self.ask(request::GET_CONSUMER_CONNECTIONS, fields, &[offline]).await?;
+        // A group can outlast its last connection.
+        Ok(String::from_utf8_lossy(&found.body).contains("\"clientId\""))
+    }
+
+    /// The offset of the next message of a queue.
+    pub(super) async fn end(&self, queue: &Queue) -> anyhow::Result<u64> {
+        self.offset(request::GET_MAX_OFFSET, of(queue)).await
+    }
+
+    /// The offsets that a queue has.
+    pub(super) async fn bounds(&self, queue: &Queue) -> anyhow::Result<Range<u64>> {
+        Ok(self.offset(request::GET_MIN_OFFSET, of(queue)).await?..self.end(queue).await?)
+    }
+
+    /// The first offset that was stored at this time or later.
+    pub(super) async fn offset_at(&self, queue: &Queue, ms: i64) -> anyhow::Result<u64> {
+        self.offset(request::SEARCH_OFFSET_BY_TIMESTAMP, of(queue).with("timestamp", ms)).await
+    }
+
+    async fn offset(&self, code: i32, fields: Fields) -> anyhow::Result<u64> {
+        number(&self.ask(code, fields, &[]).await?, "offset")
+    }
+
+    pub(super) async fn pull(
+        &self,
+        queue: &Queue,
+        offset: u64,
+        most: u32,
+        waits: bool,
+    ) -> anyhow::Result<Pulled> {
+        let fields = of(queue)
+            .with("consumerGroup", &*self.source.group)
+            .with("queueOffset", offset)
+            .with("maxMsgNums", most)
+            .with("sysFlag", HAS_FILTER | if waits { MAY_WAIT } else { 0 })
+            .with("commitOffset", 0)
+            .with("suspendTimeoutMillis", WAIT_MS)
+            .with("subscription", "*")
+            .with("expressionType", "TAG")
+            .with("subVersion", 0);
+        let also =
+            [answer::PULL_NOT_FOUND, answer::PULL_RETRY_IMMEDIATELY, answer::PULL_OFFSET_MOVED];
+        let found = self.ask(request::PULL_MESSAGE, fields, &also).await?;
+        let (next, max) = (number(&found, "nextBeginOffset")?, number(&found, "maxOffset")?);
+        let (mut originals, mut body) = (Vec::new(), found.body);
+        while let Some(original) = records::take(&mut body).map_err(|error| anyhow!(error))? {
+            // RocketMQ may begin with a batch that was read in part.
+            if original.offset >= offset {
+                originals.push(original);
+            }
+        }
+        Ok(Pulled { originals, next, max })
+    }
+
+    /// The message at an offset, unless it was deleted.
+    pub(super) async fn message(
+        &self,
+        queue: &Queue,
+        offset: u64,
+    ) -> anyhow::Result<Option<Original>> {
+        let pulled = self.pull(queue, offset, 1, false).await?;
+        Ok(pulled.originals.into_iter().find(|original| original.offset == offset))
+    }
+
+    /// Visits the messages from an offset up to the present end of their queue. Returns that end, which is
+    /// before `from` if the queue has lost messages.
+    pub(super) async fn scan(
+        &self,
+        queue: &Queue,
+        from: u64,
+        mut visit: impl AsyncFnMut(Original) -> anyhow::Result<()>,
+    ) -> anyhow::Result<u64> {
+        let (mut at, end) = (from, self.end(queue).await?);
+        while at < end {
+            let pulled = self.pull(queue, at, MOST, false).await?;
+            anyhow::ensure!(
+                pulled.next > at,
+                "{queue} of the source cannot be read at offset {at}"
+            );
+            at = pulled.next;
+            for original in pulled.originals.into_iter().filter(|original| original.offset < end) {
+                visit(original).await?;
+            }
+        }
+        Ok(end)
+    }
+}
+
+fn of(queue: &Queue) -> Fields {
+    Fields::default().with("topic", &*queue.topic).with("queueId", queue.id)
+}
+
+/// An offset in a response. RocketMQ says -1 for a queue that never had a message.
+fn number(found: &Frame, name: &str) -> anyhow::Result<u64> {
+    let number = found.header.fields.number::<i64>(name);
+    let number =
+        number.map_err(|error| anyhow!("invalid response of RocketMQ: {}", error.remark))?;
+    Ok(number.max(0).unsigned_abs())
+}
+
+/// RocketMQ writes numbers that are keys without quotes. Adds those.
+fn strict(body: &[u8]) -> String {
+    let text = String::from_utf8_lossy(body);
+    let mut out = String::with_capacity(text.len() + 16);
+    let (mut is_text, mut is_escaped, mut number) = (false, false, None);
+    for character in text.chars() {
+        if !is_text && (character.is_ascii_digit() || character == '-') {
+            number.get_or_insert(out.len());
+        } else if let Some(begin) = number.take().filter(|_| character == ':') {
+            out.insert(begin, '"');
+            out.push('"');
+        }
+        out.push(character);
+        match character {
+            _ if is_escaped => is_escaped = false,
+            '\\' if is_text => is_escaped = true,
+            '"' => is_text = !is_text,
+            _ => {}
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+    use super::*;
+
+    #[test]
+    fn only_numbers_that_are_keys_get_quotes() {
+        let text = r#"{"a":{0:"1:2",-1:[3,4],"5":6},"b\"{7:":8}"#;
+        assert_eq!(strict(text.as_bytes()), r#"{"a":{"0":"1:2","-1":[3,4],"5":6},"b\"{7:":8}"#);
+    }
+
+    #[test]
+    fn a_negative_offset_is_none() {
+        let text = strict(br#"{"dataVersion":{},"offsetTable":{"t@g":{0:5,1:-1}}}"#);
+        let offsets: Offsets = serde_json::from_str(&text).unwrap();
+        let of = |id| offsets.get("g", &Queue::new("t", "b", id));
+        assert_eq!([of(0), of(1), of(2)], [Some(5), None, None]);
+    }
+
+    #[test]
+    fn any_bytes_are_read_without_a_panic() {
+        let mut random = 88_172_645_463_325_252_u64;
+        for _ in 0..20_000 {
+            let mut next = || {
+                random = ringmq_schema::placement::mix(random);
+                b"{}[]:,\"\\-07a\xc3\xa4"[random as usize % 14]
+            };
+            let bytes: Vec<u8> = (0..12).map(|_| next()).collect();
+            let text = strict(&bytes);
+            assert_eq!(text.replace('"', ""), String::from_utf8_lossy(&bytes).replace('"', ""));
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! MQTT 3.1.1 and 5. Devices publish and subscribe, and meet services on the same topics.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
+//! | | |
+//! |---|---|
+//! | `service.rs` | what the gateway's server calls |
+//! | `wire.rs`, `packet.rs` | bytes, and the packets in them |
+//! | `session.rs` | one client as a state machine, without I/O |
+//! | `connection.rs`, `websocket.rs` | its sockets, and what it asks of the cluster |
+//! | `names.rs`, `rules.rs` | names of topics and filters, and which RingMQ topic they belong to |
+//! | `admission.rs`, `permissions.rs` | which session a client has, and what it may do |
+//! | `sessions.rs`, `keeper.rs`, `record.rs` | sessions that outlive the connection, and the gateway |
+//! | `client_ids/` | which connection has a client id, among all gateways, and wills |
+//! | `qos2.rs` | quality of service 2 over several connections |
+//! | `messages.rs`, `publishing.rs` | messages in both directions, and how they are stored |
+//! | `state.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
+//! | `start.rs` | where a subscription begins |
+//! | `index.rs` | where the messages are that a session has missed |
+//! | `shared.rs` | subscriptions that several clients share |
+//! | `retained.rs` | messages that are kept for later subscribers |
+//! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
+//!
+//! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
+//!
+//! Rules map an MQTT topic to a RingMQ topic and a tag, and back. One reader for each topic hands
+//! messages to all clients, and a client that is too slow for it reads the log by itself.
+//! Persistent sessions are records of a compacted topic: the newest record that claims a session
+//! says which gateway has it. Each connection has a record too, with its will. So a client id is
+//! unique among all gateways, and they publish the wills of a gateway that died.
+
+mod admission;
+mod client_ids;
+mod connection;
+mod conversation;
+pub mod fuzzing;
+mod index;
+mod keeper;
+mod mailbox;
+mod messages;
+mod names;
+mod packet;
+mod permissions;
+mod publishing;
+mod qos2;
+mod readers;
+mod record;
+mod retained;
+mod rules;
+mod service;
+mod session;
+mod sessions;
+mod shared;
+mod start;
+mod state;
+#[cfg(test)]
+mod tests;
+mod websocket;
+mod wire;
+
+pub use service::{close, serve, spawn};
+pub use state::Mqtt;

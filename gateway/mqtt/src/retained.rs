@@ -1,0 +1,257 @@
+//! Messages that are kept for later subscribers: the newest of each name. All gateways share them in a table,
+//! and each has an index in memory.
+//!
+//! Invariants:
+//! - a message is kept before it is delivered, so a client that subscribes meanwhile gets it in one way or the
+//!   other. It is acknowledged after both;
+//! - a client that subscribes gets every message that was acknowledged before, at whichever gateway;
+//! - it gets no kept message after a newer one of the same name.
+
+use super::Mqtt;
+use super::mailbox::Mailbox;
+use super::messages::{self, Delivery};
+use super::names;
+use super::packet::{Publish, Reason, Refusal, Retained, Wanted};
+use super::rules::Place;
+use super::shared::{self, Done, Feeder};
+use ringmq::{Message, Record, Result};
+use ringmq_gateway_base::Config;
+use ringmq_gateway_base::compacted::{Found, Table, Value, Writing};
+use ringmq_gateway_base::time::now_ms;
+use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{OnceCell, oneshot};
+
+/// Larger bodies are left in the log until a client wants them.
+const BODY_BYTES: usize = 4 << 10;
+/// Names that are compared with a filter before others may use the index.
+const PAGE: usize = 1_024;
+/// Messages that a client gets before it acknowledges the first.
+const HELD_MAX: usize = 32;
+/// How long a subscription waits for the table before it is acknowledged.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Pause before the table is tried again.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// What the index has of a message.
+#[derive(Debug, Clone)]
+pub(crate) struct Kept {
+    delivery: Arc<Delivery>,
+    has_body: bool,
+}
+
+impl Value for Kept {
+    fn read(record: &Record) -> Kept {
+        let mut delivery = Delivery::read(record, record.keys().concat());
+        let has_body = delivery.body.len() <= BODY_BYTES;
+        if !has_body {
+            delivery.body = Arc::default();
+        }
+        Kept { delivery: Arc::new(delivery), has_body }
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Store {
+    /// Opened when a client publishes a message to keep, or may get one.
+    table: OnceCell<Arc<Table<Kept>>>,
+}
+
+impl Store {
+    async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table<Kept>>> {
+        let open = || Table::open(&mqtt.client, TOPIC, mqtt.config.mqtt_send_timeout);
+        self.table.get_or_try_init(open).await
+    }
+}
+
+/// A message that will be kept.
+pub(crate) struct Keeping {
+    table: Arc<Table<Kept>>,
+    name: String,
+    message: Box<Message>,
+}
+
+impl Keeping {
+    /// The order of these calls is that of the messages of a name.
+    pub(crate) async fn begin(self) -> Result<Writing> {
+        self.table.begin_write(&self.name, *self.message).await
+    }
+}
+
+/// Checks whether a message with the retain flag may be kept. `None`: it need not be.
+pub(crate) async fn check(
+    mqtt: &Mqtt,
+    client: &str,
+    publish: &Publish,
+) -> Result<Option<Keeping>, Refusal> {
+    let config = &mqtt.config;
+    if config.mqtt_forget_retained {
+        return Ok(None);
+    }
+    let table = mqtt.retained.table(mqtt).await;
+    let unavailable = |error| Refusal::of(Reason::Unspecified, &error);
+    let table = Arc::clone(table.map_err(unavailable)?);
+    check_room(config, &table, publish)?;
+    let topic = Arc::from(TOPIC);
+    let place = Place { topic: &topic, tag: None, is_ambiguous: false };
+    let message = Box::new(messages::stored(publish.clone(), &place, client, now_ms())?);
+    Ok(Some(Keeping { table, name: publish.name.clone(), message }))
+}
+
+fn check_room(config: &Config, table: &Table<Kept>, publish: &Publish) -> Result<(), Refusal> {
+    let (bytes, bytes_max) = (publish.body.len(), config.mqtt_retained_bytes_max);
+    if bytes > bytes_max {
+        let text = format!(
+            "the message has {bytes} bytes, and one with the retain flag may have {bytes_max}: see \
+             mqtt_retained_bytes_max"
+        );
+        return Err(Refusal::new(Reason::QuotaExceeded, text));
+    }
+    let most = config.mqtt_retained_max;
+    let is_full = || table.count() >= most && table.find(&publish.name).is_none();
+    if bytes > 0 && is_full() {
+        table.forget(|kept| kept.delivery.is_expired(now_ms()));
+        if is_full() {
+            let text = format!(
+                "{most} MQTT topics have retained messages, and mqtt_retained_max is {most}"
+            );
+            return Err(Refusal::new(Reason::QuotaExceeded, text));
+        }
+    }
+    Ok(())
+}
+
+/// A client is about to subscribe. From now on, it is noted which messages it gets that are newer than the kept
+/// ones.
+pub(crate) struct Subscribing {
+    mailbox: Weak<Mailbox>,
+}
+
+impl Drop for Subscribing {
+    fn drop(&mut self) {
+        if let Some(mailbox) = self.mailbox.upgrade() {
+            mailbox.end_kept();
+        }
+    }
+}
+
+impl Subscribing {
+    /// `None`: the client wants no kept messages.
+    pub(crate) fn begin(mailbox: &Arc<Mailbox>, wanted: &Wanted) -> Option<Subscribing> {
+        let is_wanted = match wanted.retained {
+            Retained::Always => true,
+            Retained::IfNew => !mailbox.filters().contains(&wanted.filter),
+            Retained::Never => false,
+        };
+        (is_wanted && shared::parts(&wanted.filter).is_none()).then(|| Subscribing::new(mailbox))
+    }
+
+    pub(crate) fn new(mailbox: &Arc<Mailbox>) -> Subscribing {
+        mailbox.begin_kept();
+        Subscribing { mailbox: Arc::downgrade(mailbox) }
+    }
+
+    /// The client has subscribed: sends it the kept messages for as long as it has the subscription. Returns
+    /// when the first ones are chosen, so that a message which is published afterwards comes only once.
+    pub(crate) async fn finish(self, mqtt: &Arc<Mqtt>, wanted: Wanted) {
+        let Some(mailbox) = self.mailbox.upgrade() else { return };
+        let (mqtt, filter) = (Arc::clone(mqtt), wanted.filter.clone());
+        mailbox.owe_kept(&filter, true, false);
+        let (choosing, chosen) = oneshot::channel::<()>();
+        let task = tokio::spawn(async move {
+            let mut choosing = Some(choosing);
+            while let Err(error) = self.send(&mqtt, &wanted, &mut choosing).await {
+                if choosing.take().is_some() {
+                    tracing::warn!(%error, "retained messages will be sent to a client later");
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        });
+        mailbox.feed(&filter, Feeder::new(task.abort_handle()));
+        let _ = tokio::time::timeout(PATIENCE, chosen).await;
+    }
+
+    /// `choosing` is dropped when the first messages are chosen.
+    async fn send(
+        &self,
+        mqtt: &Mqtt,
+        wanted: &Wanted,
+        choosing: &mut Option<oneshot::Sender<()>>,
+    ) -> Result<()> {
+        let table = mqtt.retained.table(mqtt).await?;
+        table.refresh().await?;
+        let (filter, room) = (&*wanted.filter, mqtt.config.mqtt_waiting_bytes_max);
+        let (mut held, mut held_bytes) = (VecDeque::new(), 0);
+        let mut after = None;
+        loop {
+            let (page, last) = if names::is_exact(filter) {
+                (table.find(filter).into_iter().collect(), None)
+            } else {
+                let begin = (names::literal(filter), after.as_deref());
+                table.search(begin, PAGE, |name| names::seek(filter, name))
+            };
+            if !page.is_empty() || last.is_some() {
+                *choosing = None;
+            }
+            for found in page {
+                let Some(delivery) = whole(mqtt, table, found).await? else { continue };
+                while held.len() >= HELD_MAX || held_bytes > room {
+                    let Some((bytes, taken)) = held.pop_front() else { break };
+                    if !is_taken(taken).await {
+                        return Ok(());
+                    }
+                    held_bytes -= bytes;
+                }
+                let (done, taken) = oneshot::channel();
+                held_bytes += delivery.bytes();
+                held.push_back((delivery.bytes(), taken));
+                let Some(mailbox) = self.mailbox.upgrade() else { return Ok(()) };
+                mailbox.push_kept(wanted, delivery, Done::Shared(done));
+            }
+            after = last;
+            if after.is_none() {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        for (_, taken) in held {
+            if !is_taken(taken).await {
+                return Ok(());
+            }
+        }
+        if let Some(mailbox) = self.mailbox.upgrade() {
+            mailbox.owe_kept(filter, false, choosing.is_none());
+        }
+        Ok(())
+    }
+}
+
+/// Waits until the client has a message. `false`: it has left.
+async fn is_taken(taken: oneshot::Receiver<()>) -> bool {
+    taken.await.is_ok()
+}
+
+/// The message with its body. `None`: it was deleted meanwhile.
+async fn whole(
+    mqtt: &Mqtt,
+    table: &Table<Kept>,
+    found: Found<Kept>,
+) -> Result<Option<Arc<Delivery>>> {
+    let mut found = Some(found);
+    while let Some(Found { key, position, value }) = found {
+        if value.has_body {
+            return Ok(Some(value.delivery));
+        }
+        let pulled = mqtt.admin.pull(&position.queue, position.offset, 1).await?;
+        let record = pulled.records.iter().find(|record| record.offset() == position.offset);
+        if let Some(record) = record {
+            return Ok(Some(Arc::new(Delivery::read(record, (*key).to_owned()))));
+        }
+        // It lies elsewhere now.
+        found = table.find(&key).filter(|found| found.position != position);
+    }
+    Ok(None)
+}

@@ -1,0 +1,30 @@
+//! What the gateway's server calls. The futures are boxed, so that the protocol is compiled in this
+//! crate, and a connection takes only the memory that its own protocol needs.
+
+use crate::{Mqtt, client_ids, connection, sessions};
+use futures_util::future::BoxFuture;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+/// Serves one connection until it ends.
+pub fn serve(
+    mqtt: Arc<Mqtt>,
+    stream: TcpStream,
+    needs_tls: bool,
+) -> BoxFuture<'static, io::Result<()>> {
+    Box::pin(connection::serve(mqtt, stream, needs_tls))
+}
+
+/// Starts the tasks that watch other gateways and checkpoint sessions.
+pub fn spawn(mqtt: &Arc<Mqtt>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(client_ids::watch_gateways(Arc::clone(mqtt)));
+    tasks.spawn(sessions::look_after(Arc::clone(mqtt)));
+}
+
+/// Disconnects the clients over `mqtt_drain_time`, and waits up to `limit` for their sessions.
+pub fn close(mqtt: &Mqtt, limit: Duration) -> BoxFuture<'_, ()> {
+    Box::pin(mqtt.close(mqtt.config.mqtt_drain_time, limit))
+}

@@ -1,0 +1,663 @@
+//! Sessions are fed packets, made with the client's half of the same crate.
+
+use super::mailbox::{Mailbox, Room};
+use super::messages::Delivery;
+use super::packet::{Properties, Reason, Refusal, Wanted};
+use super::record::{Place, Places};
+use super::session::{Asked, Limits, Numbers, Session, Step};
+use super::shared::Done;
+use super::wire::{Outgoing, TooLarge, Welcome};
+use crate::fuzzing::converse;
+use bytes::BytesMut;
+use mqtt_protocol_core::mqtt::common::Cursor;
+use mqtt_protocol_core::mqtt::connection::Event;
+use mqtt_protocol_core::mqtt::packet::{
+    GenericPacketTrait as _, Packet, PacketType, Property, Qos, SubEntry, SubOpts, v3_1_1, v5_0,
+};
+use mqtt_protocol_core::mqtt::result_code::{
+    ConnectReasonCode, ConnectReturnCode, DisconnectReasonCode, PubackReasonCode, SubackReturnCode,
+};
+use mqtt_protocol_core::mqtt::{Connection, Version, role};
+use ringmq::Queue;
+use ringmq_gateway_base::Config;
+use ringmq_gateway_base::metrics::Figures;
+use std::collections::HashMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// A client and its session.
+struct Pair {
+    client: Connection<role::Client>,
+    session: Session,
+    input: BytesMut,
+}
+
+impl Pair {
+    fn new(version: Version, config: &Config) -> Pair {
+        let session = Session::new(Limits::of(config));
+        Pair { client: Connection::new(version), session, input: BytesMut::new() }
+    }
+
+    /// A client that was let in.
+    fn connected(version: Version, config: &Config) -> Pair {
+        let mut pair = Pair::new(version, config);
+        let asked = match version {
+            Version::V5_0 => pair.send(v5_0::Connect::builder().client_id("c").unwrap().build()),
+            _ => pair.send(v3_1_1::Connect::builder().client_id("c").unwrap().build()),
+        };
+        assert!(matches!(asked, Some(Asked::Admit(_))), "{asked:?}");
+        pair.admit();
+        pair.read();
+        pair
+    }
+
+    /// Lets the client in.
+    fn admit(&mut self) {
+        self.session.admitted(Ok((&Welcome::default(), Numbers::default())));
+    }
+
+    /// Sends a packet. Returns what the session asks for.
+    fn send<P: Into<Packet>, E: std::fmt::Debug>(&mut self, packet: Result<P, E>) -> Option<Asked> {
+        for event in self.client.send(packet.unwrap().into()) {
+            match event {
+                Event::RequestSendPacket { packet, .. } => {
+                    self.input.extend_from_slice(&packet.to_continuous_buffer());
+                }
+                Event::NotifyError(error) => panic!("{error}"),
+                _ => {}
+            }
+        }
+        self.session.take(&mut self.input)
+    }
+
+    /// What the client gets.
+    fn read(&mut self) -> Vec<Packet> {
+        let bytes = self.session.output().split();
+        let (mut packets, mut cursor) = (Vec::new(), Cursor::new(&bytes[..]));
+        while (cursor.position() as usize) < bytes.len() {
+            for event in self.client.recv(&mut cursor) {
+                match event {
+                    Event::NotifyPacketReceived(packet) => packets.push(packet),
+                    Event::NotifyError(error) => panic!("{error}"),
+                    _ => {}
+                }
+            }
+        }
+        packets
+    }
+
+    fn publish(&mut self, name: &str, qos: Qos, retain: bool) -> Option<Asked> {
+        let id = (qos != Qos::AtMostOnce).then(|| self.client.acquire_packet_id().unwrap());
+        if self.client.get_protocol_version() == Version::V5_0 {
+            let publish = v5_0::Publish::builder().topic_name(name).unwrap().qos(qos);
+            return self.send(publish.packet_id(id).retain(retain).payload("x").build());
+        }
+        let publish = v3_1_1::Publish::builder().topic_name(name).unwrap().qos(qos);
+        self.send(publish.packet_id(id).retain(retain).payload("x").build())
+    }
+}
+
+fn outgoing<'a>(body: &'a Arc<[u8]>, qos: u8, properties: &'a Properties) -> Outgoing<'a> {
+    let (id, is_repeat, numbers, retain) = (None, false, &[7][..], false);
+    Outgoing { name: "a", body, qos, id, is_repeat, properties, numbers, retain }
+}
+
+fn busy() -> Result<(), Refusal> {
+    Err(Refusal::quota())
+}
+
+#[test]
+fn clients_of_version_5_are_told_what_there_is_not() {
+    let mut pair = Pair::new(Version::V5_0, &Config::default());
+    let Some(Asked::Admit(connect)) = pair.send(v5_0::Connect::builder().keep_alive(10).build())
+    else {
+        panic!("the session asks who it is");
+    };
+    assert!(connect.client.is_empty() && connect.user.is_none());
+    let assigned = Some("chosen".to_owned());
+    let welcome = Welcome { assigned, is_present: true, expiry: 7 };
+    pair.session.admitted(Ok((&welcome, Numbers::default())));
+    let [Packet::V5_0Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
+    assert_eq!(connack.reason_code(), ConnectReasonCode::Success);
+    assert!(connack.session_present());
+    let mut seen = 0;
+    for property in connack.props() {
+        seen += 1;
+        match property {
+            Property::SessionExpiryInterval(p) => assert_eq!(p.val(), 7),
+            Property::RetainAvailable(p) => assert_eq!(p.val(), 1),
+            Property::TopicAliasMaximum(p) => assert_eq!(p.val(), 16),
+            Property::AssignedClientIdentifier(p) => assert_eq!(p.val(), "chosen"),
+            Property::ReceiveMaximum(p) => assert_eq!(p.val(), 256),
+            Property::MaximumPacketSize(p) => assert_eq!(p.val(), (4 << 20) + (64 << 10)),
+            other => panic!("{other}"),
+        }
+    }
+    assert_eq!(seen, 6);
+    assert_eq!(pair.session.keep_alive(), Some(Duration::from_secs(15)));
+    pair.session.silent();
+    let [Packet::V5_0Disconnect(disconnect)] = &pair.read()[..] else { panic!("a DISCONNECT") };
+    assert_eq!(disconnect.reason_code(), Some(DisconnectReasonCode::KeepAliveTimeout));
+}
+
+#[test]
+fn messages_are_acknowledged_in_order_each_after_it_is_stored() {
+    for version in [Version::V3_1_1, Version::V5_0] {
+        let mut pair = Pair::connected(version, &Config::default());
+        for number in 0..3 {
+            let asked = pair.publish("a/b", Qos::AtLeastOnce, false);
+            let Some(Asked::Store(stored, publish)) = asked else { panic!("{asked:?}") };
+            assert_eq!((stored, &*publish.name, &*publish.body), (number, "a/b", &b"x"[..]));
+        }
+        pair.session.stored(2, Ok(()));
+        pair.session.stored(1, Ok(()));
+        assert!(pair.read().is_empty(), "the first is not stored");
+        pair.session.stored(0, Ok(()));
+        let ids = pair.read().into_iter().map(|packet| match packet {
+            Packet::V3_1_1Puback(ack) => ack.packet_id(),
+            Packet::V5_0Puback(ack) => ack.packet_id(),
+            other => panic!("{other}"),
+        });
+        assert_eq!(ids.collect::<Vec<_>>(), [1, 2, 3]);
+    }
+}
+
+#[test]
+fn clients_hear_that_a_message_is_refused() {
+    let mut pair = Pair::connected(Version::V5_0, &Config::default());
+    pair.publish("a", Qos::AtLeastOnce, false);
+    assert_eq!(pair.publish("$SYS/a", Qos::AtLeastOnce, false), None);
+    assert_eq!(pair.publish(&"a/".repeat(40), Qos::AtLeastOnce, false), None);
+    pair.session.stored(0, busy());
+    let expected = [
+        PubackReasonCode::QuotaExceeded,
+        PubackReasonCode::NotAuthorized,
+        PubackReasonCode::TopicNameInvalid,
+    ];
+    for (packet, reason) in pair.read().into_iter().zip(expected) {
+        let Packet::V5_0Puback(ack) = packet else { panic!("{packet}") };
+        assert_eq!(ack.reason_code(), Some(reason));
+        assert!(ack.props().as_ref().is_some_and(|props| props.len() == 1), "no text: {ack}");
+    }
+    assert!(!pair.session.is_over());
+    // Version 3.1.1 has no such answer: the client sends the message again on its next connection.
+    let mut pair = Pair::connected(Version::V3_1_1, &Config::default());
+    pair.publish("a", Qos::AtLeastOnce, false);
+    pair.session.stored(0, busy());
+    assert!(pair.read().is_empty() && pair.session.is_over());
+}
+
+#[test]
+fn each_step_of_quality_of_service_2_waits_until_it_is_noted() {
+    for version in [Version::V3_1_1, Version::V5_0] {
+        let mut pair = Pair::connected(version, &Config::default());
+        let is = |packet: &Packet, kind: PacketType| packet.packet_type() == kind;
+        // A message of the client.
+        assert!(matches!(pair.publish("a", Qos::ExactlyOnce, false), Some(Asked::Store(0, _))));
+        pair.session.stored(0, Ok(()));
+        let packets = pair.read();
+        assert!(matches!(&packets[..], [one] if is(one, PacketType::Pubrec)), "{packets:?}");
+        let release = || v3_1_1::Pubrel::builder().packet_id(1).build();
+        let asked = match version {
+            Version::V5_0 => pair.send(v5_0::Pubrel::builder().packet_id(1).build()),
+            _ => pair.send(release()),
+        };
+        assert_eq!(asked, Some(Asked::Note(Step::Released(1))));
+        assert!(pair.read().is_empty());
+        pair.session.noted(Step::Released(1));
+        let packets = pair.read();
+        assert!(matches!(&packets[..], [one] if is(one, PacketType::Pubcomp)), "{packets:?}");
+        // A message for the client, with a packet id that it has on each connection.
+        let (body, properties) = (Arc::from(&b"x"[..]), Default::default());
+        let message = outgoing(&body, 2, &properties);
+        let message = Outgoing { id: Some(40_000), ..message };
+        pair.session.send(&message, &mut None).unwrap();
+        assert!(pair.session.uses(40_000));
+        let packets = pair.read();
+        assert!(matches!(&packets[..], [one] if is(one, PacketType::Publish)), "{packets:?}");
+        let asked = match version {
+            Version::V5_0 => pair.send(v5_0::Pubrec::builder().packet_id(40_000).build()),
+            _ => pair.send(v3_1_1::Pubrec::builder().packet_id(40_000).build()),
+        };
+        assert_eq!(asked, Some(Asked::Note(Step::Received(40_000))));
+        assert!(pair.read().is_empty());
+        pair.session.noted(Step::Received(40_000));
+        let packets = pair.read();
+        assert!(matches!(&packets[..], [one] if is(one, PacketType::Pubrel)), "{packets:?}");
+        let asked = match version {
+            Version::V5_0 => pair.send(v5_0::Pubcomp::builder().packet_id(40_000).build()),
+            _ => pair.send(v3_1_1::Pubcomp::builder().packet_id(40_000).build()),
+        };
+        assert_eq!(asked, Some(Asked::Note(Step::Completed(40_000))));
+        assert!(!pair.session.uses(40_000));
+    }
+}
+
+#[test]
+fn both_sides_forget_packet_ids_of_an_earlier_connection() {
+    for version in [Version::V3_1_1, Version::V5_0] {
+        let mut session = Session::new(Limits::of(&Config::default()));
+        let is_5 = version == Version::V5_0;
+        let connect: &[u8] = match is_5 {
+            // It takes one message at a time.
+            true => b"\x10\x11\0\x04MQTT\x05\0\0\0\x03\x21\0\x01\0\x01c",
+            false => b"\x10\x0d\0\x04MQTT\x04\0\0\0\0\x01c",
+        };
+        let take = |session: &mut Session, bytes: &[u8]| session.take(&mut BytesMut::from(bytes));
+        assert!(matches!(take(&mut session, connect), Some(Asked::Admit(_))));
+        let numbers = Numbers { incoming: vec![7], releasing: vec![40_000, 40_001] };
+        session.admitted(Ok((&Welcome::default(), numbers)));
+        let output = session.output().split();
+        let release = |id: u16| [&[0x62, 2][..], &id.to_be_bytes()].concat();
+        assert!(output.ends_with(&release(if is_5 { 40_000 } else { 40_001 })), "{output:?}");
+        assert_eq!(session.has_room(), !is_5);
+        let completed = [&[0x70, 2][..], &40_000_u16.to_be_bytes()].concat();
+        assert_eq!(take(&mut session, &completed), Some(Asked::Note(Step::Completed(40_000))));
+        session.noted(Step::Completed(40_000));
+        assert_eq!(session.output().split()[..], if is_5 { release(40_001) } else { vec![] });
+        // The message may be stored.
+        let repeated = |id: u8| {
+            let body: &[u8] = if is_5 { b"\0\x01a\0\x07\0x" } else { b"\0\x01a\0\x07x" };
+            let mut packet = [&[0x3c, body.len() as u8], body].concat();
+            packet[6] = id;
+            // Paho can resend without the DUP flag.
+            packet[0] &= if is_5 { 0xff } else { !0x08 };
+            packet
+        };
+        let asked = take(&mut session, &repeated(7));
+        assert!(matches!(&asked, Some(Asked::Store(0, one)) if one.is_repeat), "{asked:?}");
+        assert_eq!(take(&mut session, &repeated(7)), None, "it is being stored");
+        session.stored(0, Ok(()));
+        assert_eq!(session.output().split()[..], [0x50, 2, 0, 7]);
+        // It is stored, and the client did not hear of it.
+        assert_eq!(take(&mut session, &repeated(7)), None);
+        assert_eq!(session.output().split()[..], [0x50, 2, 0, 7]);
+        assert!(matches!(
+            take(&mut session, b"\x62\x02\0\x07"),
+            Some(Asked::Note(Step::Released(7)))
+        ));
+        // The client may ask twice, and hears of it once it is noted.
+        assert_eq!(take(&mut session, b"\x62\x02\0\x07"), None);
+        assert!(session.output().is_empty());
+        session.noted(Step::Released(7));
+        assert_eq!(session.output().split()[..], [0x70, 2, 0, 7]);
+        // Nobody knows this one any more, or it was noted before.
+        assert_eq!(take(&mut session, b"\x62\x02\0\x08"), Some(Asked::Note(Step::Released(8))));
+        assert!(session.output().is_empty());
+        session.noted(Step::Released(8));
+        let expected: &[u8] = if is_5 { &[0x70, 3, 0, 8, 0x92] } else { &[0x70, 2, 0, 8] };
+        assert_eq!(session.output().split()[..], *expected);
+    }
+}
+
+#[test]
+fn a_shared_subscription_needs_a_name_and_a_filter() {
+    // The crate checks the names of version 5.
+    let mut pair = Pair::connected(Version::V3_1_1, &Config::default());
+    let id = pair.client.acquire_packet_id().unwrap();
+    let filters = ["$share/group/a/#", "$share/group", "$share//a", "$share/+/a"];
+    let entries = filters.map(|filter| SubEntry::new(filter, SubOpts::new()).unwrap()).to_vec();
+    let asked = pair.send(v3_1_1::Subscribe::builder().packet_id(id).entries(entries).build());
+    let Some(Asked::Subscribe(filters)) = asked else { panic!("{asked:?}") };
+    let results: Vec<_> = filters.into_iter().map(|wanted| Ok(wanted?.qos)).collect();
+    pair.session.subscribed(&results);
+    let [Packet::V3_1_1Suback(suback)] = &pair.read()[..] else { panic!("a SUBACK") };
+    let bad = SubackReturnCode::Failure;
+    assert_eq!(suback.return_codes(), [SubackReturnCode::SuccessMaximumQos0, bad, bad, bad]);
+}
+
+#[test]
+fn a_will_is_published_unless_the_client_takes_leave() {
+    let connect = || {
+        let connect = v3_1_1::Connect::builder().client_id("c").unwrap();
+        connect.will_message("gone", b"c", Qos::AtLeastOnce, false).unwrap().build()
+    };
+    let connected = || {
+        let mut pair = Pair::new(Version::V3_1_1, &Config::default());
+        pair.send(connect());
+        pair.admit();
+        pair.read();
+        pair
+    };
+    assert_eq!(connected().session.will_delay(), Some(0));
+    let mut pair = connected();
+    pair.send(v3_1_1::Disconnect::builder().build());
+    assert!(pair.session.is_over() && pair.session.will_delay().is_none());
+    // The client connects again, and is not gone.
+    let mut pair = connected();
+    pair.session.end(Refusal::new(Reason::ShuttingDown, "the gateway stops"));
+    assert!(pair.session.will_delay().is_none());
+    // Nobody was let in.
+    let mut pair = Pair::new(Version::V3_1_1, &Config::default());
+    pair.send(connect());
+    pair.session.admitted(Err(Refusal::new(Reason::BadPassword, "wrong")));
+    let [Packet::V3_1_1Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
+    assert_eq!(connack.return_code(), ConnectReturnCode::BadUserNameOrPassword);
+    assert!(pair.session.will_delay().is_none());
+}
+
+#[test]
+fn a_will_that_could_not_be_published_is_refused_with_its_connect() {
+    for (key, value) in [("note", "two\nlines"), ("mqtt.qos", "2")] {
+        let mut pair = Pair::new(Version::V5_0, &Config::default());
+        let property = mqtt_protocol_core::mqtt::packet::UserProperty::new(key, value).unwrap();
+        let connect = v5_0::Connect::builder().client_id("c").unwrap();
+        let connect = connect.will_message("gone", b"c", Qos::AtLeastOnce, false).unwrap();
+        assert!(pair.send(connect.will_props(vec![property.into()]).build()).is_none());
+        let [Packet::V5_0Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
+        assert_eq!(connack.reason_code(), ConnectReasonCode::PayloadFormatInvalid);
+    }
+}
+
+#[test]
+fn version_3_1_is_refused_with_its_own_code() {
+    let mut session = Session::new(Limits::of(&Config::default()));
+    let mut bytes = BytesMut::from(&b"\x10\x0f\0\x06MQIsdp\x03\x02\0\x3c\0\x01c"[..]);
+    assert_eq!(session.take(&mut bytes), None);
+    assert_eq!(session.output()[..], [0x20, 2, 0, 1]);
+    assert!(session.is_over());
+}
+
+#[test]
+fn each_limit_holds() {
+    let config = Config { mqtt_client_id_bytes_max: 3, ..Config::default() };
+    let mut pair = Pair::new(Version::V3_1_1, &config);
+    assert_eq!(pair.send(v3_1_1::Connect::builder().client_id("long").unwrap().build()), None);
+    let [Packet::V3_1_1Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
+    assert_eq!(connack.return_code(), ConnectReturnCode::IdentifierRejected);
+
+    let config = Config { mqtt_packet_bytes_max: 64, ..Config::default() };
+    let mut pair = Pair::connected(Version::V3_1_1, &config);
+    assert_eq!(pair.publish(&"a".repeat(70), Qos::AtMostOnce, false), None);
+    assert!(pair.session.is_over());
+
+    // A client that does not know how many messages it may send waits.
+    let config = Config { mqtt_receive_max: 2, ..Config::default() };
+    let mut pair = Pair::connected(Version::V3_1_1, &config);
+    let asked: Vec<_> = (0..3).map(|_| pair.publish("a", Qos::AtLeastOnce, false)).collect();
+    assert!(asked[1].is_some() && asked[2].is_none() && !pair.session.is_over());
+    pair.session.stored(0, Ok(()));
+    assert!(matches!(pair.session.take(&mut pair.input), Some(Asked::Store(2, _))));
+
+    let config = Config { mqtt_unacknowledged_max: 2, ..Config::default() };
+    let mut pair = Pair::connected(Version::V3_1_1, &config);
+    let (body, properties) = (Arc::from(&b"x"[..]), Default::default());
+    let message = outgoing(&body, 1, &properties);
+    for has_room in [true, true, false] {
+        assert_eq!(pair.session.has_room(), has_room);
+        pair.session.send(&message, &mut None).unwrap();
+    }
+    pair.read();
+    for id in 1..3 {
+        pair.send(v3_1_1::Puback::builder().packet_id(id).build());
+    }
+    assert!(pair.session.has_room());
+}
+
+#[test]
+fn a_client_whose_messages_wait_for_a_broker_gets_its_pingresp() {
+    let config = Config { mqtt_receive_max: 2, ..Config::default() };
+    let mut pair = Pair::connected(Version::V5_0, &config);
+    (0..2).for_each(|_| drop(pair.publish("a", Qos::AtLeastOnce, false)));
+    assert_eq!(pair.send(v5_0::Pingreq::builder().build()), None);
+    assert!(matches!(pair.read()[..], [Packet::V5_0Pingresp(_)]));
+}
+
+#[test]
+fn a_client_gets_no_larger_packets_and_no_more_messages_than_it_wants() {
+    let mut pair = Pair::new(Version::V5_0, &Config::default());
+    let props = vec![
+        mqtt_protocol_core::mqtt::packet::MaximumPacketSize::new(20).unwrap().into(),
+        mqtt_protocol_core::mqtt::packet::ReceiveMaximum::new(1).unwrap().into(),
+    ];
+    pair.send(v5_0::Connect::builder().client_id("c").unwrap().props(props).build());
+    // The CONNACK is longer than that.
+    pair.admit();
+    assert!(pair.session.is_over());
+
+    let mut pair = Pair::new(Version::V5_0, &Config::default());
+    let props = vec![
+        mqtt_protocol_core::mqtt::packet::MaximumPacketSize::new(60).unwrap().into(),
+        mqtt_protocol_core::mqtt::packet::ReceiveMaximum::new(1).unwrap().into(),
+    ];
+    pair.send(v5_0::Connect::builder().client_id("c").unwrap().props(props).build());
+    pair.admit();
+    let properties = Default::default();
+    let (small, large) = (Arc::from(&b"x"[..]), Arc::from([0; 60]));
+    let message = |body| outgoing(body, 1, &properties);
+    assert_eq!(pair.session.send(&message(&large), &mut None), Err(TooLarge));
+    assert!(pair.session.has_room());
+    let (done, mut consumed) = tokio::sync::oneshot::channel();
+    pair.session.send(&message(&small), &mut Some(Done::Shared(done))).unwrap();
+    assert!(!pair.session.has_room(), "the client takes one at a time");
+    pair.read();
+    consumed.try_recv().unwrap_err();
+    pair.send(v5_0::Puback::builder().packet_id(1).build());
+    consumed.try_recv().unwrap();
+}
+
+/// Pseudo-random numbers (xorshift).
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, end: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        (self.0 % end as u64) as usize
+    }
+}
+
+/// What a busy client sends.
+fn conversation(version: Version) -> Vec<u8> {
+    let mut pair = Pair::new(version, &Config::default());
+    let mut sent = Vec::new();
+    let mut note = |pair: &mut Pair| sent.extend_from_slice(&pair.input.split());
+    let is_5 = version == Version::V5_0;
+    // The session takes nothing, so that everything is left in the input.
+    pair.session.end(Refusal::quota());
+    if is_5 {
+        pair.send(v5_0::Connect::builder().client_id("c").unwrap().user_name("u").unwrap().build());
+    } else {
+        let connect = v3_1_1::Connect::builder().client_id("c").unwrap();
+        let will = connect.will_message("w", b"gone", Qos::AtLeastOnce, false);
+        pair.send(will.unwrap().build());
+    }
+    note(&mut pair);
+    let connack: &[u8] = if is_5 { &[0x20, 3, 0, 0, 0] } else { &[0x20, 2, 0, 0] };
+    pair.client.recv(&mut Cursor::new(connack));
+    for qos in [Qos::AtMostOnce, Qos::AtLeastOnce, Qos::AtLeastOnce] {
+        pair.publish("a/b", qos, false);
+    }
+    let entries = || vec![SubEntry::new("a/+", SubOpts::new().set_qos(Qos::AtLeastOnce)).unwrap()];
+    let id = pair.client.acquire_packet_id().unwrap();
+    let other = pair.client.acquire_packet_id().unwrap();
+    if is_5 {
+        pair.send(v5_0::Subscribe::builder().packet_id(id).entries(entries()).build());
+        let unsubscribe = v5_0::Unsubscribe::builder().packet_id(other).entries(["a/+"]);
+        pair.send(unsubscribe.unwrap().build());
+        pair.send(v5_0::Pingreq::builder().build());
+        pair.send(v5_0::Disconnect::builder().build());
+    } else {
+        pair.send(v3_1_1::Subscribe::builder().packet_id(id).entries(entries()).build());
+        let unsubscribe = v3_1_1::Unsubscribe::builder().packet_id(other).entries(["a/+"]);
+        pair.send(unsubscribe.unwrap().build());
+        pair.send(v3_1_1::Pingreq::builder().build());
+        pair.send(v3_1_1::Disconnect::builder().build());
+    }
+    note(&mut pair);
+    sent
+}
+
+#[test]
+fn changed_packets_never_panic() {
+    for version in [Version::V3_1_1, Version::V5_0] {
+        let whole = conversation(version);
+        assert!(whole.len() > 60, "{whole:?}");
+        converse(&whole);
+        for seed in 1..20_000 {
+            let (mut random, mut bytes) = (Random(seed), whole.clone());
+            for _ in 0..=random.below(4) {
+                let at = random.below(bytes.len());
+                match random.below(4) {
+                    0 => bytes[at] = random.below(256) as u8,
+                    1 => bytes[at] ^= 1 << random.below(8),
+                    2 => drop(bytes.remove(at)),
+                    _ => bytes.insert(at, random.below(256) as u8),
+                }
+            }
+            converse(&bytes);
+        }
+    }
+}
+
+fn delivery(offset: u64, publisher: Option<&str>) -> Arc<Delivery> {
+    let name = "a/b".to_owned();
+    let publisher = publisher.map(str::to_owned);
+    Arc::new(Delivery::plain(Queue::new("mqtt", "a", 0), offset, name, b"x", publisher))
+}
+
+fn mailbox(messages: usize) -> Arc<Mailbox> {
+    let room = Room { messages, bytes: 1 << 20, subscriptions: 2, unacknowledged: 1 };
+    Arc::new(Mailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), room))
+}
+
+fn wanted(filter: &str, qos: u8, number: u32) -> Wanted {
+    Wanted { filter: filter.to_owned(), qos, number: Some(number), ..Wanted::default() }
+}
+
+#[test]
+fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
+    let (mailbox, figures) = (mailbox(4), Figures::default());
+    mailbox.subscribe(wanted("a/b", 1, 1)).unwrap();
+    (0..10).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
+    let taken = |count: usize| {
+        let next = || mailbox.next(|_| true).map(|waiting| waiting.delivery.offset);
+        std::iter::from_fn(next).take(count).collect::<Vec<_>>()
+    };
+    assert_eq!(mailbox.behind(), None, "half of the room must be free");
+    assert_eq!(taken(4), [0, 1, 2, 3]);
+    let queue = Queue::new("mqtt", "a", 0);
+    assert_eq!(mailbox.behind(), Some((queue.clone(), 4)));
+    // There is not room for all that was read.
+    mailbox.catch_up(&queue, (4..10).map(|offset| delivery(offset, None)), 10, 10);
+    assert_eq!(taken(4), [4, 5, 6, 7]);
+    assert_eq!(mailbox.behind(), Some((queue.clone(), 8)));
+    // The log has more than the shared reader has handed out.
+    mailbox.catch_up(&queue, (8..12).map(|offset| delivery(offset, None)), 12, 10);
+    assert_eq!((taken(4), mailbox.behind()), (vec![8, 9, 10, 11], None));
+    (10..14).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
+    assert_eq!(taken(4), [12, 13]);
+    assert_eq!(figures.mqtt_dropped.load(Relaxed), 0);
+}
+
+#[test]
+fn overlapping_subscriptions_give_one_copy_with_the_highest_quality() {
+    let (mailbox, figures) = (mailbox(1), Figures::default());
+    mailbox.subscribe(wanted("a/+", 0, 1)).unwrap();
+    mailbox.subscribe(wanted("a/#", 1, 2)).unwrap();
+    let refusal = mailbox.subscribe(wanted("c", 1, 3)).unwrap_err();
+    assert!(refusal.reason == Reason::QuotaExceeded && refusal.text.contains('2'), "{refusal}");
+    mailbox.offer(&delivery(0, None), &figures);
+    let waiting = mailbox.next(|_| true).unwrap();
+    assert_eq!((waiting.qos, waiting.numbers), (1, vec![1, 2]));
+    assert!(mailbox.next(|_| true).is_none());
+    // What nobody promised is dropped while there is no room.
+    assert!(mailbox.unsubscribe("a/#") && !mailbox.unsubscribe("a/#"));
+    (1..4).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
+    assert_eq!((figures.mqtt_dropped.load(Relaxed), mailbox.behind()), (2, None));
+    // A client may leave out its own messages.
+    mailbox.next(|_| true).unwrap();
+    mailbox.subscribe(Wanted { no_local: true, ..wanted("a/+", 1, 1) }).unwrap();
+    mailbox.offer(&delivery(4, Some("c")), &figures);
+    assert!(mailbox.next(|_| true).is_none());
+    mailbox.offer(&delivery(5, Some("d")), &figures);
+    assert!(mailbox.next(|_| true).is_some());
+}
+
+#[test]
+fn a_session_continues_with_what_it_owes() {
+    let figures = Figures::default();
+    let queue = Queue::new("mqtt", "a", 0);
+    let shared = |next| HashMap::from([(queue.clone(), next)]);
+    let place = |next, owed: &[u64]| {
+        let place = Place { next, owed: owed.iter().copied().collect(), ..Place::default() };
+        Places::from([(queue.to_string(), place)])
+    };
+    let first = mailbox(9);
+    first.resume(&Places::new(), false);
+    first.subscribe(wanted("a/b", 1, 1)).unwrap();
+    (10..16).for_each(|offset| first.offer(&delivery(offset, None), &figures));
+    let mut sent: Vec<_> = (0..4).map(|_| first.next(|_| true).unwrap()).collect();
+    // It acknowledges the first and the third of four. Two more wait.
+    super::shared::finish(sent.remove(2).done);
+    super::shared::finish(sent.remove(0).done);
+    let left = first.places("mqtt", &shared(16));
+    assert_eq!(left, place(14, &[11, 13]));
+    // The next connection reads them from the log, and then what came meanwhile.
+    let second = mailbox(40);
+    second.resume(&left, false);
+    second.subscribe(wanted("a/b", 1, 1)).unwrap();
+    second.join(&shared(20));
+    // Nothing is lost if it ends at once.
+    assert_eq!(second.places("mqtt", &shared(20)), left);
+    second.offer(&delivery(20, None), &figures);
+    assert_eq!(second.behind(), Some((queue.clone(), 11)));
+    let mut read: Vec<_> = (11..20).map(|offset| delivery(offset, None)).collect();
+    // Nobody promised messages with quality of service 0 to a client that is away.
+    read[7] = {
+        let mut message = Arc::into_inner(delivery(18, None)).unwrap();
+        message.qos = 0;
+        Arc::new(message)
+    };
+    second.catch_up(&queue, read, 20, 21);
+    assert_eq!(second.behind(), Some((queue.clone(), 20)));
+    second.catch_up(&queue, [delivery(20, None)], 21, 21);
+    let next = || second.next(|_| true).map(|one| (one.delivery.offset, one.is_repeat));
+    let came: Vec<_> = std::iter::from_fn(next).collect();
+    let expected = [11, 13, 14, 15, 16, 17, 19, 20].map(|offset| (offset, offset < 14));
+    assert_eq!(came, expected);
+    assert_eq!(second.places("mqtt", &shared(21)), place(21, &[11, 13, 14, 15, 16, 17, 19, 20]));
+    // A gateway died, and what it sent is not known.
+    let third = mailbox(9);
+    third.resume(&place(20, &[]), true);
+    third.subscribe(wanted("a/b", 1, 1)).unwrap();
+    third.join(&shared(21));
+    third.catch_up(&queue, [delivery(20, None)], 21, 21);
+    third.offer(&delivery(21, None), &figures);
+    let came = [third.next(|_| true).unwrap(), third.next(|_| true).unwrap()];
+    assert_eq!(came.map(|one| one.is_repeat), [true, false]);
+}
+
+#[test]
+fn a_client_gets_no_kept_message_after_a_newer_one() {
+    let (mailbox, figures) = (mailbox(9), Figures::default());
+    let kept = |offset| {
+        let mut delivery = Arc::into_inner(delivery(offset, None)).unwrap();
+        delivery.retain = true;
+        Arc::new(delivery)
+    };
+    let wanted = wanted("a/b", 1, 1);
+    mailbox.subscribe(wanted.clone()).unwrap();
+    let done = || Done::Shared(tokio::sync::oneshot::channel().0);
+    let push = |offset| mailbox.push_kept(&wanted, kept(offset), done());
+    let taken = || mailbox.next(|_| true).map(|waiting| (waiting.delivery.offset, waiting.retain));
+    mailbox.begin_kept();
+    push(0);
+    // A message that was not kept replaces none.
+    mailbox.offer(&delivery(1, None), &figures);
+    push(0);
+    mailbox.offer(&kept(2), &figures);
+    push(0);
+    let expected = [(0, true), (1, false), (0, true), (2, false)].map(Some);
+    assert_eq!([taken(), taken(), taken(), taken()], expected);
+    assert_eq!(taken(), None);
+    // The next subscription gets it again, and may want the flag of new messages.
+    mailbox.end_kept();
+    mailbox.subscribe(Wanted { as_published: true, ..wanted.clone() }).unwrap();
+    push(2);
+    mailbox.offer(&kept(3), &figures);
+    assert_eq!([taken(), taken()], [(2, true), (3, true)].map(Some));
+}

@@ -1,0 +1,83 @@
+//! Settings of topics and groups as RocketMQ and its tools write them.
+
+use ringmq::{GroupSettings, MessageType, RetryPauses};
+use serde::Deserialize;
+use std::time::Duration;
+
+/// Attribute with the type of a topic's messages.
+pub const MESSAGE_TYPE: &str = "message.type";
+
+/// Reads the value of [`MESSAGE_TYPE`].
+pub fn message_type(name: &str) -> Result<MessageType, String> {
+    Ok(match &*name.to_uppercase() {
+        "NORMAL" => MessageType::Normal,
+        "FIFO" => MessageType::Fifo,
+        "DELAY" => MessageType::Delay,
+        "TRANSACTION" => MessageType::Transaction,
+        "PRIORITY" => MessageType::Priority,
+        "MIXED" | "UNSPECIFIED" => MessageType::Unspecified,
+        other => {
+            return Err(format!(
+                "topics have no messages of type {other}; there are NORMAL, FIFO, DELAY, TRANSACTION, \
+                 PRIORITY and MIXED"
+            ));
+        }
+    })
+}
+
+/// A group. Other settings of RocketMQ have no meaning here.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupConfig {
+    pub group_name: String,
+    #[serde(default)]
+    consume_enable: Option<bool>,
+    #[serde(default)]
+    retry_max_times: Option<i32>,
+    #[serde(default)]
+    group_retry_policy: Option<Policy>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Policy {
+    customized_retry_policy: Option<Listed>,
+    exponential_retry_policy: Option<Growing>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Listed {
+    next: Vec<u64>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Growing {
+    initial: u64,
+    max: u64,
+    multiplier: u32,
+}
+
+impl GroupConfig {
+    /// Settings of the group. What it does not name stays as it is.
+    pub fn settings(&self, mut settings: GroupSettings) -> GroupSettings {
+        settings.consume_enabled = self.consume_enable.unwrap_or(settings.consume_enabled);
+        if let Some(retries) = self.retry_max_times {
+            // The first attempt is none of its retries. Below 0 there is no limit.
+            let attempts =
+                u16::try_from(retries).map_or(u16::MAX, |retries| retries.saturating_add(1));
+            settings.max_attempts = attempts;
+        }
+        let ms = Duration::from_millis;
+        let policy = self.group_retry_policy.as_ref();
+        if let Some(listed) = policy.and_then(|policy| policy.customized_retry_policy.as_ref()) {
+            settings.retry = RetryPauses::List(listed.next.iter().copied().map(ms).collect());
+        } else if let Some(growing) = policy.and_then(|it| it.exponential_retry_policy.as_ref()) {
+            settings.retry = RetryPauses::Growing {
+                first: ms(growing.initial),
+                factor_percent: growing.multiplier.saturating_mul(100),
+                longest: ms(growing.max),
+            };
+        }
+        settings
+    }
+}

@@ -1,0 +1,194 @@
+//! Frames: a length, a header in one of two encodings, and a body.
+//!
+//! Invariants:
+//! - limits are compared before anything is kept or allocated for a frame;
+//! - an answer has the encoding of its request.
+
+use super::fields::{Fields, Text};
+use super::{binary, json};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+/// Bytes in front of the header: the length of the rest, and encoding and length of the header.
+const PREFIX: usize = 8;
+/// Space for what comes before the body in the response to a send.
+const HEAD_BYTES_USUAL: usize = 384;
+/// Flag of an answer.
+const ANSWER: i32 = 1;
+/// Flag of a request to which nobody waits for an answer.
+const ONE_WAY: i32 = 2;
+/// The version that answers name: 5.3.3, as a position in RocketMQ's list of releases.
+pub(crate) const VERSION: i32 = 479;
+
+/// How a header is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Encoding {
+    /// Type 0.
+    #[default]
+    Json,
+    /// Type 1, `ROCKETMQ`.
+    Binary,
+}
+
+/// The header of a request or an answer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Header {
+    pub encoding: Encoding,
+    /// What is asked, or how it went.
+    pub code: i32,
+    /// Number of the request, which its answer repeats.
+    pub opaque: i32,
+    pub flag: i32,
+    /// Release of the sender.
+    pub(crate) version: i32,
+    /// Programming language of the sender, by name.
+    pub(crate) language: Text,
+    /// Text for people.
+    pub remark: Option<String>,
+    pub fields: Fields,
+}
+
+impl Header {
+    pub fn is_answer(&self) -> bool {
+        self.flag & ANSWER != 0
+    }
+
+    pub(crate) fn is_one_way(&self) -> bool {
+        self.flag & ONE_WAY != 0
+    }
+
+    /// What an answer repeats.
+    pub(crate) fn without_fields(&self) -> Header {
+        let Header { encoding, code, opaque, flag, version, ref language, .. } = *self;
+        let (language, remark, fields) = (language.clone(), None, Fields::default());
+        Header { encoding, code, opaque, flag, version, language, remark, fields }
+    }
+
+    /// The header of an answer to this request.
+    pub(crate) fn answered(&self, code: i32, remark: Option<String>, fields: Fields) -> Header {
+        Header {
+            encoding: self.encoding,
+            code,
+            opaque: self.opaque,
+            flag: ANSWER,
+            version: VERSION,
+            language: "JAVA".into(),
+            remark,
+            fields,
+        }
+    }
+
+    /// The header of a request to a client that waits for no answer.
+    pub(crate) fn one_way(code: i32, opaque: i32, fields: Fields) -> Header {
+        Header { flag: ONE_WAY, ..Header::request(code, opaque, fields) }
+    }
+
+    /// The header of a request to a client.
+    pub fn request(code: i32, opaque: i32, fields: Fields) -> Header {
+        let language = "JAVA".into();
+        Header { code, opaque, version: VERSION, language, fields, ..Header::default() }
+    }
+}
+
+/// A frame as it arrived.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Frame {
+    pub header: Header,
+    pub body: Bytes,
+}
+
+/// The largest frames that are accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    pub frame_bytes: usize,
+    pub header_bytes: usize,
+}
+
+/// Takes the next frame from the front of `input`, if all of it is there. After an error, the rest
+/// of the input cannot be understood.
+pub fn take(input: &mut BytesMut, limits: Limits) -> Result<Option<Frame>, String> {
+    let Some(prefix) = input.first_chunk::<PREFIX>() else {
+        return match input.first_chunk::<4>() {
+            Some(length) => {
+                check_length(u32::from_be_bytes(*length) as usize, limits).map(|()| None)
+            }
+            None => Ok(None),
+        };
+    };
+    let (length, kind) = prefix.split_at(4);
+    let length = u32::from_be_bytes(length.try_into().unwrap_or_default()) as usize;
+    let header_bytes = u32::from_be_bytes([0, kind[1], kind[2], kind[3]]) as usize;
+    check_length(length, limits)?;
+    if header_bytes > limits.header_bytes {
+        let max = limits.header_bytes;
+        return Err(format!("a header of {header_bytes} bytes; at most {max} are allowed"));
+    }
+    if header_bytes > length - 4 {
+        return Err(format!("a header of {header_bytes} bytes in a frame of {length}"));
+    }
+    let encoding = match kind[0] {
+        0 => Encoding::Json,
+        1 => Encoding::Binary,
+        other => return Err(format!("headers of type {other} are unknown; 0 and 1 are known")),
+    };
+    if input.len() < 4 + length {
+        return Ok(None);
+    }
+    let mut frame = input.split_to(4 + length).freeze();
+    frame.advance(PREFIX);
+    let header = frame.split_to(header_bytes);
+    let header = match encoding {
+        Encoding::Json => json::read(&header),
+        Encoding::Binary => binary::read(&header),
+    };
+    Ok(Some(Frame { header: header?, body: frame }))
+}
+
+/// How many bytes are still to come of the frame with which `input` begins, if that is known.
+pub fn missing_bytes(input: &[u8]) -> usize {
+    let Some((length, rest)) = input.split_first_chunk() else { return 0 };
+    (u32::from_be_bytes(*length) as usize).saturating_sub(rest.len())
+}
+
+fn check_length(length: usize, limits: Limits) -> Result<(), String> {
+    let max = limits.frame_bytes;
+    if length > max {
+        return Err(format!("a frame of {length} bytes; at most {max} are allowed"));
+    }
+    if length < 4 {
+        return Err(format!("a frame of {length} bytes is too short for a header"));
+    }
+    Ok(())
+}
+
+/// Writes a frame.
+pub fn write(header: &Header, body: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(HEAD_BYTES_USUAL + body.len());
+    write_head(header, body.len(), &mut out);
+    out.put_slice(body);
+    out.into()
+}
+
+/// The part of a frame before its body.
+pub(crate) fn head(header: &Header, body_bytes: usize) -> Bytes {
+    let mut out = Vec::with_capacity(HEAD_BYTES_USUAL);
+    write_head(header, body_bytes, &mut out);
+    out.into()
+}
+
+fn write_head(header: &Header, body_bytes: usize, out: &mut Vec<u8>) {
+    out.put_bytes(0, PREFIX);
+    let kind = match header.encoding {
+        Encoding::Json => {
+            json::write(header, out);
+            0
+        }
+        Encoding::Binary => {
+            binary::write(header, out);
+            1u32 << 24
+        }
+    };
+    let header_bytes = (out.len() - PREFIX) as u32;
+    let length = (out.len() - 4 + body_bytes) as u32;
+    out[..4].copy_from_slice(&length.to_be_bytes());
+    out[4..PREFIX].copy_from_slice(&(kind | header_bytes).to_be_bytes());
+}

@@ -1,0 +1,17 @@
+//! RocketMQ's remoting protocol as bytes and texts, without I/O.
+
+pub(crate) mod binary;
+pub mod codes;
+pub mod compressed;
+pub mod configs;
+pub mod fields;
+pub mod frame;
+pub mod json;
+pub(crate) mod numbers;
+pub mod properties;
+pub(crate) mod refusal;
+pub mod signature;
+pub mod stored;
+pub(crate) mod tables;
+#[cfg(test)]
+mod tests;

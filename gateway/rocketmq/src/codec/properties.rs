@@ -1,0 +1,133 @@
+//! Properties of a message as RocketMQ writes them: `key \x01 value \x02`, again and again.
+
+use ringmq::{Flush, Message};
+
+/// Between a key and its value.
+const KEY_END: char = '\u{1}';
+/// After a value.
+const VALUE_END: char = '\u{2}';
+
+/// Names of properties that have a meaning.
+pub const TAGS: &str = "TAGS";
+pub const KEYS: &str = "KEYS";
+pub const UNIQ_KEY: &str = "UNIQ_KEY";
+pub const WAIT: &str = "WAIT";
+pub const DELAY: &str = "DELAY";
+pub(crate) const DELAY_MS: &str = "TIMER_DELAY_MS";
+pub(crate) const DELAY_SEC: &str = "TIMER_DELAY_SEC";
+pub(crate) const DELIVER_MS: &str = "TIMER_DELIVER_MS";
+pub const SHARDING_KEY: &str = "__SHARDINGKEY";
+pub const RETRY_TOPIC: &str = "RETRY_TOPIC";
+pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
+pub(crate) const CHECK_AFTER: &str = "CHECK_IMMUNITY_TIME_IN_SECONDS";
+pub(crate) const CHECK_TIMES: &str = "TRANSACTION_CHECK_TIMES";
+pub(crate) const REPLY_TO: &str = "REPLY_TO_CLIENT";
+pub(crate) const TTL: &str = "TTL";
+pub(crate) const CLUSTER: &str = "CLUSTER";
+pub(crate) const TRANSACTION: &str = "TRAN_MSG";
+pub(crate) const PRODUCER_GROUP: &str = "PGROUP";
+pub(crate) const RECEIPT: &str = "POP_CK";
+pub(crate) const PRIORITY: &str = ringmq_schema::priority::PROPERTY;
+pub(crate) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
+
+/// Names without a constant that RocketMQ keeps for itself, too.
+const OTHERS: [&str; 22] = [
+    "REAL_TOPIC",
+    "REAL_QID",
+    "RECONSUME_TIME",
+    "MAX_RECONSUME_TIMES",
+    "MSG_REGION",
+    "TRACE_ON",
+    "INSTANCE_ID",
+    "CONSUME_START_TIME",
+    "MIN_OFFSET",
+    "MAX_OFFSET",
+    "CORRELATION_ID",
+    "MSG_TYPE",
+    "ARRIVE_TIME",
+    "PUSH_REPLY_TIME",
+    "1ST_POP_TIME",
+    "INNER_MULTI_DISPATCH",
+    "INNER_MULTI_QUEUE_OFFSET",
+    "DLQ_ORIGIN_TOPIC",
+    "DLQ_ORIGIN_MESSAGE_ID",
+    "__BORNHOST",
+    "BORN_TIMESTAMP",
+    "__transactionId__",
+];
+
+/// Adds a property to a message. Those with a meaning for RingMQ become parts of the message.
+pub fn add(message: Message, key: &str, value: &str) -> Message {
+    match key {
+        TAGS => message.tag(value),
+        KEYS => message.keys(value.split(' ').filter(|key| !key.is_empty())),
+        UNIQ_KEY => message.id(value),
+        SHARDING_KEY => message.group(value),
+        WAIT if value == "false" => message.flush(Flush::Async),
+        // A receipt is of one delivery. A consumer that forwards a message sends it along.
+        WAIT | RECEIPT => message,
+        _ => message.property(key, value),
+    }
+}
+
+/// Whether a property belongs to RocketMQ or RingMQ, and not to a user.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    let known = [
+        TAGS,
+        KEYS,
+        UNIQ_KEY,
+        WAIT,
+        DELAY,
+        DELAY_MS,
+        DELAY_SEC,
+        DELIVER_MS,
+        SHARDING_KEY,
+        RETRY_TOPIC,
+        ORIGIN_MESSAGE_ID,
+        CHECK_AFTER,
+        REPLY_TO,
+        TTL,
+        CLUSTER,
+        TRANSACTION,
+        PRODUCER_GROUP,
+        RECEIPT,
+        PRIORITY,
+        TRACE_CONTEXT,
+    ];
+    known.contains(&name) || OTHERS.contains(&name) || name.starts_with("RMQ_SYS_")
+}
+
+/// Reads properties. Entries without a key or a value are left out, as RocketMQ does.
+pub fn read(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split(VALUE_END)
+        .filter_map(|entry| entry.split_once(KEY_END))
+        .filter(|(key, value)| !key.is_empty() && !value.is_empty())
+}
+
+/// The value of a property.
+pub fn get<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    read(text).find(|(key, _)| *key == name).map(|(_, value)| value)
+}
+
+/// Appends a property. One that is empty, or has a character that would end it early, cannot be
+/// written and is left out.
+pub fn write(out: &mut Vec<u8>, key: &str, value: &str) {
+    // Without an early end, the compiler tests many bytes at once.
+    let fits = |text: &str, end: char| {
+        let is_plain = |all, byte| all & (byte != end as u8) & (byte != VALUE_END as u8);
+        text.bytes().fold(!text.is_empty(), is_plain)
+    };
+    if fits(value, VALUE_END) && fits(key, KEY_END) {
+        out.extend_from_slice(key.as_bytes());
+        out.push(KEY_END as u8);
+        out.extend_from_slice(value.as_bytes());
+        out.push(VALUE_END as u8);
+    }
+}
+
+/// Returns the properties with another value for one of them.
+pub(crate) fn replaced(text: &str, name: &str, value: &str) -> String {
+    let entry =
+        |(key, own)| format!("{key}{KEY_END}{}{VALUE_END}", if key == name { value } else { own });
+    read(text).map(entry).collect()
+}

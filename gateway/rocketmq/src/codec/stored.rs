@@ -1,0 +1,161 @@
+//! Messages as RocketMQ stores them: what pulls and look-ups return, one after the other.
+//!
+//! A client that cannot read a record drops it and all that follow, without an error. So every
+//! length here fits its field.
+
+use super::properties::{self, write};
+use bytes::BufMut;
+use ringmq::{Flush, Record};
+use ringmq_gateway_base::time::unix_ms;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+/// Begins a record whose topic has at most 127 bytes, as all of ours have.
+const MAGIC: u32 = 0xDAA3_20A7;
+/// Flags of a record: the host of the producer, or of the broker, is an IPv6 address.
+const BORN_IPV6: u32 = 16;
+const STORE_IPV6: u32 = 32;
+/// The message was committed by a transaction.
+pub(crate) const COMMITTED: u32 = 8;
+/// Longest text of properties: its length has 16 bits with a sign.
+const PROPERTIES_BYTES_MAX: usize = i16::MAX as usize;
+/// Property of RingMQ with the id of a message, which has its own field here.
+const ID_PROPERTY: &str = "RMQ_SYS_ID";
+/// Property of a copy that `ringmq mirror` made: which message it is a copy of.
+pub const MIRRORED: &str = "RMQ_SYS_MIRRORED";
+
+/// What a record does not say by itself.
+#[derive(Debug, Clone)]
+pub(crate) struct Place {
+    /// Where clients reach the broker of the message.
+    pub host: SocketAddr,
+    /// Number of the broker's shards.
+    pub(crate) shards: u16,
+    /// Its cluster.
+    pub cluster: Arc<str>,
+}
+
+/// Appends a record.
+pub(crate) fn append(out: &mut Vec<u8>, record: &Record, place: &Place) {
+    append_popped(out, record, place, "");
+}
+
+/// Appends a record that its client has for a while, with the text by which the client names it.
+/// An empty text is left out.
+pub(crate) fn append_popped(out: &mut Vec<u8>, record: &Record, place: &Place, receipt: &str) {
+    let begin = out.len();
+    let born = record.born_host().and_then(read_host);
+    let born = born.unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, 0).into());
+    let own = record.properties();
+    let is_committed = own.iter().any(|(key, _)| *key == properties::TRANSACTION);
+    let mut flags = if is_committed { COMMITTED } else { 0 };
+    flags |= if born.is_ipv6() { BORN_IPV6 } else { 0 };
+    flags |= if place.host.is_ipv6() { STORE_IPV6 } else { 0 };
+    let (body, topic) = (record.body(), record.queue().topic.as_bytes());
+    out.put_u32(0);
+    out.put_u32(MAGIC);
+    out.put_u32(crc32fast::hash(body) & 0x7FFF_FFFF);
+    out.put_u32(record.queue().id);
+    out.put_i32(record.flag());
+    out.put_u64(record.offset());
+    out.put_u64(super::numbers::number(&record.stored_id(), record.queue(), place.shards));
+    out.put_u32(flags);
+    out.put_i64(unix_ms(record.born_at()));
+    put_host(out, born);
+    out.put_i64(unix_ms(record.stored_at()));
+    put_host(out, place.host);
+    out.put_u32(record.delivery_attempt().saturating_sub(1));
+    out.put_u64(0);
+    out.put_u32(body.len() as u32);
+    out.put_slice(body);
+    out.put_u8(topic.len() as u8);
+    out.put_slice(topic);
+    let length_at = out.len();
+    out.put_u16(0);
+    put_properties(out, record, &own, &place.cluster, receipt);
+    let length = (out.len() - length_at - 2) as u16;
+    out[length_at..length_at + 2].copy_from_slice(&length.to_be_bytes());
+    let length = (out.len() - begin) as u32;
+    out[begin..begin + 4].copy_from_slice(&length.to_be_bytes());
+}
+
+/// Appends the text of the properties: what RingMQ keeps apart, and the message's `own`.
+fn put_properties(
+    out: &mut Vec<u8>,
+    record: &Record,
+    own: &[(&str, &str)],
+    cluster: &str,
+    receipt: &str,
+) {
+    let begin = out.len();
+    write(out, properties::UNIQ_KEY, &record.id());
+    write(out, properties::TAGS, record.tag().unwrap_or_default());
+    write(out, properties::KEYS, &record.keys().join(" "));
+    write(out, properties::SHARDING_KEY, record.group().unwrap_or_default());
+    write(out, properties::RECEIPT, receipt);
+    if let checks @ 1.. = ringmq::gateway::checks(record) {
+        write(out, properties::CHECK_TIMES, &checks.to_string());
+    }
+    if record.flush() == Flush::Async {
+        write(out, properties::WAIT, "false");
+    }
+    if let Some(origin) = record.origin() {
+        write(out, properties::RETRY_TOPIC, &origin.queue.topic);
+        write(out, properties::ORIGIN_MESSAGE_ID, &record.id());
+    }
+    for &(key, value) in own {
+        if [ID_PROPERTY, MIRRORED, properties::RECEIPT].contains(&key) {
+            continue;
+        }
+        if key == properties::REPLY_TO {
+            // Names the topic for the reply.
+            write(out, properties::CLUSTER, cluster);
+        }
+        let whole = out.len();
+        write(out, key, value);
+        if out.len() - begin > PROPERTIES_BYTES_MAX {
+            out.truncate(whole);
+            tracing::warn!(
+                id = record.id(),
+                key,
+                "a property is left out: RocketMQ's clients read at most {PROPERTIES_BYTES_MAX} \
+                 bytes of properties"
+            );
+        }
+    }
+}
+
+fn read_host(text: &str) -> Option<SocketAddr> {
+    let ip = || Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, 0));
+    text.parse().ok().or_else(ip)
+}
+
+fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
+    match host.ip() {
+        IpAddr::V4(ip) => out.put_slice(&ip.octets()),
+        IpAddr::V6(ip) => out.put_slice(&ip.octets()),
+    }
+    out.put_u32(host.port().into());
+}
+
+/// The id that says where a message is stored: address of the broker, and number of the message.
+pub(crate) fn offset_id(host: SocketAddr, number: u64) -> String {
+    offset_ids(host, [number].into_iter())
+}
+
+/// The ids of several messages, joined by commas.
+pub(crate) fn offset_ids(host: SocketAddr, numbers: impl ExactSizeIterator<Item = u64>) -> String {
+    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+    let digits = |byte: u8| [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
+    let mut address = Vec::with_capacity(20);
+    put_host(&mut address, host);
+    let address: Vec<[u8; 2]> = address.into_iter().map(digits).collect();
+    let mut ids = Vec::with_capacity(numbers.len() * (2 * (address.len() + size_of::<u64>()) + 1));
+    for number in numbers {
+        ids.extend_from_slice(address.as_flattened());
+        ids.extend_from_slice(number.to_be_bytes().map(digits).as_flattened());
+        ids.push(b',');
+    }
+    ids.pop();
+    String::from_utf8(ids).expect("only digits and commas")
+}

@@ -1,0 +1,179 @@
+//! Frames that clients sent, and others that nobody should.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::compressed::unpack;
+use super::fields::Fields;
+use super::frame::{Encoding, Frame, Header, Limits, take, write};
+use super::properties;
+use bytes::{Bytes, BytesMut};
+use std::io::Write;
+
+const LIMITS: Limits = Limits { frame_bytes: 1 << 20, header_bytes: 4096 };
+
+/// What RocketMQ's Java client sent for the same message, by release and encoding.
+const SENDS: [(&[u8], Encoding, i32); 3] = [
+    (include_bytes!("../../tests/frames/send-4.9.8.bin"), Encoding::Json, 409),
+    (include_bytes!("../../tests/frames/send-5.3.3.bin"), Encoding::Json, 479),
+    (include_bytes!("../../tests/frames/send-5.3.3-binary.bin"), Encoding::Binary, 479),
+];
+
+/// Numbers that look random, the same in each run.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, end: usize) -> usize {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        (self.0 % end as u64) as usize
+    }
+
+    fn text(&mut self) -> String {
+        const CHARACTERS: [char; 8] = ['a', 'Z', '"', '\\', '\u{1}', '\u{2}', 'ä', '😀'];
+        (0..self.below(12)).map(|_| CHARACTERS[self.below(CHARACTERS.len())]).collect()
+    }
+}
+
+#[test]
+fn frames_of_the_java_client_are_understood() {
+    for (bytes, encoding, version) in SENDS {
+        let mut input = BytesMut::from(bytes);
+        let Frame { header, body } = take(&mut input, LIMITS).unwrap().unwrap();
+        assert!(input.is_empty());
+        assert_eq!((header.encoding, header.version, header.code), (encoding, version, 310));
+        assert_eq!((&*header.language, &*body), ("JAVA", &b"hello"[..]));
+        assert!(!header.is_answer() && !header.is_one_way());
+        assert_eq!(header.fields.text("b"), Ok("T"));
+        assert_eq!(header.fields.number::<i32>("d"), Ok(4));
+        assert!(!header.fields.is("m"));
+        let all: Vec<_> = properties::read(header.fields.text("i").unwrap()).collect();
+        assert!(all.contains(&("TAGS", "A")) && all.contains(&("KEYS", "k")), "{all:?}");
+    }
+}
+
+#[test]
+fn a_frame_waits_until_all_of_it_is_there() {
+    for (bytes, ..) in SENDS {
+        for length in 0..bytes.len() {
+            let mut input = BytesMut::from(&bytes[..length]);
+            assert_eq!(take(&mut input, LIMITS), Ok(None));
+            assert_eq!(input.len(), length, "nothing is taken");
+        }
+    }
+}
+
+#[test]
+fn any_header_is_read_as_it_was_written() {
+    let mut random = Random(42);
+    for round in 0..5_000 {
+        let fields = (0..random.below(6))
+            .map(|at| (format!("{at}{}", random.text()).into(), random.text().into()));
+        let fields = fields.collect();
+        let header = Header {
+            encoding: if round % 2 == 0 { Encoding::Json } else { Encoding::Binary },
+            code: random.below(32_767) as i32,
+            opaque: random.below(usize::MAX) as i32,
+            flag: random.below(4) as i32,
+            version: random.below(600) as i32,
+            language: "GO".into(),
+            remark: Some(random.text()).filter(|text| !text.is_empty()),
+            fields: Fields(fields),
+        };
+        let body: Vec<u8> = (0..random.below(50)).map(|_| random.below(256) as u8).collect();
+        let mut input = BytesMut::from(&*write(&header, &body));
+        let frame = take(&mut input, LIMITS).unwrap().unwrap();
+        assert_eq!(frame, Frame { header, body: body.into() });
+    }
+}
+
+#[test]
+fn changed_frames_are_refused_or_read_and_never_panic() {
+    let mut random = Random(7);
+    let (mut refused, mut taken) = (0, 0);
+    for round in 0..60_000 {
+        let mut bytes = SENDS[round % SENDS.len()].0.to_vec();
+        for _ in 0..=random.below(4) {
+            let at = random.below(bytes.len());
+            bytes[at] = random.below(256) as u8;
+        }
+        match take(&mut BytesMut::from(&*bytes), LIMITS) {
+            Ok(Some(_)) => taken += 1,
+            Ok(None) => {}
+            Err(error) => {
+                assert!(!error.is_empty());
+                refused += 1;
+            }
+        }
+    }
+    assert!(refused > 1_000 && taken > 1_000, "{refused} refused, {taken} taken");
+}
+
+#[test]
+fn frames_beyond_a_limit_are_refused_before_they_arrive() {
+    let refusal = |bytes: &[u8]| take(&mut BytesMut::from(bytes), LIMITS).unwrap_err();
+    assert!(refusal(&[0, 16, 0, 1]).contains("at most 1048576"));
+    assert!(refusal(&[0xff; 4]).contains("4294967295 bytes"));
+    assert!(refusal(&[0, 0, 0, 3]).contains("too short for a header"));
+    assert!(refusal(&[0, 0, 0x20, 0, 0, 0, 0x10, 1]).contains("at most 4096"));
+    assert!(refusal(&[0, 0, 0, 8, 0, 0, 0, 5]).contains("a header of 5 bytes in a frame of 8"));
+    assert!(refusal(&[0, 0, 0, 4, 9, 0, 0, 0]).contains("type 9"));
+}
+
+#[test]
+fn fields_of_other_languages_are_read() {
+    let json = br#"{"code":10,"extFields":{"a":1,"b":true,"c":null,"d":"x"},"suspended":false}"#;
+    let mut frame = vec![0, 0, 0, 4 + json.len() as u8, 0, 0, 0, json.len() as u8];
+    frame.extend_from_slice(json);
+    let header = take(&mut BytesMut::from(&*frame), LIMITS).unwrap().unwrap().header;
+    assert_eq!(header.fields, Fields::default().with("a", 1).with("b", true).with("d", "x"));
+    let error = header.fields.number::<i32>("d").unwrap_err();
+    assert!(error.remark.contains("field d has the value \"x\""), "{error:?}");
+    assert!(header.fields.text("c").unwrap_err().remark.contains("field c is missing"));
+}
+
+#[test]
+fn bodies_are_unpacked_however_a_client_packed_them() {
+    let text = "a line that repeats itself\n".repeat(500);
+    let mut zlib = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::default());
+    zlib.write_all(text.as_bytes()).unwrap();
+    let zlib = zlib.finish().unwrap();
+    let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
+    lz4.write_all(text.as_bytes()).unwrap();
+    let lz4 = lz4.finish().unwrap();
+    let zstd = zstd::bulk::compress(text.as_bytes(), zstd::DEFAULT_COMPRESSION_LEVEL).unwrap();
+    // Releases before 5.0 set only the lowest bit, for zlib.
+    for (flags, packed) in
+        [(1, &zlib), (1 | 3 << 8, &zlib), (1 | 1 << 8, &lz4), (1 | 2 << 8, &zstd)]
+    {
+        assert!(packed.len() < text.len());
+        assert_eq!(unpack(flags, packed.clone().into()).as_deref(), Ok(text.as_bytes()));
+        let cut = Bytes::copy_from_slice(&packed[..packed.len() / 2]);
+        assert!(unpack(flags, cut).unwrap_err().contains("not valid"), "{flags}");
+    }
+    assert_eq!(unpack(0, Bytes::from_static(b"plain")).as_deref(), Ok(&b"plain"[..]));
+    assert!(unpack(1 | 5 << 8, Bytes::new()).unwrap_err().contains("unknown way"));
+}
+
+#[test]
+fn a_small_body_cannot_unpack_to_more_than_the_limit() {
+    let mut zlib = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::best());
+    zlib.write_all(&vec![0; 8 << 20]).unwrap();
+    let packed = zlib.finish().unwrap();
+    assert!(packed.len() < 10_000);
+    assert!(unpack(1, packed.into()).unwrap_err().contains("more than 4194304 bytes"));
+}
+
+#[test]
+fn properties_that_would_break_the_text_are_left_out() {
+    let mut text = Vec::new();
+    for (key, value) in
+        [("a", "1"), ("", "x"), ("b", ""), ("c", "x\u{2}y"), ("e\u{1}", "x"), ("d", "2\u{1}3")]
+    {
+        properties::write(&mut text, key, value);
+    }
+    let text = String::from_utf8(text).unwrap();
+    assert_eq!(properties::read(&text).collect::<Vec<_>>(), [("a", "1"), ("d", "2\u{1}3")]);
+    // Older clients leave out the last character.
+    assert_eq!(properties::read("a\u{1}1\u{2}b\u{1}2").last(), Some(("b", "2")));
+    assert_eq!(properties::read("nonsense").next(), None);
+}

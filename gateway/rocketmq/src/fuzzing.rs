@@ -1,0 +1,32 @@
+//! The decoders without a cluster, for the fuzz targets in `tests/fuzz` and for counting their
+//! instructions (`tests/tests/faults/decoders`).
+//!
+//! The `read_` functions have the default limits. Their input arrives in pieces of `piece_bytes`, and
+//! they return an error if some of it is refused.
+
+use crate::codec::frame::{self, Limits};
+use crate::codec::properties;
+use bytes::BytesMut;
+use ringmq::Message;
+use ringmq_gateway_base::Config;
+
+/// Reads all frames of the remoting protocol, and the properties of their messages.
+pub fn read_frames(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
+    let (config, mut input) = (Config::default(), BytesMut::new());
+    let limits =
+        Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
+    for piece in bytes.chunks(piece_bytes) {
+        input.extend_from_slice(piece);
+        while let Some(frame) = frame::take(&mut input, limits)? {
+            let text = frame.header.fields.get("properties").unwrap_or_default();
+            let add = |message, (key, value)| properties::add(message, key, value);
+            drop(properties::read(text).fold(Message::new("t", frame.body), add));
+        }
+    }
+    Ok(())
+}
+
+/// Reads a message of a client with gRPC.
+pub fn read_grpc(bytes: &[u8]) -> Result<(), String> {
+    crate::grpc::decode(bytes)
+}

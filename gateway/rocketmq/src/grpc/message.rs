@@ -1,0 +1,212 @@
+//! Messages in both directions: those that producers send, and those that consumers get.
+//!
+//! Invariant: any message that can be read from the wire is taken or refused, and never panics.
+
+use super::refusal::Refusal;
+use super::wire::{
+    Code, Digest, DigestType, Encoding, Message, MessageType, Resource, SystemProperties,
+};
+use crate::codec::compressed::unpack_by_mark;
+use crate::codec::properties as names;
+use prost_types::Timestamp;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use ringmq::Record;
+use ringmq::gateway::lenient;
+use ringmq_gateway_base::time::unix_ms;
+use ringmq_schema::limits::PROPERTIES_MAX;
+use ringmq_schema::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX, SYSTEM_PREFIX};
+use std::fmt::Write;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// A message as its producer sent it.
+#[derive(Debug)]
+pub(super) struct Sent {
+    pub(super) message: ringmq::Message,
+    pub(super) id: String,
+    pub(super) kind: MessageType,
+}
+
+/// The name of a topic or group. A namespace is a part of it, as with the remoting protocol.
+pub(super) fn name(resource: Option<&Resource>, otherwise: Code) -> Result<String, Refusal> {
+    let Resource { resource_namespace, name } = resource.cloned().unwrap_or_default();
+    if name.is_empty() {
+        return Err(Refusal::new(otherwise, "the request has no name of a topic or a group"));
+    }
+    if resource_namespace.is_empty() {
+        return Ok(name);
+    }
+    Ok(format!("{resource_namespace}%{name}"))
+}
+
+/// Decodes a message and reads it, for the fuzz target.
+pub(crate) fn decode(bytes: &[u8]) -> Result<(), String> {
+    let message = prost::Message::decode(bytes).map_err(|error| error.to_string())?;
+    read(message, std::net::Ipv4Addr::LOCALHOST.into()).map(drop).map_err(|refusal| refusal.text)
+}
+
+/// Reads a message from a producer at this address.
+pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
+    let topic = name(message.topic.as_ref(), Code::IllegalTopic)?;
+    let is_own = |prefix: &&str| topic.starts_with(prefix);
+    if [RETRY_PREFIX, DEAD_LETTER_PREFIX, SYSTEM_PREFIX].iter().any(is_own) {
+        let text = format!("the topic {topic} is written by brokers only");
+        return Err(Refusal::new(Code::IllegalTopic, text));
+    }
+    let system = message.system_properties.unwrap_or_default();
+    let kind = system.message_type();
+    let body = if system.body_encoding() == Encoding::Gzip {
+        let unpacked = unpack_by_mark(&message.body);
+        unpacked.map_err(|error| Refusal::new(Code::MessageCorrupted, error))?
+    } else {
+        message.body
+    };
+    if body.len() > ringmq::Message::BODY_BYTES_MAX {
+        let max = ringmq::Message::BODY_BYTES_MAX;
+        let text = format!("the body has {} bytes, and at most {max} are allowed", body.len());
+        return Err(Refusal::new(Code::MessageBodyTooLarge, text));
+    }
+    let SystemProperties { tag, keys, message_id, message_group, born_host, .. } = system;
+    if message_id.is_empty() {
+        return Err(Refusal::new(Code::IllegalMessageId, "the message has no id"));
+    }
+    let mut sent = lenient(ringmq::Message::new(topic.clone(), body)).id(message_id.clone());
+    if let Some(tag) = tag.filter(|tag| !tag.is_empty()) {
+        if tag.trim().is_empty() || tag.contains('|') || !is_clean(&tag) {
+            let text = format!("the tag {tag:?} is blank, or has | or control characters");
+            return Err(Refusal::new(Code::IllegalMessageTag, text));
+        }
+        sent = sent.tag(tag);
+    }
+    for key in keys {
+        if key.trim().is_empty() || !is_clean(&key) {
+            let text = format!("the key {key:?} is blank, or has control characters");
+            return Err(Refusal::new(Code::IllegalMessageKey, text));
+        }
+        sent = sent.key(key);
+    }
+    if message.user_properties.len() > PROPERTIES_MAX {
+        let count = message.user_properties.len();
+        let text =
+            format!("the message has {count} properties, and at most {PROPERTIES_MAX} are allowed");
+        return Err(Refusal::new(Code::MessagePropertiesTooLarge, text));
+    }
+    for (key, value) in message.user_properties {
+        if key.is_empty() || names::is_reserved(&key) || !is_clean(&key) || !is_clean(&value) {
+            let text = format!("the property {key:?} is reserved, or has control characters");
+            return Err(Refusal::new(Code::IllegalMessagePropertyKey, text));
+        }
+        sent = sent.property(key, value);
+    }
+    if let Some(context) = system.trace_context.filter(|context| !context.is_empty()) {
+        sent = sent.property(names::TRACE_CONTEXT, context);
+    }
+    if let Some(born) = system.born_timestamp {
+        sent = sent.born(time(&born));
+    }
+    let host = if born_host.is_empty() { peer.to_string() } else { born_host };
+    sent = sent.born_host(host);
+    let conflict = |text| Refusal::new(Code::MessagePropertyConflictWithType, text);
+    match (kind, message_group.filter(|group| !group.is_empty())) {
+        (MessageType::Fifo, None) => return Err(conflict("a FIFO message has a message group")),
+        (_, Some(group)) => sent = sent.group(group),
+        (_, None) => {}
+    }
+    match (kind, system.delivery_timestamp) {
+        (MessageType::Delay, None) => return Err(conflict("a delayed message has a time")),
+        (MessageType::Delay, Some(at)) => sent = sent.deliver_at(time(&at)),
+        _ => {}
+    }
+    match (kind, system.priority.map(u32::try_from)) {
+        (MessageType::Priority, Some(Ok(priority))) => sent = sent.priority(priority),
+        (MessageType::Priority, _) => {
+            return Err(conflict("a priority message has a priority from 0 on"));
+        }
+        _ => {}
+    }
+    if kind == MessageType::Transaction {
+        // The topic stands for the group of its producers.
+        sent = sent.property(names::TRANSACTION, "true").property(names::PRODUCER_GROUP, topic);
+        if let Some(after) = system.orphaned_transaction_recovery_duration {
+            sent = sent.check_after(duration(&after));
+        }
+    }
+    Ok(Sent { message: sent, id: message_id, kind })
+}
+
+fn is_clean(text: &str) -> bool {
+    !text.contains(char::is_control)
+}
+
+/// The message of a record, for a consumer.
+pub(super) fn write(record: &Record, topic: Resource) -> Message {
+    let properties = record.properties();
+    let own = |name: &str| properties.iter().find(|(key, _)| *key == name).map(|(_, text)| *text);
+    let kind = if own(names::TRANSACTION).is_some() {
+        MessageType::Transaction
+    } else if record.group().is_some() {
+        MessageType::Fifo
+    } else if record.deliver_at().is_some() {
+        MessageType::Delay
+    } else if own(names::PRIORITY).is_some() {
+        MessageType::Priority
+    } else {
+        MessageType::Normal
+    };
+    let text = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
+    let body = record.body_bytes();
+    let system = SystemProperties {
+        tag: record.tag().map(str::to_owned),
+        keys: record.keys().into_iter().map(str::to_owned).collect(),
+        message_id: record.id(),
+        // CRC-32 would be faster, but clients differ in how they write it.
+        body_digest: Some(Digest { r#type: DigestType::Sha1.into(), checksum: sha1(&body) }),
+        body_encoding: Encoding::Identity.into(),
+        message_type: kind.into(),
+        born_timestamp: Some(timestamp(record.born_at())),
+        born_host: record.born_host().unwrap_or_default().to_owned(),
+        store_timestamp: Some(timestamp(record.stored_at())),
+        store_host: record.broker().to_owned(),
+        delivery_timestamp: record.deliver_at().map(timestamp),
+        queue_id: record.queue().id as i32,
+        queue_offset: Some(record.offset() as i64),
+        delivery_attempt: Some(record.delivery_attempt() as i32),
+        message_group: record.group().map(str::to_owned),
+        trace_context: own(names::TRACE_CONTEXT).map(str::to_owned),
+        priority: own(names::PRIORITY).and_then(|priority| priority.parse().ok()),
+        ..SystemProperties::default()
+    };
+    let users = properties.iter().filter(|(key, _)| !names::is_reserved(key));
+    Message {
+        topic: Some(topic),
+        user_properties: users.map(text).collect(),
+        system_properties: Some(system),
+        body,
+    }
+}
+
+fn sha1(body: &[u8]) -> String {
+    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, body);
+    digest.as_ref().iter().fold(String::with_capacity(40), |mut text, byte| {
+        // Writing to a String does not fail.
+        let _ = write!(text, "{byte:02X}");
+        text
+    })
+}
+
+/// A time on the wire, to the millisecond. Any number is possible there.
+pub(super) fn time(at: &Timestamp) -> SystemTime {
+    let ms = at.seconds.saturating_mul(1000).saturating_add(i64::from(at.nanos) / 1_000_000);
+    UNIX_EPOCH + Duration::from_millis(ms.max(0) as u64)
+}
+
+pub(super) fn timestamp(at: SystemTime) -> Timestamp {
+    let ms = unix_ms(at);
+    Timestamp { seconds: ms / 1000, nanos: (ms % 1000) as i32 * 1_000_000 }
+}
+
+/// A duration on the wire. A negative one counts as none.
+pub(super) fn duration(time: &prost_types::Duration) -> Duration {
+    let seconds = u64::try_from(time.seconds).unwrap_or(0);
+    Duration::new(seconds, u32::try_from(time.nanos).unwrap_or(0).min(999_999_999))
+}

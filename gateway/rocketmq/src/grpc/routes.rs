@@ -1,0 +1,126 @@
+//! Where clients find queues. All of them are at this gateway, which passes messages on.
+
+use super::message::name;
+use super::refusal::{Refusal, ok};
+use super::service::Call;
+use super::wire::{
+    Address, AddressScheme, Assignment, Broker, Code, Endpoints, MessageQueue, MessageType,
+    Permission, QueryAssignmentRequest, QueryAssignmentResponse, QueryRouteRequest,
+    QueryRouteResponse, Resource,
+};
+use crate::layout::{SHARDS_UNKNOWN, listed};
+use ringmq::BrokerRoute;
+use ringmq_access::Action;
+use ringmq_schema::admin::MessageType as Taken;
+use std::net::IpAddr;
+
+/// Permissions in a route.
+const WRITE: u8 = 2;
+const READ: u8 = 4;
+/// Stands for all queues of a broker.
+const ALL_QUEUES: i32 = -1;
+
+pub(super) async fn of_topic(
+    call: &Call,
+    request: QueryRouteRequest,
+) -> Result<QueryRouteResponse, Refusal> {
+    let endpoints = endpoints(call, request.endpoints);
+    let topic = request.topic.unwrap_or_default();
+    let mut message_queues = Vec::new();
+    for broker in masters(call, &topic).await? {
+        for id in 0..broker.read_queues.max(broker.write_queues) {
+            let may = |permission, queues| broker.permission & permission != 0 && id < queues;
+            let permission = match (may(READ, broker.read_queues), may(WRITE, broker.write_queues))
+            {
+                (true, true) => Permission::ReadWrite,
+                (true, false) => Permission::Read,
+                (false, true) => Permission::Write,
+                (false, false) => continue,
+            };
+            message_queues.push(queue(&topic, &broker, id as i32, permission, &endpoints));
+        }
+    }
+    Ok(QueryRouteResponse { status: Some(ok()), message_queues })
+}
+
+/// What a push consumer asks for messages: each broker as a whole. Nobody shares out queues.
+pub(super) async fn for_consumer(
+    call: &Call,
+    request: QueryAssignmentRequest,
+) -> Result<QueryAssignmentResponse, Refusal> {
+    let endpoints = endpoints(call, request.endpoints);
+    let topic = request.topic.unwrap_or_default();
+    let mut masters = masters(call, &topic).await?;
+    if masters.iter().all(|broker| broker.shards == SHARDS_UNKNOWN) {
+        return Err(offline(&topic.name));
+    }
+    masters.retain(|broker| broker.permission & READ != 0 && broker.read_queues > 0);
+    if masters.is_empty() {
+        let text = format!("the topic {} cannot be read", topic.name);
+        return Err(Refusal::new(Code::Forbidden, text));
+    }
+    let assigned = masters.iter().map(|broker| {
+        let queue = queue(&topic, broker, ALL_QUEUES, Permission::Read, &endpoints);
+        Assignment { message_queue: Some(queue) }
+    });
+    Ok(QueryAssignmentResponse { status: Some(ok()), assignments: assigned.collect() })
+}
+
+/// The brokers of a topic's route.
+async fn masters(call: &Call, topic: &Resource) -> Result<Vec<BrokerRoute>, Refusal> {
+    let name = name(Some(topic), Code::IllegalTopic)?;
+    call.sender.require(&call.rocketmq, Action::Get, &name).await?;
+    let brokers = listed(&call.rocketmq.admin.route(&name).await?);
+    if brokers.is_empty() {
+        return Err(offline(&name));
+    }
+    Ok(brokers)
+}
+
+fn offline(topic: &str) -> Refusal {
+    let text = format!("all brokers that have the topic {topic} are offline");
+    Refusal::new(Code::InternalServerError, text)
+}
+
+fn queue(
+    topic: &Resource,
+    broker: &BrokerRoute,
+    id: i32,
+    permission: Permission,
+    endpoints: &Endpoints,
+) -> MessageQueue {
+    let own = Broker { name: broker.broker.to_string(), id: 0, endpoints: Some(endpoints.clone()) };
+    MessageQueue {
+        topic: Some(topic.clone()),
+        id,
+        permission: permission.into(),
+        broker: Some(own),
+        accept_message_types: accepted(broker.message_type).iter().map(|&t| t.into()).collect(),
+    }
+}
+
+fn accepted(message_type: u8) -> &'static [MessageType] {
+    match Taken(message_type) {
+        Taken::Normal => &[MessageType::Normal],
+        Taken::Fifo => &[MessageType::Fifo],
+        Taken::Delay => &[MessageType::Delay],
+        Taken::Transaction => &[MessageType::Transaction],
+        Taken::Priority => &[MessageType::Priority],
+        _ => {
+            &[MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction]
+        }
+    }
+}
+
+/// Where the client finds the gateway: as it did so far. This holds behind a load balancer, too.
+fn endpoints(call: &Call, given: Option<Endpoints>) -> Endpoints {
+    given.filter(|given| !given.addresses.is_empty()).unwrap_or_else(|| {
+        let ip = call.host.ip();
+        let scheme = match ip {
+            IpAddr::V4(_) => AddressScheme::IPv4,
+            IpAddr::V6(_) => AddressScheme::IPv6,
+        };
+        let address = Address { host: ip.to_string(), port: call.host.port().into() };
+        Endpoints { scheme: scheme.into(), addresses: vec![address] }
+    })
+}

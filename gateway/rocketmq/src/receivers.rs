@@ -1,0 +1,180 @@
+//! The consumers that receive for clients: one for each user, group, topic and filter, which all its
+//! clients share. They know nothing that a restart would lose.
+//!
+//! Invariant: a consumer that no client asks keeps no message. Its client may have gone on to another
+//! gateway, filter or invisible time.
+
+use crate::RocketMq;
+use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SimpleConsumer};
+use ringmq_gateway_base::users::Agent;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::{OnceCell, watch};
+
+/// How long a consumer may take to give back what nobody received from it.
+const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+
+/// A consumer that is not asked for this long releases its prefetched messages.
+const IDLE: Duration = Duration::from_millis(500);
+
+/// What a client wants.
+#[derive(Debug, Clone)]
+pub(crate) struct Wanted {
+    pub(crate) group: String,
+    pub(crate) topic: String,
+    pub(crate) filter: Filter,
+    /// How long messages are hidden from others.
+    pub(crate) invisible: Duration,
+    /// A new group begins with the first message, however old the topic is.
+    pub(crate) from_first: bool,
+}
+
+/// Why a client cannot receive.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoReceiver {
+    #[error("clients receive for {0} groups and topics, which is the limit")]
+    Full(usize),
+    #[error(transparent)]
+    Cluster(#[from] Error),
+}
+
+/// Agent, group, topic, filter, and for how long messages are hidden.
+type Key = (Arc<str>, String, String, String, Duration);
+
+/// A consumer that clients share.
+#[derive(Clone)]
+pub(crate) struct Shared {
+    consumer: SimpleConsumer,
+    /// How many requests wait for it.
+    calls: watch::Sender<usize>,
+}
+
+/// Counts a request, also one that is dropped.
+struct Counted<'a>(&'a watch::Sender<usize>);
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|calls| *calls -= 1);
+    }
+}
+
+impl Shared {
+    /// Returns the next messages, or none after `wait`.
+    pub(crate) async fn receive(&self, most: usize, wait: Duration) -> Result<Vec<Received>> {
+        self.calls.send_modify(|calls| *calls += 1);
+        let _counted = Counted(&self.calls);
+        match self.consumer.receive(most, wait).await {
+            // The last client of the group has left. Another one asks again, and begins anew.
+            Err(error) if error.kind() == ErrorKind::Closed => Ok(Vec::new()),
+            received => received,
+        }
+    }
+
+    /// Releases messages. Those for which that fails are redelivered after their invisible time.
+    pub(crate) async fn give_back(&self, messages: Vec<Received>) {
+        drop(self.consumer.give_back(messages).await);
+    }
+}
+
+/// Lets a consumer rest whenever it is idle. Ends when nobody can ask it any more.
+async fn rest_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usize>) {
+    while calls.changed().await.is_ok() {
+        // A busy consumer wakes this once in that time, and not for each request.
+        tokio::time::sleep(IDLE).await;
+        if calls.has_changed().unwrap_or(true) || *calls.borrow() > 0 {
+            continue;
+        }
+        tokio::select! {
+            () = consumer.rest() => {}
+            _ = calls.changed() => calls.mark_changed(),
+        }
+    }
+}
+
+struct Receiver {
+    consumer: Arc<OnceCell<Shared>>,
+    used: Instant,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Receivers {
+    all: Mutex<HashMap<Key, Receiver>>,
+}
+
+impl Receivers {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Receiver>> {
+        self.all.lock().expect("nothing panics with it locked")
+    }
+
+    /// Returns the consumer for this. The first one of a group begins the group.
+    pub(crate) async fn get(
+        &self,
+        rocketmq: &RocketMq,
+        agent: &Agent,
+        wanted: &Wanted,
+    ) -> std::result::Result<Shared, NoReceiver> {
+        let Wanted { group, topic, filter, invisible, .. } = wanted;
+        filter.check()?;
+        let who = Arc::clone(&agent.name);
+        let key = (who, group.clone(), topic.clone(), filter.expression(), *invisible);
+        let cell = {
+            let (mut all, max) = (self.lock(), rocketmq.config.receivers_max);
+            if all.len() >= max && !all.contains_key(&key) {
+                return Err(NoReceiver::Full(max));
+            }
+            let new = || Receiver { consumer: Arc::default(), used: Instant::now() };
+            let receiver = all.entry(key).or_insert_with(new);
+            receiver.used = Instant::now();
+            Arc::clone(&receiver.consumer)
+        };
+        Ok(cell.get_or_try_init(|| build(rocketmq, agent, wanted)).await?.clone())
+    }
+
+    /// Closes consumers from which nobody has received for this long.
+    pub(crate) fn expire(&self, after: Duration) {
+        self.close(|_, receiver| receiver.used.elapsed() > after);
+    }
+
+    /// Closes the consumers of a group that has no clients any more.
+    pub(crate) fn close_group(&self, group: &str) {
+        self.close(|(_, of, ..), _| of == group);
+    }
+
+    fn close(&self, ends: impl Fn(&Key, &Receiver) -> bool) {
+        for (_, receiver) in self.lock().extract_if(|key, receiver| ends(key, receiver)) {
+            let Some(Shared { consumer, .. }) = receiver.consumer.get().cloned() else { continue };
+            tokio::spawn(async move {
+                if let Err(error) = consumer.close(CLOSE_LIMIT).await {
+                    tracing::debug!(%error, "messages will be redelivered after their invisible \
+                                             time");
+                }
+            });
+        }
+    }
+}
+
+async fn build(rocketmq: &RocketMq, agent: &Agent, wanted: &Wanted) -> Result<Shared> {
+    let Wanted { group, topic, filter, invisible, from_first } = wanted;
+    let is_first = *from_first || is_young(rocketmq, topic).await?;
+    let from = if is_first { ConsumeFrom::First } else { ConsumeFrom::Last };
+    let consumer = agent.client.simple_consumer(group).subscribe(topic, filter.clone());
+    let consumer = consumer.invisible_for(*invisible).from(from).build().await?;
+    let (calls, watched) = watch::channel(0);
+    tokio::spawn(rest_when_idle(consumer.clone(), watched));
+    Ok(Shared { consumer, calls })
+}
+
+/// Whether a new group gets all messages of a topic.
+async fn is_young(rocketmq: &RocketMq, topic: &str) -> Result<bool> {
+    for broker in ringmq::gateway::by_name(&rocketmq.admin.route(topic).await?).brokers {
+        let own = |id| Queue::new(topic, Arc::clone(&broker.broker), id);
+        for queue in (0..broker.read_queues).map(own) {
+            if !rocketmq.is_young(&queue).await? {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,263 @@
+//! Topics and their settings.
+
+use super::super::{Answer, Answered, Call, Refusal};
+use crate::codec::codes::answer;
+use crate::codec::configs::{MESSAGE_TYPE, message_type};
+use ringmq::{ErrorKind, MessageType, Permission, TopicDescription, TopicSpec};
+use ringmq_schema::names::{RETRY_PREFIX, SYSTEM_PREFIX, retry_topic};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// To read and to write.
+const READ_WRITE: u8 = 6;
+
+/// A topic as tools want it.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Wanted {
+    topic_name: String,
+    read_queue_nums: u32,
+    write_queue_nums: u32,
+    #[serde(default = "read_write")]
+    perm: u8,
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+}
+
+fn read_write() -> u8 {
+    READ_WRITE
+}
+
+impl Wanted {
+    /// The type of its messages, if one is named.
+    fn message_type(&self) -> Result<Option<MessageType>, Refusal> {
+        let added = format!("+{MESSAGE_TYPE}");
+        let named = self.attributes.get(&added).or_else(|| self.attributes.get(MESSAGE_TYPE));
+        named.map(|named| message_type(named).map_err(Refusal::invalid)).transpose()
+    }
+
+    /// Creates the topic on all brokers, or changes what the tool says about it.
+    async fn put(self, call: &Call) -> Result<(), Refusal> {
+        let (admin, name) = (&call.agent().admin, &*self.topic_name);
+        let permission = permission(self.perm);
+        let named = self.message_type()?;
+        let spec = TopicSpec::new(name)
+            .read_queues(self.read_queue_nums)
+            .write_queues(self.write_queue_nums)
+            .permission(permission);
+        let mut present = described(call, name).await?;
+        if present.is_empty() {
+            let spec = spec.clone().message_type(named.unwrap_or(MessageType::Unspecified));
+            match admin.create_topic(spec).await {
+                // Another client created it at the same moment.
+                Err(error) if error.kind() == ErrorKind::Exists => {
+                    present = described(call, name).await?;
+                }
+                created => return Ok(created?),
+            }
+        }
+        let is_done = |topic: &TopicDescription| {
+            // A broker outside the layout of a fixed topic has no write queues.
+            (topic.write_queues == 0
+                || topic.read_queues == self.read_queue_nums
+                    && topic.write_queues == self.write_queue_nums)
+                && topic.permission == permission
+                && named.is_none_or(|kind| kind == topic.message_type)
+        };
+        let Some(topic) = present.iter().find(|topic| !is_done(topic)) else { return Ok(()) };
+        // Settings that tools do not know stay as they are.
+        let mut spec = spec
+            .message_type(named.unwrap_or(topic.message_type))
+            .retention_bytes(topic.retention_bytes)
+            .flush(topic.flush);
+        if let Some(retention) = topic.retention {
+            spec = spec.retention(retention);
+        }
+        if self.read_queue_nums < topic.read_queues {
+            spec = spec.shrink_to(self.write_queue_nums);
+        }
+        Ok(admin.alter_topic(spec).await?)
+    }
+}
+
+fn permission(code: u8) -> Permission {
+    match (code & 4 != 0, code & 2 != 0) {
+        (true, true) => Permission::ReadWrite,
+        (true, false) => Permission::Read,
+        (false, true) => Permission::Write,
+        (false, false) => Permission::None,
+    }
+}
+
+/// A topic's settings on each broker; none if there is no such topic.
+async fn described(call: &Call, topic: &str) -> Result<Vec<TopicDescription>, Refusal> {
+    match call.agent().admin.describe_topic(topic).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        described => Ok(described?),
+    }
+}
+
+pub(super) async fn create(call: &Call) -> Answered {
+    let fields = &call.header.fields;
+    let attributes = fields.get("attributes").unwrap_or_default().split(',');
+    let attributes = attributes.filter_map(|one| one.split_once('='));
+    let wanted = Wanted {
+        topic_name: fields.text("topic")?.to_owned(),
+        read_queue_nums: fields.number("readQueueNums")?,
+        write_queue_nums: fields.number("writeQueueNums")?,
+        perm: fields.number_or("perm", READ_WRITE)?,
+        attributes: attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+    };
+    wanted.put(call).await?;
+    Ok(Default::default())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct WantedTopics {
+    topic_config_list: Vec<Wanted>,
+}
+
+pub(super) async fn create_all(call: &Call) -> Answered {
+    let wanted: WantedTopics = call.json()?;
+    for topic in wanted.topic_config_list {
+        topic.put(call).await?;
+    }
+    Ok(Default::default())
+}
+
+pub(super) async fn delete(call: &Call) -> Answered {
+    match call.agent().admin.delete_topic(call.header.fields.text("topic")?).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        deleted => deleted?,
+    }
+    Ok(Default::default())
+}
+
+/// A list of topics.
+pub(super) fn named(topics: &[String]) -> Answer {
+    json!({ "topicList": topics }).into()
+}
+
+/// All topics. Tools find groups by their retry topics: each group has one here, also before its
+/// first message fails.
+pub(super) async fn list(call: &Call) -> Answered {
+    let admin = &call.agent().admin;
+    let mut topics: BTreeSet<String> = admin.topics("").await?.into_iter().collect();
+    topics.extend(admin.groups("").await?.iter().map(|group| retry_topic(group)));
+    Ok(named(&Vec::from_iter(topics)))
+}
+
+pub(super) async fn of_cluster(call: &Call) -> Answered {
+    let cluster = call.header.fields.text("cluster")?;
+    let brokers = call.agent().admin.brokers().await?;
+    if brokers.iter().any(|broker| broker.cluster == cluster) {
+        return list(call).await;
+    }
+    Ok(named(&[]))
+}
+
+pub(super) async fn of_system(call: &Call) -> Answered {
+    Ok(named(&call.agent().admin.topics(SYSTEM_PREFIX).await?))
+}
+
+fn written(topic: &TopicDescription) -> Value {
+    let kind = match topic.message_type {
+        MessageType::Normal => "NORMAL",
+        MessageType::Fifo => "FIFO",
+        MessageType::Delay => "DELAY",
+        MessageType::Transaction => "TRANSACTION",
+        MessageType::Priority => "PRIORITY",
+        _ => "MIXED",
+    };
+    let perm = match topic.permission {
+        Permission::None => 0,
+        Permission::Write => 2,
+        Permission::Read => 4,
+        Permission::ReadWrite => READ_WRITE,
+    };
+    let (name, queues) = (&topic.name, [topic.read_queues, topic.write_queues]);
+    config(name, queues, perm, json!({ MESSAGE_TYPE: kind }))
+}
+
+fn config(name: &str, [read, write]: [u32; 2], perm: u8, attributes: Value) -> Value {
+    json!({
+        "attributes": attributes,
+        "order": false,
+        "perm": perm,
+        "readQueueNums": read,
+        "topicFilterType": "SINGLE_TAG",
+        "topicName": name,
+        "topicSysFlag": 0,
+        "writeQueueNums": write,
+    })
+}
+
+/// A topic's settings on the broker that is asked.
+pub(super) async fn describe(call: &Call) -> Answered {
+    let (topic, broker) = (call.header.fields.text("topic")?, call.broker().await?);
+    let described = described(call, topic).await?;
+    if let Some(found) = described.iter().find(|one| *one.broker == *broker) {
+        return Ok(written(found).into());
+    }
+    if topic.starts_with(RETRY_PREFIX) && described.is_empty() {
+        // As its route says.
+        let queues = [u32::from(call.place(&broker).await?.shards); 2];
+        return Ok(config(topic, queues, READ_WRITE, json!({})).into());
+    }
+    let text = format!("No topic in this broker. topic: {topic}");
+    Err(Refusal::new(answer::TOPIC_NOT_EXIST, text))
+}
+
+pub(super) async fn describe_all(call: &Call) -> Answered {
+    let topics = call.agent().admin.topics_of(&call.broker().await?).await?;
+    let version = topics.iter().map(|topic| topic.version).max().unwrap_or(0);
+    let table: Map<String, Value> =
+        topics.iter().map(|topic| (topic.name.clone(), written(topic))).collect();
+    Ok(json!({ "dataVersion": data_version(version), "topicConfigTable": table }).into())
+}
+
+/// Tells tools whether a table changed.
+pub(super) fn data_version(counter: u64) -> Value {
+    json!({ "counter": counter, "stateVersion": 0, "timestamp": 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+    use super::*;
+
+    #[test]
+    fn topics_are_read_as_tools_write_them() {
+        let read = |attributes: &str| -> Wanted {
+            let text = format!(
+                r#"{{"topicName":"T","readQueueNums":4,"writeQueueNums":8,"attributes":{attributes},"order":false}}"#
+            );
+            serde_json::from_str(&text).unwrap()
+        };
+        let plain = read("{}");
+        assert_eq!((plain.perm, plain.message_type()), (READ_WRITE, Ok(None)));
+        for (text, kind) in [("FIFO", MessageType::Fifo), ("mixed", MessageType::Unspecified)] {
+            for name in ["+message.type", "message.type"] {
+                let topic = read(&format!(r#"{{"{name}":"{text}"}}"#));
+                assert_eq!(topic.message_type(), Ok(Some(kind)));
+            }
+        }
+        let refusal = read(r#"{"+message.type":"LITE"}"#).message_type().unwrap_err();
+        assert!(refusal.remark.contains("type LITE"), "{refusal:?}");
+    }
+
+    #[test]
+    fn permissions_are_sums_as_in_rocketmq() {
+        for (code, meaning) in [
+            (0, Permission::None),
+            (2, Permission::Write),
+            (4, Permission::Read),
+            (7, Permission::ReadWrite),
+        ] {
+            assert_eq!(permission(code), meaning);
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Users and ACLs of `mqadmin`, as users, access keys and ACL rules of the cluster.
+//!
+//! RocketMQ's clients sign with a user's name and password. So a user gets an access key with both.
+//!
+//! Invariant: only an administrator that has signed its request changes or sees anything. Without
+//! `access` the gateway would act with its own rights, for anybody.
+
+use super::super::{Answer, Answered, Call, Refusal};
+use crate::codec::codes::{answer, request as code};
+use ringmq::ErrorKind;
+use ringmq::access::{AccessKey, Action, Rule, User, UserSpec};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// RocketMQ's names of the actions.
+const ACTIONS: [(&str, Action); 7] = [
+    ("Pub", Action::Publish),
+    ("Sub", Action::Subscribe),
+    ("Create", Action::Create),
+    ("Update", Action::Alter),
+    ("Delete", Action::Delete),
+    ("Get", Action::Get),
+    ("List", Action::List),
+];
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct UserInfo {
+    password: Option<String>,
+    user_type: Option<String>,
+    user_status: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct AclInfo {
+    policies: Vec<Policy>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Policy {
+    policy_type: Option<String>,
+    entries: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Entry {
+    resource: String,
+    actions: Vec<String>,
+    source_ips: Option<Vec<String>>,
+    decision: String,
+}
+
+pub(super) async fn answer(call: &Call) -> Answered {
+    if !call.rocketmq.config.access {
+        let text = "the gateway has `access = off`, so it cannot tell an administrator: use `ringmq user` and `ringmq acl`";
+        return Err(Refusal::new(answer::REQUEST_CODE_NOT_SUPPORTED, text));
+    }
+    let (fields, admin) = (&call.header.fields, &call.agent().admin);
+    let users = admin.users("").await?;
+    let filter = |name| fields.get(name).unwrap_or_default();
+    let name = match call.header.code {
+        code::LIST_USERS => {
+            let listed = users.iter().filter(|user| user.name.contains(filter("filter")));
+            return Ok(listed.map(user_info).collect::<Value>().into());
+        }
+        code::LIST_ACLS => {
+            let listed =
+                users.iter().filter(|user| subject(user).contains(filter("subjectFilter")));
+            let acls = listed.filter_map(|user| acl_info(user, filter("resourceFilter")));
+            return Ok(acls.collect::<Value>().into());
+        }
+        code::CREATE_USER..=code::GET_USER => fields.text("username")?,
+        _ => fields
+            .text("subject")?
+            .strip_prefix("User:")
+            .ok_or_else(|| Refusal::invalid("a subject is User:NAME"))?,
+    };
+    match (call.header.code, users.into_iter().find(|user| user.name == name)) {
+        (code::CREATE_USER, known) => create(call, name, known).await?,
+        (code::GET_USER, Some(user)) => return Ok(user_info(&user).into()),
+        (code::GET_ACL, Some(user)) => {
+            return Ok(acl_info(&user, "").map(Answer::from).unwrap_or_default());
+        }
+        (code::GET_USER | code::DELETE_USER, None) => {}
+        (_, None) => {
+            return Err(Refusal::new(answer::SYSTEM_ERROR, format!("there is no user {name}")));
+        }
+        (code::DELETE_USER, _) => admin.delete_user(name).await?,
+        (code::UPDATE_USER, Some(user)) => update(call, user).await?,
+        (code::DELETE_ACL, Some(mut user)) => {
+            check_policy(fields.get("policyType"))?;
+            let only = fields.get("resource").filter(|resource| !resource.is_empty());
+            let gone = only.map(|only| of_resource(Rule::allow([]), only)).transpose()?;
+            user.rules
+                .retain(|rule| gone.as_ref().is_some_and(|gone| !has_resource_of(gone, rule)));
+            admin.alter_user(user.into()).await?;
+        }
+        (_, Some(mut user)) => {
+            let new = rules(call.json()?)?;
+            // As in RocketMQ, an entry replaces the one for its resource.
+            user.rules.retain(|rule| !has_resource_of(&new, rule));
+            user.rules.extend(new);
+            admin.alter_user(user.into()).await?;
+        }
+    }
+    Ok(Answer::default())
+}
+
+impl UserInfo {
+    /// Whether the user is to be an administrator, if that is said.
+    fn is_administrator(&self) -> Result<Option<bool>, Refusal> {
+        if self.user_status.as_ref().is_some_and(|status| !status.eq_ignore_ascii_case("enable")) {
+            return Err(Refusal::invalid(
+                "a user cannot be disabled: delete it, or its access key",
+            ));
+        }
+        match self.user_type.as_deref().map(str::to_lowercase).as_deref() {
+            None => Ok(None),
+            Some(kind @ ("super" | "normal")) => Ok(Some(kind == "super")),
+            Some(_) => Err(Refusal::invalid("the type of a user is Super or Normal")),
+        }
+    }
+}
+
+async fn create(call: &Call, name: &str, known: Option<User>) -> Result<(), Refusal> {
+    let (info, admin) = (call.json::<UserInfo>()?, &call.agent().admin);
+    let is_administrator = info.is_administrator()?.unwrap_or(false);
+    let password = info.password.ok_or_else(|| Refusal::invalid("a user needs a password"))?;
+    if let Some(user) = known {
+        // The tool asks each broker in turn.
+        let is_same = user.is_administrator == is_administrator
+            && user.access_keys.iter().any(|key| key == name)
+            && call.rocketmq.admin.has_password(name, &password).await?;
+        let exists = || Refusal::new(answer::SYSTEM_ERROR, format!("the user {name} exists"));
+        return is_same.then_some(()).ok_or_else(exists);
+    }
+    admin
+        .create_user(UserSpec::new(name).password(&password).administrator(is_administrator))
+        .await?;
+    if let Err(error) = admin.create_access_key(name, &AccessKey::new(name, password)).await {
+        // So the command can be repeated.
+        admin.delete_user(name).await?;
+        return Err(error.into());
+    }
+    Ok(())
+}
+
+async fn update(call: &Call, user: User) -> Result<(), Refusal> {
+    let (info, admin, name) = (call.json::<UserInfo>()?, &call.agent().admin, user.name.clone());
+    let is_administrator = info.is_administrator()?.unwrap_or(user.is_administrator);
+    let spec = UserSpec::from(user).administrator(is_administrator);
+    let Some(password) = info.password else { return Ok(admin.alter_user(spec).await?) };
+    admin.alter_user(spec.password(&password)).await?;
+    match admin.delete_access_key(&name, &name).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        deleted => deleted?,
+    }
+    Ok(admin.create_access_key(&name, &AccessKey::new(&name, password)).await?)
+}
+
+fn check_policy(kind: Option<&str>) -> Result<(), Refusal> {
+    let is_custom = kind.is_none_or(|kind| kind.is_empty() || kind.eq_ignore_ascii_case("custom"));
+    is_custom.then_some(()).ok_or_else(|| Refusal::invalid("the only type of a policy is Custom"))
+}
+
+fn rules(acl: AclInfo) -> Result<Vec<Rule>, Refusal> {
+    let mut rules = Vec::new();
+    for policy in acl.policies {
+        check_policy(policy.policy_type.as_deref())?;
+        for entry in policy.entries {
+            let mut actions = Vec::new();
+            for name in &entry.actions {
+                let is_named = |(own, _): &(&str, _)| {
+                    [*own, "All"].iter().any(|it| it.eq_ignore_ascii_case(name))
+                };
+                let count = actions.len();
+                actions.extend(ACTIONS.into_iter().filter(is_named).map(|(_, action)| action));
+                if actions.len() == count {
+                    return Err(Refusal::invalid(format!(
+                        "{name:?} is no action, such as Pub, Sub or All"
+                    )));
+                }
+            }
+            let rule = match entry.decision.to_lowercase().as_str() {
+                "allow" => Rule::allow(actions),
+                "deny" => Rule::deny(actions),
+                _ => return Err(Refusal::invalid("a decision is Allow or Deny")),
+            };
+            let rule = entry
+                .source_ips
+                .iter()
+                .flatten()
+                .try_fold(rule, |rule, ip| rule.from_network(ip))?;
+            rules.extend(of_resource(rule, &entry.resource)?);
+        }
+    }
+    Ok(rules)
+}
+
+/// The rule for each resource that RocketMQ names so.
+fn of_resource(rule: Rule, resource: &str) -> Result<Vec<Rule>, Refusal> {
+    let (kind, pattern) = resource.split_once(':').unwrap_or((resource, ""));
+    Ok(match (kind.to_lowercase().as_str(), pattern) {
+        ("*", "") => vec![rule.clone().topics("*"), rule.clone().groups("*"), rule],
+        ("cluster", _) => vec![rule],
+        ("topic", _) => vec![rule.topics(pattern)],
+        ("group", _) => vec![rule.groups(pattern)],
+        ("mqtttopic", _) => vec![rule.mqtt_topics(pattern)],
+        _ => {
+            return Err(Refusal::invalid(format!(
+                "{resource:?} is no resource: use Topic:NAME, Group:NAME, Cluster:NAME or *"
+            )));
+        }
+    })
+}
+
+fn has_resource_of(rules: &[Rule], rule: &Rule) -> bool {
+    rules.iter().any(|other| resource(other) == resource(rule))
+}
+
+fn resource(rule: &Rule) -> String {
+    match rule.resource() {
+        "topic" => format!("Topic:{}", rule.pattern()),
+        "group" => format!("Group:{}", rule.pattern()),
+        "mqtt-topic" => format!("MqttTopic:{}", rule.pattern()),
+        _ => "Cluster:*".to_owned(),
+    }
+}
+
+fn subject(user: &User) -> String {
+    format!("User:{}", user.name)
+}
+
+/// Nobody can read a password.
+fn user_info(user: &User) -> Value {
+    let kind = if user.is_administrator { "Super" } else { "Normal" };
+    json!({ "username": user.name, "userType": kind, "userStatus": "enable" })
+}
+
+/// The rules of a user whose resources contain `filter`, if it has any.
+fn acl_info(user: &User, filter: &str) -> Option<Value> {
+    let entry = |rule: &Rule| {
+        let named = ACTIONS.iter().filter(|(_, action)| rule.actions().any(|own| own == *action));
+        let actions: Vec<&str> = named.map(|(name, _)| *name).collect();
+        let decision = if rule.denies() { "Deny" } else { "Allow" };
+        json!({ "resource": resource(rule), "actions": actions, "sourceIps": rule.networks(), "decision": decision })
+    };
+    let entries: Vec<Value> =
+        user.rules.iter().filter(|rule| resource(rule).contains(filter)).map(entry).collect();
+    let has_entries = !entries.is_empty();
+    has_entries.then(|| json!({ "subject": subject(user), "policies": [{ "policyType": "Custom", "entries": entries }] }))
+}

@@ -1,0 +1,146 @@
+//! Messages that a consumer could not process.
+//!
+//! RingMQ's brokers keep them in the same topics as RocketMQ does: `%RETRY%group`, and `%DLQ%group`
+//! for dead letters. Nobody else writes there.
+
+use super::send::Header;
+use super::{Answer, Answered, Call, Refusal};
+use crate::codec::codes::answer;
+use crate::codec::fields::Fields;
+use crate::codec::properties as names;
+use crate::codec::stored::offset_id;
+use crate::queue;
+use ringmq::gateway::Return;
+use ringmq::{ErrorKind, MessageId};
+use ringmq_access::Action;
+use ringmq_schema::limits::DELAY_LEVELS_MS;
+use ringmq_schema::names::RETRY_PREFIX;
+use std::time::Duration;
+
+/// What the message's last error says.
+const ERROR: &str = "a RocketMQ client returned it";
+/// Longest search for the original of a copy. After 3 s, clients send the copy again.
+const LOOK_UP: Duration = Duration::from_millis(1_500);
+/// Properties that describe a delivery, and not the message.
+const OF_DELIVERY: [&str; 9] = [
+    names::DELAY,
+    names::RETRY_TOPIC,
+    names::ORIGIN_MESSAGE_ID,
+    names::CLUSTER,
+    "RECONSUME_TIME",
+    "MAX_RECONSUME_TIMES",
+    "CONSUME_START_TIME",
+    "MIN_OFFSET",
+    "MAX_OFFSET",
+];
+
+/// Delivers a message again, after a pause.
+pub(super) async fn later(call: &Call) -> Answered {
+    let fields = &call.header.fields;
+    let group = fields.text("group")?;
+    let number = fields.number("offset")?;
+
+    call.check_group(group)?;
+    // The message has a number and no topic here. It is returned with the rights of the sender.
+    let record = returned(call, number).await?;
+    if call.check_topic(Action::Get, &record.queue().topic).await.is_err() {
+        let text = format!("the user may not read the message at offset {number}");
+        return Err(Refusal::new(answer::NO_PERMISSION, text));
+    }
+    if call.message_id("originMsgId", number).is_some_and(|meant| meant != record.message_id()) {
+        // Java's client then sends its own copy.
+        let text = "another message has this offset: the broker was restored or replaced";
+        return Err(Refusal::new(answer::SYSTEM_ERROR, text));
+    }
+    let level: i32 = fields.number_or("delayLevel", 0)?;
+    let max: i32 = fields.number_or("maxReconsumeTimes", -1)?;
+    let consumed_again = record.delivery_attempt().saturating_sub(1) as i32;
+    let is_dead = (level < 0 || max >= 0).then_some(level < 0 || consumed_again >= max);
+    let how = Return { pause: pause(level), is_dead, error: ERROR };
+    call.consumer(group).foreign.return_message(&record, how).await?;
+    Ok(Answer::default())
+}
+
+/// The message with this number. If its queue has moved since it was pulled, its id finds it.
+async fn returned(call: &Call, number: u64) -> Result<ringmq::Record, Refusal> {
+    let admin = &call.rocketmq.admin;
+    let found = async { Ok(admin.message(None, call.stored_id(number).await?).await?) }.await;
+    if found.is_err()
+        && let Some((topic, id)) =
+            call.header.fields.get("originTopic").zip(call.message_id("originMsgId", number))
+        && admin.route(topic).await.is_ok_and(|route| route.has_moves())
+    {
+        return Ok(admin.message(Some(topic), id).await?);
+    }
+    found
+}
+
+/// The pause of a delay level. Level 0 leaves it to the group's settings.
+fn pause(level: i32) -> Option<Duration> {
+    let level = usize::try_from(level).unwrap_or(0).min(DELAY_LEVELS_MS.len());
+    level.checked_sub(1).map(|at| Duration::from_millis(DELAY_LEVELS_MS[at]))
+}
+
+/// A client sends a message to its retry topic by itself: returning it failed before, or an orderly
+/// consumer gives it up. That copy is stored: several messages may have its id.
+pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
+    let topic = header.topic()?;
+    let group = topic.strip_prefix(RETRY_PREFIX).unwrap_or(topic);
+    let property = |name| names::get(header.properties(), name);
+    // A client may give its copy another id.
+    let id = property(names::ORIGIN_MESSAGE_ID).or_else(|| property(names::UNIQ_KEY));
+    let (Some(origin), Some(id)) = (property(names::RETRY_TOPIC), id) else {
+        let text = format!("only messages that were consumed before can be sent to {topic}");
+        return Err(Refusal::new(answer::MESSAGE_ILLEGAL, text));
+    };
+    call.check_group(group)?;
+    // Orderly consumers leave out the namespace, which the group has too.
+    let namespace = group.split_inclusive('%').next().filter(|namespace| namespace.ends_with('%'));
+    let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
+    let origin = format!("{}{origin}", missing.unwrap_or_default());
+    // The original may have expired, or its broker may be offline.
+    let looking = call.agent().admin.message(Some(&origin), MessageId::of(id));
+    let found = match tokio::time::timeout(LOOK_UP, looking).await {
+        Ok(Err(error)) if error.kind() == ErrorKind::NotFound || error.is_retryable() => None,
+        Ok(found) => Some(found?),
+        Err(_) => None,
+    };
+    let queue = match &found {
+        Some(record) => record.queue().clone(),
+        None => any_queue(call, &origin).await?,
+    };
+    let own = names::read(header.properties()).filter(|(key, _)| !OF_DELIVERY.contains(key));
+    let add = |message, (key, value)| names::add(message, key, value);
+    let message = own.fold(header.single(call, &queue)?, add);
+    // The offset of another message would mislead an operator who looks for the original.
+    let offset = found.as_ref().filter(|it| it.body() == message.body()).map(|it| it.offset());
+    let (attempts, max) = header.attempts()?;
+    // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less. Brokers
+    // know the locks that other gateways took.
+    let is_dead = attempts > max || !call.rocketmq.locks.of(group).is_empty();
+    let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
+    let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
+    let copy = (&message, u32::try_from(attempts).unwrap_or(0));
+    let how = Return { pause: pause(level), is_dead, error: ERROR };
+    call.consumer(group).foreign.return_copy(copy, (&queue, offset), how).await?;
+    let place = call.place(queue.host()).await?;
+    let id =
+        offset_id(place.host, found.map_or(0, |record| record.stored_id().number(place.shards)));
+    let fields = Fields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
+    Ok(fields.into())
+}
+
+/// A queue of a topic at a broker that is online.
+async fn any_queue(call: &Call, topic: &str) -> Result<ringmq::Queue, Refusal> {
+    // The cached route needs no name server, but has only writable queues.
+    let (mut cached, asked) = (call.agent().untyped.queues(topic).await?, call.broker().await.ok());
+    cached.sort_by_key(|queue| Some(&queue.broker) != asked.as_ref());
+    if let Some(queue) = cached.into_iter().next() {
+        return Ok(queue);
+    }
+    let route = ringmq::gateway::by_name(&call.agent().admin.route(topic).await?);
+    let master = route.brokers.iter().find(|on| on.broker_id == 0 && on.read_queues > 0);
+    let text = || format!("no broker of topic {topic} is online");
+    let master = master.ok_or_else(|| Refusal::new(answer::SERVICE_NOT_AVAILABLE, text()))?;
+    Ok(queue(topic, &master.broker, 0))
+}
