@@ -20,8 +20,7 @@ use hdrhistogram::serialization::interval_log::{
     IntervalLogIterator, IntervalLogWriterBuilder, LogEntry, Tag,
 };
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
-
-use crate::record::{Interval, Latencies};
+use ringmq_load::record::{Interval, Latencies};
 
 const NS_PER_MS: f64 = 1e6;
 /// Lines of a `.hgrm` for each halving of the distance to 100 %, as in other implementations.

@@ -4,17 +4,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use ringmq_load::cpu::Cpu;
+use ringmq_load::environment::Environment;
+use ringmq_load::json::SCHEMA;
+use ringmq_load::limits::{RawSamples, kept};
+use ringmq_load::report::{Correctness, Figures, Raw, Report, shares};
+use ringmq_load::run::Run;
+use ringmq_load::schedule::Punctuality;
 use serde::Serialize;
 
 use crate::args::FlushMode;
-use crate::cpu::Cpu;
-use crate::environment::Environment;
-use crate::json::SCHEMA;
-use crate::limits::{RawSamples, kept};
 use crate::outcome::{Outcome, Track};
-use crate::report::{Correctness, Figures, Raw, Report, shares};
-use crate::run::Run;
-use crate::schedule::Punctuality;
 
 /// What is measured of the receiving side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

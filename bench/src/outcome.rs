@@ -13,11 +13,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use ringmq_load::json::write_json;
+use ringmq_load::record::{Interval, Latencies, Recorder};
+use ringmq_load::report::{Figures, Report};
 
 use crate::hlog;
-use crate::json::write_json;
-use crate::record::{Interval, Latencies, Recorder};
-use crate::report::{Figures, Report};
 
 /// The report's name.
 pub const RUN_FILE: &str = "run.json";
@@ -102,7 +102,7 @@ impl Outcome {
     /// file.
     pub fn read(path: &Path) -> anyhow::Result<Outcome> {
         let file = if path.is_dir() { path.join(RUN_FILE) } else { path.to_owned() };
-        let text = crate::json::read_text(&file)?;
+        let text = ringmq_load::json::read_text(&file)?;
         let report: Report = serde_json::from_str(&text)
             .with_context(|| format!("{} is no run.json of this version", file.display()))?;
         let has_latencies =

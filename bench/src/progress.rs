@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-
-use crate::record::SecondFigures;
-use crate::run::{Progress, Run};
-use crate::text::duration_us;
-use crate::text::grouped;
+use ringmq_load::record::SecondFigures;
+use ringmq_load::run::{Progress, Run};
+use ringmq_load::text::duration_us;
+use ringmq_load::text::grouped;
 
 /// When a run ends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

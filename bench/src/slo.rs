@@ -4,10 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use ringmq_load::record::Latencies;
+use ringmq_load::text::duration;
 use serde::Serialize;
-
-use crate::record::Latencies;
-use crate::text::duration;
 
 /// Bounds that must all hold.
 #[derive(Debug, Clone, PartialEq)]

@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::cluster::{Cluster, text};
 use ringmq_bench::hlog::read_log;
 use ringmq_bench::outcome::Outcome;
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use serde_json::Value;
 
 impl Cluster {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::cluster::{Cluster, text};
 use ringmq::{Client, Message};
-use ringmq_bench::payload::Template;
+use ringmq_load::payload::Template;
 use serde_json::Value;
 
 impl Cluster {

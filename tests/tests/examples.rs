@@ -2,7 +2,7 @@
 //! cluster and without one.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::server::{eventually, example};
+use ringmq_tests::server::{binary, eventually, example};
 use ringmq_tests::site::Site;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -49,6 +49,26 @@ fn the_examples_print_what_they_send_and_end_cleanly() {
         }
     });
     site.end();
+}
+
+#[test]
+fn the_quickstart_of_the_readme_checks_every_message_and_cleans_up() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let quickstart = |directory: &Path| {
+        let mut command = Command::new(binary("ringmq-quickstart"));
+        command.args(["--count", "2000", "--in-flight", "4", "--calm", "0", "--dir"]);
+        let Output { status, stdout, stderr } = command.arg(directory).output().unwrap();
+        (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+    };
+    let (code, text) = quickstart(folder.path());
+    assert_eq!(code, Some(0), "{text}");
+    assert!(text.contains("2 000 acknowledged, 2 000 received: nothing lost"), "{text}");
+    assert!(text.contains("cargo install --locked --path client/cli"), "{text}");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+
+    let (code, text) = quickstart(&folder.path().join("missing"));
+    assert_eq!(code, Some(1), "{text}");
+    assert!(text.contains("choose another directory with --dir"), "{text}");
 }
 
 /// What an example of `client/examples` prints, when it ends well.

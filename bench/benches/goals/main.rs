@@ -68,7 +68,7 @@ mod subjects {
     use crate::rig::place::Place;
     use clap::{Parser, Subcommand};
     use ringmq_bench::goals::Results;
-    use ringmq_bench::json::write_json;
+    use ringmq_load::json::write_json;
     use std::path::PathBuf;
 
     #[derive(Debug, Subcommand)]

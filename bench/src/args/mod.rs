@@ -1,7 +1,5 @@
 //! The command line of `ringmq-bench`.
 
-mod load;
-mod values;
 mod verbs;
 
 use std::ffi::OsString;
@@ -13,8 +11,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use ringmq::Tls;
 
-pub use load::{FlushMode, Load, Target, Watch};
-pub use values::Rate;
+pub use ringmq_load::args::{FlushMode, Load, Rate, Target, Watch};
 pub use verbs::{
     Compare, Consume, EndToEnd, Limits, Of, Produce, Receive, Reproduce, Sweep, Workload,
     WorkloadLimits,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use ringmq::Tls;
+use ringmq_load::args::{FlushMode, Load, Target, Watch};
+use ringmq_load::values::{Rate, as_ms, body_bytes, duration, in_ms, percent, scale, tolerance};
 use serde::Serialize;
 
-use super::load::{FlushMode, Load, Target, Watch};
-use super::values::{Rate, as_ms, body_bytes, duration, in_ms, percent, scale, tolerance};
 use crate::slo::Slo;
 
 /// `produce`.

@@ -1,11 +1,12 @@
 //! `compare`: result B against result A. Exit code 1 for a regression, 2 if they cannot be
 //! compared.
 
+use ringmq_load::json::write_json;
+
 use super::usage::Usage;
 use crate::args::Compare as Args;
 use crate::compare::{Comparison, Judgement, Side};
 use crate::html;
-use crate::json::write_json;
 use crate::outcome::PAGE_FILE;
 
 pub(super) fn run(args: &Args) -> anyhow::Result<u8> {

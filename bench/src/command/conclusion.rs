@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
+use ringmq_load::record::Latencies;
+use ringmq_load::report::{Report, latency_table, rate_table, shares_table};
+use ringmq_load::text::grouped;
 
 use crate::html;
 use crate::outcome::{Outcome, PAGE_FILE, RUN_FILE};
-use crate::record::Latencies;
-use crate::report::{Report, latency_table, rate_table, shares_table};
-use crate::text::grouped;
 
 /// Writes an outcome to `out` and prints it. Returns the exit code.
 pub(super) fn conclude(outcome: &Outcome, out: Option<&Path>) -> anyhow::Result<u8> {

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use ringmq::{ConsumeFrom, Filter, Queue, QueueStats};
+use ringmq_load::check::Checker;
+use ringmq_load::cpu::CpuWatch;
+use ringmq_load::receive::{PushSettings, push, read_to};
+use ringmq_load::run::Run;
+use ringmq_load::session::Session;
 use tokio::task::JoinSet;
 
 use super::conclusion::conclude;
 use crate::args::{Consume, Receive};
-use crate::check::Checker;
-use crate::cpu::CpuWatch;
 use crate::measured::{Frame, Measured, Receiving};
 use crate::progress::{self, Goal};
-use crate::receive::{PushSettings, push, read_to};
-use crate::run::Run;
-use crate::session::Session;
 
 const WAITING_PER_QUEUE: usize = 20_000;
 const RECORDS_PER_POLL: usize = 8_192;

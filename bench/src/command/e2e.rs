@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmq::ConsumeFrom;
+use ringmq_load::check::Checker;
+use ringmq_load::cpu::CpuWatch;
+use ringmq_load::receive::{PushSettings, drain, push};
+use ringmq_load::run::Run;
+use ringmq_load::sending::Sending;
+use ringmq_load::session::Session;
 
 use super::conclusion::conclude;
 use super::extent::Extent;
 use super::produce;
 use crate::args::{EndToEnd, Load, Watch};
-use crate::check::Checker;
-use crate::cpu::CpuWatch;
 use crate::measured::{Frame, Measured, Receiving};
 use crate::progress;
-use crate::receive::{PushSettings, drain, push};
-use crate::run::Run;
-use crate::sending::Sending;
-use crate::session::Session;
 
 pub(super) const WAITING_PER_QUEUE: usize = 10_000;
 pub(super) const CLOSE_LIMIT: Duration = Duration::from_secs(10);

@@ -4,11 +4,11 @@ use crate::args::Limits;
 
 #[cfg(target_os = "linux")]
 pub(super) fn run(args: &Limits) -> anyhow::Result<()> {
-    use crate::environment::Environment;
-    use crate::limits::kept::{self, Document};
-    use crate::report::figures_table;
+    use ringmq_load::environment::Environment;
+    use ringmq_load::limits::kept::{self, Document};
+    use ringmq_load::report::figures_table;
 
-    let limits = crate::limits::measure(&args.dir, args.duration)?;
+    let limits = ringmq_load::limits::measure(&args.dir, args.duration)?;
     let environment = Environment::read(&args.dir);
     println!("{}\n", environment.summary());
     let rows = [

@@ -12,15 +12,15 @@ use anyhow::bail;
 use super::conclusion::conclude;
 use super::extent::Extent;
 use crate::args::{Load, Produce, Watch};
-use crate::check::Checker;
-use crate::cpu::CpuWatch;
-use crate::limits::RawSamples;
 use crate::measured::{Frame, Measured, Receiving};
 use crate::progress;
-use crate::receive::read_between;
-use crate::run::Run;
-use crate::sending::Sending;
-use crate::session::Session;
+use ringmq_load::check::Checker;
+use ringmq_load::cpu::CpuWatch;
+use ringmq_load::limits::RawSamples;
+use ringmq_load::receive::read_between;
+use ringmq_load::run::Run;
+use ringmq_load::sending::Sending;
+use ringmq_load::session::Session;
 
 /// Length of the turns of load and raw measurement.
 #[cfg(target_os = "linux")]
@@ -106,7 +106,7 @@ async fn in_turns(
     if duration.is_zero() {
         bail!("--with-limits needs time to measure in: give a longer --duration");
     }
-    let mut probes = crate::limits::Probes::start(directory)?;
+    let mut probes = ringmq_load::limits::Probes::start(directory)?;
     let mut left = duration;
     while !left.is_zero() && !sending.is_done() {
         let slice = left.min(SLICE);

@@ -7,16 +7,16 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, bail};
+use ringmq_load::environment::{Environment, since_epoch_ms};
+use ringmq_load::json::read_json;
 
 use super::usage::Usage;
 use crate::args::Reproduce;
-use crate::environment::{Environment, since_epoch_ms};
 use crate::goals::kept::{Kept, read_all};
 use crate::goals::page::page;
 use crate::goals::peers::{self, summary};
 use crate::goals::picture::picture;
 use crate::goals::subjects::{SUBJECTS, Subject};
-use crate::json::read_json;
 
 pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
     if args.list {

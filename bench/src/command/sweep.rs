@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use ringmq_load::report::{Step, Sweep};
+use ringmq_load::search::{Answer, Next, Search, Verdict};
+use ringmq_load::session::Session;
+use ringmq_load::text::grouped;
+
 use super::conclusion::{closing_lines, tables, write};
 use super::e2e::{self, Members};
 use super::produce;
 use crate::args::{Of, Sweep as Args};
 use crate::measured::Frame;
 use crate::outcome::{Outcome, Track};
-use crate::report::{Step, Sweep};
-use crate::search::{Answer, Next, Search, Verdict};
-use crate::session::Session;
-use crate::text::grouped;
 
 /// Listener calls at a time, each consumer.
 const CONCURRENCY: usize = 64;

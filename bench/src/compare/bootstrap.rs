@@ -7,7 +7,7 @@
 //!
 //! The seed is constant, so the same files always give the same interval.
 
-use crate::record::{Cells, at_ns};
+use ringmq_load::record::{Cells, at_ns};
 
 /// Whole runs are drawn if each side has at least this many repeats.
 pub const REPEATS_MIN: usize = 3;
@@ -201,7 +201,7 @@ impl Random {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Latencies;
+    use ringmq_load::record::Latencies;
 
     /// A second of `messages` around `ns`, some of them 20 times as long.
     fn second(ns: u64, messages: u64, seed: u64) -> Drawn {

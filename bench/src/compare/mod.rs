@@ -13,9 +13,9 @@ use serde::Serialize;
 pub use side::Side;
 
 use crate::outcome::DIRECTIONS;
-use crate::record::Cells;
-use crate::text::{duration, grouped, table};
 use bootstrap::{Estimates, PERCENTILES, Resampled};
+use ringmq_load::record::Cells;
+use ringmq_load::text::{duration, grouped, table};
 
 /// Samples that must lie beyond a percentile to judge it. Fewer say nothing.
 const BEYOND_MIN: f64 = 10.0;
@@ -94,7 +94,7 @@ impl Comparison {
         }
         let regression = rows.iter().any(|row| row.judgement == Judgement::Regression);
         Comparison {
-            schema: crate::json::SCHEMA,
+            schema: ringmq_load::json::SCHEMA,
             before: before.names(),
             after: after.names(),
             tolerance_ratio: tolerance,

@@ -5,13 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use ringmq_load::record::Cells;
+use ringmq_load::record::Latencies;
+use ringmq_load::report::{Figures, Report};
 use serde_json::Value;
 
 use super::bootstrap::{Drawn, Samples};
 use crate::outcome::{Outcome, RUN_FILE, Track};
-use crate::record::Cells;
-use crate::record::Latencies;
-use crate::report::{Figures, Report};
 
 /// Parameters that may differ: places and names, which do not change the work.
 const FREE: [&str; 8] =
@@ -253,7 +253,7 @@ fn shown(value: Option<&Value>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Interval;
+    use ringmq_load::record::Interval;
 
     #[test]
     fn parameters_are_flat_and_places_are_none_of_them() {

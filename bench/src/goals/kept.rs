@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use ringmq_load::environment::Environment;
+use ringmq_load::json::{read_json, write_json};
 use serde::{Deserialize, Serialize};
 
 use super::Results;
 use super::subjects::{SUBJECTS, Subject};
-use crate::environment::Environment;
-use crate::json::{read_json, write_json};
 
 /// One of the files.
 #[derive(Debug, Clone, Serialize, Deserialize)]

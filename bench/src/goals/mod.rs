@@ -10,9 +10,8 @@ pub mod peers;
 pub mod picture;
 pub mod subjects;
 
+use ringmq_load::text::{duration_us, grouped, table};
 use serde::{Deserialize, Serialize};
-
-use crate::text::{duration_us, grouped, table};
 
 /// The bound of a ratio, or of a figure that is not compared.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

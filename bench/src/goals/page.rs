@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
+use ringmq_load::environment::utc;
+
 use super::Row;
 use super::kept::Kept;
 use super::peers::{self, summary};
 use super::subjects::Subject;
-use crate::environment::utc;
 
 const MISSED: Option<bool> = Some(false);
 

@@ -1,11 +1,12 @@
 //! The page of a comparison.
 
+use ringmq_load::environment::utc;
+
 use super::charts::percentiles::{Curve, percentile_curves};
 use super::charts::ratios::ratios;
 use super::lists;
 use super::page::{Card, List, Page, Section, badge};
 use crate::compare::{Comparison, Judgement, Row, Side};
-use crate::environment::utc;
 use crate::outcome::DIRECTIONS;
 
 /// The page of a comparison.

@@ -1,12 +1,12 @@
 //! The tables of a report.
 
+use ringmq_load::environment::Environment;
+use ringmq_load::record::{Latencies, PERCENTILES};
+use ringmq_load::report::{Report, Step, Sweep};
+use ringmq_load::text::{duration_us, grouped};
 use serde_json::Value;
 
-use crate::environment::Environment;
 use crate::outcome::Outcome;
-use crate::record::{Latencies, PERCENTILES};
-use crate::report::{Report, Step, Sweep};
-use crate::text::{duration_us, grouped};
 
 /// Names and values. Those of inner objects have the name of their object before their own.
 pub(super) fn parameters(value: &Value) -> Vec<(String, String)> {

@@ -1,5 +1,9 @@
 //! The page of a run.
 
+use ringmq_load::environment::utc;
+use ringmq_load::report::{Figures, Report, Share};
+use ringmq_load::text::{duration_us, grouped};
+
 use super::charts::heat::heat_map;
 use super::charts::percentiles::{Curve, percentile_curves};
 use super::charts::ratios::share_bars;
@@ -7,10 +11,7 @@ use super::charts::seconds::{Rates, cpu as cpu_chart, rates as rates_chart};
 use super::charts::steps::sweep_steps;
 use super::lists;
 use super::page::{Badge, Card, List, Page, Section, badge};
-use crate::environment::utc;
 use crate::outcome::Outcome;
-use crate::report::{Figures, Report, Share};
-use crate::text::{duration_us, grouped};
 
 /// The page of a run.
 pub fn run_page(outcome: &Outcome) -> anyhow::Result<String> {

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::text::duration;
+use ringmq_load::text::duration;
 
 /// Width of every plot, in its own units; the page scales it.
 pub(crate) const WIDTH: f64 = 1_000.0;

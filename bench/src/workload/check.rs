@@ -1,9 +1,10 @@
 //! Which values of a workload can be run.
 
+use ringmq_load::payload::STAMP_BYTES;
+
 use super::file::Workload;
 use super::refused::{Refused, refuse};
 use crate::args::WorkloadLimits;
-use crate::payload::STAMP_BYTES;
 
 const QUEUES_MAX: u32 = 65_536;
 const BODY_BYTES_MAX: usize = 4 << 20;

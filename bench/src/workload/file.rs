@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
+use ringmq_load::stream::Keys;
 use serde::{Deserialize, Serialize};
-
-use crate::stream::Keys;
 
 /// A workload.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -26,8 +26,8 @@ pub use file::{KeyDistributor, Workload};
 pub use refused::Refused;
 
 use crate::args::WorkloadLimits;
-use crate::payload::Fillers;
 use refused::refuse;
+use ringmq_load::payload::Fillers;
 
 impl Workload {
     /// Reads a file and the payload that it names.

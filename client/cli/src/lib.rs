@@ -9,9 +9,12 @@
 //!   out;
 //! - an error names the fix, or is followed by what to try.
 //!
-//! It uses only what a user's own program could use, with two exceptions on Linux, where the broker
-//! runs: `dev`, `quickstart` and the verbs of the servers start them in this process, and
-//! `log` reads a broker's files.
+//! | in `client/` | |
+//! |---|---|
+//! | `terminal/` | output, errors and interrupts |
+//! | `args/` | the grammar of the command line |
+//! | `commands/` | the commands that use only what a user's own program could use |
+//! | `cli/` | the program, and the commands that start a server or read a broker's files |
 
 #![forbid(unsafe_code)]
 
@@ -19,20 +22,5 @@
 #[macro_use(eprintln)]
 extern crate ringmq_service;
 
-pub mod args;
-pub mod commands;
-pub mod confirm;
-pub mod contexts;
-pub mod doubts;
-pub mod failure;
-pub mod habits;
-pub mod output;
-pub mod password;
-pub mod program;
-pub mod record_format;
-#[cfg(target_os = "linux")]
-pub mod servers;
+mod commands;
 pub mod start;
-pub mod values;
-
-pub use ringmq_inspect::figures;

@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use ringmq_args::Arguments;
+use ringmq_args::{doubts, habits};
+use ringmq_terminal::failure::{Exit, advise};
 
-use crate::args::Arguments;
-use crate::failure::{Exit, advise};
-use crate::{commands, doubts, habits};
+use crate::commands;
 
 /// Runs a server or a command. `words` begin with the name of the program.
 pub fn main(words: Vec<OsString>) -> ExitCode {
@@ -28,9 +29,7 @@ pub fn main(words: Vec<OsString>) -> ExitCode {
     let quiet = arguments.global.quiet;
     ringmq_service::start_logging(match arguments.global.verbose {
         0 if arguments.noun.runs_servers() => "warn,glommio::sys::uring=error",
-        0 => "error",
-        1 => "info",
-        _ => "debug",
+        verbose => ringmq_terminal::options::log_filter(verbose),
     });
     doubts::show(&arguments);
     match commands::run(arguments) {

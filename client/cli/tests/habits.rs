@@ -4,7 +4,7 @@
 use std::process::Stdio;
 
 use clap::{Command, CommandFactory as _};
-use ringmq_cli::args::Arguments;
+use ringmq_args::Arguments;
 
 use crate::dev::{Dev, directory, numbers, ringmq, words};
 use Outcome::{Hint, Works};
@@ -184,7 +184,7 @@ fn any_refused_command_line_can_be_looked_at() {
         let start = &["ringmq", "topic", "consume"][..1 + next(3)];
         let line: Vec<_> = start.iter().chain(&picked).map(Into::into).collect();
         if let Err(error) = parser.try_get_matches_from_mut(&line) {
-            hinted += ringmq_cli::habits::hints(&line, &error).len();
+            hinted += ringmq_args::habits::hints(&line, &error).len();
         }
     }
     assert!(hinted > 0);

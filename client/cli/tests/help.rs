@@ -3,7 +3,7 @@
 //! `INSTA_UPDATE=always cargo test -p ringmq-cli help::` updates the snapshots.
 
 use clap::{Command, CommandFactory as _};
-use ringmq_cli::args::Arguments;
+use ringmq_args::Arguments;
 
 /// Collects the short help of every command, in the order of their declaration.
 fn helps(command: &mut Command, path: &str, to: &mut Vec<(String, String)>) {

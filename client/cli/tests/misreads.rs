@@ -1,7 +1,7 @@
 //! Options that people mean otherwise keep their meaning and warn; errors and JSON say what is so.
 #![cfg(target_os = "linux")]
 
-use ringmq_cli::doubts;
+use ringmq_args::doubts;
 use serde_json::Value;
 
 use crate::dev::{Dev, directory, json, numbers, told, words};

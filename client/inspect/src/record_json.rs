@@ -55,7 +55,7 @@ struct JsonOrigin {
     offset: u64,
 }
 
-fn epoch_ms(at: SystemTime) -> u64 {
+pub(crate) fn epoch_ms(at: SystemTime) -> u64 {
     let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -3,7 +3,7 @@
 
 use crate::rig::cold;
 use anyhow::Context as _;
-use ringmq_bench::limits::{CHUNK_BYTES, pair, sink};
+use ringmq_load::limits::{CHUNK_BYTES, pair, sink};
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;

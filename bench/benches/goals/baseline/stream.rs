@@ -2,7 +2,7 @@
 
 use crate::rig::cpus::{Side, stay_on};
 use anyhow::Context as _;
-use ringmq_bench::limits::{CHUNK_BYTES, pair, read_to_end};
+use ringmq_load::limits::{CHUNK_BYTES, pair, read_to_end};
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 

@@ -3,9 +3,9 @@
 
 use anyhow::{Context as _, ensure};
 use ringmq::{ConsumeFrom, Filter, PushConsumer, Received, SimpleConsumer};
-use ringmq_bench::receive::{PushSettings, drain, push};
-use ringmq_bench::run::Run;
-use ringmq_bench::session::Session;
+use ringmq_load::receive::{PushSettings, drain, push};
+use ringmq_load::run::Run;
+use ringmq_load::session::Session;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::wire::Wire;
 use anyhow::{Context as _, bail};
-use ringmq_bench::limits::CHUNK_BYTES;
+use ringmq_load::limits::CHUNK_BYTES;
 use ringmq_schema::frame::{FrameHeader, HEADER_BYTES};
 use ringmq_schema::zerocopy::FromBytes as _;
 use std::io::ErrorKind;

@@ -1,7 +1,7 @@
 //! Frames that are sent when they are due, however slow the answers are.
 
 use super::lanes::Answers;
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use std::io::{ErrorKind, Read as _, Write as _};

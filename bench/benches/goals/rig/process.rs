@@ -1,7 +1,7 @@
 //! CPU, memory, open files and the lifetime of a process.
 
 use anyhow::{Context as _, bail, ensure};
-use ringmq_bench::cpu::cpu_seconds;
+use ringmq_load::cpu::cpu_seconds;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;

@@ -2,8 +2,8 @@
 
 use super::requests::{self, Batch};
 use anyhow::{Context as _, bail};
-use ringmq_bench::limits::CHUNK_BYTES;
-use ringmq_bench::record::Latencies;
+use ringmq_load::limits::CHUNK_BYTES;
+use ringmq_load::record::Latencies;
 use ringmq_schema::admin::TopicAnswer;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Hello, HelloArgs, Refusal};

@@ -14,7 +14,7 @@ use crate::rig::traffic::{Reader, fill_queues};
 use crate::rig::wire::Wire;
 use anyhow::Context as _;
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::path::Path;
 use std::time::{Duration, Instant};

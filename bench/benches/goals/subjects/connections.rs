@@ -11,7 +11,7 @@ use crate::rig::requests::Batch;
 use crate::rig::wire::Wire;
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

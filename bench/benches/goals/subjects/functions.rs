@@ -10,7 +10,7 @@ use crate::rig::wire::Wire;
 use anyhow::{Context as _, anyhow, ensure};
 use ringmq::{Admin, Client, ConsumeFrom, Filter, Message, TopicSpec};
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::convert::Infallible;
 use std::path::Path;
@@ -45,7 +45,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let mut results = Results::new("functions");
     let modules = [
         ("region", build(place, "functions/region.rs")?),
-        ("big_order", build(place, "../client/cli/assets/functions/rust/lib.rs")?),
+        ("big_order", build(place, "../client/commands/assets/functions/rust/lib.rs")?),
         ("endless", wat::parse_str(ENDLESS)?),
     ];
     let bed = Bed::start(place, &options.broker)?;

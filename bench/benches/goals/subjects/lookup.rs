@@ -12,7 +12,7 @@ use crate::rig::wire::Wire;
 use anyhow::{Context as _, ensure};
 use ringmq::Client;
 use ringmq_bench::goals::{Goal, Results};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
 use std::path::Path;

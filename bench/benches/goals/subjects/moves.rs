@@ -11,7 +11,7 @@ use crate::rig::wire::Wire;
 use anyhow::{anyhow, ensure};
 use ringmq::{Client, Message, Producer, Queue};
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

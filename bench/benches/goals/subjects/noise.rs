@@ -7,7 +7,7 @@ use crate::rig::requests::Batch;
 use crate::rig::wire::Wire;
 use anyhow::anyhow;
 use ringmq_bench::goals::{Goal, Results};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

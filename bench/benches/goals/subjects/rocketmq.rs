@@ -6,7 +6,7 @@ use crate::rig::rocketmq::{Side, program};
 use anyhow::Context as _;
 use ringmq::{Client, Compression, Flush, Message};
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::limits::{Ends, RoundTrips};
+use ringmq_load::limits::{Ends, RoundTrips};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

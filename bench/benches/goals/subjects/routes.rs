@@ -8,7 +8,7 @@ use crate::rig::server;
 use crate::rig::wire::Wire;
 use anyhow::{Context as _, ensure};
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD};

@@ -13,7 +13,7 @@ use crate::rig::raw::{self, Blocks};
 use crate::rig::requests::Batch;
 use anyhow::anyhow;
 use ringmq_bench::goals::{Goal, Results};
-use ringmq_bench::record::Latencies;
+use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};

@@ -5,11 +5,11 @@ use crate::rig::consumer::{Consumer, Mode, receive_all};
 use crate::rig::place::Place;
 use ringmq::ConsumeFrom;
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::check::Checker;
 use ringmq_bench::goals::{Goal, Results, median, rounds};
-use ringmq_bench::run::Run;
-use ringmq_bench::sending::Sending;
-use ringmq_bench::session::Session;
+use ringmq_load::check::Checker;
+use ringmq_load::run::Run;
+use ringmq_load::sending::Sending;
+use ringmq_load::session::Session;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,8 @@
 //! Latency over time, as a heat map.
 
+use ringmq_load::record::Interval;
+
 use super::super::svg::{Plot, Scale, even_ticks, log_ticks, short_duration};
-use crate::record::Interval;
 
 /// Columns and rows of a heat map at most.
 const HEAT_COLUMNS: usize = 240;

@@ -1,7 +1,8 @@
 //! Latency over percentile.
 
+use ringmq_load::record::Cells;
+
 use super::super::svg::{Plot, Scale, Tick, log_ticks, short_duration};
-use crate::record::Cells;
 
 /// Points of a curve for each decade of percentiles.
 const POINTS_PER_DECADE: usize = 40;
@@ -63,7 +64,7 @@ fn points_of(cells: &Cells, decades: f64) -> Vec<(f64, f64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Latencies;
+    use ringmq_load::record::Latencies;
 
     #[test]
     fn a_curve_ends_where_samples_end() {

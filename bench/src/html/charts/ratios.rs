@@ -1,8 +1,9 @@
 //! Ratios: shares of the limits, and of one result to another.
 
+use ringmq_load::report::{Share, Unit};
+
 use super::super::svg::{Plot, Scale, Tick, WIDTH, escaped};
 use crate::compare::{Judgement, Row};
-use crate::report::{Share, Unit};
 
 /// A bar for each share of a rate.
 pub(crate) fn share_bars(shares: &[Share]) -> Option<String> {

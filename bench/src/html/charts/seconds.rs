@@ -1,9 +1,10 @@
 //! Rates and CPU over time.
 
+use ringmq_load::cpu::{Cpu, CpuSecond};
+use ringmq_load::record::SecondFigures;
+use ringmq_load::text::grouped;
+
 use super::super::svg::{Plot, Scale, even_ticks, round_step};
-use crate::cpu::{Cpu, CpuSecond};
-use crate::record::SecondFigures;
-use crate::text::grouped;
 
 /// A direction's rate.
 pub(crate) struct Rates<'a> {

@@ -1,9 +1,10 @@
 //! The steps of a sweep.
 
+use ringmq_load::report::Step;
+use ringmq_load::search::Verdict;
+use ringmq_load::text::grouped;
+
 use super::super::svg::{Plot, Scale, log_ticks, short_duration};
-use crate::report::Step;
-use crate::search::Verdict;
-use crate::text::grouped;
 
 /// Latency over rate, a dot for each step.
 pub(crate) fn sweep_steps(steps: &[Step]) -> Option<String> {

@@ -4,9 +4,8 @@ use std::ffi::OsString;
 use std::process;
 
 use ringmq::Tls;
+use ringmq_args::Bench;
 use ringmq_bench::args::Arguments;
-
-use crate::args::Bench;
 
 /// Runs the verb and ends the process with ringmq-bench's own exit code: 0 good, 1 wrong messages
 /// or a regression, 2 wrong usage, 3 the load generator was saturated.

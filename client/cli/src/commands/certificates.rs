@@ -16,11 +16,10 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
+use ringmq_args::Certificates;
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output;
 use ringmq_tls::files;
-
-use crate::args::Certificates;
-use crate::failure::Failure;
-use crate::output;
 
 /// Servers can always be reached by these from their own host.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

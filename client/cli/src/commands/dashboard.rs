@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
+use ringmq_args::{Dashboard, Global};
+use ringmq_commands::password;
+use ringmq_commands::{servers_of, tls_of, with_client};
 use ringmq_dashboard::text::quoted;
 use ringmq_dashboard::{Config, Login, SearchLimits};
-
-use super::interrupt::Interrupt;
-use super::{servers_of, tls_of, with_client};
-use crate::args::{Dashboard, Global};
-use crate::failure::Failure;
-use crate::{output, password, program};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::interrupt::Interrupt;
+use ringmq_terminal::{output, program};
 
 pub(super) fn run(args: &Dashboard, global: &Global) -> Result<(), Failure> {
     let namesrv = servers_of(global)?.named;

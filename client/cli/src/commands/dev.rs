@@ -4,13 +4,15 @@ use std::net::SocketAddr;
 use std::path::absolute;
 
 use ringmq::NameServers;
+use ringmq_args::{Dev, Flush, Global};
+use ringmq_commands::with_client;
+use ringmq_quickstart::servers::joined;
+use ringmq_quickstart::servers::{NAMESRV_FAILED, ServerSettings, Servers, from_here};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::interrupt::Interrupt;
+use ringmq_terminal::{output, program};
 
-use super::interrupt::Interrupt;
-use super::{dev_set, joined, with_client};
-use crate::args::{Dev, Flush, Global};
-use crate::failure::Failure;
-use crate::servers::{NAMESRV_FAILED, ServerSettings, Servers, from_here};
-use crate::{output, program};
+use super::dev_set;
 
 /// Port of the gateway by default.
 const GATEWAY_PORT: u16 = 10920;
@@ -40,7 +42,7 @@ pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
         broker_port: args.broker_port,
         http_port: Some(args.http_port),
         shards: args.shards,
-        runtime: args.runtime.into(),
+        runtime: args.runtime,
         flush_sync: args.flush == Flush::Sync,
         grows_cache: true,
     };

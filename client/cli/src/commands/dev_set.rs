@@ -9,15 +9,17 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
+use ringmq_args::{Dev, Flush, Global};
+use ringmq_commands::with_client;
 use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
+use ringmq_quickstart::servers::NAMESRV_FAILED;
+use ringmq_quickstart::servers::joined;
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::interrupt::Interrupt;
+use ringmq_terminal::output;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::interrupt::Interrupt;
-use super::{dev, joined, with_client};
-use crate::args::{Dev, Flush, Global};
-use crate::failure::Failure;
-use crate::output;
-use crate::servers::NAMESRV_FAILED;
+use super::dev;
 
 /// A broker that has ended starts again after this time: long enough to see another one lead.
 const RETURN: Duration = Duration::from_secs(10);
@@ -148,7 +150,7 @@ fn start(args: &Dev, data: &Path) -> anyhow::Result<(NameServerHandle, Vec<Membe
         ..NamesrvConfig::default()
     })
     .context(NAMESRV_FAILED)?;
-    let address = crate::servers::from_here(namesrv.address());
+    let address = ringmq_quickstart::servers::from_here(namesrv.address());
     let member = |number: u16| {
         let mut arguments = arguments(args, data, number, address);
         let port = if args.broker_port == 0 { 0 } else { args.broker_port.saturating_add(number) };
@@ -169,7 +171,7 @@ pub(super) fn run(args: &Dev, data: &Path, global: &Global) -> Result<(), Failur
     with_client(async {
         let mut interrupt = Interrupt::listen()?;
         let (namesrv, mut members) = joined(Ok(start(args, data)))?;
-        let address = crate::servers::from_here(namesrv.address());
+        let address = ringmq_quickstart::servers::from_here(namesrv.address());
         wait_for_copies(&members, address).await;
         let gateway = dev::start_gateway(args, address).await;
         let dashboard = dev::start_dashboard(args, address).await;

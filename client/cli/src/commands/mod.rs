@@ -1,78 +1,42 @@
-//! The commands: one file per noun, and one each for `topic produce`, `topic consume` and
-//! `topic request`.
+//! Runs a command. Those that need the code of a server are here, the others in `ringmq-commands`.
 
-mod away;
 #[cfg(target_os = "linux")]
 mod bench;
-mod bundle;
 mod certificates;
-mod clients;
-mod cluster;
-mod config;
-mod consume;
-mod context;
-mod controller;
 mod dashboard;
 #[cfg(target_os = "linux")]
 mod dev;
 #[cfg(target_os = "linux")]
 mod dev_set;
-mod dlq;
-mod doctor;
-mod failover;
-mod fixed;
-mod function;
 mod generate;
-mod group;
-mod interrupt;
-mod left;
-mod lines;
+#[cfg(target_os = "linux")]
+mod import;
 #[cfg(target_os = "linux")]
 mod log;
-mod message;
 #[cfg(target_os = "linux")]
 mod mirror;
-mod pop;
-mod produce;
-mod purge;
-mod queues;
-#[cfg(target_os = "linux")]
-mod quickstart;
-mod request;
 #[cfg(target_os = "linux")]
 pub(crate) mod server;
-mod stdout;
-mod timer;
-mod top;
-mod topic;
-mod trace;
-mod transaction;
 #[cfg(target_os = "linux")]
 mod tune;
-mod user;
 
-use std::time::Duration;
+use ringmq_args::{Arguments, ConfigVerb, Noun};
+use ringmq_commands::{contexts, nouns, servers_of, tls_of, with_client};
+use ringmq_terminal::failure::Failure;
 
-use ringmq::{Admin, Client, ErrorKind, NameServers, Tls};
-use tokio::time::Instant;
+#[cfg(target_os = "linux")]
+use tune::check_this_host;
 
-use crate::args::{Arguments, Global, Noun};
-use crate::failure::{Exit, Failure};
-use crate::output::age;
-use crate::{contexts, password};
-
-/// Time limit for sending what waits and for leaving groups.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
-
-/// Pause before the next try to reach a cluster that has not started yet.
-const START_PAUSE: Duration = Duration::from_millis(50);
-/// After this time, a command says that it waits for a cluster.
-const SILENCE: Duration = Duration::from_secs(1);
-/// Time after the limit for the client to say why it is not connected.
-const LAST_WORD: Duration = Duration::from_millis(100);
+/// No broker runs on other systems, so there is nothing to check.
+#[cfg(not(target_os = "linux"))]
+fn check_this_host(
+    _: &std::path::Path,
+) -> Result<Vec<ringmq_commands::host_check::Finding>, Failure> {
+    Ok(Vec::new())
+}
 
 /// Runs the command.
-pub fn run(arguments: Arguments) -> Result<(), Failure> {
+pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
     let global = contexts::apply(&arguments.noun, arguments.global)?;
     match arguments.noun {
         #[cfg(target_os = "linux")]
@@ -84,7 +48,14 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
         #[cfg(target_os = "linux")]
         Noun::Gateway(_) => Err(server::misplaced_options("gateway")),
         #[cfg(target_os = "linux")]
-        Noun::Quickstart(args) => quickstart::run(&args, &global),
+        Noun::Quickstart(args) => {
+            ringmq_quickstart::run(&args, global.quiet)?;
+            if !global.quiet {
+                let ringmq = ringmq_terminal::program::here();
+                eprintln!("\nNext: `{ringmq} dev` runs a cluster until you stop it.");
+            }
+            Ok(())
+        }
         #[cfg(target_os = "linux")]
         Noun::Log(verb) => log::run(&verb, &global),
         #[cfg(target_os = "linux")]
@@ -92,209 +63,30 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
         #[cfg(target_os = "linux")]
         Noun::Tune(verb) => tune::run(&verb, &global),
         Noun::Dashboard(args) => dashboard::run(&args, &global),
-        Noun::Context(verb) => context::run(&verb, &global),
+        Noun::Context(verb) => nouns::context(&verb, &global),
         Noun::Generate(verb) => generate::run(&verb),
-        Noun::Doctor => with_client(doctor::run(&global)),
-        Noun::Top(args) => with_client(top::run(&args, &global)),
-        Noun::Bundle(args) => with_client(bundle::run(&args, &global)),
-        Noun::Config(verb) => with_client(config::run(&verb, &global)),
-        Noun::Cluster(verb) => with_client(cluster::run(&verb, &global)),
-        Noun::Topic(verb) => with_client(topic::run(&verb, &global)),
-        Noun::Message(verb) => with_client(message::run(&verb, &global)),
+        Noun::Doctor => nouns::doctor(check_this_host, &global),
+        Noun::Top(args) => nouns::top(&args, &global),
+        Noun::Bundle(args) => nouns::bundle(&args, check_this_host, &global),
+        Noun::Config(ConfigVerb::Show { broker, keys, set }) => {
+            nouns::config_show(&broker, &keys, set, &global)
+        }
+        Noun::Config(ConfigVerb::Set { broker, settings, dry_run }) => {
+            nouns::config_set(&broker, &settings, dry_run, &global)
+        }
+        #[cfg(target_os = "linux")]
+        Noun::Config(ConfigVerb::Import { file }) => import::run(&file, &global),
+        Noun::Cluster(verb) => nouns::cluster(&verb, &global),
+        Noun::Topic(verb) => nouns::topic(&verb, &global),
+        Noun::Message(verb) => nouns::message(&verb, &global),
         #[cfg(target_os = "linux")]
         Noun::Mirror(args) => with_client(mirror::run(&args, &global)),
-        Noun::Dlq(verb) => with_client(dlq::run(&verb, &global)),
-        Noun::Timer(verb) => with_client(timer::run(&verb, &global)),
-        Noun::Tx(verb) => with_client(transaction::run(&verb, &global)),
-        Noun::Group(verb) => with_client(group::run(&verb, &global)),
-        Noun::Function(verb) => with_client(function::run(&verb, &global)),
-        Noun::User(verb) => with_client(user::run(&verb, &global)),
-        Noun::Acl(verb) => with_client(user::run_acl(&verb, &global)),
+        Noun::Dlq(verb) => nouns::dlq(&verb, &global),
+        Noun::Timer(verb) => nouns::timer(&verb, &global),
+        Noun::Tx(verb) => nouns::tx(&verb, &global),
+        Noun::Group(verb) => nouns::group(&verb, &global),
+        Noun::Function(verb) => nouns::function(&verb, &global),
+        Noun::User(verb) => nouns::user(&verb, &global),
+        Noun::Acl(verb) => nouns::acl(&verb, &global),
     }
-}
-
-/// Runs work that needs a tokio runtime. One thread is enough for a command.
-fn with_client(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(error.to_string(), "raise the limit of open files"))?;
-    let result = runtime.block_on(work);
-    // A read of stdin may still wait for a line, and must not hold up the end.
-    runtime.shutdown_background();
-    result
-}
-
-/// Returns the result of blocking work on the servers.
-#[cfg(target_os = "linux")]
-fn joined<T>(ended: Result<anyhow::Result<T>, tokio::task::JoinError>) -> Result<T, Failure> {
-    match ended {
-        Ok(result) => result.map_err(|error| Failure::of_servers(&error)),
-        Err(_) => {
-            Err(Failure::new("a thread of a server panicked", "report this with the text above"))
-        }
-    }
-}
-
-/// The name servers that a command uses.
-pub(crate) struct Cluster {
-    /// Addresses, or the URL of a web server that answers with them.
-    named: String,
-    /// The same for messages, with its source if no flag named them.
-    shown: String,
-}
-
-/// Where a name server is if nothing names one.
-const NAMESRV_DEFAULT: &str = "127.0.0.1:9876";
-
-fn servers_of(global: &Global) -> Result<Cluster, Failure> {
-    let named = match &global.namesrv {
-        Some(named) => named.clone(),
-        None => match NameServers::configured()? {
-            Some(found) => return Ok(Cluster { shown: found.to_string(), named: found.addresses }),
-            None => NAMESRV_DEFAULT.to_owned(),
-        },
-    };
-    let shown = match &global.namesrv_context {
-        Some(context) => format!("{named} (context {context})"),
-        None => named.clone(),
-    };
-    Ok(Cluster { named, shown })
-}
-
-/// Returns how connections are encrypted, if they are: the flags count, or else the environment.
-fn tls_of(global: &Global) -> Result<Option<Tls>, Failure> {
-    let Global { tls_ca, tls_cert, tls_key, .. } = global.clone();
-    match Tls::from_files(tls_ca, tls_cert, tls_key)? {
-        None => Ok(Tls::from_env()?),
-        named => Ok(named),
-    }
-}
-
-/// Connects to the cluster. Waits for the name server and the first broker of one that is starting.
-async fn connect(global: &Global) -> Result<Client, Failure> {
-    connect_tracing(global, false).await
-}
-
-/// Connects to the name servers. Waits for one that is starting. With `trace`, the client reports
-/// all of its messages.
-async fn reach(servers: &Cluster, global: &Global, trace: bool) -> Result<Client, Failure> {
-    let mut builder = Client::builder(servers.named.as_str())
-        .trace(if trace { 1.0 } else { 0.0 })
-        .tls(tls_of(global)?)
-        .name(concat!("ringmq-cli/", env!("CARGO_PKG_VERSION")))
-        .connect_timeout(global.timeout)
-        .request_timeout(global.timeout);
-    if let Some((user, password)) = password::of_command(global)? {
-        builder = builder.credentials(user, password);
-    }
-    let deadline = Instant::now() + global.timeout;
-    let mut last = None;
-    let connecting = async {
-        loop {
-            match builder.clone().connect().await {
-                Err(error) if error.kind() == ErrorKind::Unreachable => last = Some(error),
-                ended => break ended,
-            }
-            tokio::time::sleep(START_PAUSE).await;
-        }
-    };
-    let (namesrv, limit) = (&servers.shown, age(global.timeout));
-    let cluster = || format!("a cluster at {namesrv}, at most {limit} (--timeout)");
-    let connecting = tokio::time::timeout_at(deadline + LAST_WORD, connecting);
-    match patiently(global, SILENCE, cluster, connecting).await {
-        Ok(connected) => connected.map_err(|error| no_cluster(error, servers)),
-        Err(_) => {
-            let silent = || silent(servers, global);
-            Err(last.map_or_else(silent, |error| no_cluster(error, servers)))
-        }
-    }
-}
-
-/// Like [`connect`]. With `trace`, the client reports all of its messages.
-async fn connect_tracing(global: &Global, trace: bool) -> Result<Client, Failure> {
-    let servers = servers_of(global)?;
-    let deadline = Instant::now() + global.timeout;
-    let client = reach(&servers, global, trace).await?;
-    let registering = async {
-        loop {
-            match client.admin().brokers().await {
-                Ok(brokers) if brokers.is_empty() => tokio::time::sleep(START_PAUSE).await,
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    return Err(no_cluster(error, &servers));
-                }
-                // The command itself reports any other error.
-                _ => return Ok(()),
-            }
-        }
-    };
-    let (namesrv, limit) = (&servers.shown, age(global.timeout));
-    let broker = || format!("a broker to register at {namesrv}, at most {limit} (--timeout)");
-    let registering = tokio::time::timeout_at(deadline, registering);
-    // If none registers in time, the command itself says what it lacks.
-    patiently(global, SILENCE, broker, registering).await.unwrap_or(Ok(()))?;
-    Ok(client)
-}
-
-/// Shuts the client down. The command's own failure comes before a failure to close.
-async fn close(client: &Client, limit: Duration, done: Result<(), Failure>) -> Result<(), Failure> {
-    let closed = client.shutdown(limit).await;
-    trace::warn_dropped(client);
-    done.and(closed.map_err(Failure::from))
-}
-
-/// Runs `work`, and says what it waits for if it takes longer than `patience`.
-async fn patiently<T>(
-    global: &Global,
-    patience: Duration,
-    waited_for: impl FnOnce() -> String,
-    work: impl Future<Output = T>,
-) -> T {
-    tokio::pin!(work);
-    if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
-        return done;
-    }
-    if !global.quiet {
-        eprintln!("waiting for {}", waited_for());
-    }
-    work.await
-}
-
-const START_ADVICE: &str =
-    "`ringmq dev` starts a cluster here; --namesrv HOST:PORT (or NAMESRV_ADDR) names another one";
-
-/// The failure when no name server answers, or another kind of server does.
-fn no_cluster(error: ringmq::Error, servers: &Cluster) -> Failure {
-    let kind = error.kind();
-    let mut failure = Failure::from(error);
-    match kind {
-        ErrorKind::Unreachable => {
-            failure.advice = format!("is the cluster running? {START_ADVICE}")
-        }
-        ErrorKind::Unsupported => {
-            failure.advice = format!(
-                "is {} a name server? By default, name servers have port 9876 and brokers 10911. If it is one, compare the versions",
-                servers.shown
-            );
-        }
-        _ => {}
-    }
-    failure
-}
-
-fn silent(servers: &Cluster, global: &Global) -> Failure {
-    Failure {
-        exit: Exit::Unreachable,
-        message: format!(
-            "no name server responds at {} within {}",
-            servers.shown,
-            age(global.timeout)
-        ),
-        advice: START_ADVICE.to_owned(),
-    }
-}
-
-/// Connects for administration.
-async fn admin(global: &Global) -> Result<Admin, Failure> {
-    Ok(connect(global).await?.admin())
 }

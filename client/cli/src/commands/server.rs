@@ -4,9 +4,8 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use ringmq_terminal::failure::Failure;
 use rustix::process::{Signal, set_parent_process_death_signal};
-
-use crate::failure::Failure;
 
 /// Runs the server that the first argument names, if it names one.
 pub(crate) fn run(words: &[OsString]) -> Option<ExitCode> {

@@ -1,7 +1,7 @@
 //! `cli.md`: every command of `ringmq`, with its arguments.
 
 use clap::{Arg, Command, CommandFactory as _};
-use ringmq_cli::args::Arguments;
+use ringmq_args::Arguments;
 
 use super::{check, markdown};
 

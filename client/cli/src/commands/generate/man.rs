@@ -4,9 +4,8 @@ use std::path::Path;
 
 use clap::{Command, CommandFactory as _};
 use clap_mangen::Man;
-
-use crate::args::Arguments;
-use crate::failure::Failure;
+use ringmq_args::Arguments;
+use ringmq_terminal::failure::Failure;
 
 /// Returns the page of `ringmq`.
 pub(super) fn page() -> Result<String, Failure> {

@@ -6,11 +6,11 @@ mod man;
 mod settings;
 
 use clap::CommandFactory as _;
+use ringmq_args::{Arguments, GenerateVerb, SystemdUnit};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output;
 
 use super::certificates;
-use crate::args::{Arguments, GenerateVerb, SystemdUnit};
-use crate::failure::Failure;
-use crate::output;
 
 pub(super) fn run(verb: &GenerateVerb) -> Result<(), Failure> {
     match verb {

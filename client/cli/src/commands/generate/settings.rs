@@ -1,11 +1,10 @@
 //! Settings files with every setting, its meaning and its default.
 
+use ringmq_args::Server;
 use ringmq_broker::BrokerConfig;
 use ringmq_gateway::Config as GatewayConfig;
 use ringmq_namesrv::NamesrvConfig;
 use ringmq_service::settings::Config;
-
-use crate::args::Server;
 
 /// Returns the file for a server.
 pub(super) fn file(server: Server) -> String {

@@ -17,12 +17,13 @@ use std::io;
 use std::path::Path;
 use std::time::Instant;
 
+use ringmq_args::{Copy, Global};
+use ringmq_terminal::failure::Failure;
+
 use super::directory::{CHANGES, Directory, IDENTITY, failure};
 use super::scan::{self, Scanned};
 use super::shard_copy::ShardCopy;
 use super::verify;
-use crate::args::{Copy, Global};
-use crate::failure::Failure;
 
 pub(super) fn run(args: &Copy, global: &Global) -> Result<(), Failure> {
     let from = Directory::find(&args.from)?;

@@ -6,14 +6,14 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use ringmq_args::Global;
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::UnitHeader;
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Column, bytes};
 use serde::Serialize;
 
 use super::directory::{Directory, ShardFolder, failure};
-use crate::args::Global;
-use crate::failure::Failure;
-use crate::output::{self, Column, bytes};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 struct Row {

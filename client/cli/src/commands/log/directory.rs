@@ -4,13 +4,12 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use ringmq_args::Global;
 use ringmq_core::SegmentFile;
 use ringmq_core::offline::Log;
+use ringmq_terminal::failure::{Exit, Failure};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
-
-use crate::args::Global;
-use crate::failure::{Exit, Failure};
 
 /// The newest known format of a data directory.
 const FORMAT: u32 = ringmq_core::Format::NEWEST.0;

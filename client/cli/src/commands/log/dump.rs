@@ -5,16 +5,17 @@ use std::io::{self, BufWriter, Write as _};
 use std::ops::ControlFlow;
 
 use indicatif::ProgressBar;
+use ringmq_args::values::utc;
+use ringmq_args::{Dump, Global};
 use ringmq_core::SegmentFile;
 use ringmq_core::offline::{Check, Event, Walk};
 use ringmq_schema::record::{Kind, RecordRef};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Form, SCHEMA};
 use serde::Serialize;
 
 use super::directory::{failure, segment_base};
 use super::scan;
-use crate::args::{Dump, Global};
-use crate::failure::Failure;
-use crate::output::{self, Form, SCHEMA, utc};
 
 const HEADING: &str = "POSITION KIND EPOCH BYTES TOPIC QUEUE OFFSET STORED ID TAG\n";
 

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
+use ringmq_args::Global;
+use ringmq_args::values::utc;
 use ringmq_core::offline::{Check, SegmentCount};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Column, Form, bytes};
 use serde::Serialize;
 
 use super::directory::{Directory, Identity};
 use super::scan::{self, Scanned};
-use crate::args::Global;
-use crate::failure::Failure;
-use crate::output::{self, Column, Form, bytes, utc};
 
 #[derive(Serialize)]
 struct SegmentRow {

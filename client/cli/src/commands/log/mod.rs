@@ -14,9 +14,9 @@ mod shard_copy;
 mod truncated;
 mod verify;
 
-use super::with_client;
-use crate::args::{Global, LogVerb};
-use crate::failure::Failure;
+use ringmq_args::{Global, LogVerb};
+use ringmq_commands::with_client;
+use ringmq_terminal::failure::Failure;
 
 pub(super) fn run(verb: &LogVerb, global: &Global) -> Result<(), Failure> {
     match verb {

@@ -16,15 +16,15 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
+use ringmq_args::{Global, MoveShard};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output;
 use rustix::fs::{Advice, CWD, FlockOperation, RenameFlags};
 
 use super::copy::{cannot_write, sync};
 use super::directory::{IDENTITY, LOCK, failure, identity, is_locked};
 use super::scan;
 use super::shard_copy::Target;
-use crate::args::{Global, MoveShard};
-use crate::failure::Failure;
-use crate::output;
 
 /// Bytes of one read.
 const PART_BYTES: usize = 1 << 20;

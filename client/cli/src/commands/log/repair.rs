@@ -11,15 +11,15 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use ringmq::Admin;
+use ringmq_args::Global;
+use ringmq_commands::admin;
 use ringmq_core::offline::{Check, Event, Log, Verdict, Walk};
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output;
 
 use super::directory::{Directory, ShardFolder, failure};
 use super::scan;
-use crate::args::Global;
-use crate::commands::admin;
-use crate::failure::Failure;
-use crate::output;
 
 /// Longest range in one request.
 const PART_BYTES: u64 = 4 << 20;

@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use ringmq_args::Global;
 use ringmq_core::SegmentFile;
 use ringmq_core::offline::{Check, Event, Loss, Report, Survey, Verdict, Walk};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output;
 use serde::Serialize;
 
 use super::directory::{Directory, ShardFolder, failure};
-use crate::args::Global;
-use crate::failure::Failure;
-use crate::output;
 
 /// The findings of one shard.
 pub(super) struct Scanned {

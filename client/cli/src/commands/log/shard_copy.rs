@@ -19,12 +19,12 @@ use indicatif::ProgressBar;
 use ringmq_core::SegmentFile;
 use ringmq_core::offline::{Check, Event, Log, Survey, Verdict, Walk};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader};
+use ringmq_terminal::failure::Failure;
 use rustix::fs::FallocateFlags;
 
 use super::copy::{cannot_write, sync};
 use super::directory::{ShardFolder, failure};
 use super::scan::Scanned;
-use crate::failure::Failure;
 
 /// Blocks of this many zeros are left out of the copy's files.
 const ZEROS: usize = 64 << 10;

@@ -9,16 +9,17 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use ringmq::Queue;
+use ringmq_args::values::utc;
+use ringmq_args::{Global, Truncated, TruncatedKind};
+use ringmq_commands::admin;
 use ringmq_core::offline::topic_in;
+use ringmq_inspect::record_json::JsonRecord;
 use ringmq_schema::record::{self, Kind, RecordRef};
+use ringmq_terminal::failure::{Failure, note};
+use ringmq_terminal::output::{self, Column, SCHEMA, epoch_ms};
 use serde::Serialize;
 
 use super::directory::{IDENTITY, failure, identity, shard_number};
-use crate::args::{Global, Truncated, TruncatedKind};
-use crate::commands::admin;
-use crate::failure::{Failure, note};
-use crate::output::{self, Column, SCHEMA, epoch_ms, utc};
-use crate::record_format::JsonRecord;
 
 /// The messages of one topic and kind.
 #[derive(Serialize)]

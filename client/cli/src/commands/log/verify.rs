@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use ringmq_args::Global;
 use ringmq_core::offline::{Check, Loss, SegmentCount, Verdict};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Column, Form, bytes, milliseconds};
 use serde::Serialize;
 
 use super::directory::Directory;
 use super::scan::{self, LossRow, Scanned};
-use crate::args::Global;
-use crate::failure::Failure;
-use crate::output::{self, Column, Form, bytes, milliseconds};
 
 #[derive(Serialize)]
 struct ShardRow {

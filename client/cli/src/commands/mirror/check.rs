@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use ringmq_args::{Global, MirrorStep};
+use ringmq_commands::connect;
 use ringmq_gateway_mirror::{Comparison, Finding, GroupComparison, Mirror, Step, TopicComparison};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Column, Form};
 use serde_json::{Value, json};
-
-use super::connect;
-use crate::args::{Global, MirrorStep};
-use crate::failure::Failure;
-use crate::output::{self, Column, Form};
 
 const TOPIC_COLUMNS: &[Column<TopicComparison>] = &[
     Column::text("TOPIC", |row: &TopicComparison| row.topic.clone()),

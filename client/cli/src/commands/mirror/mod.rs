@@ -5,18 +5,17 @@ mod check;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringmq_args::{Global, MirrorVerb};
+use ringmq_commands::connect;
+use ringmq_commands::password;
 use ringmq_gateway_mirror::{Board, Mirror, Progress, Source};
 use ringmq_service::MetricsToken;
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::interrupt::Interrupt;
+use ringmq_terminal::output::{self, Column};
 use ringmq_tls::{Connector, files};
 use serde::Serialize;
 use tokio::time::Instant;
-
-use super::connect;
-use super::interrupt::Interrupt;
-use crate::args::{self, Global, MirrorVerb};
-use crate::failure::Failure;
-use crate::output::{self, Column};
-use crate::password;
 
 /// While topics are being copied, a command says this often how far it is.
 const REPORTS: Duration = Duration::from_secs(10);
@@ -47,7 +46,7 @@ const COLUMNS: &[Column<Row>] = &[
     Column::number("DEAD LETTERS", |row: &Row| row.dead_letters.to_string()),
 ];
 
-pub(super) async fn run(args: &args::Mirror, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(args: &ringmq_args::Mirror, global: &Global) -> Result<(), Failure> {
     if let Some(MirrorVerb::Check { from, before, wait }) = &args.verb {
         return check::run(&options(args, from)?, *before, *wait, global).await;
     }
@@ -83,7 +82,7 @@ pub(super) async fn run(args: &args::Mirror, global: &Global) -> Result<(), Fail
     output::list(global.output, "topics", &rows.collect::<Vec<_>>(), COLUMNS)
 }
 
-fn options(args: &args::Mirror, from: &str) -> Result<Mirror, Failure> {
+fn options(args: &ringmq_args::Mirror, from: &str) -> Result<Mirror, Failure> {
     let source = &args.source;
     let tls = source.source_tls_ca.as_deref().map(|ca| -> anyhow::Result<Connector> {
         let own = source.source_tls_cert.as_deref().zip(source.source_tls_key.as_deref());
@@ -112,7 +111,7 @@ fn options(args: &args::Mirror, from: &str) -> Result<Mirror, Failure> {
     })
 }
 
-async fn serve_metrics(args: &args::Mirror, board: &Arc<Board>) -> Result<(), Failure> {
+async fn serve_metrics(args: &ringmq_args::Mirror, board: &Arc<Board>) -> Result<(), Failure> {
     let Some(address) = args.http_listen else { return Ok(()) };
     let token = MetricsToken::read(args.metrics_token_file.as_deref());
     let token =

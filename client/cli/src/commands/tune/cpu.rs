@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use ringmq_args::values::Cpus;
+
 use super::Finding;
 use super::host::Host;
-use crate::values::Cpus;
 
 /// An interrupt is worth moving if it came at least this often since boot.
 const INTERRUPTS_MIN: u64 = 10_000;

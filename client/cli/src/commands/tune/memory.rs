@@ -90,7 +90,7 @@ fn limit(host: &Host, name: &str) -> Option<Option<u64>> {
 fn memlock(host: &Host) -> Finding {
     let finding = Finding::new("memlock", "io_uring locks memory for each executor of the broker");
     let online = host.text("sys/devices/system/cpu/online").unwrap_or_default();
-    let cpus = crate::values::cpus(&online).map_or(1, |cpus| cpus.count().max(1));
+    let cpus = ringmq_args::values::cpus(&online).map_or(1, |cpus| cpus.count().max(1));
     let needed = MEMLOCK_BYTES_PER_CPU * cpus as u64;
     match limit(host, "Max locked memory") {
         None => finding.unknown("/proc/self/limits cannot be read"),

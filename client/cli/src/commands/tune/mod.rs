@@ -12,58 +12,14 @@ mod network;
 
 use std::path::Path;
 
+use ringmq_args::{Global, TuneCheck, TuneVerb};
 use ringmq_broker::RuntimeHere;
+use ringmq_commands::host_check::{Finding, State};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Form};
 use serde::Serialize;
 
-use crate::args::{Global, TuneCheck, TuneVerb};
-use crate::failure::Failure;
-use crate::output::{self, Form};
 use host::Host;
-
-/// The verdict on a setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum State {
-    Good,
-    /// It costs speed.
-    Warn,
-    /// A broker would not work, or would break its guarantees.
-    Bad,
-    /// The host does not tell.
-    Unknown,
-}
-
-/// The finding on one setting.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Finding {
-    pub(super) check: &'static str,
-    pub(super) state: State,
-    pub(super) found: String,
-    why: &'static str,
-    pub(super) remedy: Option<String>,
-}
-
-impl Finding {
-    fn new(check: &'static str, why: &'static str) -> Finding {
-        Finding { check, state: State::Unknown, found: String::new(), why, remedy: None }
-    }
-
-    fn good(self, found: impl Into<String>) -> Finding {
-        Finding { state: State::Good, found: found.into(), ..self }
-    }
-
-    fn warn(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        Finding { state: State::Warn, found: found.into(), remedy: Some(remedy.into()), ..self }
-    }
-
-    fn bad(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        Finding { state: State::Bad, found: found.into(), remedy: Some(remedy.into()), ..self }
-    }
-
-    fn unknown(self, found: impl Into<String>) -> Finding {
-        Finding { found: found.into(), ..self }
-    }
-}
 
 #[derive(Serialize)]
 struct Document<'a> {
@@ -100,7 +56,11 @@ pub(super) fn run(verb: &TuneVerb, global: &Global) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn check(args: &TuneCheck) -> Result<Vec<Finding>, Failure> {
+pub(super) fn check_this_host(directory: &Path) -> Result<Vec<Finding>, Failure> {
+    check(&TuneCheck { dir: directory.into(), cpus: None, root: "/".into() })
+}
+
+fn check(args: &TuneCheck) -> Result<Vec<Finding>, Failure> {
     let host = Host::at(&args.root);
     let is_here = args.root.as_path() == Path::new("/");
     let directory = if is_here { nearest(&args.dir)? } else { args.dir.clone() };

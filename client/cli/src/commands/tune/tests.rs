@@ -77,7 +77,7 @@ impl Fixture {
     fn check(&self) -> Vec<Finding> {
         let args = TuneCheck {
             dir: PathBuf::from("/srv/my data/ringmq"),
-            cpus: Some(crate::values::cpus("1-2").expect("CPUs")),
+            cpus: Some(ringmq_args::values::cpus("1-2").expect("CPUs")),
             root: self.root.path().to_owned(),
         };
         check(&args).expect("a host can always be checked")

@@ -1,0 +1,139 @@
+//! A name server and a broker in this process, for `dev` and `quickstart`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use ringmq_broker::config::Bytes;
+use ringmq_broker::{Broker, BrokerConfig, BrokerHandle, FlushMode, WantedRuntime};
+use ringmq_namesrv::{NameServer, NameServerHandle, NamesrvConfig};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::options::Runtime;
+
+/// Begins the error of a name server that did not start.
+pub const NAMESRV_FAILED: &str = "the name server did not start";
+
+/// Settings of the servers. Port 0 picks a free one.
+#[derive(Debug, Clone)]
+pub struct ServerSettings {
+    /// The broker's data directory.
+    pub data: PathBuf,
+    /// Address on which all of them listen.
+    pub listen: IpAddr,
+    /// Whether this may be an address beyond loopback.
+    pub insecure: bool,
+    /// Address at which clients reach the broker.
+    pub advertise: Option<String>,
+    /// Port of the name server.
+    pub namesrv_port: u16,
+    /// Port of the broker.
+    pub broker_port: u16,
+    /// Port of metrics and health checks, if they are served.
+    pub http_port: Option<u16>,
+    /// Number of shards in a new data directory; `None`: one per CPU.
+    pub shards: Option<u16>,
+    /// What the broker's executors run on.
+    pub runtime: Runtime,
+    /// Whether messages that do not choose for themselves are acknowledged only when they survive
+    /// power loss.
+    pub flush_sync: bool,
+    /// Whether the tail cache may grow into free memory, for consumers that read a backlog.
+    pub grows_cache: bool,
+}
+
+/// Running servers. Dropping them stops them, the broker first.
+#[derive(Debug)]
+pub struct Servers {
+    // Fields are dropped in this order, because a broker that stops unregisters from its name
+    // server.
+    broker: BrokerHandle,
+    namesrv: NameServerHandle,
+}
+
+/// A server that listens on every address is reached at loopback.
+pub fn from_here(address: SocketAddr) -> SocketAddr {
+    let loopback = match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    SocketAddr::new(loopback, address.port())
+}
+
+/// Returns the result of blocking work on the servers.
+pub fn joined<T>(ended: Result<anyhow::Result<T>, tokio::task::JoinError>) -> Result<T, Failure> {
+    match ended {
+        Ok(result) => result.map_err(|error| Failure::of_servers(&error)),
+        Err(_) => {
+            Err(Failure::new("a thread of a server panicked", "report this with the text above"))
+        }
+    }
+}
+
+impl Servers {
+    /// Starts the name server, then the broker, and waits until it is ready. Errors name the cause
+    /// and the remedy.
+    pub fn start(settings: &ServerSettings) -> anyhow::Result<Servers> {
+        let &ServerSettings { listen, insecure, .. } = settings;
+        let namesrv = NameServer::start(NamesrvConfig {
+            listen: SocketAddr::new(listen, settings.namesrv_port),
+            insecure,
+            ..NamesrvConfig::default()
+        })
+        .context(NAMESRV_FAILED)?;
+        // Clients read a loopback address as the machine on which they reach the name server.
+        let everywhere = listen.is_unspecified().then(|| Ipv4Addr::LOCALHOST.to_string());
+        let broker = Broker::start(BrokerConfig {
+            listen,
+            port: settings.broker_port,
+            insecure,
+            advertise: settings.advertise.clone().or(everywhere),
+            http_listen: settings.http_port.map(|port| SocketAddr::new(listen, port)),
+            namesrv: vec![from_here(namesrv.address()).to_string()],
+            data_dir: settings.data.clone(),
+            shards: settings.shards,
+            runtime: match settings.runtime {
+                Runtime::Auto => WantedRuntime::Auto,
+                Runtime::IoUring => WantedRuntime::IoUring,
+                Runtime::Portable => WantedRuntime::Portable,
+            },
+            flush: if settings.flush_sync { FlushMode::Sync } else { FlushMode::Async },
+            auto_create_topics: true,
+            tail_cache_growth_bytes: (!settings.grows_cache).then_some(Bytes(0)),
+            ..BrokerConfig::default()
+        })
+        .context("the broker did not start")?;
+        Ok(Servers { broker, namesrv })
+    }
+
+    /// Address of the name server for clients on this machine.
+    pub fn namesrv_address(&self) -> SocketAddr {
+        from_here(self.namesrv.address())
+    }
+
+    /// Address of the broker.
+    pub fn broker_address(&self) -> SocketAddr {
+        self.broker.address()
+    }
+
+    /// Address of metrics and health checks.
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.broker.http_address().map(from_here)
+    }
+
+    /// The broker's runtime: `io_uring` or `portable`.
+    pub fn runtime(&self) -> &'static str {
+        self.broker.runtime()
+    }
+
+    /// Number of the broker's shards.
+    pub fn shards(&self) -> u16 {
+        self.broker.shards()
+    }
+
+    /// Stops the broker, which first finishes its work, then the name server.
+    pub fn stop(self) -> anyhow::Result<()> {
+        let broker = self.broker.stop().context("the broker did not stop cleanly");
+        broker.and(self.namesrv.stop().context("the name server did not stop cleanly"))
+    }
+}

@@ -1,0 +1,116 @@
+//! Finds the code of a function, and turns it into a module.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use ringmq_args::FunctionSource;
+use ringmq_terminal::failure::Failure;
+
+const TARGET: &str = "wasm32-unknown-unknown";
+/// The text of the largest module that a broker takes is far shorter.
+const FILE_BYTES_MAX: u64 = 32 << 20;
+
+/// The given path, or else the directory with the function's name, which may be the current one.
+pub(super) fn locate(source: &FunctionSource) -> Result<PathBuf, Failure> {
+    let name = &source.name;
+    let is_here = || std::env::current_dir().is_ok_and(|here| here.ends_with(name));
+    match &source.path {
+        Some(path) => Ok(path.clone()),
+        None if Path::new(name).is_dir() => Ok(name.into()),
+        None if is_here() => Ok(".".into()),
+        None => Err(Failure::not_found(
+            format!("there is no directory {name} here"),
+            format!(
+                "`ringmq function new {name}` creates it; or add the path of a directory or file"
+            ),
+        )),
+    }
+}
+
+/// Reads a module, after building it if the path is a directory.
+pub(super) fn module(path: &Path) -> Result<Vec<u8>, Failure> {
+    let file = if path.is_dir() { build(path)? } else { path.to_owned() };
+    let unreadable = |why: String| {
+        Failure::new(
+            format!("cannot read {}: {why}", file.display()),
+            "name a .wasm or .wat file, or a directory from `ringmq function new`",
+        )
+    };
+    let mut bytes = Vec::new();
+    let read = File::open(&file).and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    if read.map_err(|error| unreadable(error.to_string()))? as u64 == FILE_BYTES_MAX {
+        return Err(unreadable("it has 32 MiB or more".to_owned()));
+    }
+    if bytes.starts_with(b"\0asm") {
+        return Ok(bytes);
+    }
+    let text = ringmq_text::Text::decode(&bytes).and_then(ringmq_text::Text::strict);
+    let text =
+        text.map_err(|error| unreadable(format!("it is not a binary module, and {error}")))?;
+    wat::Parser::new()
+        .parse_str(Some(&file), text)
+        .map_err(|error| unreadable(format!("{:.500}", error.to_string())))
+}
+
+/// Returns the path of the module.
+fn build(directory: &Path) -> Result<PathBuf, Failure> {
+    let has = |file: &str| directory.join(file).exists();
+    if has("Cargo.toml") {
+        return build_crate(directory);
+    }
+    if has("package.json") {
+        let advice = "fix the errors above; the build needs Node.js and npm";
+        if !has("node_modules/.bin") {
+            run(directory, &["npm", "install", "--no-audit", "--no-fund"], io::stderr(), advice)?;
+        }
+        run(directory, &["npm", "run", "--silent", "build"], io::stderr(), advice)?;
+    } else if has("Makefile") {
+        let advice = "fix the errors above; the build needs make, clang and lld";
+        run(directory, &["make", "--silent"], io::stderr(), advice)?;
+    } else {
+        let text = format!("{} has no Cargo.toml, package.json or Makefile", directory.display());
+        return Err(Failure::usage(text, "build the module yourself, and name its .wasm file"));
+    }
+    Ok(directory.join("function.wasm"))
+}
+
+fn build_crate(directory: &Path) -> Result<PathBuf, Failure> {
+    let advice = format!("install Rust, and run `rustup target add {TARGET}`");
+    let asking = ["rustc", "--print", "target-libdir", "--target", TARGET];
+    if !Path::new(run(directory, &asking, Stdio::piped(), &advice)?.trim()).exists() {
+        let text = format!("Rust's target {TARGET} is not installed");
+        return Err(Failure::new(text, format!("run `rustup target add {TARGET}`")));
+    }
+    // The user's configuration may put the output anywhere, so cargo says where it is.
+    let format = "--message-format=json-render-diagnostics";
+    let command = ["cargo", "build", "--quiet", "--release", "--target", TARGET, format];
+    let messages = run(directory, &command, Stdio::piped(), "fix the errors above")?;
+    let module = messages.lines().rev().find_map(|line| {
+        let message: serde_json::Value = serde_json::from_str(line).ok()?;
+        let mut files = message["filenames"].as_array()?.iter().filter_map(|file| file.as_str());
+        files.find(|file| file.ends_with(".wasm")).map(PathBuf::from)
+    });
+    module.ok_or_else(|| {
+        Failure::new("the build made no .wasm file", "set crate-type = [\"cdylib\"] under [lib]")
+    })
+}
+
+/// Runs a command, and returns its output if that is piped.
+fn run(
+    directory: &Path,
+    words: &[&str],
+    stdout: impl Into<Stdio>,
+    advice: &str,
+) -> Result<String, Failure> {
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).current_dir(directory).stdout(stdout).stderr(Stdio::inherit());
+    match command.output() {
+        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into()),
+        Ok(_) => {
+            Err(Failure::new(format!("{} failed in {}", words[0], directory.display()), advice))
+        }
+        Err(error) => Err(Failure::new(format!("cannot run {}: {error}", words[0]), advice)),
+    }
+}

@@ -1,0 +1,149 @@
+//! `function deploy` and `function rm`.
+
+use std::collections::BTreeSet;
+
+use ringmq::{Admin, ErrorKind};
+use ringmq_args::{FunctionSource, Global};
+use ringmq_filter::Expression;
+use ringmq_function::{Function, Limits};
+use ringmq_terminal::confirm;
+use ringmq_terminal::failure::{Failure, note};
+use ringmq_terminal::output::{self, Form, count};
+use serde::Serialize;
+use serde_json::json;
+
+use super::{build, samples};
+use crate::admin;
+use crate::away::Away;
+
+/// Most combinations of topic and arguments on which two versions are compared.
+const COMPARISONS_MAX: usize = 8;
+
+/// How the deployed and the new version judge the newest messages of a topic.
+#[derive(Default, Serialize)]
+struct Comparison {
+    topic: String,
+    arguments: Vec<String>,
+    messages: u64,
+    old_matches: u64,
+    new_matches: u64,
+    /// Messages with another result.
+    changed: u64,
+    old_faults: u64,
+    new_faults: u64,
+}
+
+pub(super) async fn run(source: &FunctionSource, global: &Global) -> Result<(), Failure> {
+    let (name, wasm) = (&source.name, build::module(&build::locate(source)?)?);
+    let admin = admin(global).await?;
+    let comparisons = match compare(&admin, source, &wasm).await {
+        // A fix must get through while a part of the cluster is down.
+        Err(failure) if source.topic.is_none() => {
+            note(&format!("the versions are not compared: {}", failure.message));
+            Vec::new()
+        }
+        compared => compared?,
+    };
+    for it in comparisons.iter().filter(|_| !global.quiet) {
+        let arguments = output::line(&it.arguments.join(", "), 200);
+        eprintln!(
+            "{name}({arguments}) on {} of {}: the old version matches {} with {}, the new one {} with {}",
+            count(it.messages, "message"),
+            it.topic,
+            it.old_matches,
+            count(it.old_faults, "fault"),
+            it.new_matches,
+            count(it.new_faults, "fault")
+        );
+    }
+    let changed: u64 = comparisons.iter().map(|it| it.changed).sum();
+    if changed > 0 {
+        let effect = format!("changes the result for {}", count(changed, "recent message"));
+        confirm::at_terminal(&effect, global.yes)?;
+    }
+    let away = Away::anywhere(&admin).await?;
+    admin.deploy_function(name, &wasm).await?;
+    away.warn("other brokers pass the function on later");
+    if global.output == Form::Json {
+        let deployed = json!({ "name": name, "bytes": wasm.len(), "comparisons": comparisons });
+        return output::json_beside("deployed", &deployed, away.names(), None);
+    }
+    if !global.quiet {
+        eprintln!("deployed {name} ({})", output::bytes(wasm.len() as u64));
+    }
+    Ok(())
+}
+
+async fn compare(
+    admin: &Admin,
+    source: &FunctionSource,
+    wasm: &[u8],
+) -> Result<Vec<Comparison>, Failure> {
+    let deployed = match admin.function_module(&source.name).await {
+        // If it is denied, so is the deploy.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => {
+            return Ok(Vec::new());
+        }
+        deployed => deployed?,
+    };
+    let limits = Limits::default();
+    // Brokers decide whether a module is valid, under their own limits.
+    let [Ok(mut old), Ok(mut new)] = [&deployed, wasm].map(|it| Function::checked(it, limits))
+    else {
+        return Ok(Vec::new());
+    };
+    let mut all = Vec::new();
+    for (topic, arguments) in uses(admin, source).await?.into_iter().take(COMPARISONS_MAX) {
+        let samples =
+            samples::of_topic(admin, (&topic, source.last), &arguments, limits.body_bytes).await?;
+        let mut it = Comparison { topic, arguments, ..Comparison::default() };
+        for sample in samples {
+            let [old, new] = [&mut old, &mut new].map(|version| sample.call(version).result.ok());
+            it.messages += 1;
+            it.old_matches += u64::from(old == Some(Some(true)));
+            it.new_matches += u64::from(new == Some(Some(true)));
+            it.changed += u64::from(old != new);
+            it.old_faults += u64::from(old.is_none());
+            it.new_faults += u64::from(new.is_none());
+        }
+        all.push(it);
+    }
+    Ok(all)
+}
+
+/// Topic and arguments from the command line, or else those of connected consumers.
+async fn uses(
+    admin: &Admin,
+    source: &FunctionSource,
+) -> Result<BTreeSet<(String, Vec<String>)>, Failure> {
+    if let Some(topic) = &source.topic {
+        return Ok([(topic.clone(), source.arguments.clone())].into());
+    }
+    let mut uses = BTreeSet::new();
+    for it in admin.clients().await?.into_iter().flat_map(|client| client.subscriptions) {
+        let Ok(expression) = Expression::parse(&it.filter) else { continue };
+        let calls = expression.calls().iter().filter(|call| call.name == source.name);
+        uses.extend(calls.map(|call| (it.topic.clone(), call.arguments.clone())));
+    }
+    Ok(uses)
+}
+
+pub(super) async fn remove(name: &str, force: bool, global: &Global) -> Result<(), Failure> {
+    let admin = admin(global).await?;
+    confirm::destructive(&format!("deletes the function {name}"), global.yes)?;
+    admin.delete_function(name, force).await.map_err(|error| {
+        let advice = "with --force, its consumers wait until it is deployed again".to_owned();
+        match error.kind() {
+            ErrorKind::Invalid => Failure { advice, ..error.into() },
+            _ => error.into(),
+        }
+    })?;
+    Away::anywhere(&admin).await?.warn("other brokers pass the deletion on later");
+    if global.output == Form::Json {
+        return output::json("deleted", &json!({ "name": name }));
+    }
+    if !global.quiet {
+        eprintln!("deleted {name}");
+    }
+    Ok(())
+}

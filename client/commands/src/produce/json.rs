@@ -1,0 +1,100 @@
+//! Reads a message from the line of JSON that `topic consume -o json` and `dlq export` write.
+//!
+//! Body, tag, keys, properties, message group, ID and born timestamp are kept. The fields that say
+//! where and when the message was stored are not: it is stored again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ringmq::Message;
+use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_MAX};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{SCHEMA, line};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+const FIELDS: &str = "a line is an object with body or body_hex, and optionally tag, keys, \
+                      properties, group, message_id and born_ms; `jq -c` makes lines of a document, \
+                      and without --input json each line is sent as it is";
+
+#[derive(Deserialize)]
+struct Line {
+    schema: Option<u32>,
+    body: Option<String>,
+    body_hex: Option<String>,
+    tag: Option<String>,
+    keys: Option<Vec<String>>,
+    properties: Option<BTreeMap<String, String>>,
+    group: Option<String>,
+    message_id: Option<String>,
+    born_ms: Option<u64>,
+    flag: Option<i32>,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
+}
+
+/// Reads a line. `replaced` are properties that the caller sets.
+pub(super) fn message(
+    topic: Arc<str>,
+    text: &[u8],
+    replaced: &[(String, String)],
+) -> Result<Message, Failure> {
+    let read: Line = serde_json::from_slice(text).map_err(|error| {
+        // The caller names the line.
+        wrong(error.to_string().replace(" at line 1 column ", " at column "))
+    })?;
+    check_fields(&read)?;
+    let body = match (read.body, read.body_hex) {
+        (Some(text), None) => text.into_bytes(),
+        (None, Some(hex)) => bytes_of(&hex)
+            .ok_or_else(|| wrong("body_hex is not pairs of hexadecimal digits".to_owned()))?,
+        _ => return Err(wrong("it needs either body or body_hex".to_owned())),
+    };
+    let (keys, mut properties) =
+        (read.keys.unwrap_or_default(), read.properties.unwrap_or_default());
+    let mut message = Message::new(topic, body).tag(read.tag.unwrap_or_default());
+    if keys.len() > KEYS_MAX || properties.len() > PROPERTIES_MAX {
+        // RocketMQ's clients may send that many, and what was stored can be stored again.
+        message = ringmq::gateway::lenient(message);
+    }
+    // Before the properties, one of which has the text of an ID that is not a UUID.
+    if let Some(id) = read.message_id {
+        message = message.id(id);
+    }
+    if let Some(ms) = read.born_ms {
+        let born = UNIX_EPOCH.checked_add(Duration::from_millis(ms));
+        message = message.born(born.ok_or_else(|| wrong(format!("born_ms {ms} is too large")))?);
+    }
+    message = message.flag(read.flag.unwrap_or(0));
+    if let Some(group) = read.group {
+        message = message.group(group);
+    }
+    properties.retain(|name, _| replaced.iter().all(|(other, _)| name != other));
+    Ok(properties
+        .into_iter()
+        .fold(message.keys(keys), |it, (name, value)| it.property(name, value)))
+}
+
+/// A line with our schema may have further fields, also those of a later release. In any other, an
+/// unknown field is a mistake that would lose its value.
+fn check_fields(read: &Line) -> Result<(), Failure> {
+    match (read.schema, read.others.keys().next()) {
+        (Some(SCHEMA), _) | (None, None) => Ok(()),
+        (Some(schema), _) => Err(Failure::new(
+            format!("it has schema {schema}, and this release reads schema {SCHEMA}"),
+            "use the release that wrote it",
+        )),
+        (None, Some(field)) => Err(wrong(format!("the field \"{}\" is unknown", line(field, 40)))),
+    }
+}
+
+fn wrong(why: String) -> Failure {
+    Failure::new(format!("it is not a message in JSON: {why}"), FIELDS)
+}
+
+fn bytes_of(hex: &str) -> Option<Vec<u8>> {
+    let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
+    let byte = |pair: &[u8]| u8::try_from(digit(pair.first())? * 16 + digit(pair.get(1))?).ok();
+    hex.as_bytes().chunks(2).map(byte).collect()
+}

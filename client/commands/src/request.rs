@@ -1,0 +1,71 @@
+//! `topic request`: sends one message and prints the reply.
+
+use std::time::Instant;
+
+use ringmq::{Message, Reply};
+use ringmq_args::{Global, Request};
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output::{self, Form};
+use serde::Serialize;
+
+use super::{CLOSE_LIMIT, close, connect};
+
+#[derive(Serialize)]
+struct JsonReply<'a> {
+    topic: &'a str,
+    elapsed_ms: u64,
+    tag: Option<&'a str>,
+    properties: std::collections::BTreeMap<&'a str, &'a str>,
+    body_bytes: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_hex: Option<String>,
+}
+
+pub(super) async fn run(args: &Request, global: &Global) -> Result<(), Failure> {
+    let client = connect(global).await?;
+    let producer = client.producer("ringmq-cli").timeout(global.timeout).build().await?;
+    let begun = Instant::now();
+    let message = Message::new(args.topic.as_str(), args.body.clone());
+    let message = message.tag(args.tag.as_deref().unwrap_or_default());
+    let message = args
+        .properties
+        .iter()
+        .fold(message, |message, (key, value)| message.property(key.as_str(), value.as_str()));
+    let replied = producer.request(message, global.timeout).await;
+    let elapsed_ms = output::milliseconds(begun.elapsed());
+    let reply = replied.map_err(|error| {
+        // The request is stored, so the cluster works.
+        let is_stored = error.receipt().is_some();
+        let mut failure = Failure::from(error);
+        if is_stored {
+            failure.advice = format!(
+                "does a consumer reply? `ringmq topic consume {} --follow --reply TEXT` does; \
+                 a longer --timeout gives it more time",
+                args.topic
+            );
+        }
+        failure
+    });
+    let printed = reply.and_then(|reply| print(&reply, &args.topic, elapsed_ms, global));
+    close(&client, CLOSE_LIMIT, printed).await
+}
+
+fn print(reply: &Reply, topic: &str, elapsed_ms: u64, global: &Global) -> Result<(), Failure> {
+    let body = std::str::from_utf8(reply.body()).ok();
+    if global.output == Form::Json {
+        let hex = || reply.body().iter().map(|byte| format!("{byte:02x}")).collect();
+        let reply = JsonReply {
+            topic,
+            elapsed_ms,
+            tag: reply.tag(),
+            properties: reply.properties().into_iter().collect(),
+            body_bytes: reply.body().len(),
+            body,
+            body_hex: body.is_none().then(hex),
+        };
+        return output::json("reply", &reply);
+    }
+    output::print(&format!("{}\n", String::from_utf8_lossy(reply.body())))
+}

@@ -1,0 +1,136 @@
+//! The terminal while `top` runs: its alternate screen, and keys without Enter.
+//!
+//! Invariant: dropping a [`Screen`] restores the terminal, so `q`, a signal and an error all do.
+
+use std::future::pending;
+use std::io::{self, IsTerminal as _};
+
+use tokio::io::AsyncReadExt as _;
+#[cfg(unix)]
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use ringmq_terminal::failure::Failure;
+use ringmq_terminal::output;
+
+/// Switches to the alternate screen and hides the cursor.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// `q`, Ctrl-C, Ctrl-D and Ctrl-\.
+const QUIT_KEYS: &[u8] = b"qQ\x03\x04\x1c";
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Event {
+    Quit,
+    Redraw,
+}
+
+pub(super) struct Screen {
+    /// `None` if stdin is not a terminal from which this process may read.
+    keys: Option<(tokio::io::Stdin, keyboard::Keyboard)>,
+    #[cfg(unix)]
+    resized: Signal,
+}
+
+impl Screen {
+    /// Takes over the terminal. Returns `None` if stdout is none, or cannot move its cursor.
+    pub(super) fn open() -> Result<Option<Screen>, Failure> {
+        if !io::stdout().is_terminal() || std::env::var_os("TERM").is_some_and(|it| it == "dumb") {
+            return Ok(None);
+        }
+        let screen = Screen {
+            #[cfg(unix)]
+            resized: signal(SignalKind::window_change())?,
+            keys: keyboard::take().map(|keyboard| (tokio::io::stdin(), keyboard)),
+        };
+        output::print(ENTER)?;
+        Ok(Some(screen))
+    }
+
+    /// Height and width.
+    pub(super) fn size(&self) -> (usize, usize) {
+        let (height, width) = console::Term::stdout().size();
+        (height.into(), width.into())
+    }
+
+    /// Replaces what is shown. No newline follows the last line, which would scroll.
+    pub(super) fn draw(&self, lines: &[String]) -> Result<(), Failure> {
+        let height = self.size().0.max(lines.len());
+        let all = (0..height).map(|at| lines.get(at).map_or("", String::as_str));
+        // Each line is erased before it is written: afterwards, a full one would lose its end.
+        let text: Vec<String> = all.map(|line| format!("\x1b[2K{line}")).collect();
+        output::print(&format!("\x1b[H{}", text.join("\r\n")))
+    }
+
+    /// Waits for a key or a new size; without a screen, forever. Dropping the future loses nothing.
+    pub(super) async fn event(screen: &mut Option<Screen>) -> Event {
+        let Some(screen) = screen else { return pending().await };
+        let key = async {
+            let Some((stdin, _)) = &mut screen.keys else { return pending().await };
+            match stdin.read_u8().await {
+                Ok(key) if !QUIT_KEYS.contains(&key) => Event::Redraw,
+                // An error means that the terminal is gone.
+                _ => Event::Quit,
+            }
+        };
+        #[cfg(unix)]
+        let resized = screen.resized.recv();
+        #[cfg(not(unix))]
+        let resized = pending::<()>();
+        tokio::select! {
+            event = key => event,
+            _ = resized => Event::Redraw,
+        }
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        // A terminal that is gone needs no restoring.
+        let _ = output::print(LEAVE);
+    }
+}
+
+#[cfg(unix)]
+mod keyboard {
+    use std::io::stdin;
+
+    use rustix::process::getpgrp;
+    use rustix::termios::{
+        LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcsetattr,
+    };
+
+    /// The settings that the terminal gets back when this is dropped.
+    pub(super) struct Keyboard(Termios);
+
+    /// Makes the terminal pass on each key at once, without showing it.
+    pub(super) fn take() -> Option<Keyboard> {
+        // The system would stop a job in the background that does this.
+        if tcgetpgrp(stdin()).is_ok_and(|foreground| foreground != getpgrp()) {
+            return None;
+        }
+        let before = tcgetattr(stdin()).ok()?;
+        let mut settings = before.clone();
+        // Without ISIG, Ctrl-Z and Ctrl-\ cannot leave the shell with this screen.
+        settings.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG;
+        settings.special_codes[SpecialCodeIndex::VMIN] = 1;
+        settings.special_codes[SpecialCodeIndex::VTIME] = 0;
+        tcsetattr(stdin(), OptionalActions::Now, &settings).ok()?;
+        Some(Keyboard(before))
+    }
+
+    impl Drop for Keyboard {
+        fn drop(&mut self) {
+            let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);
+        }
+    }
+}
+
+/// Elsewhere, Ctrl-C ends the view.
+#[cfg(not(unix))]
+mod keyboard {
+    pub(super) enum Keyboard {}
+
+    pub(super) fn take() -> Option<Keyboard> {
+        None
+    }
+}

@@ -1,0 +1,205 @@
+//! Output to stdout: tables for people, JSON for programs.
+//!
+//! A listing is declared once, as columns of a row type. `-o wide` shows all columns, `-o table`
+//! those that fit a terminal, and `-o json` the fields of the row type.
+
+use std::io::{self, Write as _};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::ValueEnum;
+use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+use ringmq_units::{Precision, format_age, format_bytes};
+use serde::Serialize;
+
+use crate::failure::Failure;
+
+/// Version of the format of all JSON documents.
+pub const SCHEMA: u32 = 1;
+
+/// Format of the output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]
+pub enum Form {
+    /// Columns that fit a terminal
+    #[default]
+    Table,
+    /// All columns
+    Wide,
+    /// JSON with raw numbers, for scripts
+    Json,
+}
+
+/// A column of a listing.
+pub struct Column<T> {
+    title: &'static str,
+    wide_only: bool,
+    number: bool,
+    cell: fn(&T) -> String,
+}
+
+impl<T> Column<T> {
+    /// A column of text.
+    pub const fn text(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
+        Column { title, wide_only: false, number: false, cell }
+    }
+
+    /// A column of numbers, aligned to the right.
+    pub const fn number(title: &'static str, cell: fn(&T) -> String) -> Column<T> {
+        Column { title, wide_only: false, number: true, cell }
+    }
+
+    /// Shows the column only in the wide form.
+    pub const fn wide(mut self) -> Column<T> {
+        self.wide_only = true;
+        self
+    }
+}
+
+/// Prints a listing. `key` is the name of the rows in JSON.
+pub fn list<T: Serialize>(
+    form: Form,
+    key: &'static str,
+    rows: &[T],
+    columns: &[Column<T>],
+) -> Result<(), Failure> {
+    match form {
+        Form::Json => json(key, &rows),
+        Form::Table | Form::Wide => print(&table(form, rows, columns)),
+    }
+}
+
+/// Prints one JSON document with the schema's version, and `value` under `key`.
+pub fn json(key: &'static str, value: &impl Serialize) -> Result<(), Failure> {
+    let document = serde_json::json!({ "schema": SCHEMA, key: value });
+    print(&format!("{document:#}\n"))
+}
+
+/// Like [`json`], for a listing that lacks what brokers have that are away. `more` are further
+/// fields.
+pub fn json_beside(
+    key: &'static str,
+    value: &impl Serialize,
+    brokers_away: &[String],
+    more: impl IntoIterator<Item = (&'static str, serde_json::Value)>,
+) -> Result<(), Failure> {
+    let mut document =
+        serde_json::json!({ "schema": SCHEMA, key: value, "brokers_away": brokers_away });
+    for (key, value) in more {
+        document[key] = value;
+    }
+    print(&format!("{document:#}\n"))
+}
+
+/// Prints text unchanged.
+pub fn print(text: &str) -> Result<(), Failure> {
+    let mut out = io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    out.flush()?;
+    Ok(())
+}
+
+/// Formats a listing.
+pub fn table<T>(form: Form, rows: &[T], columns: &[Column<T>]) -> String {
+    let shown: Vec<&Column<T>> =
+        columns.iter().filter(|column| form == Form::Wide || !column.wide_only).collect();
+    let mut table = Table::new();
+    // Lines are never wrapped, so that scripts find one row per line.
+    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(shown.iter().map(|column| column.title));
+    for row in rows {
+        table.add_row(shown.iter().map(|column| (column.cell)(row)));
+    }
+    for (at, column) in shown.iter().enumerate() {
+        if let (true, Some(cells)) = (column.number, table.column_mut(at)) {
+            cells.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    let mut text = String::new();
+    for line in table.to_string().lines() {
+        // The preset pads every cell with one blank, also at the edges, where none is wanted.
+        text.push_str(line.strip_prefix(' ').unwrap_or(line).trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+/// Formats a number of bytes, as in `1.5 MiB`.
+pub fn bytes(count: u64) -> String {
+    format_bytes(count, Precision::Fixed)
+}
+
+/// Formats a number with its noun: `1 message`, `2 messages`.
+pub fn count(number: u64, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Formats a duration with its two largest units, as in `3d 4h`, `5m 12s` or `830ms`.
+pub fn age(duration: Duration) -> String {
+    format_age(duration, Precision::Fixed)
+}
+
+/// Like [`age`], with `-` for `None`.
+pub fn age_or_dash(duration: Option<Duration>) -> String {
+    duration.map_or_else(|| "-".to_owned(), age)
+}
+
+/// Converts a time to milliseconds since 1970.
+pub fn epoch_ms(at: SystemTime) -> u64 {
+    at.duration_since(UNIX_EPOCH).map_or(0, milliseconds)
+}
+
+/// Prepares text for a terminal: one line without control characters, cut after this many
+/// characters.
+pub fn line(text: &str, characters: usize) -> String {
+    let escaped = |character: char| {
+        let (plain, escape) = if character.is_control() {
+            (None, Some(character.escape_default()))
+        } else {
+            (Some(character), None)
+        };
+        plain.into_iter().chain(escape.into_iter().flatten())
+    };
+    let mut shown: String = text.chars().take(characters).flat_map(escaped).collect();
+    if text.chars().nth(characters).is_some() {
+        shown.push('…');
+    }
+    shown
+}
+
+/// Converts a duration to whole milliseconds.
+pub fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Serialize)]
+    struct Row {
+        name: &'static str,
+        size_bytes: u64,
+    }
+
+    const COLUMNS: &[Column<Row>] = &[
+        Column::text("NAME", |row: &Row| row.name.to_owned()),
+        Column::number("SIZE", |row: &Row| bytes(row.size_bytes)),
+        Column::number("BYTES", |row: &Row| row.size_bytes.to_string()).wide(),
+    ];
+
+    #[test]
+    fn wide_shows_more_than_table_and_neither_frames() {
+        let rows = [Row { name: "a", size_bytes: 5 }, Row { name: "long", size_bytes: 3 << 20 }];
+        let narrow = table(Form::Table, &rows, COLUMNS);
+        assert_eq!(narrow, "NAME     SIZE\na         5 B\nlong  3.0 MiB\n");
+        assert!(table(Form::Wide, &rows, COLUMNS).contains("3145728"));
+    }
+
+    #[test]
+    fn figures_for_people() {
+        assert_eq!(bytes(1023), "1023 B");
+        assert_eq!(bytes(1536), "1.5 KiB");
+        assert_eq!(age(Duration::from_millis(830)), "830ms");
+        assert_eq!(age(Duration::from_secs(312)), "5m 12s");
+        assert_eq!(age(Duration::from_secs(3 * 86_400 + 4 * 3_600)), "3d 4h");
+    }
+}
