@@ -2,6 +2,7 @@
 //!
 //! Each runs the commands that a person would, prints them first, and ends with their exit code.
 
+mod affected;
 mod codegen;
 mod compare;
 mod dist;
@@ -17,12 +18,13 @@ const USAGE: &str = "\
 Usage: cargo xtask <task>
 
   check            formatting, clippy, documentation and tests
+  affected REV     the steps of .ci/run that the changes since a commit can affect
   sim [SEED...]    the simulated world; with seeds, each is replayed with its trace
   prove --minutes N [--seed FIRST]
                    fresh seeds of both simulations, and of real processes under pairs of
                    faults; prints a command that replays each failure
-  codegen          makes the committed code from schema/fbs and gateway/rocketmq/proto again (needs
-                   flatc 25.x)
+  codegen          makes the committed code from schema/fbs and gateway/rocketmq/proto again
+                   (needs flatc 25.x)
   dev [ARG...]     name server and broker that stay up, data in ./ringmq-data
   dist             a tarball of stripped programs with checksums, in target/dist; with
                    --profile release it is built sooner
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
     let rest: Vec<String> = args.collect();
     let result = match task.as_str() {
         "check" => none(&rest).and_then(|()| check()),
+        "affected" => affected::run(&rest),
         "sim" => sim(&rest),
         "prove" => prove::run(&rest),
         "codegen" => none(&rest).and_then(|()| codegen::run()),

@@ -1,0 +1,123 @@
+//! `cargo xtask affected REV`: the steps of `.ci/run` that the changes since a commit can affect.
+//!
+//! Invariant: a path that no rule knows affects every step.
+
+use anyhow::{Context, bail, ensure};
+use std::collections::BTreeSet;
+use std::process::Command;
+
+/// They read every file of the repository.
+const ALWAYS: &str = "lint test:project";
+const EVERYTHING: &str = "clippy tests portable faults interop compare";
+/// What links the client, or runs the program `ringmq`. That leaves out the simulations, and the
+/// tests of the core and of single servers.
+const CLIENT: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
+                      test:elections faults interop compare";
+const GATEWAY: &str = "clippy unit test:cli test:live faults interop compare";
+const TOOLS: &str = "clippy unit test:cli test:live test:elections faults interop";
+
+/// The first rule whose prefix a path has names its steps. Tests run the commands of some pages of
+/// the manual, and `test:cli` checks the links of all.
+const RULES: &[(&str, &str)] = &[
+    ("ARCHITECTURE.md", "test:cli"),
+    ("CONTRIBUTING.md", "test:cli test:live:examples::"),
+    ("README.md", "test:cli test:live:examples::"),
+    ("SECURITY.md", "test:cli"),
+    ("docs/clients/", "test:cli test:live:examples:: faults compare"),
+    ("docs/operating/", "test:cli faults"),
+    ("docs/runbook.md", "unit test:cli"),
+    ("docs/", "test:cli"),
+    ("deploy/", "test:cli faults"),
+    ("Dockerfile", "faults"),
+    ("bench/benches/", "clippy"),
+    ("bench/quickstart/", TOOLS),
+    ("bench/", "clippy unit test:bench test:cli test:live"),
+    ("broker/core/tests/", "clippy test:core test:allocations"),
+    ("client/args/", TOOLS),
+    ("client/cli/tests/", "clippy test:cli"),
+    ("client/cli/", TOOLS),
+    ("client/commands/", TOOLS),
+    ("client/dashboard/", TOOLS),
+    ("client/inspect/", TOOLS),
+    ("client/terminal/", TOOLS),
+    ("client/", CLIENT),
+    ("gateway/", GATEWAY),
+    ("tests/interop/", "faults interop compare"),
+    ("tests/kubernetes/", "faults"),
+    ("tests/sim/tests/", "clippy test:sim"),
+    ("tests/tests/elections.rs", "clippy test:elections"),
+    ("tests/tests/faults/", "clippy faults"),
+    ("tests/tests/interop/", "clippy interop compare"),
+    ("tests/tests/", "clippy test:live portable"),
+];
+
+/// Prints one step a line. Uncommitted and untracked files count as changed.
+pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
+    let [revision] = args else { bail!("name one commit, such as HEAD~3") };
+    let changed =
+        git(&["diff", "-z", "--name-only", "--no-renames", "--end-of-options", revision, "--"])?;
+    let untracked = git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
+    for step in steps((changed + &untracked).split_terminator('\0')) {
+        println!("{step}");
+    }
+    Ok(())
+}
+
+fn git(args: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new("git").args(args).current_dir(crate::root()).output();
+    let output = output.context("starting git")?;
+    ensure!(output.status.success(), "git: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn steps<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<&'static str> {
+    let lists = paths.into_iter().flat_map(|path| [ALWAYS, steps_of(path)]);
+    let steps: BTreeSet<&str> = lists.flat_map(str::split_whitespace).collect();
+    let is_included = |part: &str| steps.iter().any(|whole| includes(whole, part));
+    steps.iter().copied().filter(|step| !is_included(step)).collect()
+}
+
+fn steps_of(path: &str) -> &'static str {
+    // A manifest can change the features of a dependency for every crate.
+    let rule = RULES.iter().find(|(prefix, _)| path.starts_with(prefix));
+    rule.filter(|_| !path.ends_with("Cargo.toml")).map_or(EVERYTHING, |(_, steps)| steps)
+}
+
+fn includes(whole: &str, part: &str) -> bool {
+    match whole {
+        "tests" => part == "unit" || part.starts_with("test:"),
+        _ => part.strip_prefix(whole).is_some_and(|filter| filter.starts_with(':')),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_path_or_a_manifest_affects_every_step() {
+        let all = ["clippy", "compare", "faults", "interop", "lint", "portable", "tests"];
+        for path in ["new/file", ".ci/run", "broker/core/src/lib.rs", "gateway/mqtt/Cargo.toml"] {
+            assert_eq!(steps([path, "README.md", "gateway/src/lib.rs"]), all, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_known_path_affects_only_its_steps() {
+        assert_eq!(steps([]), [""; 0]);
+        assert_eq!(steps(["docs/concepts/topics.md"]), ["lint", "test:cli", "test:project"]);
+        assert_eq!(
+            steps(["README.md", "tests/tests/consume/pop.rs"]),
+            ["clippy", "lint", "portable", "test:cli", "test:live", "test:project"]
+        );
+    }
+
+    #[test]
+    fn every_rule_names_a_path_that_exists_and_that_no_earlier_rule_takes() {
+        for (index, (prefix, _)) in RULES.iter().enumerate() {
+            assert!(crate::root().join(prefix).exists(), "{prefix}");
+            let first = RULES.iter().position(|(other, _)| prefix.starts_with(other));
+            assert_eq!(first, Some(index), "{prefix}");
+        }
+    }
+}
