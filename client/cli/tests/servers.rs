@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::dev::{directory, full_disk, ringmq, signal, wait};
+use crate::dev::{Dev, directory, full_disk, json, ringmq, signal, wait, words};
 
 /// A running server and the address in its ready line. It is killed if it is dropped.
 pub(crate) struct Server(Child, pub(crate) String);
@@ -121,5 +121,33 @@ fn shells_complete_the_flags_of_servers_and_not_the_global_options() {
         let lines = script.lines().filter(|line| line.contains(&condition));
         let lines = lines.collect::<Vec<_>>().join("\n");
         assert!(lines.contains("-l print-config") && !lines.contains("-l yes"), "{verb}: {lines}");
+    }
+}
+
+#[test]
+fn dev_prints_its_free_ports_as_one_line_of_json() {
+    for brokers in [1, 2] {
+        let directory = directory();
+        let mut child = ringmq()
+            .args(words("-o json dev --namesrv-port 0 --broker-port 0 --http-port 0 --shards 1"))
+            .args(["--amqp-port", "0", "--brokers", &brokers.to_string()])
+            .current_dir(directory.path())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut dev = Dev { child, namesrv: String::new(), greeting: String::new() };
+        let addresses = json(&lines.next().unwrap().unwrap());
+        dev.namesrv = addresses["namesrv"].as_str().unwrap().to_owned();
+        dev.ok(&["topic", "create", "orders"]);
+        let listed = addresses["brokers"].as_array().unwrap();
+        assert_eq!(listed.len(), brokers);
+        for address in listed.iter().chain(["grpc", "mqtt", "dashboard"].map(|key| &addresses[key]))
+        {
+            std::net::TcpStream::connect(address.as_str().unwrap()).unwrap();
+        }
+        assert_eq!(addresses.get("amqp"), Some(&serde_json::Value::Null));
+        dev.stop(Signal::TERM);
+        assert!(lines.next().is_none());
     }
 }

@@ -10,7 +10,8 @@ use ringmq_quickstart::servers::joined;
 use ringmq_quickstart::servers::{NAMESRV_FAILED, ServerSettings, Servers, from_here};
 use ringmq_terminal::failure::Failure;
 use ringmq_terminal::interrupt::Interrupt;
-use ringmq_terminal::{output, program};
+use ringmq_terminal::output::{self, Form};
+use ringmq_terminal::program;
 
 use super::dev_set;
 
@@ -54,7 +55,17 @@ pub(super) fn run(args: &Dev, global: &Global) -> Result<(), Failure> {
         let gateway = start_gateway(args, servers.namesrv_address()).await;
         let dashboard = start_dashboard(args, servers.namesrv_address()).await;
         let beside = (gateway.as_ref(), dashboard.as_ref());
-        let greeted = output::print(&greeting(&servers, beside, &data.display().to_string()));
+        let greeted = output::print(&if global.output == Form::Json {
+            let brokers = [servers.broker_address().to_string()];
+            addresses_json(
+                servers.namesrv_address(),
+                &brokers,
+                gateway.as_ref(),
+                dashboard.as_ref(),
+            )
+        } else {
+            greeting(&servers, beside, &data.display().to_string())
+        });
         if greeted.is_ok() {
             interrupt.wait().await;
         }
@@ -181,6 +192,25 @@ pub(super) fn command(namesrv: SocketAddr) -> String {
         namesrv.port() == NAMESRV_PORT_DEFAULT && matches!(NameServers::configured(), Ok(None));
     let flag = if is_default { String::new() } else { format!(" --namesrv {namesrv}") };
     program::anywhere() + &flag
+}
+
+/// The greeting for scripts. It is one line, because stdout stays open.
+pub(super) fn addresses_json(
+    namesrv: SocketAddr,
+    brokers: &[String],
+    gateway: Option<&ringmq_gateway::Running>,
+    dashboard: Option<&ringmq_dashboard::Running>,
+) -> String {
+    let document = serde_json::json!({
+        "schema": output::SCHEMA,
+        "namesrv": namesrv,
+        "brokers": brokers,
+        "grpc": gateway.and_then(ringmq_gateway::Running::grpc_address).map(from_here),
+        "mqtt": gateway.and_then(ringmq_gateway::Running::mqtt_address).map(from_here),
+        "amqp": gateway.and_then(ringmq_gateway::Running::amqp_address).map(from_here),
+        "dashboard": dashboard.map(|dashboard| from_here(dashboard.address())),
+    });
+    format!("{document}\n")
 }
 
 fn greeting(

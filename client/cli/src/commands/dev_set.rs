@@ -175,7 +175,12 @@ pub(super) fn run(args: &Dev, data: &Path, global: &Global) -> Result<(), Failur
         wait_for_copies(&members, address).await;
         let gateway = dev::start_gateway(args, address).await;
         let dashboard = dev::start_dashboard(args, address).await;
-        let greeted = output::print(&greeting(&members, address, data, dashboard.as_ref()));
+        let greeted = output::print(&if global.output == output::Form::Json {
+            let brokers: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
+            dev::addresses_json(address, &brokers, gateway.as_ref(), dashboard.as_ref())
+        } else {
+            greeting(&members, address, data, dashboard.as_ref())
+        });
         while greeted.is_ok() {
             tokio::select! {
                 () = interrupt.wait() => break,
