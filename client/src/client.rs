@@ -3,10 +3,13 @@
 use crate::access::{configured, credentials};
 use crate::admin::Admin;
 use crate::boxed::BoxFuture;
+pub(crate) use crate::closing::Closing;
+use crate::closing::{self, Parts};
 use crate::connection::{Actor, PingInterval};
 use crate::consumer::{
     GroupAccess, PullConsumerBuilder, PushConsumerBuilder, SimpleConsumerBuilder,
 };
+use crate::deadline;
 use crate::error::Result;
 use crate::name_servers::{NameServers, Named, first_answer};
 use crate::pool::Pool;
@@ -18,10 +21,8 @@ use crate::route::Routes;
 use crate::tls::Tls;
 use crate::trace::Trace;
 use ringmq_access::exchange::Credentials;
-use std::future::Future;
 use std::net::IpAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -36,21 +37,13 @@ pub struct Client {
     pub(crate) inner: Arc<ClientInner>,
 }
 
-/// Something that `Client::shutdown` closes.
-pub(crate) trait Closing: Send + Sync {
-    fn close_within(
-        self: Arc<Self>,
-        limit: Duration,
-    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send>>;
-}
-
 pub(crate) struct ClientInner {
     settings: ClientBuilder,
     pool: Arc<Pool>,
     routes: Arc<Routes>,
     /// Background tasks. They end when this is dropped.
     tasks: Mutex<JoinSet<()>>,
-    opened: Mutex<Vec<Weak<dyn Closing>>>,
+    parts: Parts,
     inboxes: Inboxes,
     /// Held while a topic is created by sending to it.
     pub(crate) creating: tokio::sync::Mutex<()>,
@@ -90,36 +83,23 @@ impl ClientInner {
 
     /// Makes `shutdown` close this, too.
     pub(crate) fn register<C: Closing + 'static>(&self, closing: &Arc<C>) {
-        let mut opened = self.opened.lock().expect("nothing panics with it locked");
-        opened.retain(|other| other.strong_count() > 0);
-        let closing: Arc<dyn Closing> = Arc::clone(closing) as _;
-        opened.push(Arc::downgrade(&closing));
-    }
-}
-
-impl ClientInner {
-    /// Closes all producers and consumers.
-    fn close_opened(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let opened: Vec<Arc<dyn Closing>> = {
-                let mut opened = self.opened.lock().expect("nothing panics with it locked");
-                opened.drain(..).filter_map(|closing| closing.upgrade()).collect()
-            };
-            let closing = opened.into_iter().map(|opened| opened.close_within(limit));
-            let closed = futures_util::future::join_all(closing).await;
-            closed.into_iter().collect()
-        })
+        self.parts.add(Arc::<C>::downgrade(closing));
     }
 }
 
 /// Clients that act for users close with the one whose connections they use.
 impl Closing for ClientInner {
-    fn close_within(
-        self: Arc<Self>,
-        limit: Duration,
-    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> {
+    fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(self.parts.drain(until))
+    }
+
+    fn flush(&self, until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(self.parts.flush(until))
+    }
+
+    fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let closed = self.close_opened(limit).await;
+            let closed = self.parts.close_within(limit).await;
             self.inboxes.close();
             closed
         })
@@ -250,7 +230,7 @@ impl Client {
             pool,
             routes,
             tasks: Mutex::default(),
-            opened: Mutex::default(),
+            parts: Parts::default(),
             creating: Default::default(),
             trace: owner.inner.trace.clone(),
             owner: Some(owner.clone()),
@@ -264,10 +244,13 @@ impl Client {
     /// closed by force; the first failure is returned.
     pub async fn shutdown(&self, limit: Duration) -> Result<()> {
         let begun = Instant::now();
+        // A part that the application drops meanwhile must still report its result.
+        let parts = self.inner.parts.open();
+        let closed = closing::close(Arc::<ClientInner>::clone(&self.inner), limit).await;
+        drop(parts);
         if self.inner.owner.is_some() {
-            return Arc::clone(&self.inner).close_within(limit).await;
+            return closed;
         }
-        let closed = self.inner.close_opened(limit).await;
         // After the last reports of producers and consumers.
         if let Some(trace) = &self.inner.trace {
             trace.close(limit.saturating_sub(begun.elapsed())).await;
@@ -277,7 +260,6 @@ impl Client {
             std::mem::take(&mut *tasks)
         };
         tasks.shutdown().await;
-        self.inner.inboxes.close();
         self.inner.pool.close();
         closed
     }
@@ -307,13 +289,13 @@ impl ClientBuilder {
 
     /// Limit for opening a connection, and for [`ClientBuilder::connect`]. Default: 3 s.
     pub fn connect_timeout(mut self, limit: Duration) -> ClientBuilder {
-        self.connect_timeout = limit;
+        self.connect_timeout = deadline::capped(limit);
         self
     }
 
     /// Limit for one request. Sends and long polls have their own limits. Default: 5 s.
     pub fn request_timeout(mut self, limit: Duration) -> ClientBuilder {
-        self.request_timeout = limit;
+        self.request_timeout = deadline::capped(limit);
         self
     }
 
@@ -386,6 +368,7 @@ impl ClientBuilder {
             };
             let secured = (tls, credentials);
             let pool = Arc::new(Pool::new(self.name.clone(), self.connect_timeout, ping, secured));
+            pool.close_with_runtime();
             let routes = Arc::new(Routes::new(servers, Arc::clone(&pool), self.request_timeout));
             let mut tasks = JoinSet::new();
             tasks.spawn(Arc::clone(&routes).follow_all(endpoint));
@@ -394,20 +377,16 @@ impl ClientBuilder {
             routes.connected(limit).await?;
             let inboxes =
                 Inboxes::new(Arc::clone(&pool), Arc::clone(&routes), self.request_timeout);
-            let (tasks, opened, creating) =
-                (Mutex::new(tasks), Mutex::default(), Default::default());
-            let settings = self;
-            let owner = None;
             let inner = ClientInner {
-                settings,
+                settings: self,
                 pool,
                 routes,
-                tasks,
-                opened,
+                tasks: Mutex::new(tasks),
+                parts: Parts::default(),
                 inboxes,
-                creating,
+                creating: Default::default(),
                 trace,
-                owner,
+                owner: None,
             };
             Ok(Client { inner: Arc::new(inner) })
         })

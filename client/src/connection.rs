@@ -28,6 +28,7 @@ pub(crate) use secured::Connector;
 pub(crate) use silence::PingInterval;
 
 use crate::clock::ServerClock;
+use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use acting::Numbers;
 use bytes::Bytes;
@@ -45,6 +46,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -259,7 +261,7 @@ impl Socket {
     ) -> Result<Call<'_>> {
         let (done, answer) = answer_channel();
         let correlation = self.start(request, acts_for, build, run, Some(done), false)?;
-        Ok(Call { connection: self, correlation, operation: request.operation, answer })
+        Ok(Call { connection: self, correlation, request, answer })
     }
 
     /// Sends a request. `done` is called with its answer, unless this function fails. With
@@ -467,19 +469,28 @@ fn answer_channel() -> (Done, oneshot::Receiver<Result<Answer>>) {
 struct Call<'a> {
     connection: &'a Socket,
     correlation: u64,
-    operation: &'static str,
+    request: Request,
     answer: oneshot::Receiver<Result<Answer>>,
 }
 
 impl Call<'_> {
     async fn answer(mut self) -> Result<Answer> {
         let answer = (&mut self.answer).await;
-        answer.unwrap_or_else(|_| Err(Error::closed(self.operation).on(&*self.connection.address)))
+        answer.unwrap_or_else(|_| {
+            Err(Error::closed(self.request.operation).on(&*self.connection.address))
+        })
     }
 
     async fn answer_within(self, limit: Duration) -> Result<Answer> {
-        let (connection, operation) = (self.connection, self.operation);
-        tokio::time::timeout(limit, self.answer()).await.unwrap_or_else(|cause| {
+        let connection = self.connection;
+        let Request { opcode, operation, .. } = self.request;
+        let answer = pin!(self.answer());
+        // Checks for stalls would wake every idle long poll.
+        let answered = match silence::is_due(opcode) {
+            true => deadline::within(&mut deadline::after(limit), answer).await,
+            false => tokio::time::timeout(limit, answer).await,
+        };
+        answered.unwrap_or_else(|cause| {
             let text = format!("no response within {limit:?}");
             let error = Error::new(ErrorKind::Unknown, operation, text);
             Err(error.on(&*connection.address).because(cause))

@@ -112,6 +112,12 @@ impl Error {
         Error::new(ErrorKind::Closed, operation, "it was closed")
     }
 
+    pub(crate) fn runtime_ended(operation: &'static str) -> Error {
+        let text = "the Tokio runtime in which it was created has ended; create a client in each \
+                    runtime, such as that of each #[tokio::test]";
+        Error::new(ErrorKind::Closed, operation, text)
+    }
+
     pub(crate) fn invalid(operation: &'static str, cause: impl fmt::Display) -> Error {
         Error::new(ErrorKind::Invalid, operation, cause.to_string())
     }

@@ -115,14 +115,17 @@
 
 pub mod access;
 mod admin;
+mod background;
 #[cfg(feature = "blocking")]
 pub mod blocking;
 mod boxed;
 mod client;
 mod clock;
+mod closing;
 mod compression;
 mod connection;
 mod consumer;
+mod deadline;
 mod error;
 mod fence;
 mod filter;
@@ -130,6 +133,7 @@ pub mod gateway;
 mod identity;
 mod message;
 mod name_servers;
+mod pacing;
 mod pool;
 mod producer;
 mod race;

@@ -11,8 +11,10 @@
 //! Invariants:
 //! - a connection is handed out only after the server has confirmed that it is this broker;
 //! - a working connection is replaced by one to another address only after the broker has answered
-//!   there.
+//!   there;
+//! - connections of the background thread are opened and read there, whoever asks for them.
 
+use crate::background::{BackgroundThread, spawn_guarded};
 use crate::boxed::BoxFuture;
 use crate::connection::{Actor, Connection, Connector, Identity, Opening, PingInterval};
 use crate::error::{Error, ErrorKind, Result};
@@ -20,10 +22,11 @@ use crate::registration::Registrations;
 use ringmq_access::exchange::Credentials;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -42,11 +45,13 @@ pub(crate) struct Key {
     pub(crate) purpose: Purpose,
     /// 0: the master. Otherwise this slave of its set, as name servers number it.
     slave: u32,
+    /// It belongs to the background thread. The pool sets this.
+    is_background: bool,
 }
 
 impl Key {
     pub(crate) fn broker(broker: &Arc<str>, shard: u16, purpose: Purpose) -> Key {
-        Key { broker: Arc::clone(broker), shard, purpose, slave: 0 }
+        Key { broker: Arc::clone(broker), shard, purpose, slave: 0, is_background: false }
     }
 
     /// For fetches from a slave.
@@ -69,7 +74,19 @@ type Slaves = HashMap<Arc<str>, BTreeMap<u32, Located>>;
 pub(crate) struct Pool {
     shared: Arc<Shared>,
     acts_for: Option<Arc<Actor>>,
+    /// It hands out the connections of the background thread.
+    is_background: bool,
 }
+
+/// The client's [own thread](crate::background), and a pool whose connections run there.
+#[derive(Clone)]
+pub(crate) struct Background {
+    pub(crate) runtime: Handle,
+    pub(crate) pool: Arc<Pool>,
+}
+
+/// Makes the error for an operation on a closed pool.
+type CloseReason = fn(&'static str) -> Error;
 
 /// See the module.
 pub(crate) struct Shared {
@@ -90,7 +107,11 @@ pub(crate) struct Shared {
     ping: PingInterval,
     tls: Option<Connector>,
     credentials: Option<Credentials>,
-    closed: AtomicBool,
+    /// Started by its first use.
+    thread: Mutex<Option<BackgroundThread>>,
+    closed: OnceLock<CloseReason>,
+    /// Ends the task of [`Pool::close_with_runtime`].
+    closing: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -128,14 +149,56 @@ impl Pool {
             ping,
             tls,
             credentials,
-            closed: AtomicBool::new(false),
+            thread: Mutex::default(),
+            closed: OnceLock::new(),
+            closing: Arc::default(),
         };
-        Pool { shared: Arc::new(shared), acts_for: None }
+        Pool { shared: Arc::new(shared), acts_for: None, is_background: false }
+    }
+
+    /// Closes the pool when the current runtime ends, because routes are followed there.
+    pub(crate) fn close_with_runtime(&self) {
+        let closing = Arc::clone(&self.closing);
+        let shared = Arc::downgrade(&self.shared);
+        spawn_guarded(async move { closing.notified().await }, move || {
+            if let Some(shared) = shared.upgrade() {
+                shared.close_because(Error::runtime_ended);
+            }
+        });
+    }
+
+    /// Starts the background thread if necessary. Its pool sends requests for the same user.
+    pub(crate) fn background(&self) -> Result<Background> {
+        let shared = Arc::clone(&self.shared);
+        let pool = Pool { shared, acts_for: self.acts_for.clone(), is_background: true };
+        Ok(Background { runtime: self.background_runtime()?, pool: Arc::new(pool) })
+    }
+
+    fn own_key(&self, key: &Key) -> Key {
+        Key { is_background: self.is_background, ..key.clone() }
+    }
+
+    /// Opens a connection on the runtime that is to read it.
+    async fn connect(
+        &self,
+        opening: BoxFuture<'static, Result<Arc<Connection>>>,
+    ) -> Result<Arc<Connection>> {
+        self.check_open("connect")?;
+        if !self.is_background {
+            return Ok(opening.await?.acting(self.acts_for()));
+        }
+        // Cancels the attempt when it is dropped.
+        let mut task = JoinSet::new();
+        task.spawn_on(opening, &self.background_runtime()?);
+        match task.join_next().await {
+            Some(Ok(opened)) => Ok(opened?.acting(self.acts_for())),
+            _ => self.check_open("connect").and(Err(Error::closed("connect"))),
+        }
     }
 
     /// The same connections, for requests of this user.
     pub(crate) fn acting_for(&self, actor: Actor) -> Pool {
-        Pool { shared: Arc::clone(&self.shared), acts_for: Some(Arc::new(actor)) }
+        Pool { shared: Arc::clone(&self.shared), acts_for: Some(Arc::new(actor)), ..*self }
     }
 
     /// For whom requests are sent, if not for the client itself.
@@ -151,7 +214,7 @@ impl Pool {
 
     /// Returns the connection if it is open.
     pub(crate) fn ready(&self, key: &Key) -> Option<Arc<Connection>> {
-        Some(self.shared.ready(key)?.acting(self.acts_for()))
+        Some(self.shared.ready(&self.own_key(key))?.acting(self.acts_for()))
     }
 
     /// Returns an open connection to a broker: one for control, if there is any.
@@ -161,12 +224,19 @@ impl Pool {
 
     /// Returns the connection. Opens it first if necessary.
     pub(crate) async fn get(&self, key: &Key) -> Result<Arc<Connection>> {
-        Ok(self.shared.get(key).await?.acting(self.acts_for()))
+        if let Some(connection) = self.ready(key) {
+            return Ok(connection);
+        }
+        let shared = Arc::clone(&self.shared);
+        let key = self.own_key(key);
+        self.connect(Box::pin(async move { shared.get(&key).await })).await
     }
 
     /// Opens a connection that the pool does not keep.
     pub(crate) async fn open(&self, broker: &Arc<str>, shard: u16) -> Result<Arc<Connection>> {
-        Ok(self.shared.open(broker, shard).await?.acting(self.acts_for()))
+        let shared = Arc::clone(&self.shared);
+        let broker = Arc::clone(broker);
+        self.connect(Box::pin(async move { shared.open(&broker, shard).await })).await
     }
 
     /// Settings for a connection to any server.
@@ -190,6 +260,21 @@ impl Deref for Pool {
 }
 
 impl Shared {
+    /// Fails if the client was shut down, or its runtime has ended.
+    pub(crate) fn check_open(&self, operation: &'static str) -> Result<()> {
+        self.closed.get().map_or(Ok(()), |reason| Err(reason(operation)))
+    }
+
+    fn background_runtime(&self) -> Result<Handle> {
+        let mut thread = self.thread.lock().expect("nothing panics with it locked");
+        // Checked with the lock held, so that no thread starts after `close`.
+        self.check_open("connect")?;
+        match &*thread {
+            Some(thread) => Ok(thread.runtime.clone()),
+            None => Ok(thread.insert(BackgroundThread::start()?).runtime.clone()),
+        }
+    }
+
     fn slots(&self) -> MutexGuard<'_, HashMap<Key, Arc<Slot>>> {
         self.slots.lock().expect("nothing panics with it locked")
     }
@@ -273,9 +358,9 @@ impl Shared {
         let mut current = slot.current.lock().expect("nothing panics with it locked");
         // Checked with the slot locked: either `close` sees the connection, or this sees that the
         // pool is closed.
-        if self.closed.load(Ordering::SeqCst) {
-            connection.close(Error::closed("connect"));
-            return Err(Error::closed("connect").on(&*connection.address()));
+        if let Err(error) = self.check_open("connect") {
+            connection.close(error.clone());
+            return Err(error.on(&*connection.address()));
         }
         let earlier = current.replace(Arc::clone(&connection));
         drop(current);
@@ -378,7 +463,12 @@ impl Shared {
         };
         let slots = self.slots();
         for (key, slot) in slots.iter().filter(|(key, slot)| is_left(key, slot)) {
-            tokio::spawn(Arc::clone(self).replace(key.clone(), Arc::clone(slot)));
+            let replacing = Arc::clone(self).replace(key.clone(), Arc::clone(slot));
+            if !key.is_background {
+                tokio::spawn(replacing);
+            } else if let Ok(runtime) = self.background_runtime() {
+                runtime.spawn(replacing);
+            }
         }
     }
 
@@ -430,16 +520,23 @@ impl Shared {
         self.credentials.is_some()
     }
 
-    /// Closes every connection, including those that are being opened.
+    /// Closes every connection, including those that are being opened, and ends the background
+    /// thread.
     pub(crate) fn close(&self) {
-        self.closed.store(true, Ordering::SeqCst);
+        self.close_because(Error::closed);
+    }
+
+    fn close_because(&self, reason: CloseReason) {
+        let reason = self.closed.get_or_init(|| reason);
+        self.closing.notify_one();
         let slots = std::mem::take(&mut *self.slots());
         for slot in slots.into_values() {
             let current = slot.current.lock().expect("nothing panics with it locked").take();
             if let Some(connection) = current {
-                connection.close(Error::closed("wait for an answer"));
+                connection.close(reason("wait for an answer"));
             }
         }
+        self.thread.lock().expect("nothing panics with it locked").take();
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct RetryDeadline {
 
 impl RetryDeadline {
     pub(crate) fn new(limit: Duration) -> RetryDeadline {
-        RetryDeadline { limit, deadline: Instant::now() + limit, tries: 0, earlier: None }
+        RetryDeadline { limit, deadline: crate::deadline::after(limit), tries: 0, earlier: None }
     }
 
     /// For attempts that end at this deadline by themselves.

@@ -2,7 +2,8 @@
 //!
 //! They end when the last handle of the client is dropped, within the client's limit.
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::background::cannot_start;
+use crate::error::{Error, Result};
 use crate::{Client, Record};
 use std::cell::Cell;
 use std::future::Future;
@@ -19,6 +20,7 @@ thread_local! {
 
 pub(super) struct Runtime {
     handle: Handle,
+    drop_timeout: Duration,
     /// Dropping it closes the client and ends the thread.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -32,9 +34,6 @@ impl Runtime {
         limit: Duration,
     ) -> Result<(Client, Arc<Runtime>)> {
         check_thread()?;
-        let cannot_start = |cause: std::io::Error| {
-            Error::new(ErrorKind::Server, "start the client's thread", cause.to_string())
-        };
         let runtime = Builder::new_current_thread()
             .enable_all()
             .thread_name("ringmq-listener")
@@ -52,7 +51,7 @@ impl Runtime {
             let Some(client) = opened else { return Instant::now() };
             // An error is how it learns that the last handle was dropped.
             let _ = stopped.await;
-            let until = Instant::now() + limit;
+            let until = crate::deadline::after(limit);
             if let Err(error) = client.shutdown(limit).await {
                 tracing::warn!(%error, "a client was dropped before its work was done");
             }
@@ -64,7 +63,7 @@ impl Runtime {
                 runtime.shutdown_timeout(until.saturating_duration_since(Instant::now()));
             });
         let thread = Some(thread.map_err(cannot_start)?);
-        let runtime = Arc::new(Runtime { handle, stop: Some(stop), thread });
+        let runtime = Arc::new(Runtime { handle, drop_timeout: limit, stop: Some(stop), thread });
         let client = connection.recv().unwrap_or_else(|_| Err(Error::closed("connect")))?;
         Ok((client, runtime))
     }
@@ -73,6 +72,18 @@ impl Runtime {
     pub(super) fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         check_thread()?;
         self.handle.block_on(future)
+    }
+
+    /// Waits until a dropped consumer has closed, if this thread may wait for that.
+    pub(super) fn close_on_drop<F>(&self, close: impl FnOnce(Duration) -> F)
+    where
+        F: Future<Output = Result<()>>,
+    {
+        if Handle::try_current().is_err()
+            && let Err(error) = self.handle.block_on(close(self.drop_timeout))
+        {
+            tracing::warn!(%error, "a consumer was dropped before its work was done");
+        }
     }
 
     /// For what begins a task without waiting.
@@ -100,7 +111,12 @@ where
     L: Fn(Record) -> T + Send + Sync + 'static,
     T: Send + 'static,
 {
-    let called = tokio::task::spawn_blocking(move || listener(record)).await;
+    run(move || listener(record)).await
+}
+
+/// Runs application code on a thread that it may block. Dropping the future does not stop it.
+pub(super) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let called = tokio::task::spawn_blocking(work).await;
     match called.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

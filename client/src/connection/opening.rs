@@ -2,8 +2,10 @@
 
 use super::secured::{Secured, explained};
 use super::{Identity, Opening, Request, Socket, Tables, broken};
+use crate::background::spawn_guarded;
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
+use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use crate::race::{first_of, joined};
 use crate::types::unix_ms;
@@ -16,6 +18,7 @@ use ringmq_schema::frame::{self, FEATURE_ACCESS, FEATURE_AUTHENTICATE};
 use ringmq_schema::opcode::Opcode;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -30,8 +33,10 @@ impl Socket {
     ) -> BoxFuture<'static, Result<Arc<Socket>>> {
         Box::pin(async move {
             let limit = opening.limit;
-            let opened = Socket::open_any(&address, &opening);
-            match tokio::time::timeout(limit, opened).await {
+            let mut until = deadline::after(limit);
+            let opened =
+                deadline::within(&mut until, pin!(Socket::open_any(&address, &opening))).await;
+            match opened {
                 Ok(Ok(connection)) => {
                     tokio::spawn(Arc::clone(&connection).watch(opening));
                     Ok(connection)
@@ -95,7 +100,12 @@ impl Socket {
             closed: watch::Sender::new(false),
         });
         let pushes = opening.pushes.clone();
-        tokio::spawn(Arc::clone(&connection).read_frames(incoming, pushes));
+        let socket = Arc::clone(&connection);
+        // A client that outlives this runtime then opens another connection.
+        spawn_guarded(Arc::clone(&connection).read_frames(incoming, pushes), move || {
+            let text = "the Tokio runtime that opened the connection has ended";
+            socket.close(Error::new(ErrorKind::Unknown, "read", text).on(&*socket.address));
+        });
         tokio::spawn(Arc::clone(&connection).write_frames());
         let guard = CloseUnlessKept(Some(&connection));
         let server = connection.hello(opening).await?;

@@ -75,7 +75,7 @@ impl ProducerBuilder {
     /// Limit for a send with all its retries. It counts from the call of [`send`](Producer::send),
     /// or from when [`enqueue`](Producer::enqueue) has taken the message. Default: 3 s.
     pub fn timeout(mut self, limit: Duration) -> ProducerBuilder {
-        self.settings.timeout = limit;
+        self.settings.timeout = crate::deadline::capped(limit);
         self
     }
 

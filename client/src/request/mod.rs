@@ -150,7 +150,7 @@ impl Producer {
     /// ```
     pub async fn request(&self, message: Message, limit: Duration) -> Result<Reply> {
         let topic = Arc::clone(&message.topic);
-        let deadline = Instant::now() + limit;
+        let deadline = crate::deadline::after(limit);
         let mut stage = Stage::Opening;
         let answered = self.ask(message, deadline, &mut stage);
         let answered = tokio::time::timeout_at(deadline.into(), answered).await;

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::types::{Queue, ReplyAddress};
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The place for one reply, in an inbox at a broker. Dropping it ends the waiting.
 pub struct ReplySlot(Awaited);
@@ -28,7 +28,8 @@ impl ReplySlot {
         limit: Duration,
     ) -> BoxFuture<'a, Result<ReplySlot>> {
         Box::pin(async move {
-            let (topic, deadline) = (&*queue.topic, Instant::now() + limit);
+            let topic = &*queue.topic;
+            let deadline = crate::deadline::after(limit);
             let opening = client.inner.inboxes().open(topic, Some(queue.host()), deadline);
             let opened = tokio::time::timeout_at(deadline.into(), opening).await;
             let text = "no broker of the topic took an inbox for the reply in time";

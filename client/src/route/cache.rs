@@ -164,6 +164,7 @@ impl Routes {
                 return Ok(route);
             }
             let (error, pause) = match (asked, route) {
+                (Err(error), _) if error.kind() == ErrorKind::Closed => return Err(error.on(topic)),
                 (Err(error), _) => (error.during("query route").on(topic), ASK_AGAIN),
                 (Ok(_), Some(route)) if !route.is_unknown() => (route.nobody_there(), ASK_AGAIN),
                 (Ok(Knows::Little), _) => {
@@ -310,6 +311,7 @@ impl Routes {
         request: Request,
         build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
+        self.pool.check_open(request.operation)?;
         let mut servers = self.servers();
         servers.sort_by_key(|server| !server.is_prompt());
         let limit = self.limit / u32::try_from(servers.len().max(1)).unwrap_or(1);
@@ -338,6 +340,7 @@ impl Routes {
         build: Build<'a>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            self.pool.check_open(request.operation)?;
             let servers = self.servers();
             let telling = servers.iter().map(async |server| {
                 let answer = tokio::time::timeout(
@@ -437,6 +440,7 @@ impl Routes {
         build: Build<'a>,
     ) -> BoxFuture<'a, Result<Answers>> {
         Box::pin(async move {
+            self.pool.check_open(request.operation)?;
             let limit = deadline.saturating_duration_since(Instant::now());
             let ask = |server: Arc<NameServer>| async move {
                 let answer = server.ask(acts_for, request, limit, build).await;

@@ -1,0 +1,70 @@
+//! The client's own thread, for requests that must not depend on the application yielding:
+//! heartbeats, commits and renewals. Sends stay on the application's runtime, and pay no thread hop.
+//!
+//! Invariants:
+//! - a client has at most one such thread, shared with the clients that act for its users;
+//! - no application code runs on it.
+
+use crate::error::{Error, ErrorKind, Result};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+/// A thread with a runtime. Dropping it cancels its tasks and ends the thread.
+pub(crate) struct BackgroundThread {
+    pub(crate) runtime: Handle,
+    _stop: oneshot::Sender<()>,
+}
+
+impl BackgroundThread {
+    pub(crate) fn start() -> Result<BackgroundThread> {
+        let (stop, stopped) = oneshot::channel();
+        let (hand_over, handed_over) = std::sync::mpsc::channel::<tokio::runtime::Runtime>();
+        let run = move || {
+            let Ok(runtime) = handed_over.recv() else { return };
+            let _ = runtime.block_on(stopped);
+            // A DNS lookup may still block a thread of the runtime.
+            runtime.shutdown_background();
+        };
+        // The thread comes first: dropping an unused runtime in async code would panic.
+        std::thread::Builder::new()
+            .name("ringmq-session".into())
+            .spawn(run)
+            .map_err(cannot_start)?;
+        let runtime = Builder::new_current_thread().enable_all().build().map_err(cannot_start)?;
+        let handle = runtime.handle().clone();
+        hand_over.send(runtime).expect("the thread waits for its runtime");
+        Ok(BackgroundThread { runtime: handle, _stop: stop })
+    }
+}
+
+pub(crate) fn cannot_start(cause: std::io::Error) -> Error {
+    Error::new(ErrorKind::Server, "start the client's thread", cause.to_string())
+}
+
+/// Spawns a task that nobody aborts, on the current runtime. Calls `ended` if the runtime ends
+/// before the task, so that nobody waits for the task in vain.
+pub(crate) fn spawn_guarded(
+    task: impl Future<Output = ()> + Send + 'static,
+    ended: impl FnOnce() + Send + 'static,
+) {
+    // Created outside the task, which may be dropped before its first poll.
+    let guard = Guard(Some(ended));
+    // An async block would store the future twice.
+    tokio::spawn(futures_util::FutureExt::map(task, move |()| guard.disarm()));
+}
+
+struct Guard<F: FnOnce()>(Option<F>);
+
+impl<F: FnOnce()> Guard<F> {
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl<F: FnOnce()> Drop for Guard<F> {
+    fn drop(&mut self) {
+        if let Some(ended) = self.0.take() {
+            ended();
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Deadlines.
+//!
+//! Invariants:
+//! - no limit overflows a deadline: `Duration::MAX` means no limit;
+//! - a server is not blamed for a stall, a time in which the client's task could not run because
+//!   the application blocked the runtime or the process was paused.
+
+use std::pin::Pin;
+use std::time::{Duration, Instant};
+
+/// Longer limits are cut to this, as Tokio does.
+const LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+/// A timer that fires later than this shows a stall. Shorter delays are ordinary scheduling.
+const STALL_MIN: Duration = Duration::from_millis(100);
+/// A wait checks this many times for a stall, so that one stall costs at most this share of it.
+/// Opening a connection with TLS and authentication takes about half as many steps.
+const STALL_CHECKS: u32 = 16;
+
+/// Returns a limit that can be added to any time.
+pub(crate) fn capped(limit: Duration) -> Duration {
+    limit.min(LIMIT_MAX)
+}
+
+/// Returns the deadline for a limit that starts now.
+pub(crate) fn after(limit: Duration) -> Instant {
+    Instant::now() + capped(limit)
+}
+
+/// Returns the length of the stall, if a task that was due at `due` had one.
+pub(crate) fn stall(due: Instant, now: Instant) -> Option<Duration> {
+    (now > due).then(|| now - due).filter(|delay| *delay > STALL_MIN)
+}
+
+/// Waits for a future until the deadline, and postpones the deadline by every stall.
+pub(crate) async fn within<F: Future>(
+    deadline: &mut Instant,
+    mut future: Pin<&mut F>,
+) -> Result<F::Output, tokio::time::error::Elapsed> {
+    let mut now = Instant::now();
+    let step = deadline.saturating_duration_since(now) / STALL_CHECKS;
+    loop {
+        let due = (now + step).min(*deadline).max(now);
+        let result = tokio::time::timeout_at(due.into(), future.as_mut()).await;
+        now = Instant::now();
+        *deadline += stall(due, now).unwrap_or_default();
+        if result.is_ok() || now >= *deadline {
+            return result;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+
+    #[test]
+    fn the_longest_limit_does_not_overflow() {
+        assert!(after(Duration::MAX) + capped(Duration::MAX) > Instant::now() + LIMIT_MAX);
+    }
+
+    #[tokio::test]
+    async fn stalls_do_not_count_and_other_time_does() {
+        let limit = STALL_MIN * 2;
+        let blocking = async {
+            for _ in 0..3 {
+                std::thread::sleep(limit);
+                tokio::task::yield_now().await;
+            }
+        };
+        assert!(within(&mut after(limit), pin!(blocking)).await.is_ok());
+        assert!(within(&mut after(limit), pin!(std::future::pending::<()>())).await.is_err());
+    }
+}
