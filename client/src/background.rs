@@ -6,6 +6,8 @@
 //! - no application code runs on it.
 
 use crate::error::{Error, ErrorKind, Result};
+use futures_util::FutureExt as _;
+use std::panic::AssertUnwindSafe;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
@@ -49,8 +51,8 @@ pub(crate) fn spawn_guarded(
 ) {
     // Created outside the task, which may be dropped before its first poll.
     let guard = Guard(Some(ended));
-    // An async block would store the future twice.
-    tokio::spawn(futures_util::FutureExt::map(task, move |()| guard.disarm()));
+    // A task that panics may have poisoned the locks that `ended` needs.
+    tokio::spawn(AssertUnwindSafe(task).catch_unwind().map(move |_| guard.disarm()));
 }
 
 struct Guard<F: FnOnce()>(Option<F>);

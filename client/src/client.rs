@@ -11,6 +11,7 @@ use crate::consumer::{
 };
 use crate::deadline;
 use crate::error::Result;
+use crate::failures::Failures;
 use crate::name_servers::{NameServers, Named, first_answer};
 use crate::pool::Pool;
 use crate::producer::ProducerBuilder;
@@ -44,6 +45,7 @@ pub(crate) struct ClientInner {
     /// Background tasks. They end when this is dropped.
     tasks: Mutex<JoinSet<()>>,
     parts: Parts,
+    pub(crate) failures: Arc<Failures>,
     inboxes: Inboxes,
     /// Held while a topic is created by sending to it.
     pub(crate) creating: tokio::sync::Mutex<()>,
@@ -101,7 +103,7 @@ impl Closing for ClientInner {
         Box::pin(async move {
             let closed = self.parts.close_within(limit).await;
             self.inboxes.close();
-            closed
+            closed.and(self.failures.report("shut down"))
         })
     }
 }
@@ -233,15 +235,19 @@ impl Client {
             parts: Parts::default(),
             creating: Default::default(),
             trace: owner.inner.trace.clone(),
+            failures: owner.inner.failures.child(),
             owner: Some(owner.clone()),
         });
         owner.inner.register(&inner);
         Client { inner }
     }
 
-    /// Closes every producer and consumer of this client, then its connections. Messages in flight
-    /// are sent, offsets are committed, and groups are left. Anything still open after `limit` is
-    /// closed by force; the first failure is returned.
+    /// Closes every consumer and producer of this client, then its connections. Consumers finish
+    /// the messages that they are processing, producers are flushed, offsets are committed, and
+    /// groups are left, in this order. Anything still open after `limit` is closed by force.
+    ///
+    /// Returns the first failure. That includes failed messages as for
+    /// [`Producer::close`](crate::Producer::close), also those of producers that were dropped.
     pub async fn shutdown(&self, limit: Duration) -> Result<()> {
         let begun = Instant::now();
         // A part that the application drops meanwhile must still report its result.
@@ -386,6 +392,7 @@ impl ClientBuilder {
                 inboxes,
                 creating: Default::default(),
                 trace,
+                failures: Arc::default(),
                 owner: None,
             };
             Ok(Client { inner: Arc::new(inner) })

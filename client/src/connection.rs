@@ -182,7 +182,7 @@ pub(crate) struct Socket {
     /// What the server said of itself in `HelloAnswer`, a bit each.
     features: AtomicU64,
     state: Mutex<State>,
-    /// Number of reads that returned data.
+    /// Number of reads that returned data, and of writes for which the peer made space.
     heard: AtomicU64,
     /// Wakes the watcher when an answer is due.
     asked: Notify,
@@ -198,6 +198,8 @@ struct State {
     head: Vec<u8>,
     out: VecDeque<Bytes>,
     out_bytes: usize,
+    /// Bytes that have left `out` so far.
+    out_written: u64,
     waiters: HashMap<u64, Waiter>,
     correlation: u64,
     /// The watcher looks soon by itself whether an answer is late.
@@ -338,6 +340,12 @@ impl Socket {
     /// Number of bytes that wait to be written.
     pub(crate) fn unwritten_bytes(&self) -> usize {
         self.lock().out_bytes
+    }
+
+    /// The bytes that wait to be written, as positions among all that ever had to wait.
+    pub(crate) fn queued_range(&self) -> Range<u64> {
+        let state = self.lock();
+        state.out_written..state.out_written + state.out_bytes as u64
     }
 
     /// Stops waiting for an answer.

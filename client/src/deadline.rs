@@ -14,7 +14,7 @@ const LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 const STALL_MIN: Duration = Duration::from_millis(100);
 /// A wait checks this many times for a stall, so that one stall costs at most this share of it.
 /// Opening a connection with TLS and authentication takes about half as many steps.
-const STALL_CHECKS: u32 = 16;
+pub(crate) const STALL_CHECKS: u32 = 16;
 
 /// Returns a limit that can be added to any time.
 pub(crate) fn capped(limit: Duration) -> Duration {

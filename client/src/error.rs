@@ -14,6 +14,9 @@ use std::time::Duration;
 /// Result of this crate's operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Makes the error for an operation on something that is closed.
+pub(crate) type CloseReason = fn(&'static str) -> Error;
+
 /// Kind of an error. Applications decide by the kind; the text of the error is for people.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -59,7 +62,7 @@ pub enum ErrorKind {
     Unsupported,
     /// The server broke the protocol.
     Protocol,
-    /// The client, producer or consumer was closed.
+    /// The client, producer or consumer was closed, or its Tokio runtime has ended.
     Closed,
     /// The server failed. Its message says how.
     Server,

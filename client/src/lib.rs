@@ -100,7 +100,8 @@
 //! has reported this.
 //!
 //! - The limits are [`ProducerBuilder::timeout`] for sends, [`ClientBuilder::connect_timeout`] for
-//!   connecting, [`ClientBuilder::request_timeout`] for everything else.
+//!   connecting, [`ClientBuilder::request_timeout`] for everything else. They are extended while
+//!   the application blocks the runtime, and while a send moves up behind others on a slow link.
 //! - A client asks all name servers at the same time. One response is enough.
 //! - A message goes to another broker if its own is offline or does not respond. Messages with a
 //!   message group, and those for a chosen queue, wait for their broker. The name of a message
@@ -127,6 +128,7 @@ mod connection;
 mod consumer;
 mod deadline;
 mod error;
+mod failures;
 mod fence;
 mod filter;
 pub mod gateway;

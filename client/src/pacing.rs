@@ -1,15 +1,15 @@
 //! Yielding by time. Tokio makes a task yield after 128 operations, however long the application
 //! works between them. Until then the client's connections may not run.
 
+use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 use tokio::task::coop;
 
-/// A loop yields after this time. Yielding takes a few microseconds.
-pub(crate) const TIME_SLICE: Duration = Duration::from_millis(2);
+/// A loop yields after this time. It is short against every timeout, and a loop that does not
+/// block reaches the 128 operations first.
+pub(crate) const TIME_SLICE: Duration = Duration::from_millis(20);
 /// The first yield polls sockets and timers, and the second runs the tasks that they have woken.
 const YIELDS: usize = 2;
-/// Tokio's budget of operations. A task without a budget never uses it up.
-const BUDGET: usize = 128;
 
 /// Makes a loop yield once in each [`TIME_SLICE`].
 pub(crate) struct Pacer {
@@ -21,8 +21,13 @@ impl Pacer {
         Pacer { yield_at: Instant::now() + TIME_SLICE }
     }
 
+    /// For a loop that reads the clock anyway.
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        now >= self.yield_at
+    }
+
     pub(crate) async fn pace(&mut self) {
-        if Instant::now() >= self.yield_at {
+        if self.is_due(Instant::now()) {
             // Also before, so that a caller who always cancels the yield makes progress.
             *self = Pacer::new();
             yield_to_io().await;
@@ -35,9 +40,28 @@ impl Pacer {
 pub(crate) async fn yield_to_io() {
     for _ in 0..YIELDS {
         // Without budget, the other futures of this task wait too, and do not overtake this one.
-        for _ in (0..BUDGET).take_while(|_| coop::has_budget_remaining()) {
-            coop::consume_budget().await;
-        }
+        spend_budget();
         tokio::task::yield_now().await;
     }
+}
+
+/// Uses up the operations that Tokio allows the task before it must yield. Returns whether there is
+/// such a budget, which Tokio counts in a byte.
+fn spend_budget() -> bool {
+    let mut context = Context::from_waker(Waker::noop());
+    for _ in (0..u8::MAX).take_while(|_| coop::has_budget_remaining()) {
+        let _ = coop::poll_proceed(&mut context).map(|operation| operation.made_progress());
+    }
+    !coop::has_budget_remaining()
+}
+
+/// Whether Tokio is polling async code on this thread. `spawn_blocking` and `block_in_place` have a
+/// current runtime too, and differ only in having no budget.
+#[cfg(feature = "blocking")]
+pub(crate) fn is_in_async_code() -> bool {
+    if tokio::runtime::Handle::try_current().is_err() {
+        return false;
+    }
+    let _restores_budget = coop::poll_proceed(&mut Context::from_waker(Waker::noop()));
+    spend_budget()
 }

@@ -17,7 +17,7 @@
 use crate::background::{BackgroundThread, spawn_guarded};
 use crate::boxed::BoxFuture;
 use crate::connection::{Actor, Connection, Connector, Identity, Opening, PingInterval};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{CloseReason, Error, ErrorKind, Result};
 use crate::registration::Registrations;
 use ringmq_access::exchange::Credentials;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -84,9 +84,6 @@ pub(crate) struct Background {
     pub(crate) runtime: Handle,
     pub(crate) pool: Arc<Pool>,
 }
-
-/// Makes the error for an operation on a closed pool.
-type CloseReason = fn(&'static str) -> Error;
 
 /// See the module.
 pub(crate) struct Shared {

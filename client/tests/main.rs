@@ -1,7 +1,10 @@
 //! The client against a fake broker.
 
+mod backpressure;
 mod choice;
+mod closing;
 mod consume;
 mod fake;
 mod firewall;
 mod produce;
+mod runtimes;

@@ -583,3 +583,18 @@ async fn a_delay_passes_by_the_brokers_clock_and_a_time_is_a_time() {
         assert_eq!(due[1], ms(begun + delay));
     }
 }
+
+#[tokio::test]
+async fn the_broker_can_recognise_a_delayed_message_that_is_sent_again() {
+    let fake = Fake::start(&["a"]).await;
+    fake.topic("t", 1);
+    let producer = producer(&fake).await;
+    let delayed = Message::new("t", "x").deliver_after(HOUR);
+    producer.send(delayed.clone()).await.unwrap();
+    producer.send_batch([delayed]).await.unwrap();
+    producer.send(Message::new("t", "x")).await.unwrap();
+    let run = fake.with(0, |broker| broker.queues.values().next().unwrap().concat());
+    let records = ringmq_schema::record::records(&run);
+    let numbered: Vec<_> = records.map(|it| it.unwrap().header.producer_id.get() != 0).collect();
+    assert_eq!(numbered, [true, true, false]);
+}

@@ -69,7 +69,8 @@ impl Client {
 
     /// See [`ringmq::Client::producer`](crate::Client::producer).
     pub fn producer(&self, name: impl Into<String>) -> ProducerBuilder {
-        ProducerBuilder { inner: self.inner.producer(name), runtime: Arc::clone(&self.runtime) }
+        let inner = self.inner.producer(name);
+        ProducerBuilder { inner, check: None, runtime: Arc::clone(&self.runtime) }
     }
 
     /// See [`ringmq::Client::push_consumer`](crate::Client::push_consumer).

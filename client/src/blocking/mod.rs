@@ -30,8 +30,8 @@
 //! }
 //! ```
 //!
-//! A thread of an async runtime must not wait. There, calls that wait return an error of kind
-//! [`Invalid`](crate::ErrorKind::Invalid); use [`ringmq::Client`](crate::Client) instead.
+//! Async code must not block. There, calls that wait return an error of kind
+//! [`Invalid`](crate::ErrorKind::Invalid); use [`ringmq::Client`](crate::Client) or `spawn_blocking`.
 
 mod access;
 mod admin;

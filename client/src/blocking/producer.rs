@@ -1,7 +1,7 @@
 //! The blocking producer.
 
 use super::macros::{immediate, settings, waiting};
-use super::runtime::{Runtime, call};
+use super::runtime::{Runtime, run};
 use crate::error::Result;
 use crate::{
     Compression, Flush, Message, MessageId, Queue, RecallHandle, Record, Reply, Resolution,
@@ -11,10 +11,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The handler of check-backs. The client's tasks hold it only during a call: it may own a handle of
+/// the client, and the application must drop the last one, to wait for the flush.
+type Check = Arc<dyn Fn(Record) -> Resolution + Send + Sync>;
+
 /// Sends messages. Clones share one window.
 #[derive(Clone)]
 pub struct Producer {
     inner: crate::Producer,
+    _check: Option<Check>,
     runtime: Arc<Runtime>,
 }
 
@@ -23,6 +28,7 @@ pub struct Producer {
 #[must_use]
 pub struct ProducerBuilder {
     pub(super) inner: crate::ProducerBuilder,
+    pub(super) check: Option<Check>,
     pub(super) runtime: Arc<Runtime>,
 }
 
@@ -63,15 +69,18 @@ impl ProducerBuilder {
         mut self,
         check: impl Fn(Record) -> Resolution + Send + Sync + 'static,
     ) -> ProducerBuilder {
-        let check = Arc::new(check);
-        self.inner = self.inner.transactional(move |record| call(Arc::clone(&check), record));
+        let check = Arc::downgrade(self.check.insert(Arc::new(check)));
+        self.inner = self.inner.transactional(move |record| {
+            let check = check.clone();
+            run(move || check.upgrade().map_or(Resolution::Unknown, |check| check(record)))
+        });
         self
     }
 
     /// See [`ringmq::ProducerBuilder::build`](crate::ProducerBuilder::build).
     pub fn build(self) -> Result<Producer> {
         let inner = self.runtime.wait(self.inner.build())?;
-        Ok(Producer { inner, runtime: self.runtime })
+        Ok(Producer { inner, _check: self.check, runtime: self.runtime })
     }
 }
 

@@ -4,17 +4,19 @@
 
 use crate::background::cannot_start;
 use crate::error::{Error, Result};
+use crate::pacing::is_in_async_code;
 use crate::{Client, Record};
 use std::cell::Cell;
 use std::future::Future;
 use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, EnterGuard, Handle};
 use tokio::sync::oneshot;
 
 thread_local! {
-    /// Whether this thread calls listeners: it belongs to a runtime, and may wait all the same.
+    /// Whether this thread calls listeners.
     static CALLS_LISTENERS: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -71,7 +73,16 @@ impl Runtime {
     /// Waits for a future on this thread.
     pub(super) fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         check_thread()?;
-        self.handle.block_on(future)
+        // `Handle::block_on` would panic in a task that has opted out of Tokio's budget.
+        let _entered = self.handle.enter();
+        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let mut future = std::pin::pin!(future);
+        loop {
+            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(result) => return result,
+                Poll::Pending => std::thread::park(),
+            }
+        }
     }
 
     /// Waits until a dropped consumer has closed, if this thread may wait for that.
@@ -79,8 +90,8 @@ impl Runtime {
     where
         F: Future<Output = Result<()>>,
     {
-        if Handle::try_current().is_err()
-            && let Err(error) = self.handle.block_on(close(self.drop_timeout))
+        if may_wait_for_end()
+            && let Err(error) = self.wait(close(self.drop_timeout))
         {
             tracing::warn!(%error, "a consumer was dropped before its work was done");
         }
@@ -95,14 +106,27 @@ impl Runtime {
 impl Drop for Runtime {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // The threads of a runtime must not wait, and ours would wait for themselves.
-        if Handle::try_current().is_err()
+        if may_wait_for_end()
             && let Some(thread) = self.thread.take()
+            && thread.thread().id() != std::thread::current().id()
         {
             // A panic was reported when it happened.
             let _ = thread.join();
         }
     }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Async code must not wait, and a listener would wait for itself.
+fn may_wait_for_end() -> bool {
+    !CALLS_LISTENERS.get() && !is_in_async_code()
 }
 
 /// Calls a listener on a thread that it may block.
@@ -127,10 +151,10 @@ pub(super) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
 
 /// Refuses to wait where that would hold up the tasks of an async runtime.
 fn check_thread() -> Result<()> {
-    if Handle::try_current().is_err() || CALLS_LISTENERS.get() {
+    if !is_in_async_code() {
         return Ok(());
     }
     let text = "it belongs to an async runtime: use ringmq::Client there instead of \
-                ringmq::blocking::Client, or call this from a thread that you start yourself";
+                ringmq::blocking::Client, or call this inside tokio::task::spawn_blocking";
     Err(Error::invalid("block this thread", text))
 }

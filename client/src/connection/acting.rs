@@ -101,6 +101,11 @@ impl Connection {
         self.socket.unwritten_bytes()
     }
 
+    /// See [`Socket::queued_range`].
+    pub(crate) fn queued_range(&self) -> std::ops::Range<u64> {
+        self.socket.queued_range()
+    }
+
     /// Stops waiting for an answer.
     pub(crate) fn forget(&self, correlation: u64) {
         self.socket.forget(correlation);

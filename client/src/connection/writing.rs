@@ -5,6 +5,7 @@ use super::{Socket, State, broken, broken_by};
 use bytes::{Buf, Bytes};
 use std::io::{self, IoSlice};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 impl Socket {
     /// Writes head and run until the socket takes no more. Returns how many bytes it took.
@@ -95,6 +96,7 @@ impl Socket {
                 _ = closed.wait_for(|closed| *closed) => return,
                 () = self.unwritten.notified() => {}
             }
+            let mut was_full = false;
             loop {
                 let broken = self.lock().broken.clone();
                 if let Some(error) = broken {
@@ -111,7 +113,14 @@ impl Socket {
                         }
                     }
                 }
-                self.write_queued(&mut self.lock());
+                let mut state = self.lock();
+                let before = state.out_written;
+                self.write_queued(&mut state);
+                // On a slow link a ping waits behind these bytes, and the connection is not dead.
+                if was_full && state.out_written > before {
+                    self.heard.fetch_add(1, Ordering::Relaxed);
+                }
+                was_full = true;
             }
         }
     }
@@ -141,6 +150,7 @@ impl State {
 
     fn advance(&mut self, mut bytes: usize) {
         self.out_bytes -= bytes;
+        self.out_written += bytes as u64;
         while let Some(front) = self.out.front_mut() {
             if bytes < front.len() {
                 front.advance(bytes);

@@ -74,6 +74,10 @@ impl ProducerBuilder {
 
     /// Limit for a send with all its retries. It counts from the call of [`send`](Producer::send),
     /// or from when [`enqueue`](Producer::enqueue) has taken the message. Default: 3 s.
+    ///
+    /// It starts again whenever a message moves up behind earlier ones that its broker is receiving
+    /// or acknowledging, so a slow link delays sends and does not fail them. It is also extended
+    /// while the application blocks the runtime.
     pub fn timeout(mut self, limit: Duration) -> ProducerBuilder {
         self.settings.timeout = crate::deadline::capped(limit);
         self
@@ -110,7 +114,7 @@ impl ProducerBuilder {
     }
 
     /// How long a message may wait for others to share its batch. Default: 0, which sends all
-    /// waiting messages together at once.
+    /// waiting messages together at once. At most half of the timeout applies.
     pub fn linger(mut self, linger: Duration) -> ProducerBuilder {
         self.settings.linger = linger;
         self
@@ -143,7 +147,8 @@ impl ProducerBuilder {
         self
     }
 
-    /// Stores each message once, also when it must be sent again. Default off.
+    /// Stores each message once, also when it must be sent again. Default off. Delayed messages
+    /// are always sent this way, because a second copy could not be recalled.
     ///
     /// A broker recognises batches that arrive again, over restarts too. So a message whose outcome
     /// is unknown is sent again only to its own queue, until the timeout; then the error is of kind
@@ -204,13 +209,14 @@ impl ProducerBuilder {
         self.start().await
     }
 
-    fn start(self) -> BoxFuture<'static, Result<Producer>> {
+    fn start(mut self) -> BoxFuture<'static, Result<Producer>> {
         Box::pin(async move {
             for topic in &self.topics {
                 let deadline = Instant::now() + self.client.inner.request_timeout();
                 create::find(&self.client, topic, self.settings.new_queues, deadline).await?;
                 self.client.inner.routes().get(topic).await?;
             }
+            self.settings.linger = self.settings.linger.min(self.settings.timeout / 2);
             Ok(Producer::new(self.client, self.settings, self.check))
         })
     }

@@ -11,6 +11,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::RetryDeadline;
 use ringmq_schema::names;
+use std::pin::Pin;
 use std::time::Instant;
 
 /// Waits until it is known which brokers have a topic; they need not be there. Creates a topic that
@@ -49,6 +50,28 @@ pub(super) fn find<'a>(
             };
             last = Some(error.clone());
             retry.after(error).await?;
+        }
+    })
+}
+
+/// Like [`find`], and postpones the deadline by stalls.
+pub(super) fn find_for_send<'a>(
+    client: &'a Client,
+    topic: &'a str,
+    queues: NewQueues,
+    deadline: &'a mut Instant,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        loop {
+            let until = *deadline;
+            let mut finding = find(client, topic, queues, until);
+            match crate::deadline::within(deadline, Pin::new(&mut finding)).await {
+                Ok(Err(error))
+                    if error.is_retryable() && (until..*deadline).contains(&Instant::now()) => {}
+                Ok(found) => return found,
+                // It ends by itself, and knows the reason.
+                Err(_) => return finding.await,
+            }
         }
     })
 }

@@ -7,8 +7,10 @@
 use super::engine::Engine;
 use super::settle::LATE;
 use super::state::State;
+use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::Result;
+use crate::pacing::TIME_SLICE;
 use crate::pool::Key;
 use std::sync::Arc;
 use std::task::Poll;
@@ -23,6 +25,7 @@ const SWEEP: Duration = Duration::from_millis(25);
 struct Errands {
     connect: Vec<(Key, usize)>,
     refresh: Vec<Arc<str>>,
+    route: Vec<(Client, Arc<str>)>,
     /// When the next turn is due.
     next: Option<Instant>,
     done: bool,
@@ -50,6 +53,9 @@ impl Engine {
                     }
                 });
             }
+            for (client, topic) in errands.route {
+                jobs.spawn(Arc::clone(&self).route(client, topic));
+            }
             if errands.done {
                 break;
             }
@@ -71,6 +77,8 @@ impl Engine {
         let mut guard = self.lock();
         let state = &mut *guard;
         state.rests = false;
+        state.yield_at = now + TIME_SLICE;
+        self.discount_stall(state, now);
         let mut corked = Vec::new();
         let mut errands = Errands::default();
         self.catch_up(state);
@@ -78,7 +86,9 @@ impl Engine {
         let mut is_busy = state.batches != state.batches_swept;
         if now >= *sweep_at {
             self.sweep(state, now);
+            self.update_admission(state, SWEEP, now);
             *sweep_at = now + SWEEP;
+            state.driver_due = *sweep_at;
             is_busy = std::mem::replace(&mut state.batches_swept, state.batches) != state.batches;
         }
         self.unblock(state, now, &mut corked, &mut errands);
@@ -88,14 +98,23 @@ impl Engine {
         errands.connect = std::mem::take(&mut state.to_connect);
         errands.refresh = std::mem::take(&mut state.to_refresh);
         errands.refresh.dedup();
+        errands.route = std::mem::take(&mut state.to_route);
         let drained = state.is_drained();
         if !drained || is_busy {
             errands.next = Some(errands.next.map_or(*sweep_at, |next| next.min(*sweep_at)));
         }
-        errands.done = drained && state.closed;
+        errands.done = drained && state.closed.is_some();
         state.rests = errands.next.is_none();
         self.leave(guard);
         errands
+    }
+
+    /// Has the open batches sent without waiting for more messages.
+    pub(super) fn end_linger(&self, state: &mut State) {
+        if !self.settings.linger.is_zero() {
+            state.linger_ended = Some(Instant::now());
+            self.work.notify_one();
+        }
     }
 
     /// Sends open batches that have lingered long enough.
@@ -110,7 +129,7 @@ impl Engine {
             state.lanes[lane].listed = false;
             let Some(since) = state.lanes[lane].gathers_since() else { continue };
             let due = since + self.settings.linger;
-            if due > now && !state.closed {
+            if due > now && state.closed.is_none() && state.linger_ended < Some(since) {
                 errands.next = Some(errands.next.map_or(due, |next| next.min(due)));
                 state.list(lane);
                 continue;
@@ -150,6 +169,7 @@ impl Engine {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
+        self.discount_stall(state, now);
         let since = state.lanes[lane].connecting.take();
         let broker = Arc::clone(state.lanes[lane].queue.host());
         match connection {

@@ -8,14 +8,18 @@
 //! - every message that was taken gets exactly one result, and then gives its room back;
 //! - results are delivered with the state unlocked.
 
+use super::admission::BACKLOG_BYTES_MIN;
 use super::builder::Settings;
 use super::lane::{Batch, Class, Slot};
 use super::receipt::{Delivery, Stored};
 use super::state::{InFlight, State};
 use super::window::{Taken, Window};
+use crate::client::ClientInner;
 use crate::connection::{Connection, Done, Request};
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Failures;
 use crate::message::{Flush, Message};
+use crate::pacing::TIME_SLICE;
 use crate::pool::{Key, Pool, Purpose};
 use crate::route::Routes;
 use crate::telemetry::Sending;
@@ -26,14 +30,35 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{self, Produce, ProduceArgs};
 use ringmq_schema::{limits, record};
 use std::slice;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 use tokio::sync::{Notify, watch};
 
 /// One-way messages are dropped while this many bytes wait to be written: nothing else limits them.
 const ONE_WAY_UNWRITTEN_MAX: usize = 16 << 20;
 /// Estimated size of a record without body, properties, keys and tag.
 const RECORD_EXTRA: usize = record::HEADER_BYTES + 64;
+
+/// How the application learns the result of a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// From the call. If it cancels the call, it knows that the result is unknown.
+    Awaited,
+    /// From the `Delivery`, or else from `close`.
+    Enqueued,
+    /// Not at all, except that `close` reports a message that it could not send.
+    OneWay,
+}
+
+/// The result of offering a message to the engine.
+pub(super) enum Offer {
+    Accepted(Delivery),
+    /// The route of its topic must be queried first.
+    NeedsRoute,
+    /// The caller must yield first: earlier messages wait for tasks that have not run.
+    NeedsYield,
+}
 
 /// See the module.
 pub(crate) struct Engine {
@@ -48,29 +73,35 @@ pub(crate) struct Engine {
     pub(super) work: Notify,
     /// The driver has ended: every message that was taken has its result.
     pub(super) driven: watch::Sender<bool>,
+    /// Wakes flushes when an entry of the ledger is settled.
+    pub(super) settled: Notify,
+    /// Wakes the calls that wait for admission.
+    pub(super) admitted: Notify,
+    /// The limit of admission, readable without the lock.
+    pub(super) backlog_bytes_max: AtomicUsize,
+    pub(super) failures: Arc<Failures>,
     trace: Option<Arc<Trace>>,
     state: Mutex<State>,
 }
 
 impl Engine {
-    pub(super) fn new(
-        pool: Arc<Pool>,
-        routes: Arc<Routes>,
-        settings: Settings,
-        trace: Option<Arc<Trace>>,
-    ) -> Engine {
+    pub(super) fn new(client: &ClientInner, settings: Settings) -> Engine {
         let window = Window::new(settings.max_in_flight, settings.max_in_flight_bytes);
         let stalled = Window::new(settings.max_in_flight / 2, settings.max_in_flight_bytes / 2);
         let state = Mutex::new(State::new(settings.avoid_slow_brokers));
         Engine {
-            pool,
-            routes,
+            pool: client.pool(),
+            routes: client.routes(),
             settings,
             window,
             stalled,
             work: Notify::new(),
             driven: watch::Sender::new(false),
-            trace,
+            settled: Notify::new(),
+            admitted: Notify::new(),
+            backlog_bytes_max: AtomicUsize::new(BACKLOG_BYTES_MIN),
+            failures: client.failures.child(),
+            trace: client.trace().cloned(),
             state,
         }
     }
@@ -85,6 +116,7 @@ impl Engine {
             return;
         }
         let ended = std::mem::take(&mut state.ended);
+        let is_closing = state.closed.is_some();
         drop(state);
         let mut batches = Vec::with_capacity(ended.len());
         for (batch, result) in ended {
@@ -93,17 +125,40 @@ impl Engine {
             if let Some(trace) = &self.trace {
                 self.report(trace, &batch, &result);
             }
+            self.count_failures(&batch, &result, is_closing);
             batch.outcome.resolve(result);
             batches.push(batch);
         }
         let mut state = self.lock();
         for batch in batches {
+            self.settle(&mut state.ledger, batch.sequence);
             state.recycle(batch, self.settings.batch_bytes);
+        }
+        self.admit(&mut state);
+        if state.closed.is_some() {
+            self.work.notify_one();
+        }
+    }
+
+    /// Counts the failed messages that `close` must report. See [`Mode`].
+    fn count_failures(&self, batch: &Batch, result: &Result<Stored>, is_closing: bool) {
+        let (messages, error) = match result {
+            Ok(stored) if stored.status == SendStatus::SendOk || self.settings.accept_weaker => {
+                return;
+            }
+            Ok(stored) => (batch.enqueued, &stored.weaker_error()),
+            Err(error) if is_closing => (batch.enqueued + batch.one_way, error),
+            Err(error) => (batch.enqueued, error),
+        };
+        if messages > 0 {
+            self.failures.add(u64::from(messages), error);
+            batch.outcome.failures.get_or_init(|| Arc::clone(&self.failures));
         }
     }
 
     /// Takes room for messages that can only go to a broker that does not answer. Without enough,
     /// the error is of kind `WindowFull`.
+    #[inline]
     fn take_stalled(
         &self,
         state: &State,
@@ -122,24 +177,46 @@ impl Engine {
         })
     }
 
-    /// Takes a message. Without a deadline, it has the whole time for a send. Returns `None`, and
-    /// does nothing, if the route of its topic is not known.
+    /// Takes a message. Without a deadline, it has the whole time for a send.
     pub(super) fn accept(
         self: &Arc<Self>,
         message: &Message,
         taken: &mut Option<Taken<'_>>,
-        one_way: bool,
+        mode: Mode,
         deadline: Option<Instant>,
-    ) -> Result<Option<Delivery>> {
+        may_yield: bool,
+    ) -> Result<Offer> {
         let now = Instant::now();
-        let deadline = deadline.unwrap_or_else(|| now + self.settings.timeout);
+        let mut state = self.lock();
+        state.check_open(message.topic())?;
+        if may_yield && now >= state.yield_at {
+            state.yield_at = now + TIME_SLICE;
+            if !state.ledger.is_empty() {
+                return Ok(Offer::NeedsYield);
+            }
+        }
+        let delivery = self.append(&mut state, message, taken, mode, deadline, now)?;
+        self.leave(state);
+        Ok(delivery.map_or(Offer::NeedsRoute, Offer::Accepted))
+    }
+
+    /// Adds a message to a batch. Returns `None`, and does nothing, if its route is not known.
+    #[inline(always)] // Its other caller is cold.
+    pub(super) fn append(
+        self: &Arc<Self>,
+        state: &mut State,
+        message: &Message,
+        taken: &mut Option<Taken<'_>>,
+        mode: Mode,
+        deadline: Option<Instant>,
+        now: Instant,
+    ) -> Result<Option<Delivery>> {
+        let one_way = mode == Mode::OneWay;
         // Decided once: the message may become due between two readings of the clock.
         let slot = slot_of(message);
-        let mut guard = self.lock();
-        let Some(lane) = self.lane_with_room(&mut guard, message, slot, one_way, now)? else {
+        let Some(lane) = self.lane_with_room(state, message, slot, one_way, now)? else {
             return Ok(None);
         };
-        let state = &mut *guard;
         let stalled = self.take_stalled(state, lane, slice::from_ref(message), now)?;
         let flush = self.flush_of(message);
         let (message_id, born_ms) = state.identity_of(message, unix_ms(SystemTime::now()));
@@ -148,6 +225,7 @@ impl Engine {
         let addressed = (target.topic_id, target.queue.number());
         let spare = &mut state.spare;
         let open = state.lanes[lane].open(slot).get_or_insert_with(|| {
+            let deadline = now + self.settings.timeout;
             Batch::new(spare.pop().unwrap_or_default(), flush, addressed, now, deadline)
         });
         let (topic_id, queue) = open.addressed;
@@ -172,18 +250,24 @@ impl Engine {
             at,
             due_ms: message.deliver_ms,
             accept_weaker: self.settings.accept_weaker,
+            is_counted: mode == Mode::Enqueued,
             sending: Sending::default(),
         };
+        if open.records == 0 {
+            open.sequence = state.ledger.add();
+        }
         open.records += 1;
+        open.enqueued += u32::from(mode == Mode::Enqueued);
+        open.one_way += u32::from(one_way);
         if let Some(fence) = &message.fence {
             open.fences.push((Arc::clone(fence), at as usize..open.building.len()));
         }
-        open.deadline = open.deadline.min(deadline);
+        if let Some(deadline) = deadline {
+            open.deadline = open.deadline.min(deadline);
+        }
         open.room.add(taken.take().expect("room is taken before a message is").keep());
         open.stalled_room.add(stalled.map(Taken::keep).unwrap_or_default());
-        let full = open.building.len() >= self.settings.batch_bytes
-            || open.records as usize >= limits::BATCH_RECORDS_MAX
-            || open.fences.len() >= limits::FENCES_MAX;
+        let full = open.is_full(self.settings.batch_bytes);
         // While other messages wait for a connection, new ones collect after them.
         let idle = self.settings.linger.is_zero()
             && state.in_flight.is_empty()
@@ -196,7 +280,6 @@ impl Engine {
             state.list(lane);
             self.work.notify_one();
         }
-        self.leave(guard);
         Ok(Some(delivery))
     }
 
@@ -210,6 +293,7 @@ impl Engine {
         let now = Instant::now();
         let mut guard = self.lock();
         let first = messages.first().expect("checked not to be empty");
+        guard.check_open(first.topic())?;
         let slot = slot_of(first);
         let Some(lane) = self.lane_with_room(&mut guard, first, slot, false, now)? else {
             return Ok(None);
@@ -225,6 +309,7 @@ impl Engine {
         // Growing would copy the records that are already in it.
         buffer.reserve(messages.iter().map(estimate).sum());
         let mut batch = Batch::new(buffer, flush, addressed, now, deadline);
+        batch.delayed = first.deliver_ms != 0;
         batch.relative = messages.iter().all(|message| message.relative);
         batch.unattended = messages.iter().any(|message| message.unattended);
         batch.lenient = messages.iter().any(|message| message.lenient);
@@ -245,6 +330,7 @@ impl Engine {
                 at,
                 due_ms: message.deliver_ms,
                 accept_weaker: self.settings.accept_weaker,
+                is_counted: false,
                 sending: Sending::default(),
             });
             batch.records += 1;
@@ -254,6 +340,7 @@ impl Engine {
             let text = format!("the batch has {bytes} bytes; at most {max} are allowed");
             return Err(Error::invalid("send", text).on(first.topic()));
         }
+        batch.sequence = state.ledger.add();
         batch.room = taken.take().expect("room is taken before a message is").keep();
         batch.stalled_room = stalled.map(Taken::keep).unwrap_or_default();
         let lane_state = &mut state.lanes[lane];
@@ -274,9 +361,8 @@ impl Engine {
         one_way: bool,
         now: Instant,
     ) -> Result<Option<usize>> {
-        // One-way messages that wait for their route were taken before the producer was closed.
-        if state.closed && !(one_way && state.arriving > 0) {
-            return Err(Error::closed("send").on(message.topic()));
+        if !state.unrouted.is_empty() && !self.batch_unrouted(state, message.topic()) {
+            return Ok(None);
         }
         self.catch_up(state);
         let mut lane = state.lane_for(message, one_way, now)?;
@@ -365,7 +451,9 @@ impl Engine {
             if batch.relative {
                 batch.go_by(connection.clock().ahead_ms());
             }
-            if self.settings.idempotent && batch.numbered != Some(lane) {
+            // Nobody would get the handle to recall a second copy of a delayed message.
+            let is_idempotent = self.settings.idempotent || (batch.delayed && !one_way);
+            if is_idempotent && batch.numbered != Some(lane) {
                 let (producer, number) = at.number();
                 batch.number(lane, producer, number);
             }
@@ -400,9 +488,17 @@ impl Engine {
             if std::mem::take(&mut state.rests) {
                 self.work.notify_one();
             }
-            state
-                .in_flight
-                .insert(id, InFlight { to, batch, lane, connection, correlation, sent: now });
+            let flying = InFlight {
+                to,
+                batch,
+                lane,
+                connection,
+                correlation,
+                sent: now,
+                waiting_since: now,
+                queued: None,
+            };
+            state.in_flight.insert(id, flying);
         }
     }
 
@@ -463,59 +559,6 @@ impl Engine {
             done
         });
         connection.start(request, build, &batch.run, done, corked)
-    }
-
-    /// Notes that a one-way message no longer waits for its topic's route: it was accepted or
-    /// dropped.
-    pub(super) fn arrived(&self) {
-        let mut state = self.lock();
-        // If the producer gave up meanwhile, none are left.
-        state.arriving = state.arriving.saturating_sub(1);
-        drop(state);
-        self.work.notify_one();
-    }
-
-    /// Takes no more messages. The driver ends when all results are delivered.
-    pub(super) fn stop_taking(&self) {
-        self.lock().closed = true;
-        self.work.notify_one();
-    }
-
-    /// Gives up all messages that are left.
-    pub(super) fn abandon(&self) {
-        let mut guard = self.lock();
-        let state = &mut *guard;
-        state.closed = true;
-        state.arriving = 0;
-        for flying in std::mem::take(&mut state.in_flight).into_values() {
-            flying.connection.forget(flying.correlation);
-            let text =
-                "the producer was closed before the broker responded; the message may be stored";
-            let error = Error::new(ErrorKind::Unknown, "send", text);
-            state.ended.push((flying.batch, Err(error)));
-        }
-        for lane in &mut state.lanes {
-            lane.in_flight = 0;
-            lane.seal();
-            for batch in lane.sealed.drain(..) {
-                state.ended.push((batch, Err(Error::closed("send"))));
-            }
-        }
-        self.leave(guard);
-        self.work.notify_one();
-    }
-
-    /// Waits at most `limit` until the driver has ended. Then gives up the remaining messages.
-    pub(super) async fn close(&self, limit: Duration) -> Result<()> {
-        self.stop_taking();
-        let mut driven = self.driven.subscribe();
-        if tokio::time::timeout(limit, driven.wait_for(|driven| *driven)).await.is_ok() {
-            return Ok(());
-        }
-        let (messages, _) = self.window.in_use();
-        self.abandon();
-        let text = format!("{messages} messages were not acknowledged within {limit:?}");
-        Err(Error::new(ErrorKind::Unknown, "close producer", text).on(self.settings.name.as_str()))
     }
 }
 

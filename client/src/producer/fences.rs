@@ -4,6 +4,7 @@ use super::Producer;
 use super::engine::Engine;
 use super::lane::{Batch, Slot};
 use super::receipt::Outcome;
+use super::state::State;
 use crate::error::Result;
 use crate::fence::Fence;
 use crate::message::{Flush, Message};
@@ -17,11 +18,11 @@ impl Producer {
     /// See [`crate::gateway::raise`].
     pub(crate) async fn raise(&self, fence: &Arc<Fence>, message: &Message) -> Result<()> {
         let engine = &self.inner.engine;
-        let deadline = Instant::now() + engine.settings.timeout;
+        let mut deadline = Instant::now() + engine.settings.timeout;
         let (outcome, index) = loop {
             match engine.accept_fence(fence, message, deadline)? {
                 Some(accepted) => break accepted,
-                None => self.find_topic(message.topic(), deadline).await?,
+                None => self.find_topic(message.topic(), &mut deadline).await?,
             }
         };
         match poll_fn(|context| outcome.poll(index, context, |_| Ok(()))).await {
@@ -42,15 +43,18 @@ impl Engine {
     ) -> Result<Option<(Arc<Outcome>, u32)>> {
         let now = Instant::now();
         let mut state = self.lock();
+        state.check_open(message.topic())?;
         let Some(lane) = self.lane_with_room(&mut state, message, Slot::Now, false, now)? else {
             return Ok(None);
         };
-        let sealed = &mut state.lanes[lane].sealed;
+        let State { lanes, ledger, .. } = &mut *state;
+        let sealed = &mut lanes[lane].sealed;
         // A fleet that reconnects shares one write. A batch that was sent may have lost some indexes.
         let has_room =
             |it: &Batch| it.records == 0 && it.numbered.is_none() && it.fences.len() < FENCES_MAX;
         let at = sealed.iter().rposition(has_room).unwrap_or_else(|| {
-            sealed.push_back(Batch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline));
+            let batch = Batch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline);
+            sealed.push_back(Batch { sequence: ledger.add(), ..batch });
             sealed.len() - 1
         });
         let batch = &mut sealed[at];

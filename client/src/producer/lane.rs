@@ -19,6 +19,7 @@ use crate::fence::Fence;
 use crate::message::Flush;
 use crate::types::Queue;
 use bytes::Bytes;
+use ringmq_schema::limits;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -58,6 +59,12 @@ pub(super) struct Batch {
     /// The records, once the batch is sealed.
     pub(super) run: Bytes,
     pub(super) records: u32,
+    /// Its entry in the ledger.
+    pub(super) sequence: u64,
+    /// Number of its messages whose `Delivery` the application got.
+    pub(super) enqueued: u32,
+    /// Number of its messages that came from `send_oneway`.
+    pub(super) one_way: u32,
     /// Window room that its messages hold.
     pub(super) room: Room,
     /// The same among the messages for brokers that do not answer.
@@ -103,6 +110,9 @@ impl Batch {
             building,
             run: Bytes::new(),
             records: 0,
+            sequence: 0,
+            enqueued: 0,
+            one_way: 0,
             room: Room::default(),
             stalled_room: Room::default(),
             outcome: Arc::default(),
@@ -122,6 +132,12 @@ impl Batch {
             numbered: None,
             fences: Vec::new(),
         }
+    }
+
+    pub(super) fn is_full(&self, batch_bytes: usize) -> bool {
+        self.building.len() >= batch_bytes
+            || self.records as usize >= limits::BATCH_RECORDS_MAX
+            || self.fences.len() >= limits::FENCES_MAX
     }
 
     /// Closes the batch for further messages.
@@ -211,6 +227,10 @@ pub(super) struct Lane {
     open: [Option<Batch>; 2],
     pub(super) sealed: VecDeque<Batch>,
     pub(super) in_flight: usize,
+    /// Id of the first request that was acknowledged since the deadlines were last checked.
+    pub(super) first_acknowledged: Option<u64>,
+    /// An attempt has failed since the last acknowledgement.
+    pub(super) is_failing: bool,
     /// Nothing is sent before this moment, because an attempt failed.
     pub(super) blocked_until: Option<Instant>,
     /// The lane is on the list of those with open batches to send.
@@ -234,6 +254,8 @@ impl Lane {
             open: [None, None],
             sealed: VecDeque::new(),
             in_flight: 0,
+            first_acknowledged: None,
+            is_failing: false,
             blocked_until: None,
             listed: false,
             watched: false,
@@ -290,6 +312,11 @@ impl Lane {
     /// The open batch for these messages, if there is one.
     pub(super) fn open(&mut self, slot: Slot) -> &mut Option<Batch> {
         &mut self.open[slot as usize]
+    }
+
+    /// The batches that are not in flight.
+    pub(super) fn unsent(&mut self) -> impl Iterator<Item = &mut Batch> {
+        self.sealed.iter_mut().chain(self.open.iter_mut().flatten())
     }
 
     /// Whether messages collect in an open batch.

@@ -1,33 +1,38 @@
 //! Producers.
 
+mod admission;
 mod builder;
 mod create;
+mod deadlines;
 mod driver;
 mod engine;
 mod fences;
 mod lane;
+mod ledger;
 mod receipt;
 mod select;
 mod settle;
 mod state;
 mod traced;
 mod transactions;
+mod unrouted;
 mod window;
 
 pub use builder::ProducerBuilder;
 pub use receipt::Delivery;
 
-use crate::client::{Client, Closing};
+use crate::background::spawn_guarded;
+use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::registration::Role;
 use crate::telemetry::Sending;
 use crate::transaction::checks::{Check, Checking};
 use crate::types::{Queue, RecallHandle, SendReceipt};
-use engine::{Engine, estimate};
+use crate::{closing, deadline, pacing};
+use engine::{Engine, Mode, Offer, estimate};
 use ringmq_schema::limits;
-use std::future::Future;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::Instrument;
@@ -52,26 +57,20 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.engine.stop_taking();
-    }
-}
-
-impl Closing for Engine {
-    fn close_within(
-        self: Arc<Self>,
-        limit: Duration,
-    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> {
-        Box::pin(async move { self.close(limit).await })
+        self.engine.stop_accepting();
     }
 }
 
 impl Producer {
     fn new(client: Client, settings: builder::Settings, check: Option<Arc<Check>>) -> Producer {
-        let (pool, routes) = (client.inner.pool(), client.inner.routes());
-        let engine = Arc::new(Engine::new(pool, routes, settings, client.inner.trace().cloned()));
+        let engine = Arc::new(Engine::new(&client.inner, settings));
         client.inner.register(&engine);
         let span = tracing::info_span!("producer", name = engine.settings.name);
-        tokio::spawn(Arc::clone(&engine).drive().instrument(span));
+        let orphan = Arc::clone(&engine);
+        spawn_guarded(Arc::clone(&engine).drive().instrument(span), move || {
+            orphan.abandon(Error::runtime_ended);
+            orphan.driven.send_replace(true);
+        });
         let group = &engine.settings.name;
         let checking = check.map(|check| Checking::begin(client.admin(), group.clone(), check));
         let _role = client.inner.pool().registrations.produces(group);
@@ -101,8 +100,7 @@ impl Producer {
     pub async fn send(&self, mut message: Message) -> Result<SendReceipt> {
         let span = tracing::debug_span!("send", topic = %message.topic);
         async {
-            let deadline = Instant::now() + self.inner.engine.settings.timeout;
-            let delivery = self.take(&mut message, Some(deadline)).await?;
+            let delivery = self.take(&mut message, Mode::Awaited).await?;
             // Its batch has a copy.
             drop(message);
             delivery.await
@@ -117,11 +115,14 @@ impl Producer {
     /// order, unless one of them must be sent again. Messages of a message group always keep their
     /// order.
     ///
+    /// Without `fail_fast`, it also waits while the window holds more than 1 MiB plus what brokers
+    /// acknowledge in a second. So a loop runs at the speed of the link, and leaves little to flush.
+    ///
     /// # Cancel safety
     ///
     /// If you drop this future before it completes, the message is discarded and never sent. If you
-    /// drop the [`Delivery`], the message is sent and retried as usual, but a failure is not
-    /// reported.
+    /// drop the [`Delivery`], the message is sent and retried as usual, and
+    /// [`close`](Producer::close) or [`Client::shutdown`] reports a failure.
     ///
     /// # Examples
     ///
@@ -138,13 +139,13 @@ impl Producer {
     /// # Ok(()) }
     /// ```
     pub async fn enqueue(&self, mut message: Message) -> Result<Delivery> {
-        self.take(&mut message, None).await
+        self.take(&mut message, Mode::Enqueued).await
     }
 
     /// Borrows the message, because each `async fn` that owned it would copy it twice.
-    async fn take(&self, message: &mut Message, deadline: Option<Instant>) -> Result<Delivery> {
+    async fn take(&self, message: &mut Message, mode: Mode) -> Result<Delivery> {
         let mut sending = Sending::begin(std::slice::from_mut(message));
-        let mut taken = self.accept(message, deadline).await;
+        let mut taken = self.accept(message, mode).await;
         match &mut taken {
             Ok(delivery) => delivery.sending = sending,
             Err(_) => sending.end(&taken),
@@ -152,28 +153,36 @@ impl Producer {
         taken
     }
 
-    async fn accept(&self, message: &mut Message, deadline: Option<Instant>) -> Result<Delivery> {
+    async fn accept(&self, message: &mut Message, mode: Mode) -> Result<Delivery> {
         // A loop that only enqueues must let the tasks of the connections run.
         tokio::task::coop::consume_budget().await;
         let engine = &self.inner.engine;
+        let mut may_yield = mode == Mode::Enqueued;
+        if mode == Mode::Enqueued && engine.is_congested() && !engine.settings.fail_fast {
+            engine.wait_for_admission().await;
+        }
+        let mut deadline =
+            (mode == Mode::Awaited).then(|| Instant::now() + engine.settings.timeout);
         engine.settings.compression.apply(message);
         let (size, topic) = ((1, estimate(message)), message.topic());
-        let mut taken = Some(self.room(&engine.window, size, deadline, topic).await?);
-        let mut until = deadline;
+        let mut taken = Some(self.room(&engine.window, size, deadline.as_mut(), topic).await?);
         loop {
-            match engine.accept(message, &mut taken, false, until) {
-                Ok(Some(delivery)) => return Ok(delivery),
-                Ok(None) => {
-                    let end = until.unwrap_or_else(|| Instant::now() + engine.settings.timeout);
-                    self.find_topic(topic, end).await?;
-                    until = Some(end);
+            match engine.accept(message, &mut taken, mode, deadline, may_yield) {
+                Ok(Offer::Accepted(delivery)) => return Ok(delivery),
+                Ok(Offer::NeedsYield) => pacing::yield_to_io().await,
+                Ok(Offer::NeedsRoute) => {
+                    let deadline =
+                        deadline.get_or_insert_with(|| Instant::now() + engine.settings.timeout);
+                    self.find_topic(topic, deadline).await?;
                 }
                 Err(error) => {
                     drop(taken.take());
-                    taken = Some(self.room_later(error, size, deadline, topic).await?);
-                    until = deadline;
+                    // `enqueue` waits for space without a limit.
+                    deadline = deadline.filter(|_| mode == Mode::Awaited);
+                    taken = Some(self.room_later(error, size, deadline.as_mut(), topic).await?);
                 }
             }
+            may_yield = false;
         }
     }
 
@@ -182,7 +191,7 @@ impl Producer {
         &self,
         window: &'a Window,
         (messages, bytes): (usize, usize),
-        deadline: Option<Instant>,
+        deadline: Option<&mut Instant>,
         topic: &str,
     ) -> Result<Taken<'a>> {
         let full = match window.try_take(messages, bytes) {
@@ -193,8 +202,9 @@ impl Producer {
             return Err(full);
         }
         let Some(deadline) = deadline else { return Ok(window.take(messages, bytes).await) };
-        let taking = window.take(messages, bytes);
-        match tokio::time::timeout_at(deadline.into(), taking).await {
+        let taking = pin!(window.take(messages, bytes));
+        // Boxed, because every send would otherwise copy its size.
+        match Box::pin(deadline::within(deadline, taking)).await {
             Ok(taken) => Ok(taken),
             Err(_) => {
                 let text = "the send window had no space before the deadline";
@@ -209,46 +219,28 @@ impl Producer {
         &self,
         error: Error,
         size: (usize, usize),
-        deadline: Option<Instant>,
+        mut deadline: Option<&mut Instant>,
         topic: &str,
     ) -> Result<Taken<'_>> {
         let engine = &self.inner.engine;
         if error.kind() != ErrorKind::WindowFull || engine.settings.fail_fast {
             return Err(error);
         }
-        drop(self.room(&engine.stalled, size, deadline, topic).await?);
+        drop(self.room(&engine.stalled, size, deadline.as_deref_mut(), topic).await?);
         self.room(&engine.window, size, deadline, topic).await
     }
 
     /// Sends a message without an acknowledgement. Fails if the window is full; later failures are
-    /// not reported.
+    /// reported only if they happen while the producer closes. It may be called on any thread.
     pub fn send_oneway(&self, mut message: Message) -> Result<()> {
         let engine = &self.inner.engine;
         Sending::begin(std::slice::from_mut(&mut message));
         engine.settings.compression.apply(&mut message);
         let bytes = estimate(&message);
         let mut taken = Some(engine.window.try_take(1, bytes)?);
-        let deadline = Instant::now() + engine.settings.timeout;
-        if engine.accept(&message, &mut taken, true, Some(deadline))?.is_some() {
-            return Ok(());
-        }
-        // The route of a new topic must be queried first. The message is taken and holds its room
-        // meanwhile, so closing the producer waits for it, as for any other.
-        let (engine, client) = (Arc::clone(engine), self.inner.client.clone());
-        let room = taken.take().map(Taken::keep).unwrap_or_default();
-        engine.lock().arriving += 1;
-        tokio::spawn(async move {
-            let mut taken = Some(engine.window.hold(room));
-            let sent = async {
-                create::find(&client, &message.topic, engine.settings.new_queues, deadline).await?;
-                engine.accept(&message, &mut taken, true, Some(deadline))
-            };
-            if let Err(error) = sent.await {
-                tracing::debug!(%error, "a one-way message was dropped");
-            }
-            engine.arrived();
-        });
-        Ok(())
+        engine.accept(&message, &mut taken, Mode::OneWay, None, false)?;
+        // A batch has not taken over the space if the route is unknown.
+        taken.map_or(Ok(()), |taken| engine.accept_unrouted(&self.inner.client, message, taken))
     }
 
     /// Sends messages of one topic to one queue as one batch of at most 4 MiB. Either all are
@@ -284,18 +276,18 @@ impl Producer {
         &self,
         messages: &[Message],
         bytes: usize,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<Vec<Delivery>> {
         let engine = &self.inner.engine;
         let (size, topic) = ((messages.len(), bytes), messages[0].topic());
-        let mut taken = Some(self.room(&engine.window, size, Some(deadline), topic).await?);
+        let mut taken = Some(self.room(&engine.window, size, Some(&mut deadline), topic).await?);
         loop {
             match engine.accept_batch(messages, &mut taken, deadline) {
                 Ok(Some(deliveries)) => return Ok(deliveries),
-                Ok(None) => self.find_topic(topic, deadline).await?,
+                Ok(None) => self.find_topic(topic, &mut deadline).await?,
                 Err(error) => {
                     drop(taken.take());
-                    taken = Some(self.room_later(error, size, Some(deadline), topic).await?);
+                    taken = Some(self.room_later(error, size, Some(&mut deadline), topic).await?);
                 }
             }
         }
@@ -320,9 +312,14 @@ impl Producer {
     }
 
     /// Waits until the topic is known, as a send does, which may create it.
-    pub(crate) async fn find_topic(&self, topic: &str, deadline: Instant) -> Result<()> {
-        create::find(&self.inner.client, topic, self.inner.engine.settings.new_queues, deadline)
-            .await
+    pub(crate) async fn find_topic(&self, topic: &str, deadline: &mut Instant) -> Result<()> {
+        create::find_for_send(
+            &self.inner.client,
+            topic,
+            self.inner.engine.settings.new_queues,
+            deadline,
+        )
+        .await
     }
 
     /// Waits until a topic is known, as the first send to it does. If that creates the topic
@@ -367,17 +364,22 @@ impl Producer {
         self.inner.engine.window.in_use()
     }
 
-    /// Waits until every message taken so far is acknowledged or has failed.
+    /// Sends every message taken so far without [lingering](ProducerBuilder::linger), and waits until
+    /// each is acknowledged or has failed. Other tasks can send meanwhile. Failures are returned by
+    /// the [`Delivery`], or by [`close`](Producer::close).
     pub async fn flush(&self) {
-        self.inner.engine.window.drained().await;
+        self.inner.engine.flush_accepted().await;
     }
 
     /// Takes no more messages, and waits at most `limit` for those in flight.
+    ///
+    /// Fails if the limit ends first, or if a message from [`enqueue`](Producer::enqueue) has failed
+    /// at any time and its [`Delivery`] has not returned the error. Each failure is reported once.
     pub async fn close(&self, limit: Duration) -> Result<()> {
         if let Some(checking) = &self.inner.checking {
             checking.stop();
         }
-        self.inner.engine.close(limit).await
+        closing::close(Arc::<Engine>::clone(&self.inner.engine), limit).await
     }
 }
 

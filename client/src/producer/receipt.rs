@@ -3,13 +3,14 @@
 //! The messages of a batch share one outcome. Its answer resolves all their deliveries, without a
 //! channel for each message.
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Failures;
 use crate::telemetry::Sending;
 use crate::types::{MessageId, Queue, SendReceipt, SendStatus};
 use ringmq_schema::record::NO_OFFSET;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 /// Where a batch is stored.
@@ -26,10 +27,23 @@ pub(super) struct Stored {
     pub(super) status: SendStatus,
 }
 
+impl Stored {
+    /// The error for a batch that is stored less safely than was asked for.
+    pub(super) fn weaker_error(&self) -> Error {
+        let text = format!(
+            "the message is stored, but is under-replicated or not flushed: {:?}",
+            self.status
+        );
+        Error::new(ErrorKind::StoredWeaker, "send", text).on(self.queue.to_string())
+    }
+}
+
 /// The result of a batch, once it is known.
 #[derive(Default)]
 pub(super) struct Outcome {
     state: Mutex<Waiting>,
+    /// Where its enqueued messages are counted, if they have failed.
+    pub(super) failures: OnceLock<Arc<Failures>>,
 }
 
 #[derive(Default)]
@@ -88,6 +102,8 @@ pub struct Delivery {
     /// Delivery time in ms; 0: at once.
     pub(super) due_ms: i64,
     pub(super) accept_weaker: bool,
+    /// If it fails, that counts in [`Outcome::failures`] until this future returns the error.
+    pub(super) is_counted: bool,
     /// Ends with the future.
     pub(super) sending: Sending,
 }
@@ -120,12 +136,7 @@ impl Delivery {
         if receipt.status == SendStatus::SendOk || self.accept_weaker {
             return Ok(receipt);
         }
-        let text = format!(
-            "the message is stored, but is under-replicated or not flushed: {:?}",
-            receipt.status
-        );
-        let kind = crate::error::ErrorKind::StoredWeaker;
-        Err(Error::new(kind, "send", text).on(receipt.queue.to_string()).with_receipt(receipt))
+        Err(stored.weaker_error().with_receipt(receipt))
     }
 }
 
@@ -136,6 +147,12 @@ impl Future for Delivery {
         let polled = self.outcome.poll(self.index, context, |stored| self.receipt(stored));
         if let Poll::Ready(result) = &polled {
             self.sending.end(result);
+            if result.is_err()
+                && std::mem::take(&mut self.is_counted)
+                && let Some(failures) = self.outcome.failures.get()
+            {
+                failures.remove(1);
+            }
         }
         polled
     }

@@ -34,6 +34,7 @@ impl Engine {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
+        self.discount_stall(state, now);
         // If it is absent, it was late, and its messages have already failed.
         let Some(InFlight { to: (queue, shard), batch, lane, sent, .. }) =
             state.in_flight.remove(&id)
@@ -45,6 +46,9 @@ impl Engine {
         match answer.and_then(|answer| read_stored(&answer, &batch, &queue, Some(shard))) {
             Ok(stored) => {
                 state.faults.answered(queue.host(), now - sent, now);
+                state.admission.acknowledged(batch.room.bytes);
+                state.lanes[lane].first_acknowledged.get_or_insert(id);
+                state.lanes[lane].is_failing = false;
                 state.ended.push((batch, Ok(stored)));
             }
             Err(error) => self.failed(state, lane, batch, error, now),
@@ -53,7 +57,7 @@ impl Engine {
         if state.lanes[lane].is_gathering() && !state.lanes[lane].listed {
             state.list(lane);
         }
-        if !state.to_flush.is_empty() || state.closed {
+        if !state.to_flush.is_empty() {
             self.work.notify_one();
         }
         self.leave(guard);
@@ -75,6 +79,7 @@ impl Engine {
             return state.lanes[lane].sealed.push_front(batch);
         }
         let retry = retry_of(&error);
+        state.lanes[lane].is_failing = true;
         batch.tries += 1;
         batch.maybe_stored |= error.kind() == ErrorKind::Unknown;
         let is_waited_out = match error.kind() {
@@ -126,6 +131,7 @@ impl Engine {
     /// Ends batches whose deadline has passed, and moves those whose queue is gone or whose broker
     /// is silent.
     pub(super) fn sweep(self: &Arc<Self>, state: &mut State, now: Instant) {
+        self.note_progress(state, now);
         self.note_silence(state, now);
         let late: Vec<u64> = state
             .in_flight
@@ -193,13 +199,13 @@ impl Engine {
     fn note_silence(self: &Arc<Self>, state: &mut State, now: Instant) {
         let mut overdue = Vec::new();
         for (id, flying) in &state.in_flight {
-            let waited = now - flying.sent;
+            let waited = now - flying.waiting_since;
             if waited < LATE {
                 continue;
             }
             let lane = &state.lanes[flying.lane];
             state.faults.waited(lane.queue.host(), waited, now);
-            let half = flying.batch.deadline.saturating_duration_since(flying.sent) / 2;
+            let half = flying.batch.deadline.saturating_duration_since(flying.waiting_since) / 2;
             let may_move = lane.class == Class::Plain
                 && flying.batch.numbered.is_none()
                 && flying.batch.attempts < self.settings.retries;
@@ -285,7 +291,8 @@ fn retry_of(error: &Error) -> Retry {
 }
 
 /// Ends a batch: its messages fail with this error.
-fn end(state: &mut State, lane: usize, mut batch: Batch, error: Error) {
+pub(super) fn end(state: &mut State, lane: usize, mut batch: Batch, error: Error) {
+    state.lanes[lane].is_failing = true;
     let queue = state.lanes[lane].queue.to_string();
     let maybe_stored = batch.maybe_stored && error.kind() != ErrorKind::Unknown;
     let mut error = error.during("send").on(queue);

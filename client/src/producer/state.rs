@@ -1,11 +1,15 @@
 //! State of a producer: topics, lanes, and batches on their way. It has one lock, which is held
 //! briefly: nothing here waits.
 
+use super::admission::Admission;
 use super::lane::{Batch, CLASSES, Class, Lane};
+use super::ledger::Ledger;
 use super::receipt::Stored;
 use super::select::{self, Fault, Faults, Ids, Target};
+use super::unrouted::Unrouted;
+use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{CloseReason, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::pool::Key;
 use crate::route::TopicRoute;
@@ -14,6 +18,7 @@ use ringmq_schema::admin::MessageType;
 use ringmq_schema::build::RecordBuilder;
 use ringmq_schema::placement::of_message_group;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -29,6 +34,10 @@ pub(super) struct InFlight {
     pub(super) connection: Arc<Connection>,
     pub(super) correlation: u64,
     pub(super) sent: Instant,
+    /// When it was sent, or last moved up behind earlier data.
+    pub(super) waiting_since: Instant,
+    /// The bytes that its connection must write before the batch has left.
+    pub(super) queued: Option<Range<u64>>,
 }
 
 /// A topic that messages were sent to.
@@ -74,9 +83,18 @@ pub(super) struct State {
     pub(super) ended: Vec<(Batch, Result<Stored>)>,
     /// Route epoch that `topics` reflect.
     pub(super) epoch: u64,
-    pub(super) closed: bool,
-    /// Number of one-way messages that were taken and wait for their topic's route.
-    pub(super) arriving: usize,
+    pub(super) closed: Option<CloseReason>,
+    pub(super) ledger: Ledger,
+    pub(super) admission: Admission,
+    pub(super) unrouted: BTreeMap<Arc<str>, Unrouted>,
+    /// Topics of `unrouted` whose route the driver has yet to query.
+    pub(super) to_route: Vec<(Client, Arc<str>)>,
+    /// Batches that were opened until then do not linger.
+    pub(super) linger_ended: Option<Instant>,
+    /// The driver runs again by then, unless it is idle or stalled.
+    pub(super) driver_due: Instant,
+    /// From then on `enqueue` yields, because the driver has not run for a time slice.
+    pub(super) yield_at: Instant,
     /// The driver sleeps until it is woken, so nothing checks the deadlines.
     pub(super) rests: bool,
     /// Value of `batches` when the driver last checked the deadlines.
@@ -106,11 +124,22 @@ impl State {
             to_refresh: Vec::new(),
             ended: Vec::new(),
             epoch: 0,
-            closed: false,
-            arriving: 0,
+            closed: None,
+            ledger: Ledger::default(),
+            admission: Admission::default(),
+            unrouted: BTreeMap::new(),
+            to_route: Vec::new(),
+            linger_ended: None,
+            driver_due: Instant::now(),
+            yield_at: Instant::now(),
             rests: false,
             batches_swept: 0,
         }
+    }
+
+    #[inline]
+    pub(super) fn check_open(&self, topic: &str) -> Result<()> {
+        self.closed.map_or(Ok(()), |reason| Err(reason("send").on(topic)))
     }
 
     /// Applies a topic's route. The lanes follow their queues.
@@ -263,6 +292,7 @@ impl State {
         let State { lanes, watched, .. } = self;
         watched.retain(|lane| {
             lanes[*lane].watched = !lanes[*lane].is_idle();
+            lanes[*lane].is_failing &= lanes[*lane].watched;
             lanes[*lane].watched
         });
         debug_assert!(lanes.iter().all(|lane| lane.watched || lane.is_idle()));
@@ -284,11 +314,8 @@ impl State {
 
     /// Whether no message waits for a route, waits in a batch, or is on its way.
     pub(super) fn is_drained(&self) -> bool {
-        let idle = |lane: &Lane| !lane.is_gathering() && lane.sealed.is_empty();
-        self.arriving == 0
-            && self.in_flight.is_empty()
-            && self.watched.iter().all(|lane| idle(&self.lanes[*lane]))
-            && !(self.closed && self.lanes.iter().any(Lane::is_writing_one_way))
+        self.ledger.is_empty()
+            && !(self.closed.is_some() && self.lanes.iter().any(Lane::is_writing_one_way))
     }
 }
 

@@ -95,13 +95,6 @@ impl Window {
         taken
     }
 
-    /// Waits until all room that was taken before is given back. Later requests for room wait for
-    /// this one.
-    pub(super) async fn drained(&self) {
-        let all = self.messages.acquire_many(self.most.messages).await;
-        drop(all.expect("never closed"));
-    }
-
     /// Takes over room that was kept. It is given back on drop.
     pub(super) fn hold(&self, room: Room) -> Taken<'_> {
         Taken { window: self, room }
@@ -115,7 +108,12 @@ impl Window {
     /// Returns the number and bytes of the messages in the window.
     pub(super) fn in_use(&self) -> (usize, usize) {
         let messages = self.most.messages as usize - self.messages.available_permits();
-        (messages, self.most.bytes as usize - self.bytes.available_permits())
+        (messages, self.bytes_in_use())
+    }
+
+    #[inline]
+    pub(super) fn bytes_in_use(&self) -> usize {
+        self.most.bytes as usize - self.bytes.available_permits()
     }
 
     pub(super) fn full(&self) -> Error {
@@ -141,7 +139,6 @@ mod tests {
         let large = window.take(1, 1000).await;
         assert_eq!(window.in_use(), (1, 100), "larger than the window: alone");
         drop(large);
-        window.drained().await;
         assert_eq!(window.in_use(), (0, 0));
     }
 }

@@ -184,10 +184,10 @@ impl Producer {
     async fn ask(
         &self,
         mut message: Message,
-        deadline: Instant,
+        mut deadline: Instant,
         stage: &mut Stage,
     ) -> Result<Reply> {
-        self.find_topic(&message.topic, deadline).await?;
+        self.find_topic(&message.topic, &mut deadline).await?;
         let mut awaited =
             self.client().inner.inboxes().open(&message.topic, None, deadline).await?;
         message.reply = Some(Arc::new(awaited.address()));

@@ -1,0 +1,69 @@
+//! Failed sends that the application has not been told of. `close` and `shutdown` report them.
+//!
+//! Invariants:
+//! - a failure is counted before its `Delivery` can return it, and until it has been returned once;
+//! - a client counts the failures of its producers too, so they outlive a dropped producer;
+//! - the memory does not grow with the number of failures.
+
+use crate::error::{Error, ErrorKind, Result};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+/// The unreported failures of a producer or a client.
+#[derive(Default)]
+pub(crate) struct Failures {
+    parent: Option<Arc<Failures>>,
+    unreported: Mutex<Option<Unreported>>,
+}
+
+struct Unreported {
+    messages: u64,
+    /// The first error, or the first of kind `Unknown`: other kinds say what became of a message.
+    error: Error,
+}
+
+impl Failures {
+    pub(crate) fn child(self: &Arc<Self>) -> Arc<Failures> {
+        Arc::new(Failures { parent: Some(Arc::clone(self)), unreported: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Unreported>> {
+        self.unreported.lock().expect("nothing panics with it locked")
+    }
+
+    pub(crate) fn add(&self, messages: u64, error: &Error) {
+        let mut guard = self.lock();
+        let known = guard.get_or_insert_with(|| Unreported { messages: 0, error: error.clone() });
+        known.messages += messages;
+        if error.kind() == ErrorKind::Unknown && known.error.kind() != ErrorKind::Unknown {
+            known.error = error.clone();
+        }
+        if let Some(parent) = &self.parent {
+            parent.add(messages, error);
+        }
+    }
+
+    /// The application has been told of this many.
+    pub(crate) fn remove(&self, messages: u64) {
+        let mut guard = self.lock();
+        let Some(known) = &mut *guard else { return };
+        let messages = messages.min(known.messages);
+        known.messages -= messages;
+        guard.take_if(|known| known.messages == 0);
+        if let Some(parent) = &self.parent {
+            parent.remove(messages);
+        }
+    }
+
+    /// Returns all as one error, and forgets them.
+    pub(crate) fn report(&self, operation: &'static str) -> Result<()> {
+        let Some(Unreported { messages, mut error }) = self.lock().take() else { return Ok(()) };
+        if let Some(parent) = &self.parent {
+            parent.remove(messages);
+        }
+        error.say(match messages {
+            1 => format!("1 message failed: {}", error.message()),
+            _ => format!("{messages} messages failed, for example: {}", error.message()),
+        });
+        Err(error.during(operation))
+    }
+}

@@ -1,0 +1,89 @@
+//! Postpones the deadlines of batches for time that is not the broker's fault: a stall of the
+//! driver, or waiting behind earlier data that is getting through.
+//!
+//! Invariants:
+//! - only earlier data for the same broker counts as progress, so every wait ends, and the batches
+//!   for a dead broker fail within one timeout;
+//! - progress does not count for a batch that has failed before, or waits behind one that has.
+
+use super::engine::Engine;
+use super::lane::Batch;
+use super::state::{InFlight, State};
+use crate::deadline::{self, STALL_CHECKS};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+impl Engine {
+    /// Discounts the time since the driver was due, if that was a stall.
+    pub(super) fn discount_stall(&self, state: &mut State, now: Instant) {
+        let due = state.driver_due;
+        if deadline::stall(due, now).is_none() {
+            return;
+        }
+        state.driver_due = now;
+        let stalled_since = |since: Instant| now - since.max(due);
+        // A part counts, so that sends to a dead broker fail even if one stall follows another.
+        let counted = self.settings.timeout / STALL_CHECKS;
+        let postpone = |batch: &mut Batch| {
+            batch.deadline += stalled_since(batch.opened).saturating_sub(counted);
+        };
+        for flying in state.in_flight.values_mut() {
+            postpone(&mut flying.batch);
+            flying.sent += stalled_since(flying.sent);
+            flying.waiting_since += stalled_since(flying.waiting_since);
+        }
+        for lane in &state.watched {
+            let lane = &mut state.lanes[*lane];
+            lane.unsent().for_each(postpone);
+            lane.connecting = lane.connecting.map(|since| since + stalled_since(since));
+        }
+    }
+
+    /// Restarts the timeout of the batches that have moved up since the last call.
+    pub(super) fn note_progress(&self, state: &mut State, now: Instant) {
+        let restart = |batch: &mut Batch| {
+            if batch.tries == 0 {
+                batch.deadline = now + self.settings.timeout;
+            }
+        };
+        let mut progressing = Vec::new();
+        let mut first_acknowledged = BTreeMap::new();
+        for index in &state.watched {
+            let lane = &mut state.lanes[*index];
+            if let Some(id) = lane.first_acknowledged.take() {
+                let first = first_acknowledged.entry(Arc::clone(lane.queue.host())).or_insert(id);
+                *first = id.min(*first);
+                progressing.push(*index);
+            }
+        }
+        for (id, flying) in &mut state.in_flight {
+            let first = first_acknowledged.get(flying.to.0.host());
+            let has_moved_up = flying.note_written() || first.is_some_and(|first| first < id);
+            if has_moved_up && !state.lanes[flying.lane].is_failing {
+                flying.waiting_since = now;
+                restart(&mut flying.batch);
+                progressing.push(flying.lane);
+            }
+        }
+        progressing.sort_unstable();
+        progressing.dedup();
+        for lane in progressing {
+            if !state.lanes[lane].is_failing {
+                state.lanes[lane].unsent().for_each(restart);
+            }
+        }
+    }
+}
+
+impl InFlight {
+    /// Whether the socket has taken more of the bytes that were queued at the first call. One large
+    /// batch can take longer than the timeout.
+    fn note_written(&mut self) -> bool {
+        let queued = self.connection.queued_range();
+        let known = self.queued.get_or_insert(queued.clone());
+        let has_advanced = !known.is_empty() && queued.start > known.start;
+        known.start = queued.start;
+        has_advanced
+    }
+}

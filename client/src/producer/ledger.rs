@@ -1,0 +1,142 @@
+//! The ledger of a producer's unfinished work, and the calls that wait for it: flush and close.
+//!
+//! Invariants:
+//! - every accepted message belongs to an entry: that of its batch, or of its topic's route query;
+//! - an entry is settled only after its results are delivered and its failures are counted;
+//! - flush waits for earlier entries only, and holds up no send.
+
+use super::engine::Engine;
+use super::settle::end;
+use crate::boxed::BoxFuture;
+use crate::closing::Closing;
+use crate::error::{CloseReason, Error, ErrorKind, Result};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const CLOSE: &str = "close producer";
+
+/// Sequence numbers of the unsettled entries.
+#[derive(Default)]
+pub(super) struct Ledger {
+    unsettled: BTreeSet<u64>,
+    last: u64,
+    /// A flush may be waiting for the entries up to this one.
+    flushing: u64,
+}
+
+impl Ledger {
+    /// Adds an entry, and returns its sequence number.
+    pub(super) fn add(&mut self) -> u64 {
+        self.last += 1;
+        self.unsettled.insert(self.last);
+        self.last
+    }
+
+    pub(super) fn last(&self) -> u64 {
+        self.last
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.unsettled.is_empty()
+    }
+
+    pub(super) fn is_settled_up_to(&self, sequence: u64) -> bool {
+        self.unsettled.first().is_none_or(|first| *first > sequence)
+    }
+}
+
+impl Engine {
+    pub(super) fn settle(&self, ledger: &mut Ledger, sequence: u64) {
+        let was_unsettled = ledger.unsettled.remove(&sequence);
+        debug_assert!(was_unsettled);
+        if sequence <= ledger.flushing {
+            self.settled.notify_waiters();
+        }
+    }
+
+    /// Sends the messages accepted so far without lingering, and waits for their results.
+    pub(super) async fn flush_accepted(&self) {
+        // Messages that wait for a route get into later entries.
+        if !self.lock().unrouted.is_empty() {
+            self.flush_entries().await;
+        }
+        self.flush_entries().await;
+    }
+
+    async fn flush_entries(&self) {
+        let last = {
+            let mut state = self.lock();
+            self.end_linger(&mut state);
+            state.ledger.flushing = state.ledger.last;
+            state.ledger.last
+        };
+        loop {
+            let settled = self.settled.notified();
+            if self.lock().ledger.is_settled_up_to(last) {
+                return;
+            }
+            settled.await;
+        }
+    }
+
+    /// Accepts no more messages. The driver ends when the ledger is empty.
+    pub(super) fn stop_accepting(&self) {
+        self.lock().closed.get_or_insert(Error::closed);
+        self.work.notify_one();
+    }
+
+    /// Fails all messages that are left.
+    pub(super) fn abandon(&self, reason: CloseReason) {
+        let mut guard = self.lock();
+        let state = &mut *guard;
+        state.closed = Some(reason);
+        for unrouted in std::mem::take(&mut state.unrouted).into_values() {
+            self.fail_unrouted(state, unrouted, &reason("send"));
+        }
+        for mut flying in std::mem::take(&mut state.in_flight).into_values() {
+            flying.connection.forget(flying.correlation);
+            flying.batch.maybe_stored = true;
+            end(state, flying.lane, flying.batch, reason("send"));
+        }
+        for lane in 0..state.lanes.len() {
+            state.lanes[lane].in_flight = 0;
+            state.lanes[lane].seal();
+            for batch in std::mem::take(&mut state.lanes[lane].sealed) {
+                end(state, lane, batch, reason("send"));
+            }
+        }
+        self.leave(guard);
+        self.work.notify_one();
+    }
+}
+
+impl Closing for Engine {
+    fn flush(&self, until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stop_accepting();
+            let mut driven = self.driven.subscribe();
+            // The last stage reports what is left.
+            let _ = tokio::time::timeout_at(until.into(), driven.wait_for(|driven| *driven)).await;
+        })
+    }
+
+    fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            self.flush(crate::deadline::after(limit)).await;
+            if self.lock().is_drained() {
+                return self.failures.report(CLOSE);
+            }
+            let text = match self.window.in_use() {
+                (0, _) => "messages were still being sent at the deadline".to_owned(),
+                (count, _) => format!("{count} messages were not acknowledged before the deadline"),
+            };
+            self.abandon(Error::closed);
+            let error = Error::new(ErrorKind::Unknown, CLOSE, text).on(self.settings.name.as_str());
+            Err(match self.failures.report(CLOSE) {
+                Ok(()) => error,
+                Err(failures) => error.because(failures),
+            })
+        })
+    }
+}

@@ -1,0 +1,148 @@
+//! What `flush`, `close` and `shutdown` promise about sends, against servers in memory.
+
+#![allow(clippy::unwrap_used, unused_must_use)]
+
+use crate::fake::{Fake, eventually};
+use futures_util::FutureExt as _;
+use ringmq::{Client, ErrorKind, Message, Producer, Status};
+use ringmq_schema::produce::SendStatus;
+use std::pin::pin;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+async fn start() -> (Fake, Client, Producer) {
+    let fake = Fake::start(&["a"]).await;
+    fake.topic("t", 1);
+    let client = fake.client().await;
+    let producer = client.producer("p").timeout(LIMIT).build().await.unwrap();
+    (fake, client, producer)
+}
+
+fn message() -> Message {
+    Message::new("t", "x")
+}
+
+fn reject_all(fake: &Fake) {
+    fake.with(0, |broker| broker.refuse.extend([Status::Denied; 100]));
+}
+
+#[tokio::test]
+async fn shutdown_reports_messages_that_time_out_while_it_waits() {
+    let (fake, client, _) = start().await;
+    fake.with(0, |broker| broker.is_frozen = true);
+    let producer = client.producer("p").topic("t").timeout(Duration::from_millis(200));
+    let producer = producer.build().await.unwrap();
+    for _ in 0..1000 {
+        producer.enqueue(message()).await.unwrap();
+    }
+    let error = client.shutdown(LIMIT).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+    assert!(error.to_string().contains("1000 messages failed"), "{error}");
+}
+
+#[tokio::test]
+async fn shutdown_reports_earlier_failures_of_a_dropped_producer() {
+    let (fake, client, producer) = start().await;
+    reject_all(&fake);
+    producer.enqueue(message()).await.unwrap();
+    producer.flush().await;
+    drop(producer);
+    client.admin().route("t").await.unwrap();
+    assert_eq!(client.shutdown(LIMIT).await.unwrap_err().status(), Some(Status::Denied));
+}
+
+#[tokio::test]
+async fn a_failure_is_reported_once() {
+    let (fake, client, producer) = start().await;
+    reject_all(&fake);
+    producer.send(message()).await.unwrap_err();
+    producer.send_batch([message()]).await.unwrap_err();
+    producer.send_oneway(message().group("g")).unwrap();
+    let mut deliveries = Vec::new();
+    for _ in 0..10 {
+        deliveries.push(producer.enqueue(message()).await.unwrap());
+    }
+    for delivery in deliveries.drain(3..) {
+        delivery.await.unwrap_err();
+    }
+    producer.flush().await;
+    let error = producer.close(LIMIT).await.unwrap_err();
+    assert!(error.to_string().contains(" 3 messages failed"), "{error}");
+    client.shutdown(LIMIT).await.unwrap();
+}
+
+#[tokio::test]
+async fn close_reports_a_message_that_is_not_flushed() {
+    let (fake, _, producer) = start().await;
+    fake.with(0, |broker| broker.stored_as = SendStatus::FlushDiskTimeout);
+    producer.enqueue(message()).await.unwrap();
+    assert_eq!(producer.close(LIMIT).await.unwrap_err().kind(), ErrorKind::StoredWeaker);
+}
+
+#[tokio::test]
+async fn close_reports_a_one_way_message_that_it_cannot_send() {
+    let (_fake, _, producer) = start().await;
+    producer.send_oneway(Message::new("nowhere", "x")).unwrap();
+    producer.close(LIMIT).await.unwrap_err();
+    assert_eq!(producer.in_flight(), (0, 0));
+}
+
+#[tokio::test]
+async fn an_abandoned_message_that_may_be_stored_has_an_unknown_outcome() {
+    let (fake, _, producer) = start().await;
+    producer.send(message()).await.unwrap();
+    fake.with(0, |broker| broker.is_frozen = true);
+    let delivery = producer.enqueue(message()).await.unwrap();
+    eventually("it is stored", || fake.stored("t") == 2).await;
+    let connections = fake.with(0, |broker| broker.connections);
+    fake.cut_connections();
+    fake.wait("it is retried", |world| world.brokers[0].connections > connections).await;
+    producer.close(Duration::ZERO).await.unwrap_err();
+    assert_eq!(delivery.await.unwrap_err().kind(), ErrorKind::Unknown);
+}
+
+#[tokio::test]
+async fn flush_neither_blocks_later_messages_nor_waits_for_them() {
+    let fake = Fake::start(&["a", "b"]).await;
+    fake.topic("t", 1);
+    let producer = fake.client().await.producer("p").timeout(Duration::MAX).fail_fast(true);
+    let producer = producer.build().await.unwrap();
+    let to = |broker| message().queue(ringmq::Queue::new("t", broker, 0));
+    fake.with(1, |broker| broker.hold = true);
+    let earlier = producer.enqueue(to("a")).await.unwrap();
+    let mut flush = pin!(producer.flush());
+    assert!(flush.as_mut().now_or_never().is_none());
+    producer.send_oneway(to("b")).unwrap();
+    producer.enqueue(to("b")).await.unwrap();
+    tokio::time::timeout(LIMIT, flush).await.unwrap();
+    earlier.now_or_never().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn flush_ends_the_linger_time_and_no_message_lingers_until_its_deadline() {
+    let (fake, client, _) = start().await;
+    let lingering = client.producer("p").linger(100 * LIMIT);
+    lingering.clone().build().await.unwrap().send(message()).await.unwrap();
+    let producer = lingering.linger(Duration::MAX).timeout(Duration::MAX).build().await.unwrap();
+    producer.enqueue(message()).await.unwrap();
+    fake.topic("new", 1);
+    producer.send_oneway(Message::new("new", "x").group("g")).unwrap();
+    tokio::time::timeout(LIMIT, producer.flush()).await.unwrap();
+    assert_eq!((fake.stored("t"), fake.stored("new")), (2, 1));
+    client.shutdown(Duration::MAX).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_way_messages_keep_their_order_while_their_route_is_queried() {
+    let (fake, _, producer) = start().await;
+    let numbered = |number: u32| Message::new("t", format!("<{number:04}>")).group("g");
+    for number in 0..2000 {
+        producer.send_oneway(numbered(number)).unwrap();
+    }
+    assert_eq!(producer.send(numbered(2000)).await.unwrap().offset, 2000);
+    let records = fake.with(0, |broker| broker.queues.values().next().unwrap().clone());
+    for (number, record) in records.iter().enumerate() {
+        assert!(String::from_utf8_lossy(record).contains(&format!("<{number:04}>")), "{number}");
+    }
+}

@@ -1,0 +1,145 @@
+//! Applications that block their runtime, end it, or have none, against servers in memory.
+
+#![allow(clippy::unwrap_used, unused_must_use)]
+
+use crate::fake::{Fake, eventually};
+use ringmq::{ErrorKind, Message};
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Servers that run whatever the application does.
+fn servers() -> (Runtime, Fake) {
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let fake = runtime.block_on(Fake::start(&["a"]));
+    fake.topic("t", 1);
+    (runtime, fake)
+}
+
+/// Runs an application on a single thread, and then ends its runtime.
+fn run<T>(application: impl Future<Output = T>) -> T {
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(LIMIT, application).await.unwrap() })
+}
+
+fn message() -> Message {
+    Message::new("t", "x")
+}
+
+#[test]
+fn messages_are_sent_while_a_loop_blocks_between_them() {
+    let (_servers, fake) = servers();
+    run(async {
+        let producer = fake.client().await.producer("p").build().await.unwrap();
+        // Fewer than the 128 operations after which Tokio makes a task yield.
+        for _ in (0..100).take_while(|_| fake.stored("t") < 20) {
+            producer.enqueue(message()).await.unwrap();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        assert!(fake.stored("t") >= 20);
+        producer.close(LIMIT).await.unwrap();
+    });
+}
+
+#[test]
+fn a_send_does_not_time_out_while_its_runtime_is_blocked() {
+    let (_servers, fake) = servers();
+    run(async {
+        let producer = fake.client().await.producer("p").timeout(TIMEOUT).max_in_flight(1);
+        let producer = producer.build().await.unwrap();
+        let block = async {
+            for _ in 0..3 {
+                std::thread::sleep(TIMEOUT);
+                tokio::task::yield_now().await;
+            }
+        };
+        // The first waits for its route and its connection, and the second for the window.
+        let (first, second, ()) =
+            tokio::join!(biased; producer.send(message()), producer.send(message()), block);
+        first.unwrap();
+        second.unwrap();
+        assert_eq!(fake.stored("t"), 2);
+    });
+}
+
+#[test]
+fn calls_name_a_runtime_that_has_ended() {
+    let (_servers, fake) = servers();
+    let (client, producer, delivery) = run(async {
+        let client = fake.client().await;
+        let producer = client.producer("p").build().await.unwrap();
+        let delivery = producer.enqueue(message()).await.unwrap();
+        (client, producer, delivery)
+    });
+    run(async {
+        let later = client.producer("later").build().await.unwrap();
+        let errors = [
+            producer.send(message()).await.unwrap_err(),
+            later.send(message()).await.unwrap_err(),
+            later.send(Message::new("other", "x")).await.unwrap_err(),
+            client.admin().route("t").await.unwrap_err(),
+            client.shutdown(Duration::MAX).await.unwrap_err(),
+            delivery.await.unwrap_err(),
+        ];
+        for error in errors {
+            assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
+            assert!(error.to_string().contains("runtime in which it was created"), "{error}");
+        }
+    });
+}
+
+#[test]
+fn a_client_outlives_other_runtimes_that_used_it() {
+    let (servers, fake) = servers();
+    let client = servers.block_on(fake.client());
+    for _ in 0..2 {
+        run(async { client.producer("p").build().await?.send(message()).await }).unwrap();
+    }
+    assert_eq!(fake.stored("t"), 2);
+}
+
+#[test]
+fn a_plain_thread_sends_one_way() {
+    let (servers, fake) = servers();
+    let producer = servers.block_on(async { fake.client().await.producer("p").build().await });
+    let producer = producer.unwrap();
+    producer.send_oneway(message()).unwrap();
+    servers.block_on(eventually("it is stored", || fake.stored("t") == 1));
+}
+
+#[cfg(feature = "blocking")]
+#[tokio::test]
+async fn the_blocking_client_works_in_spawn_blocking() {
+    let fake = Fake::start(&["a"]).await;
+    fake.topic("t", 1);
+    let application = move || {
+        let client = ringmq::blocking::Client::connect(&fake.name_server).unwrap();
+        let producer = client.producer("p").build().unwrap();
+        producer.send(message()).unwrap();
+        producer.enqueue(message()).unwrap();
+        drop((client, producer));
+        assert_eq!(fake.stored("t"), 2);
+    };
+    tokio::task::spawn_blocking(application).await.unwrap();
+}
+
+#[cfg(feature = "blocking")]
+#[test]
+fn dropping_a_blocking_client_flushes_although_a_checker_holds_it() {
+    let (_servers, fake) = servers();
+    fake.with(0, |broker| broker.latency = Duration::from_millis(100));
+    let client = ringmq::blocking::Client::builder(&fake.name_server).drop_timeout(LIMIT);
+    let client = client.connect().unwrap();
+    let producer = client.producer("p").transactional(move |_| {
+        client.admin();
+        ringmq::Resolution::Commit
+    });
+    let producer = producer.build().unwrap();
+    for _ in 0..100 {
+        producer.enqueue(message()).unwrap();
+    }
+    drop(producer);
+    assert_eq!(fake.stored("t"), 100);
+}
