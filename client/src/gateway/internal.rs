@@ -72,6 +72,11 @@ pub async fn drain(consumer: &SimpleConsumer, max: usize) -> Result<Vec<Received
     consumer.drain(max).await
 }
 
+/// After an empty [`drain`], the brokers that did not respond and may have messages, sorted.
+pub fn silent_brokers(consumer: &SimpleConsumer) -> Vec<Arc<str>> {
+    consumer.silent_brokers()
+}
+
 /// The users that have changed on a broker after a version of its definitions, with their keys.
 pub fn changed_users<'a>(
     admin: &'a Admin,

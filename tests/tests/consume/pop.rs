@@ -570,3 +570,24 @@ fn calls_one_after_the_other_get_a_queue_in_order_while_it_is_written() {
     });
     site.end();
 }
+
+#[test]
+fn an_empty_drain_names_the_brokers_that_did_not_respond() {
+    use ringmq::gateway::{drain, silent_brokers};
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["a", "b"], &[]);
+    site.run(async |client| {
+        topic(&client, 1).await;
+        let consumer = client.simple_consumer("billing").subscribe("orders", Filter::all());
+        let consumer = consumer.build().await.unwrap();
+        site.running(1).freeze();
+        assert!(drain(&consumer, 1).await.unwrap().is_empty());
+        assert_eq!(silent_brokers(&consumer), ["b".into()]);
+        site.running(1).thaw();
+        until("both respond", async || {
+            drain(&consumer, 1).await.unwrap().is_empty() && silent_brokers(&consumer).is_empty()
+        })
+        .await;
+    });
+    site.end();
+}

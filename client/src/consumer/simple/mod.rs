@@ -215,7 +215,8 @@ impl SimpleConsumer {
     /// # Ok(()) }
     /// ```
     pub async fn receive(&self, max: usize, wait: Duration) -> Result<Vec<Received>> {
-        self.shared.engine.receive(max.clamp(1, POP_RECORDS_MAX), wait).await
+        let max = max.clamp(1, POP_RECORDS_MAX);
+        self.shared.engine.receive(max, max, wait).await
     }
 
     /// See [`crate::gateway::drain`].
@@ -223,9 +224,15 @@ impl SimpleConsumer {
         self.shared.engine.drain(max.clamp(1, POP_RECORDS_MAX)).await
     }
 
+    /// See [`crate::gateway::silent_brokers`].
+    pub(crate) fn silent_brokers(&self) -> Vec<Arc<str>> {
+        self.shared.engine.silent_brokers().into_iter().collect()
+    }
+
     /// Returns the messages as a stream, which ends when the consumer is closed. While you take
     /// messages from the stream, it requests further ones in advance, with concurrent calls of
-    /// [`SimpleConsumer::receive`].
+    /// [`SimpleConsumer::receive`]: about as many as you take in a twentieth of the invisible time.
+    /// Those that wait for more than a tenth of it are released, and lose no attempt.
     pub fn messages(&self) -> Messages {
         Messages::new(self.clone())
     }
@@ -254,7 +261,8 @@ impl SimpleConsumer {
     }
 
     /// Stops receiving. Messages that were received in advance and not returned to you go to other
-    /// members at once. You can still acknowledge the messages that you have.
+    /// members at once. You can still acknowledge the messages that you have, and
+    /// [`Client::shutdown`] waits for that.
     pub async fn close(self, limit: Duration) -> Result<()> {
         self.shared.engine.close(limit).await
     }

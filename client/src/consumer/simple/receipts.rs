@@ -37,6 +37,7 @@ struct Batch {
 type Waiting = Vec<Batch>;
 
 /// See the module.
+#[derive(Clone)]
 pub(crate) struct Receipts {
     pool: Arc<Pool>,
     limit: Duration,

@@ -8,12 +8,13 @@ use crate::boxed::BoxFuture;
 use crate::consumer::following::is_closed;
 use crate::error::{Error, Result};
 use crate::record::Record;
-use crate::trace::{self, Delivering, Trace, TraceResult};
+use crate::trace::{self, Delivering, TraceResult};
 use ringmq_schema::pop::Receipt;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// A received message. It has all methods of a [`Record`]. End it with [`Received::ack`] or
 /// [`Received::retry_after`]; if you only drop it, it is delivered again when its invisible time is
@@ -28,6 +29,8 @@ pub struct Received {
     until: Instant,
     engine: Arc<Engine>,
     traced: Option<Box<Delivering>>,
+    /// Makes a shutdown wait while the application has the message.
+    _in_process: Option<watch::Receiver<()>>,
 }
 
 impl Received {
@@ -39,12 +42,23 @@ impl Received {
         until: Instant,
         engine: Arc<Engine>,
     ) -> Received {
-        Received { record, receipt, group_id, place, until, engine, traced: None }
+        Received {
+            record,
+            receipt,
+            group_id,
+            place,
+            until,
+            engine,
+            traced: None,
+            _in_process: None,
+        }
     }
 
     /// Begins its delivery to the program.
-    pub(super) fn handed_out(mut self, trace: &Arc<Trace>, group: &str) -> Received {
-        self.traced = trace::begin(Some(trace), &self.record, group).map(Box::new);
+    pub(super) fn handed_out(mut self) -> Received {
+        let Engine { trace, settings, in_process, .. } = &*self.engine;
+        self.traced = trace::begin(trace.as_ref(), &self.record, &settings.group).map(Box::new);
+        self._in_process = Some(in_process.subscribe());
         self
     }
 

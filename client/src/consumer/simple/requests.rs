@@ -7,6 +7,7 @@
 
 use super::places::TopicShardKey;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 /// Most long polls that wait at a shard.
 const POLLS: usize = 8;
@@ -140,6 +141,11 @@ impl Requests {
     /// Whether any place is late.
     pub(super) fn has_silent(&self) -> bool {
         self.places.values().any(|at| at.is_silent)
+    }
+
+    /// The brokers that owe the response to a brief request.
+    pub(super) fn awaited_brokers(&self) -> impl Iterator<Item = Arc<str>> {
+        self.places.iter().filter(|(_, at)| at.brief > 0).map(|(place, _)| Arc::clone(&place.0))
     }
 
     /// Whether any place has a brief request.

@@ -4,9 +4,9 @@ use super::super::places::{TopicShard, TopicShardKey};
 use super::super::received::{Received, give_back_all};
 use super::{BEGIN_PAUSE, Engine, State};
 use crate::boxed::BoxFuture;
-use crate::client::Closing;
+use crate::closing::Closing;
 use crate::error::{Error, ErrorKind, Result};
-use std::pin::Pin;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,20 +68,28 @@ impl Engine {
     }
 
     /// Like a `receive` that does not wait, but none only if every shard has said so, or is silent
-    /// for the time of a request.
+    /// for the time of a request. It asks each shard up to twice.
     pub(in super::super) async fn drain(self: &Arc<Self>, max: usize) -> Result<Vec<Received>> {
         let deadline = (Instant::now() + self.asker.limit).into();
-        let mut taken = self.receive(max, Duration::ZERO).await?;
+        let mut taken = self.receive(max, max, Duration::ZERO).await?;
         if taken.is_empty() {
             // A place with a request in flight was not asked, and its answer may be older than this call.
             let _ = tokio::time::timeout_at(deadline, self.answered()).await;
-            taken = self.receive(max, Duration::ZERO).await?;
+            taken = self.receive(max, max, Duration::ZERO).await?;
         }
         if taken.is_empty() {
             let _ = tokio::time::timeout_at(deadline, self.answered()).await;
             taken = self.take(max);
         }
         Ok(taken)
+    }
+
+    /// The brokers whose last request is still unanswered, or failed without a response.
+    pub(in super::super) fn silent_brokers(&self) -> BTreeSet<Arc<str>> {
+        let places = self.places();
+        let state = self.lock();
+        let failed = places.iter().filter(|place| state.unresponsive.contains(&place.key()));
+        failed.map(|it| Arc::clone(&it.broker)).chain(state.requests.awaited_brokers()).collect()
     }
 
     /// Ends the long polls, and gives back what was received in advance.
@@ -130,10 +138,15 @@ impl Engine {
                 let mut tasks = std::mem::take(&mut self.lock().tasks);
                 while tasks.join_next().await.is_some() {}
                 // Those that cannot be given back are redelivered when their time is over.
-                give_back_all(&self.receipts, ready).await;
+                let mut released = give_back_all(&self.receipts, ready).await;
+                // The group already has the message of an outdated receipt again.
+                released.retain(
+                    |it| !matches!(it, Err(error) if error.kind() == ErrorKind::BadReceipt),
+                );
+                released.into_iter().collect()
             };
             match tokio::time::timeout(limit, ending).await {
-                Ok(()) => Ok(()),
+                Ok(released) => released,
                 Err(cause) => {
                     self.disconnect();
                     let text =
@@ -147,10 +160,29 @@ impl Engine {
 }
 
 impl Closing for Engine {
-    fn close_within(
-        self: Arc<Self>,
-        limit: Duration,
-    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> {
-        Box::pin(async move { self.close(limit).await })
+    fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // Prefetched messages are released first, so that they do not expire during the wait.
+            let closed = self.close(until.saturating_duration_since(Instant::now())).await;
+            self.lock().drained.get_or_insert(closed);
+            let _ = tokio::time::timeout_at(until.into(), self.in_process.closed()).await;
+        })
+    }
+
+    fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let drained = self.lock().drained.clone();
+            match drained {
+                Some(closed) => closed?,
+                None => self.close(limit).await?,
+            }
+            let count = self.in_process.receiver_count();
+            if count == 0 {
+                return Ok(());
+            }
+            let text =
+                format!("{count} received messages were not acknowledged or dropped in time");
+            Err(Error::new(ErrorKind::Timeout, "close consumer", text).on(&*self.settings.group))
+        })
     }
 }

@@ -14,6 +14,7 @@
 //! - a message that nobody was handed loses no attempt: it is given back uncounted.
 
 mod ending;
+mod prefetch;
 
 use super::Settings;
 use super::places::{TopicShard, TopicShardKey, TopicShards, by_priority};
@@ -37,11 +38,11 @@ use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::pop::{Pop, PopAnswer, PopArgs, PopQueue, Receipt};
 use ringmq_schema::record;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
 /// How long a long poll waits at the broker.
@@ -65,7 +66,9 @@ pub(super) struct Engine {
     beginnings: Beginnings,
     pub(super) receipts: Receipts,
     places: TopicShards,
-    trace: Option<Arc<Trace>>,
+    pub(super) trace: Option<Arc<Trace>>,
+    /// Has a receiver for each message that the application holds.
+    pub(super) in_process: watch::Sender<()>,
     state: Mutex<State>,
     /// Notified when messages arrived, a request ended, or the consumer was closed.
     changed: Notify,
@@ -97,11 +100,17 @@ struct State {
     /// Until when a rate limit holds back a priority topic on a broker. Nobody asks for it meanwhile: a lower
     /// priority would get what the limit allows next.
     throttled: HashMap<(Arc<str>, u32), Instant>,
+    /// Places whose last request got no response.
+    unresponsive: HashSet<TopicShardKey>,
     rotation: usize,
     tasks: JoinSet<()>,
     /// No `receive` has begun since the last `rest`.
     is_resting: bool,
+    /// A task releases the messages that streams leave waiting.
+    has_sweeper: bool,
     is_closed: bool,
+    /// How closing ended in the first stage of a shutdown.
+    drained: Option<Result<()>>,
 }
 
 /// Counts a call as long as this exists.
@@ -135,6 +144,7 @@ impl Engine {
             receipts: Receipts::new(pool, limit),
             places: TopicShards::default(),
             trace: client.inner.trace().cloned(),
+            in_process: watch::Sender::new(()),
             state: Mutex::default(),
             changed: Notify::new(),
             runtime: Handle::current(),
@@ -369,6 +379,9 @@ impl Engine {
             let brought = match engine.pop(&place, max, wait).await {
                 Ok((received, outcome)) => engine.keep(&place, kind, received, outcome).await,
                 Err(error) => {
+                    if error.status().is_none() {
+                        engine.lock().unresponsive.insert(place.key());
+                    }
                     engine.refresh(&place, &error).await;
                     if kind == Kind::Poll {
                         tracing::debug!(%error, "a long poll failed");
@@ -495,6 +508,7 @@ impl Engine {
             // In one step: the call that takes the messages finds the place free.
             let mut state = self.lock();
             state.requests.end(&place.key(), kind, outcome);
+            state.unresponsive.remove(&place.key());
             if !state.is_closed {
                 let count = received.len();
                 state.ready.extend(received);
@@ -511,7 +525,7 @@ impl Engine {
         Err(self.closed())
     }
 
-    fn take(self: &Arc<Self>, max: usize) -> Vec<Received> {
+    pub(super) fn take(self: &Arc<Self>, max: usize) -> Vec<Received> {
         let mut state = self.lock();
         let mut late = Vec::new();
         let mut taken = Vec::with_capacity(max.min(state.ready.len()));
@@ -520,10 +534,7 @@ impl Engine {
             && let Some(message) = state.ready.pop_front()
         {
             if message.until() >= half_over {
-                taken.push(match &self.trace {
-                    Some(trace) => message.handed_out(trace, &self.settings.group),
-                    None => message,
-                });
+                taken.push(message.handed_out());
             } else {
                 late.push(message);
             }
@@ -546,11 +557,15 @@ impl Engine {
         state.rotation
     }
 
+    /// Returns at most `max` messages. Each request asks for `pop_max`.
     pub(super) async fn receive(
         self: &Arc<Self>,
         max: usize,
+        pop_max: usize,
         wait: Duration,
     ) -> Result<Vec<Received>> {
+        self.asker.pool.check_open("receive")?;
+        let wait = crate::deadline::capped(wait);
         let deadline = Instant::now() + wait;
         let mut retry = RetryDeadline::new(wait);
         let _call = Counted::begin(self, |requests| &mut requests.calls);
@@ -578,7 +593,7 @@ impl Engine {
                 if self.resume_of(place).is_some() || !self.lock().requests.may_ask(&key) {
                     continue;
                 }
-                let popping = self.spawn_pop(place, max, Duration::ZERO);
+                let popping = self.spawn_pop(place, pop_max, Duration::ZERO);
                 let is_ranked = place.priority.is_some() && !self.lock().requests.has_silent();
                 let patience = if is_ranked { PRIORITY_PATIENCE } else { HEAD_START };
                 match tokio::time::timeout(patience, popping).await {
@@ -611,7 +626,7 @@ impl Engine {
                 .fold(deadline, Instant::min);
             let open: Vec<_> =
                 places.iter().filter(|place| self.resume_of(place).is_none()).cloned().collect();
-            let taken = self.wait(&open, max, until, routes).await?;
+            let taken = self.wait(&open, max, pop_max, until, routes).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -624,8 +639,9 @@ impl Engine {
         self: &Arc<Self>,
         places: &[Arc<TopicShard>],
         max: usize,
+        pop_max: usize,
         deadline: Instant,
-        mut routes: tokio::sync::watch::Receiver<u64>,
+        mut routes: watch::Receiver<u64>,
     ) -> Result<Vec<Received>> {
         let _waiting = Counted::begin(self, |requests| &mut requests.waiting);
         places.iter().for_each(|place| self.lock().requests.forget_failure(&place.key()));
@@ -634,7 +650,7 @@ impl Engine {
             tokio::pin!(changed);
             changed.as_mut().enable();
             // After that, or a request that ends meanwhile would leave its place without a poll.
-            self.park(places, max, deadline);
+            self.park(places, pop_max, deadline);
             let taken = self.take(max);
             let (has_requests, has_more) = {
                 let state = self.lock();
@@ -685,39 +701,6 @@ impl Engine {
 
     fn check_open(&self) -> Result<()> {
         if self.lock().is_closed { Err(self.closed()) } else { Ok(()) }
-    }
-
-    /// Takes back messages that were handed out and that nobody looked at.
-    pub(super) fn take_back(self: &Arc<Self>, messages: VecDeque<Received>) {
-        if messages.is_empty() {
-            return;
-        }
-        let mut state = self.lock();
-        if !state.is_closed {
-            messages.into_iter().rev().for_each(|message| state.ready.push_front(message));
-            drop(state);
-            return self.changed.notify_waiters();
-        }
-        self.give_back_later(&mut state, messages.into());
-    }
-
-    /// Gives messages back in tasks of their own. Those for which that fails are redelivered when
-    /// their invisible time is over. Each counts as a request at its place: a pop that overtook it
-    /// would bring later messages first.
-    fn give_back_later(self: &Arc<Self>, state: &mut State, messages: Vec<Received>) {
-        let mut by_place: HashMap<TopicShardKey, Vec<Received>> = HashMap::new();
-        for message in messages {
-            by_place.entry(message.place.key()).or_default().push(message);
-        }
-        for (place, messages) in by_place {
-            state.requests.begin(&place, Kind::Brief);
-            let engine = Arc::clone(self);
-            drop(self.runtime.spawn(async move {
-                give_back_all(&engine.receipts, messages).await;
-                engine.lock().requests.end(&place, Kind::Brief, Outcome::Released);
-                engine.changed.notify_waiters();
-            }));
-        }
     }
 }
 
