@@ -1,7 +1,10 @@
 //! The blocking consumers that are members with queues: push and pull.
 
 use super::macros::{immediate, settings, waiting};
-use super::runtime::{Runtime, call};
+use super::runtime::{Runtime, run};
+use crate::boxed::BoxFuture;
+use crate::closing::Closing;
+use crate::consumer::in_this_call;
 use crate::error::Result;
 use crate::{ConsumeFrom, Filter, Missed, Pulled, Queue, Record, SeekTo};
 use std::fmt::Display;
@@ -9,12 +12,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A running push consumer. Clones share it. When the last clone is dropped, it stops, and its
-/// queues go to other members.
+/// A running push consumer. Clones share it. When the last clone is dropped, it is closed within
+/// the client's [`drop_timeout`](super::ClientBuilder::drop_timeout), and the drop waits for that.
 #[derive(Clone)]
+#[must_use = "a consumer stops when it is dropped"]
 pub struct PushConsumer {
+    /// Dropped before `inner`, which would close with a limit of its own.
+    _closing: Arc<CloseOnDrop>,
     inner: crate::PushConsumer,
     runtime: Arc<Runtime>,
+}
+
+/// Makes the drop of a consumer wait for its end.
+struct CloseOnDrop {
+    consumer: Arc<dyn Closing>,
+    runtime: Arc<Runtime>,
+}
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.runtime.close_on_drop(|limit| Arc::clone(&self.consumer).close_within(limit));
+    }
 }
 
 /// Settings of a [`PushConsumer`].
@@ -28,6 +46,8 @@ pub struct PushConsumerBuilder {
 /// A pull consumer. You ask it for records, and decide when it commits its position.
 pub struct PullConsumer {
     inner: crate::PullConsumer,
+    /// Dropped after `inner`, which releases the records of the last poll.
+    _closing: CloseOnDrop,
     runtime: Arc<Runtime>,
 }
 
@@ -45,6 +65,8 @@ settings! { PushConsumerBuilder {
     fn concurrency(calls: usize);
     fn max_waiting(messages: usize);
     fn max_waiting_bytes(bytes: usize);
+    fn memory_budget(bytes: usize);
+    fn max_batch(messages: usize);
     fn orderly_pause(pause: Duration);
     fn listener_timeout(limit: Duration);
     fn commit_interval(interval: Duration);
@@ -58,17 +80,16 @@ settings! { PushConsumerBuilder {
 impl PushConsumerBuilder {
     /// Starts the consumer. It calls the listener on threads of the client, where the listener may
     /// use the client. A call that takes longer than [`PushConsumerBuilder::listener_timeout`] has
-    /// failed, but its thread runs until the call returns. At most 512 calls of a client run at the
-    /// same time. See [`ringmq::PushConsumerBuilder::listen`](crate::PushConsumerBuilder::listen).
+    /// failed, but counts towards the concurrency and blocks its message group until it returns. At
+    /// most 512 calls of a client run at the same time.
+    /// See [`ringmq::PushConsumerBuilder::listen`](crate::PushConsumerBuilder::listen).
     pub fn listen<L, E>(self, listener: L) -> Result<PushConsumer>
     where
         L: Fn(Record) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let listener = Arc::new(listener);
-        let listen = self.inner.listen(move |record| call(Arc::clone(&listener), record));
-        let inner = self.runtime.wait(listen)?;
-        Ok(PushConsumer { inner, runtime: self.runtime })
+        let inner = self.runtime.wait(self.inner.blocking().listen(on_threads(listener)))?;
+        Ok(PushConsumer::new(inner, self.runtime))
     }
 
     /// Like [`PushConsumerBuilder::listen`], in the order of each queue. See
@@ -78,10 +99,50 @@ impl PushConsumerBuilder {
         L: Fn(Record) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let listener = Arc::new(listener);
-        let listen = self.inner.listen_orderly(move |record| call(Arc::clone(&listener), record));
-        let inner = self.runtime.wait(listen)?;
-        Ok(PushConsumer { inner, runtime: self.runtime })
+        let inner =
+            self.runtime.wait(self.inner.blocking().listen_orderly(on_threads(listener)))?;
+        Ok(PushConsumer::new(inner, self.runtime))
+    }
+
+    /// Like [`PushConsumerBuilder::listen`], with batches. See
+    /// [`ringmq::PushConsumerBuilder::listen_batch`](crate::PushConsumerBuilder::listen_batch).
+    pub fn listen_batch<L, E>(self, listener: L) -> Result<PushConsumer>
+    where
+        L: Fn(Vec<Record>) -> Result<(), E> + Send + Sync + 'static,
+        E: Display + Send + 'static,
+    {
+        let inner = self.runtime.wait(self.inner.blocking().listen_batch(on_threads(listener)))?;
+        Ok(PushConsumer::new(inner, self.runtime))
+    }
+
+    /// Like [`PushConsumerBuilder::listen_orderly`], with batches. See
+    /// [`ringmq::PushConsumerBuilder::listen_orderly_batch`](crate::PushConsumerBuilder::listen_orderly_batch).
+    pub fn listen_orderly_batch<L, E>(self, listener: L) -> Result<PushConsumer>
+    where
+        L: Fn(Vec<Record>) -> Result<(), E> + Send + Sync + 'static,
+        E: Display + Send + 'static,
+    {
+        let inner =
+            self.runtime.wait(self.inner.blocking().listen_orderly_batch(on_threads(listener)))?;
+        Ok(PushConsumer::new(inner, self.runtime))
+    }
+}
+
+/// Turns a blocking listener into an async one.
+fn on_threads<I: Send + 'static, T: Send + 'static>(
+    listener: impl Fn(I) -> T + Send + Sync + 'static,
+) -> impl Fn(I) -> BoxFuture<'static, T> {
+    let listener = Arc::new(listener);
+    move |input| {
+        let listener = Arc::clone(&listener);
+        Box::pin(run(in_this_call(move || listener(input))))
+    }
+}
+
+impl PushConsumer {
+    fn new(inner: crate::PushConsumer, runtime: Arc<Runtime>) -> PushConsumer {
+        let closing = CloseOnDrop { consumer: inner.closing(), runtime: Arc::clone(&runtime) };
+        PushConsumer { _closing: Arc::new(closing), inner, runtime }
     }
 }
 
@@ -103,6 +164,8 @@ settings! { PullConsumerBuilder {
     fn max_records(records: usize);
     fn max_waiting(messages: usize);
     fn max_waiting_bytes(bytes: usize);
+    fn memory_budget(bytes: usize);
+    fn max_poll_interval(interval: Duration);
     fn auto_commit(interval: Duration);
     fn commit_before_release();
     fn on_missed(listener: impl Fn(&Missed) + Send + Sync + 'static);
@@ -112,7 +175,9 @@ impl PullConsumerBuilder {
     /// See [`ringmq::PullConsumerBuilder::build`](crate::PullConsumerBuilder::build).
     pub fn build(self) -> Result<PullConsumer> {
         let inner = self.runtime.wait(self.inner.build())?;
-        Ok(PullConsumer { inner, runtime: self.runtime })
+        let _closing =
+            CloseOnDrop { consumer: inner.closing(), runtime: Arc::clone(&self.runtime) };
+        Ok(PullConsumer { inner, _closing, runtime: self.runtime })
     }
 }
 

@@ -142,6 +142,7 @@ impl Reader {
             group_id,
             place,
             generation: 0,
+            lease: None,
             filter: Arc::clone(filter),
         })
     }

@@ -2,13 +2,15 @@
 //! and assign and revoke queues.
 //!
 //! Invariants:
+//! - a lease starts no later than the broker sent the response that grants it;
 //! - `held` of a heartbeat names every queue of this broker that was not given back yet;
 //! - one task for each session takes over queues and gives them back, so the two never overlap.
 
 use super::feed::{BrokerShard, HeldId, Holding};
+use super::lease::{Lease, RECONNECT_LIMIT};
 use super::reader::{Reader, Session};
 use crate::boxed::BoxFuture;
-use crate::connection::{Answer, Request};
+use crate::connection::{Connection, Request};
 use crate::error::{ErrorKind, Result};
 use crate::race::{HEAD_START, side_by_side};
 use crate::route::BrokerRoute;
@@ -17,12 +19,10 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-/// How long a broker holds a heartbeat if nothing changes.
-const BEAT: Duration = Duration::from_secs(3);
 /// Pause after a failed heartbeat, and between two whose answers say nothing new.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -31,6 +31,8 @@ struct Assigned {
     group_id: u32,
     version: u64,
     owned: HashMap<(u32, u32), u32>,
+    lease: Lease,
+    connection: Arc<Connection>,
 }
 
 impl Reader {
@@ -105,7 +107,7 @@ impl Reader {
 
     fn begin_session(self: &Arc<Self>, broker: BrokerRoute) {
         let BrokerRoute { broker: name, shards, .. } = broker;
-        let mut sessions = self.sessions.lock().expect("nothing panics with it locked");
+        let mut sessions = self.sessions();
         if sessions.contains_key(&name) {
             return;
         }
@@ -135,14 +137,19 @@ impl Reader {
         });
         // A broadcasting member reads all queues, and gives none back.
         let given = if self.settings.local.is_some() { &[][..] } else { &held[..] };
-        let held: Vec<wire::OwnedQueue> = given
+        let listed: Vec<wire::OwnedQueue> = given
             .iter()
             .map(|(_, h, _)| wire::OwnedQueue::new(h.topic_id, h.queue.number(), h.generation, 0))
             .collect();
-        let connection = self.asker.control(&broker.broker).await?;
+        let connection = self.background_asker.control(&broker.broker).await?;
         // The answer may revoke queues, and then it is forgotten how far they were read. So
         // messages that a broker with older data has lost are determined first.
         self.meet(&broker.broker, &connection).await?;
+        let sent_at = Instant::now();
+        let timeout = self.settings.session_timeout;
+        let revoked = held.iter().filter(|(.., revoked)| *revoked).filter_map(|it| it.1.lease);
+        let kept = revoked.filter(|lease| lease.is_valid(sent_at));
+        let revoked_for = kept.map(|lease| sent_at - lease.confirmed_at).max();
         let answer = connection
             .call(request, wait + self.asker.limit, |fbb| {
                 let subscriptions: Vec<_> = self
@@ -163,19 +170,15 @@ impl Reader {
                     client: Some(fbb.create_string(&self.client_name)),
                     model,
                     subscriptions: Some(fbb.create_vector(&subscriptions)),
-                    session_timeout_ms: self.settings.session_timeout.as_millis() as u32,
+                    session_timeout_ms: timeout.requested_ms(revoked_for),
                     known_version,
                     wait_ms: wait.as_millis() as u32,
-                    held: Some(fbb.create_vector(&held)),
+                    held: Some(fbb.create_vector(&listed)),
                     longest: longest.as_ref(),
                 };
                 wire::GroupHeartbeat::create(fbb, &args)
             })
             .await?;
-        self.read_assigned(broker, &answer)
-    }
-
-    fn read_assigned(&self, broker: &BrokerRoute, answer: &Answer) -> Result<Assigned> {
         let table = answer.read::<wire::GroupHeartbeatAnswer<'_>>("join group")?;
         self.learn_max_attempts(table.max_attempts());
         let owned = table.queues().into_iter().flatten();
@@ -183,7 +186,10 @@ impl Reader {
             Some(_) => self.all_queues(broker),
             None => owned.map(|o| ((o.topic(), o.queue()), o.generation())).collect(),
         };
-        Ok(Assigned { group_id: table.group(), version: table.version(), owned })
+        // A broker responds before the wait is over only with a new version.
+        let waited = if table.version() == known_version { wait } else { Duration::ZERO };
+        let lease = timeout.lease((sent_at + waited).min(Instant::now()));
+        Ok(Assigned { group_id: table.group(), version: table.version(), owned, lease, connection })
     }
 
     /// Returns every queue of the subscribed topics on a broker. Broadcasting members do not own
@@ -217,9 +223,13 @@ impl Reader {
                 // The group was deleted and created again: the earlier assignment no longer counts.
                 _ if holding.group_id != assigned.group_id && !revoked => self.feed.drop_held(id),
                 // The queue is being given back, and was assigned again. The release ends first.
-                _ if revoked => drop(held.insert(key, (id, holding.generation))),
+                _ if revoked => {
+                    held.insert(key, (id, holding.generation));
+                    self.keep_revoked(id, &holding, assigned.lease);
+                }
                 Some(generation) if *generation == holding.generation => {
                     held.insert(key, (id, *generation));
+                    self.feed.update_lease(id, |_| assigned.lease);
                 }
                 // Another member may have had the queue in between, so this holding no longer
                 // counts.
@@ -241,7 +251,7 @@ impl Reader {
         let mut unknown = false;
         let mut openings = Vec::new();
         for ((topic_id, queue), generation) in new {
-            match self.holding(broker, *topic_id, *queue, assigned.group_id, *generation) {
+            match self.holding(broker, *topic_id, *queue, assigned, *generation) {
                 Some(new)
                     if new.generation == 0
                         && new.queue.has_moved()
@@ -262,12 +272,22 @@ impl Reader {
         unknown
     }
 
+    /// Prolongs the lease of a draining queue. After it has expired, another member may be the owner.
+    fn keep_revoked(&self, id: HeldId, holding: &Holding, session: Lease) {
+        if holding.lease.is_none_or(|lease| lease.is_valid(Instant::now())) {
+            self.feed
+                .update_lease(id, |lease| self.settings.session_timeout.prolong(lease, session));
+        } else {
+            self.feed.stop_delivering(Some(id));
+        }
+    }
+
     fn holding(
         &self,
         broker: &BrokerRoute,
         topic_id: u32,
         queue: u32,
-        group_id: u32,
+        assigned: &Assigned,
         generation: u32,
     ) -> Option<Holding> {
         self.settings.subscriptions.iter().find_map(|subscription| {
@@ -280,7 +300,8 @@ impl Reader {
                     shard: master.shard_of(queue),
                 },
                 topic_id,
-                group_id,
+                group_id: assigned.group_id,
+                lease: self.settings.local.is_none().then_some(assigned.lease),
                 generation,
                 filter: Arc::clone(&subscription.filter),
             })
@@ -291,15 +312,35 @@ impl Reader {
 /// Keeps the member's session at a broker until the consumer's tasks end.
 async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
     let mut releases = JoinSet::new();
+    // Requests to other servers, which must not delay heartbeats.
+    let mut refreshing = JoinSet::new();
+    let mut renewing = JoinSet::new();
+    let mut connection: Option<Arc<Connection>> = None;
     let mut version = 0;
+    let mut master_failed = |connection: &mut Option<Arc<Connection>>| {
+        if connection.take_if(|connection| connection.is_closed()).is_some() {
+            let until = Instant::now() + RECONNECT_LIMIT;
+            reader.feed.held_of(&name).iter().for_each(|it| reader.feed.shorten_lease(it.0, until));
+        }
+        if is_free(&mut renewing) {
+            renewing.spawn(Arc::clone(&reader).renew_at_slaves(Arc::clone(&name)));
+        }
+    };
     loop {
         let Some(broker) = reader.brokers().into_iter().find(|broker| broker.broker == name) else {
             // The broker is not in the routes: it restarts, or its topics were deleted.
+            master_failed(&mut connection);
             tokio::time::sleep(PAUSE).await;
             version = 0;
             continue;
         };
-        let wait = if version == 0 { Duration::ZERO } else { BEAT };
+        if reader.is_poll_overdue() {
+            reader.leave_until_polled(&broker).await;
+            version = 0;
+            continue;
+        }
+        let interval = reader.settings.session_timeout.heartbeat_interval();
+        let wait = if version == 0 { Duration::ZERO } else { interval };
         let assigned = tokio::select! {
             assigned = reader.heartbeat(&broker, version, wait) => assigned,
             // A queue was fenced: ask again for the whole assignment.
@@ -315,8 +356,12 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
                 let unknown = reader.agree(&broker, &assigned, &mut releases).await;
                 let same = assigned.version == version;
                 version = assigned.version;
+                connection = Some(assigned.connection);
                 if unknown {
-                    reader.refresh_routes().await;
+                    if is_free(&mut refreshing) {
+                        refreshing
+                            .spawn_on(Arc::clone(&reader).refresh_routes(), &reader.application);
+                    }
                     version = 0;
                 }
                 if unknown || (same && wait.is_zero()) {
@@ -329,6 +374,7 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
                 } else {
                     tracing::error!(%error, broker = %name, "the group refuses this member");
                 }
+                master_failed(&mut connection);
                 version = 0;
                 tokio::time::sleep(error.retry_after().unwrap_or(PAUSE)).await;
             }
@@ -336,12 +382,40 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
     }
 }
 
+fn is_free(tasks: &mut JoinSet<()>) -> bool {
+    tasks.try_join_next();
+    tasks.is_empty()
+}
+
 impl Reader {
+    fn is_poll_overdue(&self) -> bool {
+        self.polls.is_overdue(self.settings.poll_interval_max)
+    }
+
+    /// Lets other members have the queues while the application does not poll.
+    async fn leave_until_polled(&self, broker: &BrokerRoute) {
+        let group = &self.settings.group;
+        let limit = self.settings.poll_interval_max;
+        tracing::warn!(
+            group,
+            ?limit,
+            "no poll within max_poll_interval: leaving until the next one"
+        );
+        for (id, ..) in self.feed.held_of(&broker.broker) {
+            self.feed.revoke(id);
+            self.commit_and_drop(id).await;
+        }
+        self.leave(&broker.broker, broker.shards).await;
+        while self.is_poll_overdue() {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
     fn is_followed(&self, holding: &Holding) -> bool {
         holding.generation == 0 && self.routes.moved_on(&holding.queue).is_some()
     }
 
-    async fn refresh_routes(&self) {
+    async fn refresh_routes(self: Arc<Self>) {
         for subscription in &self.settings.subscriptions {
             if let Err(error) = self.routes.refresh(&subscription.topic).await {
                 tracing::debug!(%error, "cannot refresh the route");

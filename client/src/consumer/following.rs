@@ -117,6 +117,7 @@ impl Reader {
         let moving = all.into_iter().map(async |(id, holding)| {
             if holding.generation > 0 {
                 // The new broker assigns it.
+                self.feed.shorten_lease(id, Instant::now());
                 self.feed.drop_held(id);
                 return Ok(());
             }

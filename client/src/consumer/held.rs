@@ -2,8 +2,9 @@
 //!
 //! The invariants are those of `feed`, which has the lock.
 
-use super::feed::{HeldId, Holding, Room};
-use super::lanes::{Lane, Lanes};
+use super::budget::BufferLimits;
+use super::feed::{HeldId, Holding};
+use super::lanes::{Buffered, Lane, Lanes};
 use super::missed::{Missed, MissedCause};
 use crate::filter::Filter;
 use crate::record::Record;
@@ -22,6 +23,8 @@ use tokio::sync::Notify;
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 /// The same for one that a move has closed.
 pub(crate) const CLOSED_PAUSE: Duration = Duration::from_millis(50);
+/// Consumed offsets behind an unfinished one are forgotten when there are this many.
+const CONSUMED_OFFSETS_MAX: usize = 16_384;
 
 /// How far a queue is consumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,9 +61,19 @@ pub(super) struct Held {
     /// them.
     pub(super) earlier_calls: usize,
     pub(super) committed: Option<Position>,
+    /// The highest offset that was committed, or at which the holding began.
+    pub(super) committed_to: u64,
+    /// The offset after the last delivered record, or the target of a later seek.
+    pub(super) delivered_to: u64,
+    /// The offset after the last record that was consumed before an earlier one.
+    pub(super) overtaken_to: u64,
+    /// Set while the queue drains: it fetches nothing, and delivers only before this offset.
+    pub(super) drain_to: Option<u64>,
     /// The queue is in the list of those with records to take.
     pub(super) listed: bool,
     pub(super) revoked: bool,
+    /// Only the budget kept the queue out of the last fetch.
+    pub(super) exceeds_budget: bool,
     pub(super) paused: bool,
     pub(super) blocked_until: Option<Instant>,
     /// The broker must check the records of the next answer, because the last one could not be
@@ -89,7 +102,7 @@ pub(super) struct Ticket {
     pub(super) id: HeldId,
     pub(super) offset: u64,
     /// Size of the record, as the queue counts it.
-    pub(super) bytes: usize,
+    pub(super) bytes: u32,
     pub(super) lane: Lane,
 }
 
@@ -141,46 +154,83 @@ impl Held {
         }
     }
 
-    /// Half of the room must be free, so that fetches are large.
-    pub(super) fn wants_more(&self, room: Room) -> bool {
-        self.asked.is_none()
-            && !self.revoked
-            && !self.paused
-            && self.records <= room.records / 2
-            && self.bytes <= room.bytes / 2
+    pub(super) fn may_fetch(&self) -> bool {
+        self.asked.is_none() && self.drain_to.is_none() && !self.paused
+    }
+
+    /// The records that count for the queue's limit. A stuck message group must not fill it.
+    pub(super) fn flowing_records(&self) -> usize {
+        self.records - self.waiting.stuck_count()
+    }
+
+    /// Half of the queue's buffer must be free, so that fetches are large.
+    pub(super) fn has_space(&self, limits: &BufferLimits) -> bool {
+        self.flowing_records() <= limits.queue_records / 2 && self.bytes <= limits.queue_bytes / 2
     }
 
     pub(super) fn can_give(&self) -> bool {
-        self.waiting.may_give() && !self.revoked && !self.paused && self.earlier_calls == 0
+        self.waiting.may_give() && !self.paused && self.earlier_calls == 0
     }
 
-    pub(super) fn add(&mut self, offset: u64, bytes: Bytes) {
+    pub(super) fn will_deliver(&self, offset: u64) -> bool {
+        self.drain_to.is_none_or(|end| offset < end)
+    }
+
+    /// Whether records after the position are consumed.
+    pub(super) fn has_gap(&self) -> bool {
+        self.unfinished.front().is_some_and(|(first, _)| *first < self.overtaken_to)
+    }
+
+    /// Returns the bytes that the record takes of the budget.
+    pub(super) fn add(&mut self, offset: u64, bytes: u32, raw: Bytes) -> usize {
         // An earlier record was already delivered.
         if offset < self.next_fetch {
-            return;
+            return 0;
         }
         self.next_fetch = offset + 1;
         self.records += 1;
-        self.bytes += bytes.len();
+        self.bytes += bytes as usize;
         self.unfinished.push_back((offset, false));
-        self.waiting.add(Waiting::Raw(bytes));
+        self.waiting.add(Buffered::new(offset, bytes, Waiting::Raw(raw)));
+        bytes as usize
     }
 
-    pub(super) fn finish(&mut self, offset: u64, bytes: usize) {
-        // Mostly it is the first.
-        let at = match self.unfinished.front() {
-            Some((first, _)) if *first == offset => Ok(0),
-            _ => self.unfinished.binary_search_by_key(&offset, |(offset, _)| *offset),
-        };
-        // Otherwise, a seek has dropped the record.
-        let Ok(at) = at else { return };
-        self.unfinished[at].1 = true;
-        self.failed.remove(&offset);
-        self.records -= 1;
-        self.bytes -= bytes;
-        while self.unfinished.front().is_some_and(|(_, done)| *done) {
-            self.unfinished.pop_front();
+    /// Starts the delivery of a record that has left `waiting`.
+    #[inline]
+    pub(super) fn deliver(&mut self, id: HeldId, lane: Lane, record: Buffered) -> Next {
+        let Buffered { offset, bytes, waiting, .. } = record;
+        self.in_process += 1;
+        self.delivered_to = self.delivered_to.max(offset + 1);
+        Next {
+            ticket: Ticket { id, offset, bytes, lane },
+            waiting,
+            queue: Arc::clone(&self.holding.queue),
+            shard: self.holding.place.shard,
+            filter: Some(&self.holding.filter).filter(|filter| !filter.is_all()).cloned(),
+            resumed: self.resumed,
         }
+    }
+
+    /// Returns the bytes of the budget that become free.
+    pub(super) fn finish(&mut self, offset: u64, bytes: u32) -> usize {
+        if self.unfinished.pop_front_if(|(first, _)| *first == offset).is_some() {
+            while self.unfinished.pop_front_if(|(_, done)| *done).is_some() {}
+        } else {
+            let found = self.unfinished.binary_search_by_key(&offset, |(offset, _)| *offset);
+            // Otherwise, a seek has dropped the record.
+            let Ok(at) = found else { return 0 };
+            self.unfinished[at].1 = true;
+            self.overtaken_to = self.overtaken_to.max(offset + 1);
+            if self.unfinished.len() >= self.records + CONSUMED_OFFSETS_MAX {
+                self.unfinished.retain(|(_, done)| !done);
+            }
+        }
+        if !self.failed.is_empty() {
+            self.failed.remove(&offset);
+        }
+        self.records -= 1;
+        self.bytes -= bytes as usize;
+        bytes as usize
     }
 
     /// Handles an answer that could not be read. The broker must check the next one. If it already
@@ -222,6 +272,8 @@ impl Held {
                 } else {
                     let queue = &self.holding.queue;
                     tracing::warn!(%queue, from, to, "the queue is shorter than before");
+                    self.delivered_to = self.delivered_to.min(to);
+                    self.committed_to = self.committed_to.min(to);
                 }
                 self.next_fetch = to;
             }
@@ -269,8 +321,7 @@ pub(super) fn is_intact(found: Option<&wire::RecordRef<'_>>, payload: bool) -> b
 
 /// A record that left its queue and is not verified yet. That needs no lock.
 pub(super) struct Next {
-    pub(super) id: HeldId,
-    pub(super) lane: Lane,
+    pub(super) ticket: Ticket,
     pub(super) waiting: Waiting,
     pub(super) queue: Arc<Queue>,
     pub(super) shard: u16,
@@ -282,29 +333,18 @@ pub(super) struct Next {
 impl Next {
     /// Verifies the record.
     pub(super) fn open(self) -> Taken {
-        let Next { id, lane, waiting, queue, shard, filter, resumed } = self;
+        let Next { ticket, waiting, queue, shard, filter, resumed } = self;
         let mut taken = match waiting {
-            Waiting::Again(record) => {
-                let (offset, bytes) = (record.offset(), record.stored_bytes());
-                let ticket = Ticket { id, offset, bytes, lane };
-                Taken { ticket, record: Ok(*record), wanted: true }
-            }
-            Waiting::Raw(raw) => {
-                let bytes = raw.len();
-                match Record::verify_payload(queue, shard, raw) {
-                    Ok(record) => {
-                        let ticket = Ticket { id, offset: record.offset(), bytes, lane };
-                        let wanted = filter.is_none_or(|filter| filter.matches(record.tag()));
-                        Taken { ticket, record: Ok(record), wanted }
-                    }
-                    Err((why, raw)) => {
-                        let header = wire::read_one(&raw, 0).ok().and_then(|(_, found)| found);
-                        let offset = header.expect("walked when it came").header.offset.get();
-                        let ticket = Ticket { id, offset, bytes, lane };
-                        Taken { ticket, record: Err(Unreadable { why, raw }), wanted: false }
-                    }
+            Waiting::Again(record) => Taken { ticket, record: Ok(*record), wanted: true },
+            Waiting::Raw(raw) => match Record::verify_payload(queue, shard, raw) {
+                Ok(record) => {
+                    let wanted = filter.is_none_or(|filter| filter.matches(record.tag()));
+                    Taken { ticket, record: Ok(record), wanted }
                 }
-            }
+                Err((why, raw)) => {
+                    Taken { ticket, record: Err(Unreadable { why, raw }), wanted: false }
+                }
+            },
         };
         taken.resume(resumed);
         taken

@@ -1,92 +1,222 @@
-//! Chooses which of a queue's waiting records may be given out.
+//! Chooses which of a queue's waiting records may be delivered.
 //!
-//! A concurrent consumer gets them in the order of their arrival. An orderly consumer gets one
-//! record of each *lane* at a time. A lane is a message group, or all messages without a group.
+//! A concurrent consumer gets them in the order of their arrival. An orderly consumer has one call
+//! for each *lane* at a time. A lane is a message group, or all messages without a group.
 //!
 //! Invariants:
-//! - a lane is in `busy` from when one of its records is given out until no further one waits;
-//! - records of a lane are given out in the order of their arrival, and a repeated one comes before
-//!   them.
+//! - a lane is in `busy` from when one of its records is delivered until no further one waits;
+//! - records of a lane are delivered in the order of their offsets, also after failures;
+//! - `stuck_count` is the number of records that wait in stuck lanes. These records have memory of
+//!   their own, so that they do not pin the responses that they came with.
 
 use super::held::Waiting;
+use bytes::Bytes;
 use ringmq_schema::placement::fnv1a;
 use ringmq_schema::record as wire;
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
 
 /// Hash of a message group. Two groups with the same hash share a lane, which breaks no order.
 pub(super) type Lane = u64;
 
 /// The lane of messages without a group.
 const NO_GROUP: Lane = 0;
+/// A message group is stuck if it consumes nothing between two checks that are this far apart.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
+
+/// A fetched record that waits for its delivery.
+pub(super) struct Buffered {
+    pub(super) offset: u64,
+    /// What it takes of the consumer's budget.
+    pub(super) bytes: u32,
+    is_copied: bool,
+    pub(super) waiting: Waiting,
+}
 
 /// See the module.
+#[derive(Default)]
 pub(super) struct Lanes {
     orderly: bool,
     /// Records in the order of their arrival.
-    arrived: VecDeque<Waiting>,
-    /// Records that may be given out. Their lanes are reserved for them.
-    ready: VecDeque<(Lane, Waiting)>,
-    /// Records that wait until an earlier one of their lane is done.
-    busy: HashMap<Lane, VecDeque<Waiting>>,
+    arrived: VecDeque<Buffered>,
+    /// Records that may be delivered. Their lanes are reserved for them.
+    ready: VecDeque<(Lane, Buffered)>,
+    busy: HashMap<Lane, BusyLane>,
+    stuck_count: usize,
+    checked_at: Option<Instant>,
+}
+
+#[derive(Default)]
+struct BusyLane {
+    /// Its records that are ready, in a call or in a backoff.
+    active_count: usize,
+    /// Records that wait for those.
+    behind: VecDeque<Buffered>,
+    progress: Progress,
+}
+
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    #[default]
+    Recent,
+    NoneSinceCheck,
+    Stuck,
+}
+
+impl Buffered {
+    pub(super) fn new(offset: u64, bytes: u32, waiting: Waiting) -> Buffered {
+        Buffered { offset, bytes, is_copied: false, waiting }
+    }
+
+    pub(super) fn is_retry(&self) -> bool {
+        matches!(self.waiting, Waiting::Again(_))
+    }
+
+    fn unpin(&mut self) {
+        if let Waiting::Raw(raw) = &mut self.waiting
+            && !std::mem::replace(&mut self.is_copied, true)
+        {
+            *raw = Bytes::copy_from_slice(raw);
+        }
+    }
+}
+
+impl BusyLane {
+    fn stuck_count(&self) -> usize {
+        if self.progress == Progress::Stuck { self.behind.len() } else { 0 }
+    }
 }
 
 impl Lanes {
     pub(super) fn new(orderly: bool) -> Lanes {
-        let (arrived, ready, busy) = (VecDeque::new(), VecDeque::new(), HashMap::new());
-        Lanes { orderly, arrived, ready, busy }
+        Lanes { orderly, ..Lanes::default() }
     }
 
-    pub(super) fn add(&mut self, waiting: Waiting) {
-        self.arrived.push_back(waiting);
+    pub(super) fn add(&mut self, record: Buffered) {
+        self.arrived.push_back(record);
     }
 
-    /// Whether there may be a record to give out.
+    /// Whether there may be a record to deliver.
     pub(super) fn may_give(&self) -> bool {
         !self.ready.is_empty() || !self.arrived.is_empty()
     }
 
-    /// Returns the next record that may be given out.
-    pub(super) fn take(&mut self) -> Option<(Lane, Waiting)> {
-        if let Some(next) = self.ready.pop_front() {
-            return Some(next);
+    /// Returns the first record of a call.
+    #[inline]
+    pub(super) fn take(&mut self) -> Option<(Lane, Buffered)> {
+        self.ready.pop_front().or_else(|| self.take_arrived(&[]))
+    }
+
+    /// Returns a further record for a call that has these lanes, but no retry.
+    pub(super) fn take_more(&mut self, lanes: &[Lane]) -> Option<(Lane, Buffered)> {
+        if let Some(lane) = lanes.last()
+            && let Some(busy) = self.busy.get_mut(lane)
+            && let Some(next) = busy.behind.pop_front_if(|next| !next.is_retry())
+        {
+            busy.active_count += 1;
+            self.stuck_count -= usize::from(busy.progress == Progress::Stuck);
+            return Some((*lane, next));
         }
-        while let Some(waiting) = self.arrived.pop_front() {
-            if !self.orderly {
-                return Some((NO_GROUP, waiting));
+        self.ready.pop_front_if(|(_, next)| !next.is_retry()).or_else(|| self.take_arrived(lanes))
+    }
+
+    #[inline]
+    fn take_arrived(&mut self, own: &[Lane]) -> Option<(Lane, Buffered)> {
+        if self.orderly {
+            return self.sort_arrived(own);
+        }
+        self.arrived.pop_front().map(|record| (NO_GROUP, record))
+    }
+
+    /// Moves records to their lanes, until one is the next of a free lane or of an `own` one.
+    fn sort_arrived(&mut self, own: &[Lane]) -> Option<(Lane, Buffered)> {
+        while let Some(mut record) = self.arrived.pop_front() {
+            let lane = lane_of(&record.waiting);
+            let busy = self.busy.entry(lane).or_default();
+            if busy.active_count == 0 || (busy.behind.is_empty() && own.contains(&lane)) {
+                busy.active_count += 1;
+                return Some((lane, record));
             }
-            let lane = lane_of(&waiting);
-            match self.busy.entry(lane) {
-                Entry::Vacant(entry) => {
-                    entry.insert(VecDeque::new());
-                    return Some((lane, waiting));
-                }
-                Entry::Occupied(behind) => behind.into_mut().push_back(waiting),
+            if busy.progress == Progress::Stuck {
+                record.unpin();
+                self.stuck_count += 1;
             }
+            busy.behind.push_back(record);
         }
         None
     }
 
-    /// Notes that a lane's record is done, so that the next one may follow.
+    /// Notes that a lane's record is consumed, so that the next one may follow.
+    #[inline]
     pub(super) fn end(&mut self, lane: Lane) {
-        // The lane may have been cleared.
-        let Some(behind) = self.busy.get_mut(&lane) else { return };
-        match behind.pop_front() {
-            Some(next) => self.ready.push_back((lane, next)),
-            None => drop(self.busy.remove(&lane)),
+        if self.orderly {
+            self.advance(lane, None);
         }
     }
 
-    /// Gives out a record again, before those of its lane that wait.
-    pub(super) fn again(&mut self, lane: Lane, waiting: Waiting) {
-        self.ready.push_front((lane, waiting));
+    /// Delivers a record again, before the later ones of its lane.
+    pub(super) fn again(&mut self, lane: Lane, record: Buffered) {
+        if self.orderly {
+            self.advance(lane, Some(record));
+        } else {
+            self.ready.push_front((lane, record));
+        }
     }
 
-    /// Drops all waiting records.
-    pub(super) fn clear(&mut self) {
-        self.arrived.clear();
-        self.ready.clear();
-        self.busy.clear();
+    fn advance(&mut self, lane: Lane, retry: Option<Buffered>) {
+        let Entry::Occupied(mut entry) = self.busy.entry(lane) else { return };
+        let busy = entry.get_mut();
+        self.stuck_count -= busy.stuck_count();
+        match retry {
+            Some(retry) => {
+                let index = busy.behind.partition_point(|other| other.offset < retry.offset);
+                busy.behind.insert(index, retry);
+            }
+            None => busy.progress = Progress::Recent,
+        }
+        if busy.active_count > 1 {
+            busy.active_count -= 1;
+        } else if let Some(next) = busy.behind.pop_front() {
+            self.ready.push_back((lane, next));
+        } else {
+            entry.remove();
+            return;
+        }
+        self.stuck_count += busy.stuck_count();
+    }
+
+    /// Drops the waiting records from this offset on. Their lanes stay blocked.
+    pub(super) fn truncate(&mut self, offset: u64) {
+        self.arrived.retain(|record| record.offset < offset);
+        self.ready.retain(|(_, record)| record.offset < offset);
+        for busy in self.busy.values_mut() {
+            busy.behind.retain(|record| record.offset < offset);
+        }
+        self.stuck_count = self.busy.values().map(BusyLane::stuck_count).sum();
+    }
+
+    pub(super) fn stuck_count(&self) -> usize {
+        self.stuck_count
+    }
+
+    /// Finds the stuck message groups, if listeners have nothing else to do in this queue.
+    pub(super) fn check_progress(&mut self, now: Instant) {
+        if self.may_give() || self.checked_at.is_some_and(|at| now < at + STUCK_AFTER) {
+            return;
+        }
+        self.checked_at = Some(now);
+        for (_, busy) in self.busy.iter_mut().filter(|(lane, _)| **lane != NO_GROUP) {
+            match busy.progress {
+                Progress::Recent => busy.progress = Progress::NoneSinceCheck,
+                Progress::NoneSinceCheck => {
+                    busy.progress = Progress::Stuck;
+                    busy.behind.iter_mut().for_each(Buffered::unpin);
+                    self.stuck_count += busy.behind.len();
+                }
+                Progress::Stuck => {}
+            }
+        }
     }
 }
 

@@ -1,24 +1,28 @@
 //! The pull consumer, which returns records when it is asked.
 
+use super::budget::{BUDGET_BYTES, BufferLimits};
+use super::ending::OnDrop;
 use super::explicit::{Pull, Pulled};
-use super::feed::{Feed, Room};
-use super::held::Ticket;
+use super::feed::Feed;
+use super::lease::SessionTimeout;
+use super::listener::Workers;
 use super::missed::{Missed, OnMissed};
 use super::push::check;
-use super::reader::{DROP_LIMIT, Reader, ReaderSettings};
+use super::reader::{Reader, ReaderSettings};
 use super::{ConsumeFrom, SeekTo};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
+use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
+use crate::pacing::Pacer;
 use crate::record::Record;
 use crate::trace::{self, TraceResult};
 use crate::types::Queue;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use tracing::Instrument;
 
 /// A poll takes its records in parts of at most this many. What is noted of them then stays in the
 /// CPU's caches.
@@ -36,9 +40,9 @@ pub struct PullConsumerBuilder {
     assigned_topics: Vec<(Arc<str>, Arc<Filter>)>,
     from: ConsumeFrom,
     max_records: usize,
-    max_waiting: usize,
-    max_waiting_bytes: usize,
+    limits: BufferLimits,
     auto_commit: Option<Duration>,
+    poll_interval_max: Duration,
     release_committed: bool,
     on_missed: OnMissed,
 }
@@ -52,17 +56,17 @@ pub struct PullConsumer {
     /// Positions are committed at intervals. What a poll returned counts as consumed when the next
     /// one begins.
     auto: bool,
-    returned: Vec<(Queue, Ticket)>,
+    /// Until then, a seek waits for the first assignment.
+    joining_until: Instant,
+    pacer: Pacer,
     committing: JoinSet<Result<()>>,
     _client: Client,
 }
 
 impl Drop for PullConsumer {
     fn drop(&mut self) {
-        for (_, ticket) in self.returned.drain(..) {
-            self.reader.feed.abandon(ticket);
-        }
-        self.reader.stop(DROP_LIMIT);
+        self.reader.polls.abandon(&self.reader.feed, None);
+        self.reader.stop();
     }
 }
 
@@ -84,9 +88,13 @@ impl PullConsumerBuilder {
             assigned_topics: Vec::new(),
             from: ConsumeFrom::default(),
             max_records: 1024,
-            max_waiting: 4096,
-            max_waiting_bytes: 64 << 20,
+            limits: BufferLimits {
+                queue_records: 4096,
+                queue_bytes: 64 << 20,
+                budget_bytes: BUDGET_BYTES,
+            },
             auto_commit: None,
+            poll_interval_max: Duration::from_secs(300),
             release_committed: false,
             on_missed: OnMissed::default(),
         }
@@ -132,19 +140,38 @@ impl PullConsumerBuilder {
 
     /// Most messages of one queue that are fetched ahead of polls. Default: 4096.
     pub fn max_waiting(mut self, messages: usize) -> PullConsumerBuilder {
-        self.max_waiting = messages.max(1);
+        self.limits.queue_records = messages.max(1);
         self
     }
 
     /// Most bytes of one queue that are fetched ahead of polls. Default: 64 MiB.
     pub fn max_waiting_bytes(mut self, bytes: usize) -> PullConsumerBuilder {
-        self.max_waiting_bytes = bytes.max(1);
+        self.limits.queue_bytes = bytes.max(1);
+        self
+    }
+
+    /// Most bytes of all queues together that are fetched and not consumed, with bodies counted as
+    /// decompressed. One response for each queue can exceed it. A poll returns up to half of it.
+    /// Default: 128 MiB.
+    pub fn memory_budget(mut self, bytes: usize) -> PullConsumerBuilder {
+        self.limits.budget_bytes = bytes.max(1);
+        self
+    }
+
+    /// Longest time between two polls. After it, a consumer that subscribes leaves its group, so that
+    /// other members get its queues. The next poll joins again. Default: 5 min.
+    pub fn max_poll_interval(mut self, interval: Duration) -> PullConsumerBuilder {
+        self.poll_interval_max = interval;
         self
     }
 
     /// Commits automatically, this often and on close. What a poll returned counts as consumed when
     /// the next poll begins, so messages in processing are not lost when the process dies. Default:
     /// only [`commit`](PullConsumer::commit) commits.
+    ///
+    /// [`close`](PullConsumer::close) commits the last poll, and so does [`Client::shutdown`] in the
+    /// task that polled. In another task, it waits for the next poll. If you have not processed all
+    /// records, drop the consumer first.
     pub fn auto_commit(mut self, interval: Duration) -> PullConsumerBuilder {
         self.auto_commit = Some(interval);
         self
@@ -161,7 +188,7 @@ impl PullConsumerBuilder {
     /// Calls this listener for messages that the consumer cannot get: they expired before they were
     /// read, or are corrupt on the broker's disk. The call comes as soon as they are to be fetched,
     /// before earlier messages are consumed, and comes again if their queue is read again. The
-    /// listener must not block. Default: they are logged.
+    /// listener may run on the client's thread, and must not block. Default: they are logged.
     pub fn on_missed(
         mut self,
         listener: impl Fn(&Missed) + Send + Sync + 'static,
@@ -193,18 +220,16 @@ impl PullConsumerBuilder {
                 subscriptions,
                 from: self.from,
                 commit_interval: self.auto_commit,
-                commit_on_close: self.auto_commit.is_some(),
+                poll_interval_max: self.poll_interval_max,
                 release_committed: self.release_committed,
-                session_timeout: Duration::from_secs(10),
+                session_timeout: SessionTimeout::DEFAULT,
                 listeners: 0,
                 retry_topic: None,
                 local: None,
             };
-            let room = Room { records: self.max_waiting, bytes: self.max_waiting_bytes };
-            let reader =
-                Reader::new(&self.client, settings, Feed::new(room, false, self.on_missed));
-            let span = tracing::info_span!("consumer", group = reader.settings.group);
-            tokio::spawn(Arc::clone(&reader).supervise(JoinSet::new()).instrument(span));
+            let feed = Feed::new(self.limits, false, self.on_missed);
+            let reader = Reader::new(&self.client, settings, feed)?;
+            reader.supervise(Workers::default());
             let assigned = self
                 .assigned
                 .iter()
@@ -213,12 +238,13 @@ impl PullConsumerBuilder {
             let subscribed = reader.settings.subscriptions.iter().map(|subscription| {
                 (Arc::clone(&subscription.topic), Arc::clone(&subscription.filter))
             });
-            let consumer = PullConsumer {
+            let mut consumer = PullConsumer {
                 filters: assigned.chain(subscribed).collect(),
                 reader,
                 max_records: self.max_records,
                 auto: self.auto_commit.is_some(),
-                returned: Vec::new(),
+                joining_until: Instant::now(),
+                pacer: Pacer::new(),
                 committing: JoinSet::new(),
                 _client: self.client,
             };
@@ -230,6 +256,8 @@ impl PullConsumerBuilder {
                 consumer.reader.assign_topics(self.assigned_topics).await?;
             } else {
                 consumer.reader.join().await?;
+                consumer.reader.polls.end();
+                consumer.joining_until = deadline::after(consumer.reader.asker.limit);
             }
             Ok(consumer)
         })
@@ -237,8 +265,16 @@ impl PullConsumerBuilder {
 }
 
 impl PullConsumer {
+    #[cfg(feature = "blocking")]
+    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closing> {
+        Arc::clone(&self.reader) as _
+    }
+
     /// Returns the next records, each queue in order. Waits for at least one record, and returns
     /// none after `timeout`. If an earlier `commit_async` failed, its error is returned here.
+    ///
+    /// An error of kind [`Fenced`](ErrorKind::Fenced) can also say that a queue was revoked while you
+    /// were replaying it after a [`seek`](PullConsumer::seek). You can continue to poll.
     ///
     /// # Cancel safety
     ///
@@ -265,8 +301,15 @@ impl PullConsumer {
     pub async fn poll(&mut self, timeout: Duration) -> Result<Vec<Record>> {
         self.finish_returned();
         self.earlier_error()?;
-        let deadline = tokio::time::Instant::now() + timeout;
+        self.reader.asker.pool.check_open("poll")?;
+        let deadline = deadline::after(timeout).into();
+        self.reader.polls.begin();
+        let _polling = OnDrop(|| self.reader.polls.end());
+        self.pacer.pace().await;
         loop {
+            if let Some(error) = self.reader.feed.take_lost_replay() {
+                return Err(error);
+            }
             // Nothing is awaited between taking and returning records, so a dropped future has
             // taken none.
             let records = self.take();
@@ -286,13 +329,16 @@ impl PullConsumer {
         }
     }
 
-    fn take(&mut self) -> Vec<Record> {
+    fn take(&self) -> Vec<Record> {
         let feed = &self.reader.feed;
         let mut records = Vec::new();
+        let mut bytes_left = feed.limits.budget_bytes.div_ceil(2);
         loop {
-            let some = feed.take_some((self.max_records - records.len()).min(TAKEN_AT_ONCE));
+            let records_max = (self.max_records - records.len()).min(TAKEN_AT_ONCE);
+            let some = feed.take_some(records_max, &mut bytes_left);
             let came = some.len();
-            let mut finished = Vec::with_capacity(came);
+            let mut delivered = Vec::with_capacity(came);
+            let mut skipped = Vec::new();
             records.reserve(came);
             for taken in some {
                 match taken.record {
@@ -303,12 +349,9 @@ impl PullConsumer {
                         {
                             traced.end(TraceResult::HandedOut);
                         }
-                        let queue = self.auto.then(|| record.queue().clone());
                         records.push(record.received_by(&self.reader.asker));
-                        if let Some(queue) = queue {
-                            self.returned.push((queue, taken.ticket));
-                            continue;
-                        }
+                        delivered.push(taken.ticket);
+                        continue;
                     }
                     Ok(_) => {}
                     Err(unreadable) => {
@@ -317,9 +360,14 @@ impl PullConsumer {
                         feed.leave_out(&taken.ticket);
                     }
                 }
-                finished.push(taken.ticket);
+                bytes_left += taken.ticket.bytes as usize;
+                skipped.push(taken.ticket);
             }
-            feed.finish_all(finished);
+            if self.auto {
+                self.reader.polls.deliver(std::mem::take(&mut delivered));
+            }
+            delivered.append(&mut skipped);
+            feed.finish_all(delivered);
             if came == 0 || records.len() == self.max_records {
                 return records;
             }
@@ -327,8 +375,8 @@ impl PullConsumer {
     }
 
     /// Counts the records of the last poll as consumed.
-    fn finish_returned(&mut self) {
-        self.reader.feed.finish_all(self.returned.drain(..).map(|(_, ticket)| ticket));
+    fn finish_returned(&self) {
+        self.reader.polls.finish(&self.reader.feed);
     }
 
     fn check_group(&self) -> Result<()> {
@@ -373,23 +421,36 @@ impl PullConsumer {
     /// Moves to another position of a queue, and drops its fetched messages. Commits never move a
     /// group backwards, also not after a seek to an earlier position;
     /// [`Admin::reset_offsets`](crate::Admin::reset_offsets) does.
+    ///
+    /// Other queues are not affected. To get the rest of a poll again, seek in each of its queues. A
+    /// consumer that has just subscribed waits for the queue, for at most the request timeout.
     pub async fn seek(&mut self, queue: &Queue, to: SeekTo) -> Result<()> {
-        self.finish_returned();
-        let Some((id, holding)) = self.reader.feed.find(queue) else {
+        let feed = &self.reader.feed;
+        if self.filters.contains_key(&queue.topic) {
+            feed.wait_until(self.joining_until, || feed.find(queue).is_some()).await;
+        }
+        let not_held = || {
             let text = "the consumer does not hold this queue at the moment";
-            return Err(Error::new(ErrorKind::NotFound, "seek", text).on(queue.to_string()));
+            Error::new(ErrorKind::NotFound, "seek", text).on(queue.to_string())
         };
+        let Some((id, holding)) = feed.find(queue) else { return Err(not_held()) };
         let offset = match to.known() {
             Ok(offset) => offset,
             Err(at_ms) => {
                 self.reader.asker.search_queue(&self.reader.routes, &holding.queue, at_ms).await?
             }
         };
-        self.reader.feed.seek(id, offset);
-        Ok(())
+        feed.seek(id, offset);
+        let is_held = feed.is_held(id);
+        self.reader.polls.abandon(feed, Some(id));
+        if is_held { Ok(()) } else { Err(not_held()) }
     }
 
     /// Commits everything that `poll` has returned, in every queue.
+    ///
+    /// An error of kind [`Fenced`](ErrorKind::Fenced) names queues that were revoked before their
+    /// records were committed. Their next owners get these records again, and you can continue to
+    /// poll. [`commit_before_release`](PullConsumerBuilder::commit_before_release) avoids that.
     ///
     /// # Cancel safety
     ///
@@ -411,18 +472,24 @@ impl PullConsumer {
     pub async fn commit(&mut self) -> Result<()> {
         self.check_group()?;
         self.finish_returned();
-        self.earlier_error()?;
-        self.reader.commit_patiently().await
+        let committed = self.reader.commit_patiently().await;
+        if committed.as_ref().is_err_and(|error| error.kind() != ErrorKind::Fenced) {
+            return committed;
+        }
+        // This commit covers the earlier ones, so their failures no longer matter.
+        self.committing = JoinSet::new();
+        self.reader.feed.take_lost().and(committed)
     }
 
-    /// Like `commit`, but returns at once. If it fails, the next call of `commit_async`, `poll`,
-    /// `commit` or `close` returns the error.
+    /// Like `commit`, but returns at once. If it fails, the next call of `commit_async`, `poll` or
+    /// `close` returns the error, unless a `commit` has succeeded since.
     pub fn commit_async(&mut self) -> Result<()> {
         self.check_group()?;
         self.finish_returned();
         let earlier = self.earlier_error();
         let (reader, commits) = (Arc::clone(&self.reader), self.reader.feed.to_commit(None));
-        self.committing.spawn(async move { reader.commit_these(commits).await });
+        let committing = async move { reader.commit_these(commits).await };
+        self.committing.spawn_on(committing, &self.reader.background);
         earlier
     }
 
@@ -441,15 +508,7 @@ impl PullConsumer {
 
     /// The next offset that `poll` returns, of each queue that the consumer holds.
     pub fn positions(&self) -> Vec<(Queue, u64)> {
-        let mut positions = self.reader.feed.positions();
-        // Until the next poll, the records of the last one are not consumed, and hold the position
-        // back.
-        for (queue, ticket) in &self.returned {
-            if let Ok(at) = positions.binary_search_by(|(held, _)| held.cmp(queue)) {
-                positions[at].1 = positions[at].1.max(ticket.offset + 1);
-            }
-        }
-        positions
+        self.reader.feed.next_offsets()
     }
 
     /// Stops returning records of a queue, until `resume`. This also holds if the queue goes to
@@ -468,14 +527,19 @@ impl PullConsumer {
     pub async fn close(mut self, limit: Duration) -> Result<()> {
         self.finish_returned();
         let mut earlier = self.earlier_error();
-        let deadline = tokio::time::Instant::now() + limit;
+        let deadline = deadline::after(limit).into();
         while let Ok(Some(ended)) =
             tokio::time::timeout_at(deadline, self.committing.join_next()).await
         {
             earlier = earlier.and(ended.unwrap_or_else(|_| Err(Error::closed("commit"))));
         }
+        if !self.committing.is_empty() {
+            let text = format!("no response within {limit:?}");
+            earlier = earlier.and(Err(Error::new(ErrorKind::Unknown, "commit", text)));
+        }
         let left = deadline.saturating_duration_since(tokio::time::Instant::now());
         let closed = self.reader.close(left).await;
-        earlier.and(closed)
+        // With auto-commit, closing covers the earlier commits.
+        if self.auto { closed } else { earlier.and(closed) }
     }
 }

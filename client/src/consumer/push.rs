@@ -1,32 +1,25 @@
 //! The push consumer: calls a listener.
 
 use super::ConsumeFrom;
-use super::feed::{Feed, Room};
-use super::held::{Taken, Ticket, Unreadable, Waiting};
+use super::budget::{BUDGET_BYTES, BufferLimits};
+use super::feed::Feed;
+use super::lease::SessionTimeout;
+use super::listener::{CallSettings, Delivery, Workers};
 use super::local::{self, LocalOffsets};
 use super::missed::{Missed, OnMissed};
-use super::reader::{DROP_LIMIT, Reader, ReaderSettings, Subscription};
-use super::retry::Returned;
+use super::reader::{Reader, ReaderSettings, Subscription};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
+use crate::deadline;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
 use crate::record::Record;
-use crate::telemetry;
-use crate::trace::{self, TraceResult};
 use crate::types::Queue;
-use futures_util::FutureExt;
 use ringmq_schema::names;
 use std::fmt::Display;
-use std::future::{Future, poll_fn};
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
-use tokio::task::JoinSet;
-use tracing::Instrument;
 
 /// Settings of a [`PushConsumer`].
 #[derive(Clone)]
@@ -37,12 +30,10 @@ pub struct PushConsumerBuilder {
     subscriptions: Vec<(String, Filter)>,
     from: ConsumeFrom,
     concurrency: usize,
-    max_waiting: usize,
-    max_waiting_bytes: usize,
-    pause: Duration,
-    listener_timeout: Duration,
+    limits: BufferLimits,
+    calls: CallSettings,
     commit_interval: Duration,
-    session_timeout: Duration,
+    session_timeout: SessionTimeout,
     broadcasting: bool,
     instance: String,
     offsets_file: Option<PathBuf>,
@@ -52,6 +43,7 @@ pub struct PushConsumerBuilder {
 /// A running push consumer. Clones share it. When the last clone is dropped, it stops, and its
 /// queues go to other members.
 #[derive(Clone)]
+#[must_use = "a consumer stops when it is dropped"]
 pub struct PushConsumer {
     inner: Arc<Handle>,
 }
@@ -64,7 +56,7 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.reader.stop(DROP_LIMIT);
+        self.reader.stop();
     }
 }
 
@@ -76,12 +68,19 @@ impl PushConsumerBuilder {
             subscriptions: Vec::new(),
             from: ConsumeFrom::default(),
             concurrency: 20,
-            max_waiting: 1000,
-            max_waiting_bytes: 100 << 20,
-            pause: Duration::from_secs(1),
-            listener_timeout: Duration::from_secs(15 * 60),
+            limits: BufferLimits {
+                queue_records: 1000,
+                queue_bytes: 100 << 20,
+                budget_bytes: BUDGET_BYTES,
+            },
+            calls: CallSettings {
+                records_max: 32,
+                timeout: Duration::from_secs(15 * 60),
+                backoff: Duration::from_secs(1),
+                is_blocking: false,
+            },
             commit_interval: Duration::from_secs(5),
-            session_timeout: Duration::from_secs(10),
+            session_timeout: SessionTimeout::DEFAULT,
             broadcasting: false,
             instance: "default".to_owned(),
             offsets_file: None,
@@ -107,16 +106,37 @@ impl PushConsumerBuilder {
         self
     }
 
-    /// Most messages of one queue that wait in the client. Above that, it fetches no more. Default:
-    /// 1000.
+    /// Most messages of one queue that wait in the client. Above that, it fetches no more. Those of
+    /// a stuck message group count only as bytes. Default: 1000.
     pub fn max_waiting(mut self, messages: usize) -> PushConsumerBuilder {
-        self.max_waiting = messages.max(1);
+        self.limits.queue_records = messages.max(1);
         self
     }
 
     /// Most bytes of one queue that wait in the client. Default: 100 MiB.
     pub fn max_waiting_bytes(mut self, bytes: usize) -> PushConsumerBuilder {
-        self.max_waiting_bytes = bytes.max(1);
+        self.limits.queue_bytes = bytes.max(1);
+        self
+    }
+
+    /// Most bytes of all queues together that are fetched and not consumed, with bodies counted as
+    /// decompressed. One response for each queue can exceed it. Concurrent batches share it.
+    /// Default: 128 MiB.
+    pub fn memory_budget(mut self, bytes: usize) -> PushConsumerBuilder {
+        self.limits.budget_bytes = bytes.max(1);
+        self
+    }
+
+    /// Most messages in one call of a batch listener. Default: 32.
+    pub fn max_batch(mut self, messages: usize) -> PushConsumerBuilder {
+        self.calls.records_max = messages.max(1);
+        self
+    }
+
+    /// Declares that dropping the future of a call does not stop the call.
+    #[cfg(feature = "blocking")]
+    pub(crate) fn blocking(mut self) -> PushConsumerBuilder {
+        self.calls.is_blocking = true;
         self
     }
 
@@ -124,13 +144,13 @@ impl PushConsumerBuilder {
     /// listeners, the backoff is a setting of the group
     /// ([`GroupSettings::retry`](crate::GroupSettings::retry)).
     pub fn orderly_pause(mut self, pause: Duration) -> PushConsumerBuilder {
-        self.pause = pause;
+        self.calls.backoff = pause;
         self
     }
 
     /// Longest listener call. A longer one is dropped, and its message has failed. Default: 15 min.
     pub fn listener_timeout(mut self, limit: Duration) -> PushConsumerBuilder {
-        self.listener_timeout = limit;
+        self.calls.timeout = deadline::capped(limit);
         self
     }
 
@@ -141,9 +161,9 @@ impl PushConsumerBuilder {
     }
 
     /// If the brokers hear nothing from this member for this long, its queues go to other members.
-    /// Default: 10 s.
+    /// Shortly before that it stops calling the listener, and cancels orderly calls. Default: 10 s.
     pub fn session_timeout(mut self, limit: Duration) -> PushConsumerBuilder {
-        self.session_timeout = limit;
+        self.session_timeout = SessionTimeout::new(limit);
         self
     }
 
@@ -175,7 +195,7 @@ impl PushConsumerBuilder {
     /// Calls this listener for messages that the consumer cannot get: they expired before they were
     /// read, or are corrupt on the broker's disk. The call comes as soon as they are to be fetched,
     /// before earlier messages are consumed, and comes again if their queue is read again. The
-    /// listener must not block. Default: they are logged.
+    /// listener may run on the client's thread, and must not block. Default: they are logged.
     pub fn on_missed(
         mut self,
         listener: impl Fn(&Missed) + Send + Sync + 'static,
@@ -194,7 +214,7 @@ impl PushConsumerBuilder {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + Send + 'static,
     {
-        self.start(listener, false).await
+        self.max_batch(1).start(move |batch| listener(batch[0].record.clone()), false).await
     }
 
     /// Like [`PushConsumerBuilder::listen`], but in the order of each queue, one message at a time.
@@ -209,12 +229,44 @@ impl PushConsumerBuilder {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + Send + 'static,
     {
-        self.start(listener, true).await
+        self.max_batch(1).start(move |batch| listener(batch[0].record.clone()), true).await
+    }
+
+    /// Like [`PushConsumerBuilder::listen`], with up to [`max_batch`](Self::max_batch) messages of
+    /// one queue in a call. A batch has the messages that are available, and does not wait for more.
+    /// If the call fails, all of them have failed. Each is then retried in a call of its own.
+    ///
+    /// ```no_run
+    /// # async fn insert(_: &[ringmq::Record]) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(client: ringmq::Client) -> ringmq::Result<()> {
+    /// let archive = client.push_consumer("archive").subscribe("orders", ringmq::Filter::all());
+    /// let archive = archive.listen_batch(|orders| async move { insert(&orders).await }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn listen_batch<L, F, E>(self, listener: L) -> Result<PushConsumer>
+    where
+        L: Fn(Vec<Record>) -> F + Send + Sync + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + Send + 'static,
+    {
+        self.start(move |batch| listener(records_of(batch)), false).await
+    }
+
+    /// Like [`PushConsumerBuilder::listen_orderly`], with batches as in
+    /// [`PushConsumerBuilder::listen_batch`]. A batch is in queue order, and can have several message
+    /// groups. No other call has one of these groups at the same time.
+    pub async fn listen_orderly_batch<L, F, E>(self, listener: L) -> Result<PushConsumer>
+    where
+        L: Fn(Vec<Record>) -> F + Send + Sync + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + Send + 'static,
+    {
+        self.start(move |batch| listener(records_of(batch)), true).await
     }
 
     async fn start<L, F, E>(self, listener: L, orderly: bool) -> Result<PushConsumer>
     where
-        L: Fn(Record) -> F + Send + Sync + 'static,
+        L: Fn(&[Delivery]) -> F + Send + Sync + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + Send + 'static,
     {
@@ -234,29 +286,16 @@ impl PushConsumerBuilder {
             subscriptions,
             from: self.from,
             commit_interval: Some(self.commit_interval),
-            commit_on_close: true,
+            poll_interval_max: Duration::MAX,
             release_committed: false,
             session_timeout: self.session_timeout,
             listeners: self.concurrency,
             retry_topic: local.is_none().then_some(retry_topic),
             local,
         };
-        let room = Room { records: self.max_waiting, bytes: self.max_waiting_bytes };
-        let reader = Reader::new(&self.client, settings, Feed::new(room, orderly, self.on_missed));
-        let work = Arc::new(Work {
-            reader: Arc::clone(&reader),
-            listener,
-            orderly,
-            pause: self.pause,
-            limit: self.listener_timeout,
-        });
-        let mut workers = JoinSet::new();
-        for worker in 0..self.concurrency {
-            workers.spawn(Arc::clone(&work).run(worker));
-        }
-        workers.spawn(redeliver(Arc::clone(&reader)));
-        let span = tracing::info_span!("consumer", group = reader.settings.group);
-        tokio::spawn(Arc::clone(&reader).supervise(workers).instrument(span));
+        let feed = Feed::new(self.limits, orderly, self.on_missed);
+        let reader = Reader::new(&self.client, settings, feed)?;
+        reader.supervise(Workers::start(&reader, self.calls, listener));
         let inner = Arc::new(Handle { reader, _client: self.client });
         let consumer = PushConsumer { inner };
         if let Err(error) = consumer.inner.reader.join().await {
@@ -302,134 +341,16 @@ pub(super) fn check(group: &str, subscribed: &[(String, Filter)]) -> Result<Vec<
     Ok(subscriptions)
 }
 
-/// Calls the listener for each message.
-struct Work<L> {
-    reader: Arc<Reader>,
-    listener: L,
-    orderly: bool,
-    pause: Duration,
-    limit: Duration,
-}
-
-impl<L, F, E> Work<L>
-where
-    L: Fn(Record) -> F + Send + Sync + 'static,
-    F: Future<Output = Result<(), E>> + Send + 'static,
-    E: Display + Send + 'static,
-{
-    async fn run(self: Arc<Self>, worker: usize) {
-        loop {
-            match self.reader.feed.take() {
-                Some(taken) => self.process(worker, taken).await,
-                None if self.reader.is_running() => self.reader.feed.ready.notified().await,
-                None => return,
-            }
-            // A listener that never waits must let the tasks of the connections run.
-            tokio::task::coop::consume_budget().await;
-        }
-    }
-
-    async fn process(&self, worker: usize, taken: Taken) {
-        let Taken { ticket, record, wanted } = taken;
-        let feed = &self.reader.feed;
-        let record = match record {
-            Ok(record) => record.received_by(&self.reader.asker),
-            Err(Unreadable { why, raw }) => {
-                let offset = ticket.offset;
-                tracing::error!(
-                    offset,
-                    error = why,
-                    "a message cannot be read, and becomes a dead letter"
-                );
-                let (waiting, error) = (Waiting::Raw(raw), format!("it cannot be read: {why}"));
-                if self.reader.settings.local.is_some() {
-                    feed.leave_out(&ticket);
-                    return feed.finish(ticket);
-                }
-                let returned = Returned { ticket, waiting, dead_letter: true, error };
-                return self.reader.send_back(returned);
-            }
-        };
-        if !wanted {
-            return feed.finish(ticket);
-        }
-        let offset = ticket.offset;
-        let span = tracing::debug_span!("process", queue = %record.queue(), offset);
-        let running = self.reader.running.begin(worker, &ticket);
-        let group = &self.reader.settings.group;
-        let traced = trace::begin(self.reader.trace.as_ref(), &record, group);
-        let calling = self.call(record.clone()).instrument(span);
-        let done = telemetry::process(&record, group, calling).await;
-        drop(running);
-        if let Some(traced) = traced {
-            let is_last = record.delivery_attempt() >= self.reader.max_attempts();
-            let is_local = self.reader.settings.local.is_some();
-            let last = if is_local { TraceResult::LeftOut } else { TraceResult::DeadLetter };
-            traced.listened(&done, self.limit, is_last.then_some(last));
-        }
-        match done {
-            Ok(()) => feed.finish(ticket),
-            Err(error) => self.failed(ticket, record, error),
-        }
-    }
-
-    /// Handles a failed message. It goes back to the broker, or, in an orderly queue, is repeated
-    /// here until its attempts are used up.
-    fn failed(&self, ticket: Ticket, record: Record, error: String) {
-        let attempt = record.delivery_attempt();
-        let (queue, offset) = (record.queue(), ticket.offset);
-        tracing::warn!(%queue, offset, attempt, error, "a listener failed");
-        let is_local = self.reader.settings.local.is_some();
-        let waiting = Waiting::Again(Box::new(record));
-        if (self.orderly || is_local) && attempt < self.reader.max_attempts() {
-            return self.reader.feed.again(ticket, waiting.once_more(), self.pause);
-        }
-        if is_local {
-            // It must not go to the retry topic: the other members already have it.
-            tracing::error!(
-                offset = ticket.offset,
-                attempt,
-                "a message has failed too often and is left out"
-            );
-            return self.reader.feed.finish(ticket);
-        }
-        let dead_letter = self.orderly;
-        self.reader.send_back(Returned { ticket, waiting, dead_letter, error });
-    }
-
-    async fn call(&self, record: Record) -> Result<(), String> {
-        // The listener may also panic before it returns its future.
-        let calling = AssertUnwindSafe(async { (self.listener)(record).await }).catch_unwind();
-        let mut calling = pin!(calling);
-        // Most calls that never wait take less time than starting a timer.
-        let at_once = poll_fn(|context| Poll::Ready(calling.as_mut().poll(context))).await;
-        let called = match at_once {
-            Poll::Ready(called) => Ok(called),
-            Poll::Pending => tokio::time::timeout(self.limit, calling).await,
-        };
-        match called {
-            Ok(Ok(Ok(()))) => Ok(()),
-            Ok(Ok(Err(error))) => Err(error.to_string()),
-            Ok(Err(_panic)) => Err("the listener panicked".to_owned()),
-            Err(_) => Err(format!("the listener took longer than {:?}", self.limit)),
-        }
-    }
-}
-
-/// Gives out failed records again when their pause is over.
-async fn redeliver(reader: Arc<Reader>) {
-    loop {
-        match reader.feed.redeliver() {
-            Some(next) => tokio::select! {
-                () = tokio::time::sleep_until(next.into()) => {}
-                () = reader.feed.delayed.notified() => {}
-            },
-            None => reader.feed.delayed.notified().await,
-        }
-    }
+fn records_of(batch: &[Delivery]) -> Vec<Record> {
+    batch.iter().map(|delivery| delivery.record.clone()).collect()
 }
 
 impl PushConsumer {
+    #[cfg(feature = "blocking")]
+    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closing> {
+        Arc::clone(&self.inner.reader) as _
+    }
+
     /// The queues of its topics that it owns at the moment.
     pub fn queues(&self) -> Vec<Queue> {
         self.positions().into_iter().map(|(queue, _)| queue).collect()
@@ -466,7 +387,10 @@ impl PushConsumer {
     }
 
     /// Stops fetching, waits at most `limit` for running listener calls, commits, and leaves the
-    /// group.
+    /// group. An orderly listener is still called for message groups that are behind others. `Ok`
+    /// means that all calls have ended and are committed.
+    ///
+    /// A listener may close its own consumer. Its message is committed when its call has ended.
     pub async fn close(&self, limit: Duration) -> Result<()> {
         self.inner.reader.close(limit).await
     }

@@ -102,7 +102,7 @@ impl Reader {
     async fn try_return(&self, holding: &Holding, returned: &Returned) -> Result<bool> {
         let run = build_run(holding, returned)
             .map_err(|error| Error::invalid(SEND_BACK, error).on(holding.queue.to_string()))?;
-        let deadline = Instant::now() + self.asker.limit;
+        let deadline = Instant::now() + self.background_asker.limit;
         loop {
             let error = match self.return_once(holding, returned, &run).await {
                 Err(error) if error.is_retryable() && error.kind() != ErrorKind::Fenced => error,
@@ -124,7 +124,7 @@ impl Reader {
     ) -> Result<bool> {
         let BrokerShard { broker, shard, .. } = &holding.place;
         let key = Key::broker(broker, *shard, Purpose::Produce);
-        let connection = self.asker.pool.get(&key).await?;
+        let connection = self.background_asker.pool.get(&key).await?;
         self.meet(broker, &connection).await?;
         let request = Request::new(Opcode::RetryLater, SEND_BACK).shard(*shard);
         let args = RetryLaterArgs {
@@ -140,7 +140,7 @@ impl Reader {
             dead_letter: returned.dead_letter,
             ..RetryLaterArgs::default()
         };
-        let limit = self.asker.limit;
+        let limit = self.background_asker.limit;
         let answer = connection
             .call_with_run(request, limit, run, |fbb| RetryLater::create(fbb, &args))
             .await?;

@@ -30,12 +30,11 @@ impl Reader {
     /// Adjusts the positions in a broker's queues to the run of the broker on this connection.
     pub(super) async fn meet(&self, broker: &Arc<str>, connection: &Connection) -> Result<()> {
         let run = connection.instance();
-        if self.feed.is_met(broker, run) {
-            return Ok(());
-        }
-        let _one_at_a_time = self.meeting.lock().await;
-        while !self.feed.is_met(broker, run) {
-            let control = self.asker.control(broker).await?;
+        // Without a lock, which a task of a blocked application could hold against the heartbeats.
+        while let known = self.feed.run_of(broker)
+            && known != Some(run)
+        {
+            let control = self.background_asker.control(broker).await?;
             if control.instance() != run {
                 let text = "the broker is restarting";
                 return Err(Error::new(ErrorKind::Unreachable, "fetch", text).on(&**broker));
@@ -47,10 +46,12 @@ impl Reader {
             let mut ends = HashMap::new();
             for (shard, queues) in &by_shard {
                 for queues in queues.chunks(QUEUES_PER_REQUEST_MAX) {
-                    ends.extend(self.asker.ends_at_start(&control, *shard, queues).await?);
+                    ends.extend(
+                        self.background_asker.ends_at_start(&control, *shard, queues).await?,
+                    );
                 }
             }
-            let missed = self.feed.meet(broker, run, &ends);
+            let missed = self.feed.meet(broker, known, run, &ends);
             self.feed.on_missed.tell(missed);
         }
         Ok(())

@@ -10,17 +10,18 @@
 //! master: until the consumer has asked it where its queues began (see `runs`), they would look like
 //! messages that the new master has lost.
 
-use super::feed::{Plan, ShardKey};
+use super::feed::{HeldId, Holding, Plan, ShardKey};
 use super::fetch::send;
 use super::reader::Reader;
-use crate::connection::{Answer, Connection};
+use crate::connection::{Answer, Connection, Request};
 use crate::error::{Error, Result};
 use crate::pool::{Key, Purpose};
-use ringmq_schema::consume::FetchAnswer;
+use ringmq_schema::consume::{self as wire, FetchAnswer};
 use ringmq_schema::error::Status;
+use ringmq_schema::opcode::Opcode;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A master that does not answer is waited for this long before its slaves are asked.
 const HEAD_START: Duration = Duration::from_millis(300);
@@ -117,6 +118,54 @@ impl Reader {
                 Err(error) => asking.await.map(Found::Answer).ok_or(error),
             },
         }
+    }
+
+    /// Renews the leases of the queues that a slave still has under this member's generation. A slave
+    /// can be behind, so that is not enough for an orderly listener.
+    pub(super) async fn renew_at_slaves(self: Arc<Self>, broker: Arc<str>) {
+        let mut by_shard: HashMap<u16, Vec<(HeldId, Holding)>> = HashMap::new();
+        for (id, holding, revoked) in self.feed.held_of(&broker) {
+            if !revoked && holding.lease.is_some() && !self.feed.orderly {
+                by_shard.entry(holding.place.shard).or_default().push((id, holding));
+            }
+        }
+        let slaves = self.asker.pool.slaves_of(&broker);
+        if slaves.is_empty() && !by_shard.is_empty() {
+            self.asker.pool.not_found.notify_one();
+        }
+        let mut renewals = Vec::new();
+        for slave in slaves {
+            renewals.extend(by_shard.values().map(|queues| self.renew_at(slave, queues)));
+        }
+        let results = futures_util::future::join_all(renewals).await;
+        for error in results.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, %broker, "cannot renew leases at a slave");
+        }
+        tokio::time::sleep(WAIT).await;
+    }
+
+    async fn renew_at(&self, slave: u32, queues: &[(HeldId, Holding)]) -> Result<()> {
+        let Some((_, Holding { place, group_id, .. })) = queues.first() else { return Ok(()) };
+        let operation = "query offsets";
+        let key = Key::slave(&place.broker, slave, place.shard);
+        let connection = self.background_asker.pool.get(&key).await?;
+        let request = Request::new(Opcode::QueryOffsets, operation).shard(place.shard);
+        let refs = queues.iter().map(|(_, it)| wire::QueueRef::new(it.topic_id, it.queue.number()));
+        let refs: Vec<_> = refs.collect();
+        let renewed = self.settings.session_timeout.lease(Instant::now());
+        let asking = connection.call(request, self.background_asker.limit, |fbb| {
+            let queues = Some(fbb.create_vector(&refs));
+            let args = wire::QueryOffsetsArgs { group: *group_id, queues, read_to: None };
+            wire::QueryOffsets::create(fbb, &args)
+        });
+        let answer = asking.await?;
+        let table = answer.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
+        for ((id, holding), found) in queues.iter().zip(table.queues().into_iter().flatten()) {
+            if found.generation() == holding.generation {
+                self.feed.update_lease(*id, |_| renewed);
+            }
+        }
+        Ok(())
     }
 
     /// Asks any slave, because the master does not answer.

@@ -62,7 +62,8 @@ impl Reader {
             let broker = self.master_of(queue)?;
             has_begun = self.beginnings.begin_at(&broker, &queue.topic, *group_id).await?;
         }
-        let standing = self.asker.standing(place, *group_id, (*topic_id, queue.number())).await;
+        let standing =
+            self.background_asker.standing(place, *group_id, (*topic_id, queue.number())).await;
         let standing = standing.map_err(|error| error.on(queue.to_string()))?;
         if let Some(committed) = standing.committed {
             return Ok((committed, Some(committed)));
@@ -74,12 +75,16 @@ impl Reader {
             ConsumeFrom::Last => match self.began.get() {
                 Some(began) if *group_id == 0 => {
                     let since = clock::moment(began.checked_sub(LATE).unwrap_or(*began));
-                    self.asker.search_one(place, *topic_id, queue.number(), since).await?
+                    self.background_asker
+                        .search_one(place, *topic_id, queue.number(), since)
+                        .await?
                 }
                 _ => standing.max,
             },
             ConsumeFrom::Time(_) => {
-                self.asker.search_one(place, *topic_id, queue.number(), from.at_ms()).await?
+                self.background_asker
+                    .search_one(place, *topic_id, queue.number(), from.at_ms())
+                    .await?
             }
         };
         Ok((Position::new(start), None))
@@ -103,7 +108,8 @@ impl Reader {
     ) -> Result<Position> {
         let Holding { queue, place, topic_id, .. } = holding;
         if let Some(read_to) = local.find(queue, holding.life()) {
-            let standing = self.asker.standing(place, 0, (*topic_id, queue.number())).await?;
+            let standing =
+                self.background_asker.standing(place, 0, (*topic_id, queue.number())).await?;
             if read_to <= standing.max {
                 return Ok(Position::new(read_to));
             }
@@ -149,8 +155,8 @@ impl Reader {
         let requests = by_shard.iter().flat_map(|(shard, queues)| {
             queues.chunks(QUEUES_PER_REQUEST_MAX).map(|queues| (*shard, queues))
         });
-        let searching =
-            requests.map(|(shard, queues)| self.asker.search(&master.broker, shard, queues));
+        let searching = requests
+            .map(|(shard, queues)| self.background_asker.search(&master.broker, shard, queues));
         let found = futures_util::future::try_join_all(searching).await?;
         let start = |found: FoundOffset| {
             let queue = route.queue_at(broker, found.queue()).ok_or_else(|| {

@@ -11,12 +11,15 @@ use crate::retry::RetryDeadline;
 use crate::types::{MessageId, ReplyAddress, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::RecordBuilder;
+use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::reply as wire;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 const REPLY: &str = "reply";
+/// The text by which a push consumer recognises this error in a listener's.
+pub(crate) const REQUESTER_GONE: &str = "no requester is waiting for replies: it has disconnected";
 
 /// What a consumer replied to a request.
 #[derive(Debug, Clone)]
@@ -75,6 +78,7 @@ impl Record {
     ///
     /// An error of kind [`NotFound`](crate::ErrorKind::NotFound) says that the producer has gone. A reply that comes after the producer
     /// has given up, or is not the first, is dropped without an error.
+    /// If a listener fails with the text of that error, the request is not retried.
     ///
     /// ```no_run
     /// # async fn example(client: ringmq::Client) -> ringmq::Result<()> {
@@ -142,6 +146,10 @@ async fn send(asker: &Asker, key: &Key, inbox: &str, run: &Bytes) -> Result<()> 
         };
         let error = match tokio::time::timeout(limit, sent).await {
             Ok(Ok(_)) => return Ok(()),
+            Ok(Err(mut error)) if error.status() == Some(Status::NotFound) => {
+                error.say(REQUESTER_GONE);
+                error.on(inbox)
+            }
             Ok(Err(error)) => error,
             Err(_) => retry.over(REPLY, &key.broker),
         };

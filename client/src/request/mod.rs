@@ -11,6 +11,7 @@ mod answer;
 mod inbox;
 pub(crate) mod slot;
 
+pub(crate) use answer::REQUESTER_GONE;
 pub use answer::Reply;
 
 use crate::client::Client;

@@ -12,4 +12,5 @@ mod lookups;
 mod pop;
 mod priority;
 pub(crate) mod rate_limits;
+mod responders;
 mod retry;

@@ -174,3 +174,24 @@ fn a_consumer_that_is_far_behind_reads_from_the_slave() {
     });
     end_with_equal_logs(set);
 }
+
+#[test]
+fn a_slave_renews_the_lease_while_its_master_is_offline() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut set = replica_set(folder.path(), "sync_master");
+    Runtime::new().block_on(async {
+        let client = set.connect().await;
+        client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
+        in_sync(&client).await;
+        send(&client, 0..100).await;
+        let mut consumer = member(&client).await;
+        let mut found = BTreeSet::new();
+        read(&mut consumer, &mut found, 1).await;
+        send(&client, 100..101).await;
+        in_sync(&client).await;
+        set.kill(0);
+        // Longer than the master's lease lasts without a connection.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        read(&mut consumer, &mut found, 100).await;
+    });
+}

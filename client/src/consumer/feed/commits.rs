@@ -1,8 +1,10 @@
 //! The positions of a feed, and which of them are committed.
 
-use super::{Feed, HeldId, Holding};
-use crate::consumer::held::Position;
+use super::{Feed, HeldId, Holding, State};
+use crate::consumer::held::{Held, Position};
+use crate::error::{Error, ErrorKind, Result};
 use crate::types::Queue;
+use std::sync::Arc;
 
 /// A position to commit.
 #[derive(Debug, Clone)]
@@ -14,13 +16,67 @@ pub(in crate::consumer) struct Commit {
     pub(in crate::consumer) at: Position,
 }
 
+/// A queue that the member lost before it had committed what it delivered.
+pub(super) struct LostQueue {
+    delivered_to: u64,
+    was_draining: bool,
+}
+
+impl State {
+    /// Remembers what the application must learn about a queue that is no longer held.
+    pub(super) fn note_loss(&mut self, held: &Held) {
+        let Holding { queue, lease: Some(_), .. } = &held.holding else { return };
+        if held.delivered_to > held.committed_to {
+            let lost = LostQueue { delivered_to: held.delivered_to, was_draining: self.stopped };
+            self.lost.insert(Arc::clone(queue), lost);
+        } else if held.position().offset.max(held.delivered_to) < held.committed_to {
+            self.lost_replays.push(Arc::clone(queue));
+        }
+    }
+}
+
+fn check_none_lost<'a>(lost: impl Iterator<Item = &'a Arc<Queue>>) -> Result<()> {
+    let queues: Vec<String> = lost.map(ToString::to_string).collect();
+    if queues.is_empty() {
+        return Ok(());
+    }
+    let text = "the queue was revoked, and its next owner gets the uncommitted records again";
+    Err(Error::new(ErrorKind::Fenced, "commit", text).on(queues.join(", ")))
+}
+
 impl Feed {
+    /// Returns an error for each queue that was lost during a replay, once.
+    pub(in crate::consumer) fn take_lost_replay(&self) -> Option<Error> {
+        let queue = self.lock().lost_replays.pop()?;
+        let text = "the queue was revoked during a replay, and continues at its committed offset";
+        Some(Error::new(ErrorKind::Fenced, "poll", text).on(queue.to_string()))
+    }
+
+    /// Fails if queues with uncommitted records were lost since the last call.
+    pub(in crate::consumer) fn take_lost(&self) -> Result<()> {
+        check_none_lost(std::mem::take(&mut self.lock().lost).keys())
+    }
+
+    /// Fails if queues with uncommitted records were lost since the consumer began to close.
+    pub(in crate::consumer) fn check_lost_while_draining(&self) -> Result<()> {
+        check_none_lost(self.lock().lost.iter().filter(|it| it.1.was_draining).map(|it| it.0))
+    }
+
     /// Returns the held queues that are not revoked, with their positions, sorted.
     pub(in crate::consumer) fn positions(&self) -> Vec<(Queue, u64)> {
+        self.offsets(|held| held.position().offset)
+    }
+
+    /// The same with the next offsets to deliver.
+    pub(in crate::consumer) fn next_offsets(&self) -> Vec<(Queue, u64)> {
+        self.offsets(|held| held.position().offset.max(held.delivered_to))
+    }
+
+    fn offsets(&self, offset: fn(&Held) -> u64) -> Vec<(Queue, u64)> {
         let state = self.lock();
         let held = state.held.values().filter(|held| !held.revoked);
         let mut all: Vec<_> =
-            held.map(|held| ((*held.holding.queue).clone(), held.position().offset)).collect();
+            held.map(|held| ((*held.holding.queue).clone(), offset(held))).collect();
         all.sort();
         all
     }
@@ -51,11 +107,18 @@ impl Feed {
             .collect()
     }
 
-    pub(in crate::consumer) fn committed(&self, id: HeldId, at: Position) {
-        if let Some(held) = self.lock().held.get_mut(&id) {
-            held.committed = Some(at);
+    pub(in crate::consumer) fn committed(&self, commit: &Commit) {
+        let Commit { id, at, holding: Holding { queue, .. }, .. } = commit;
+        let mut state = self.lock();
+        if let Some(held) = state.held.get_mut(id) {
+            held.committed = Some(*at);
+            held.committed_to = held.committed_to.max(at.offset);
         }
+        if state.lost.get(queue).is_some_and(|lost| lost.delivered_to <= at.offset) {
+            state.lost.remove(queue);
+        }
+        drop(state);
         // A revoked queue may wait for this.
-        self.ended.notify_waiters();
+        self.changed.notify_waiters();
     }
 }

@@ -3,8 +3,9 @@
 
 use super::{Feed, HeldId, State};
 use crate::consumer::held::{Held, Next, Taken, Ticket, Waiting};
-use crate::consumer::lanes::Lane;
+use crate::consumer::lanes::{Buffered, Lane};
 use crate::consumer::missed::{Missed, MissedCause};
+use ringmq_schema::names::RETRY_PREFIX;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard};
@@ -12,61 +13,100 @@ use std::time::{Duration, Instant};
 
 /// A failed record that waits for its next attempt.
 pub(super) struct Delayed {
-    due: Instant,
+    pub(super) due: Instant,
     sequence: u64,
     pub(super) id: HeldId,
     lane: Lane,
-    waiting: Waiting,
+    pub(super) record: Buffered,
 }
 
 impl State {
     /// Takes the next record out of its queue, from each queue in turn.
-    fn next(&mut self) -> Option<Next> {
-        if self.stopped {
-            return None;
-        }
+    fn next(&mut self, now: Instant) -> Option<Next> {
         loop {
             let id = self.ready.pop_front()?;
             let Some(held) = self.held.get_mut(&id) else { continue };
             held.listed = false;
-            if !held.can_give() {
+            // promise: one-owner
+            if !held.can_give() || held.holding.lease.is_some_and(|lease| !lease.is_valid(now)) {
                 continue;
             }
-            let Some((lane, waiting)) = held.waiting.take() else { continue };
-            held.in_process += 1;
+            let Some((lane, record)) = held.waiting.take() else {
+                // The records may have joined a stuck message group, which frees their space.
+                held.fetcher.notify_one();
+                continue;
+            };
             if held.can_give() {
                 held.listed = true;
                 self.ready.push_back(id);
             }
-            return Some(Next {
-                id,
-                lane,
-                waiting,
-                queue: Arc::clone(&held.holding.queue),
-                shard: held.holding.place.shard,
-                filter: Some(&held.holding.filter).filter(|filter| !filter.is_all()).cloned(),
-                resumed: held.resumed,
-            });
+            return Some(held.deliver(id, lane, record));
         }
+    }
+
+    /// Adds the records that may share a call with `first`. A retry is delivered alone, so that one
+    /// bad message does not use up the attempts of others.
+    fn batch(&mut self, first: Next, records_max: usize, bytes_max: usize) -> Vec<Next> {
+        let Ticket { id, offset, bytes, lane } = first.ticket;
+        let is_retry = matches!(first.waiting, Waiting::Again(_))
+            || first.queue.topic.starts_with(RETRY_PREFIX)
+            || (first.resumed.offset == offset && first.resumed.attempts > 0);
+        let held = self.held.get_mut(&id).expect("a record was just taken from it");
+        let mut bytes = bytes as usize;
+        let mut lanes = vec![lane];
+        let mut batch = vec![first];
+        while !is_retry
+            && batch.len() < records_max
+            && bytes < bytes_max
+            && let Some((lane, record)) = held.waiting.take_more(&lanes)
+        {
+            bytes += record.bytes as usize;
+            lanes.push(lane);
+            batch.push(held.deliver(id, lane, record));
+        }
+        batch.sort_unstable_by_key(|next| next.ticket.offset);
+        batch
     }
 }
 
 impl Feed {
     /// Returns the next record, from each queue in turn.
-    pub(in crate::consumer) fn take(&self) -> Option<Taken> {
+    pub(in crate::consumer) fn take(&self, now: Instant) -> Option<Taken> {
         let mut state = self.lock();
-        let next = state.next()?;
+        let next = state.next(now)?;
         self.leave_rest(state);
         Some(next.open())
     }
 
-    /// Returns at most `most` of the next records, from each queue in turn.
-    pub(in crate::consumer) fn take_some(
+    /// Returns the next records of one queue. The last one may exceed `bytes_max`.
+    pub(in crate::consumer) fn take_batch(
         &self,
-        most: usize,
+        now: Instant,
+        records_max: usize,
+        bytes_max: usize,
     ) -> impl ExactSizeIterator<Item = Taken> {
         let mut state = self.lock();
-        let some: Vec<Next> = std::iter::from_fn(|| state.next()).take(most).collect();
+        let batch = state.next(now).map(|first| state.batch(first, records_max, bytes_max));
+        self.leave_rest(state);
+        batch.unwrap_or_default().into_iter().map(Next::open)
+    }
+
+    /// Returns the next records, from each queue in turn, until `bytes_left` is used up.
+    pub(in crate::consumer) fn take_some(
+        &self,
+        records_max: usize,
+        bytes_left: &mut usize,
+    ) -> impl ExactSizeIterator<Item = Taken> + use<> {
+        let now = Instant::now();
+        let mut state = self.lock();
+        let mut some = Vec::new();
+        while some.len() < records_max
+            && *bytes_left > 0
+            && let Some(next) = state.next(now)
+        {
+            *bytes_left = bytes_left.saturating_sub(next.ticket.bytes as usize);
+            some.push(next);
+        }
         self.leave_rest(state);
         some.into_iter().map(Next::open)
     }
@@ -92,28 +132,48 @@ impl Feed {
         for ticket in tickets {
             wake |= self.finish_one(&mut state, ticket);
         }
+        if state.awaits_budget && self.limits.admits(0, state.usage()) {
+            state.awaits_budget = false;
+            state.held.values().for_each(|held| held.fetcher.notify_one());
+        }
         drop(state);
         if wake {
-            self.ended.notify_waiters();
+            self.changed.notify_waiters();
         }
     }
 
     /// Returns whether somebody may wait for the end of this call.
     fn finish_one(&self, state: &mut State, ticket: Ticket) -> bool {
         let Ticket { id, offset, bytes, lane } = ticket;
-        let State { held, ready, stopped, .. } = state;
-        let Some(held) = held.get_mut(&id) else {
+        let Some(held) = state.held.get_mut(&id) else {
             self.end_earlier(state, id);
             return false;
         };
         held.in_process -= 1;
         held.waiting.end(lane);
-        held.finish(offset, bytes);
-        if held.asked.is_none() && held.wants_more(self.room) {
+        let had_space = held.has_space(&self.limits);
+        state.bytes -= held.finish(offset, bytes);
+        self.list(id, held, &mut state.ready);
+        let is_draining = held.drain_to.is_some();
+        if held.may_fetch() && held.has_space(&self.limits) {
+            if !had_space {
+                held.fetcher.notify_one();
+            } else if held.exceeds_budget {
+                self.recheck_budget(state, id);
+            }
+        }
+        is_draining
+    }
+
+    /// Wakes the fetch loop of a queue if the budget no longer holds it back.
+    fn recheck_budget(&self, state: &mut State, id: HeldId) {
+        let usage = state.usage();
+        if let Some(held) = state.held.get_mut(&id)
+            && (held.bytes == 0 || self.limits.admits(held.bytes, usage))
+        {
+            held.exceeds_budget = false;
             held.fetcher.notify_one();
         }
-        self.list(id, held, ready);
-        held.in_process == 0 && (*stopped || held.revoked)
     }
 
     /// Reports a record that cannot be read, and that no consumer gets.
@@ -128,34 +188,31 @@ impl Feed {
     pub(in crate::consumer) fn abandon(&self, ticket: Ticket) {
         let mut state = self.lock();
         match state.held.get_mut(&ticket.id) {
-            Some(held) => {
-                held.in_process -= 1;
-                held.waiting.end(ticket.lane);
-            }
+            Some(held) => held.in_process -= 1,
             None => self.end_earlier(&mut state, ticket.id),
         }
         drop(state);
-        self.ended.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// Gives out a record again after a pause. In an orderly queue, its lane waits for it.
     pub(in crate::consumer) fn again(&self, ticket: Ticket, waiting: Waiting, pause: Duration) {
-        let Ticket { id, lane, offset, .. } = ticket;
+        let Ticket { id, lane, offset, bytes } = ticket;
         let mut guard = self.lock();
         let state = &mut *guard;
         let Some(held) = state.held.get_mut(&id) else { return self.end_earlier(state, id) };
         held.fail(offset, &waiting);
-        let keep = !held.revoked && !state.stopped;
         held.in_process -= 1;
-        if keep {
+        if held.will_deliver(offset) {
             state.ids += 1;
-            let (due, sequence) = (Instant::now() + pause, state.ids);
-            state.delayed.push(Reverse(Delayed { due, sequence, id, lane, waiting }));
+            let due = crate::deadline::after(pause);
+            let record = Buffered::new(offset, bytes, waiting);
+            state.delayed.push(Reverse(Delayed { due, sequence: state.ids, id, lane, record }));
             self.relist(state, id);
         }
         drop(guard);
         self.delayed.notify_one();
-        self.ended.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// Makes failed records ready that are due. Returns when the next one is.
@@ -169,11 +226,11 @@ impl Feed {
                 next = Some(first.due);
                 break;
             }
-            let Some(Reverse(Delayed { id, lane, waiting, .. })) = state.delayed.pop() else {
+            let Some(Reverse(Delayed { id, lane, record, .. })) = state.delayed.pop() else {
                 break;
             };
             let Some(held) = state.held.get_mut(&id) else { continue };
-            held.waiting.again(lane, waiting);
+            held.waiting.again(lane, record);
             self.relist(state, id);
         }
         let more = !state.ready.is_empty();
@@ -181,15 +238,11 @@ impl Feed {
         if more {
             self.ready.notify_one();
         }
+        self.changed.notify_waiters();
         next
     }
 
-    /// Drops the failed records that wait for their next attempt.
-    pub(in crate::consumer) fn drop_delayed(&self) {
-        self.lock().delayed.clear();
-    }
-
-    fn relist(&self, state: &mut State, id: HeldId) {
+    pub(super) fn relist(&self, state: &mut State, id: HeldId) {
         let State { held, ready, .. } = state;
         if let Some(held) = held.get_mut(&id) {
             self.list(id, held, ready);
@@ -207,9 +260,9 @@ impl Feed {
     /// now give out records.
     fn end_earlier(&self, state: &mut State, id: HeldId) {
         let State { held, ready, running, .. } = state;
-        let Some((queue, calls)) = running.get_mut(&id) else { return };
+        let Some((holding, calls)) = running.get_mut(&id) else { return };
         *calls -= 1;
-        let queue = Arc::clone(queue);
+        let queue = Arc::clone(&holding.queue);
         if *calls == 0 {
             running.remove(&id);
         }
@@ -218,18 +271,7 @@ impl Feed {
             held.earlier_calls = held.earlier_calls.saturating_sub(1);
             self.list(*id, held, ready);
         }
-        self.ended.notify_waiters();
-    }
-
-    /// Whether no listener has a record of this queue.
-    pub(in crate::consumer) fn is_idle(&self, id: HeldId) -> bool {
-        self.lock().held.get(&id).is_none_or(|held| held.in_process == 0)
-    }
-
-    /// Whether no listener has a record.
-    pub(in crate::consumer) fn is_all_idle(&self) -> bool {
-        let state = self.lock();
-        state.running.is_empty() && state.held.values().all(|held| held.in_process == 0)
+        self.changed.notify_waiters();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{Feed, HeldId, State};
 use crate::connection::Answer;
+use crate::consumer::budget::decoded_bytes;
 use crate::consumer::held::{Held, is_intact};
 use crate::error::{Error, Result};
 use crate::filter::Filter;
@@ -10,7 +11,11 @@ use ringmq_schema::error::Status;
 use ringmq_schema::record as wire;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// How often a full queue is checked for what no consumed record announces: stuck message groups,
+/// and budget that other queues have released.
+const RECHECK: Duration = Duration::from_millis(250);
 
 /// A queue in a fetch.
 #[derive(Debug, Clone)]
@@ -49,7 +54,8 @@ impl Feed {
         }
         state.ids += 1;
         let token = state.ids;
-        let State { held, by_shard, .. } = &mut *state;
+        let usage = state.usage();
+        let State { held, by_shard, awaits_budget, .. } = &mut *state;
         let ids = by_shard.get(&(Arc::clone(broker), shard)).map_or(&[][..], Vec::as_slice);
         let (mut asks, mut max_records, mut later) = (Vec::new(), 0, None::<Instant>);
         let mut checked = false;
@@ -61,13 +67,26 @@ impl Feed {
                 later = Some(later.map_or(until, |later| later.min(until)));
                 continue;
             }
-            if !held.wants_more(self.room) {
+            if !held.may_fetch() {
+                continue;
+            }
+            if self.orderly && !held.has_space(&self.limits) {
+                held.waiting.check_progress(now);
+            }
+            let has_space = held.has_space(&self.limits);
+            held.exceeds_budget = has_space && !self.limits.admits(held.bytes, usage);
+            if !has_space || held.exceeds_budget {
+                *awaits_budget |= held.bytes == 0;
+                if self.orderly || held.exceeds_budget {
+                    later = Some(later.map_or(now + RECHECK, |later| later.min(now + RECHECK)));
+                }
                 continue;
             }
             held.blocked_until = None;
             held.asked = Some(token);
             checked |= held.checked;
-            max_records += self.room.records - held.records;
+            max_records =
+                (self.limits.queue_records - held.flowing_records()).saturating_add(max_records);
             asks.push(Ask {
                 id: *id,
                 topic_id: held.holding.topic_id,
@@ -127,7 +146,7 @@ impl Feed {
         let (mut at, mut added, mut is_sound) = (0, false, true);
         // The records of a queue lie together, so it is looked up once for all of them.
         let mut last: Option<((u32, u32), Option<&mut Held>)> = None;
-        let State { held, ready, .. } = &mut *state;
+        let State { held, ready, bytes, .. } = &mut *state;
         let payloads = table.verify_payloads();
         while at < run.len() {
             let read = wire::read_one(&run, at).ok();
@@ -146,7 +165,8 @@ impl Feed {
                     last = Some((key, of.filter(|held| held.asked == Some(plan.token))));
                 }
                 if let Some((_, Some(held))) = &mut last {
-                    held.add(header.offset.get(), run.slice(at..end));
+                    *bytes +=
+                        held.add(header.offset.get(), decoded_bytes(&found), run.slice(at..end));
                     added = true;
                     if held.can_give() && !std::mem::replace(&mut held.listed, true) {
                         ready.push_back(asks[&key]);

@@ -1,10 +1,12 @@
 //! The queues that a consumer holds, their fetched records, and how far each is consumed.
 //!
 //! This file begins and ends holdings. Fetch loops add records (`fetches`), listeners and polls take
-//! them (`deliveries`), and `commits` tracks the positions. One lock guards all, and is held briefly.
+//! them (`deliveries`), `commits` tracks the positions, and `ownership` the leases. One lock guards
+//! all, and is held briefly.
 //!
 //! Invariants:
-//! - `unfinished` has, in order, every offset that was fetched and is not consumed, and the
+//! - a queue whose lease has expired delivers nothing until the lease is renewed;
+//! - `unfinished` has, in order, every offset that was fetched and is not consumed, and some
 //!   consumed offsets after the first of them. So a queue's position is its first entry, or the
 //!   next offset to fetch if it is empty;
 //! - a queue is in at most one fetch at a time (`asked`), and an answer counts only for queues that
@@ -20,14 +22,17 @@
 mod commits;
 mod deliveries;
 mod fetches;
+mod ownership;
 #[cfg(test)]
 mod tests;
 
 pub(super) use commits::Commit;
 pub(super) use fetches::Plan;
 
+use super::budget::{BufferLimits, BufferUsage};
 use super::held::{Held, Position};
 use super::lanes::Lanes;
+use super::lease::Lease;
 use super::missed::{Missed, MissedCause, OnMissed};
 use super::runs::ReadTo;
 use crate::error::Error;
@@ -37,6 +42,7 @@ use deliveries::Delayed;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 use tokio::sync::Notify;
 
 /// Identity of one holding of a queue.
@@ -63,6 +69,8 @@ pub(super) struct Holding {
     /// Generation of the assignment; 0: the user named the queue.
     pub(super) generation: u32,
     pub(super) filter: Arc<Filter>,
+    /// `None` if no group assigned the queue.
+    pub(super) lease: Option<Lease>,
 }
 
 impl Holding {
@@ -70,13 +78,6 @@ impl Holding {
     pub(super) fn life(&self) -> u32 {
         self.queue.life(self.topic_id)
     }
-}
-
-/// Limits for the records of one queue that wait in the client.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
-    pub(super) records: usize,
-    pub(super) bytes: usize,
 }
 
 #[derive(Default)]
@@ -89,12 +90,20 @@ struct State {
     delayed: BinaryHeap<Reverse<Delayed>>,
     /// Queues that were dropped during listener calls, and the number of these calls that still
     /// run.
-    running: HashMap<HeldId, (Arc<Queue>, usize)>,
+    running: BTreeMap<HeldId, (Holding, usize)>,
+    /// Queues that were dropped with delivered records that are not committed.
+    lost: BTreeMap<Arc<Queue>, commits::LostQueue>,
+    /// The sum of the bytes of the held queues.
+    bytes: usize,
+    /// An empty queue waits for space in the budget.
+    awaits_budget: bool,
     /// Queues that the user paused, held or not.
     paused: HashSet<Queue>,
     ids: u64,
     /// For each broker, the run in which the positions in its queues are valid; see `runs`.
     runs: HashMap<Arc<str>, u64>,
+    /// Queues that were dropped before their committed offset, to which a seek had led.
+    lost_replays: Vec<Arc<Queue>>,
     /// Why a broker permanently refuses a fetch: a filter with too many tags, for example. The next
     /// poll returns it.
     refused: Option<Error>,
@@ -102,6 +111,14 @@ struct State {
 }
 
 impl State {
+    fn usage(&self) -> BufferUsage {
+        BufferUsage {
+            bytes: self.bytes,
+            queue_count: self.held.len(),
+            is_starved: self.ready.is_empty(),
+        }
+    }
+
     fn take_in(
         &mut self,
         orderly: bool,
@@ -115,7 +132,7 @@ impl State {
         let shard = (Arc::clone(&holding.place.broker), holding.place.shard);
         self.by_shard.entry(shard).or_default().push(id);
         fetcher.notify_one();
-        let earlier = self.running.values().filter(|(queue, _)| *queue == holding.queue);
+        let earlier = self.running.values().filter(|(earlier, _)| earlier.queue == holding.queue);
         let earlier_calls = if orderly { earlier.map(|(_, calls)| calls).sum() } else { 0 };
         let paused = self.paused.contains(&*holding.queue);
         let held = Held {
@@ -131,8 +148,13 @@ impl State {
             in_process: 0,
             earlier_calls,
             committed,
+            committed_to: start.offset,
+            delivered_to: start.offset,
+            overtaken_to: 0,
+            drain_to: None,
             listed: false,
             revoked: false,
+            exceeds_budget: false,
             paused,
             blocked_until: None,
             checked: false,
@@ -146,13 +168,14 @@ impl State {
     /// Stops holding a queue. Listener calls for it may still run.
     fn let_go(&mut self, id: HeldId) -> Option<Held> {
         let held = self.held.remove(&id)?;
+        self.bytes -= held.bytes;
         let shard = (Arc::clone(&held.holding.place.broker), held.holding.place.shard);
         if let Some(ids) = self.by_shard.get_mut(&shard) {
             ids.retain(|other| *other != id);
         }
         self.delayed.retain(|delayed| delayed.0.id != id);
         if held.in_process > 0 {
-            self.running.insert(id, (Arc::clone(&held.holding.queue), held.in_process));
+            self.running.insert(id, (held.holding.clone(), held.in_process));
         }
         Some(held)
     }
@@ -161,37 +184,51 @@ impl State {
 /// The buffer between the fetch loops of a consumer and its listeners or polls.
 pub(super) struct Feed {
     state: Mutex<State>,
-    room: Room,
+    pub(super) limits: BufferLimits,
     /// Records of a queue are given out one at a time, or one for each message group.
-    orderly: bool,
+    pub(super) orderly: bool,
     /// Called with the state unlocked.
     pub(super) on_missed: OnMissed,
     /// Notified when records can be taken. A taker that leaves some wakes the next one.
     pub(super) ready: Notify,
     /// Notified when a failed record must wait for its next attempt.
     pub(super) delayed: Notify,
-    /// Notified when a listener call or a holding ended: a queue may be idle now.
-    pub(super) ended: Notify,
+    /// Notified when a holding begins or ends, after a commit, and when a draining queue advances.
+    changed: Notify,
     /// A fetch was refused for a queue that may have moved.
     pub(super) refused_as_closed: Notify,
 }
 
 impl Feed {
-    pub(super) fn new(room: Room, orderly: bool, on_missed: OnMissed) -> Feed {
+    pub(super) fn new(limits: BufferLimits, orderly: bool, on_missed: OnMissed) -> Feed {
         Feed {
             state: Mutex::default(),
-            room,
+            limits,
             orderly,
             on_missed,
             ready: Notify::new(),
             delayed: Notify::new(),
-            ended: Notify::new(),
+            changed: Notify::new(),
             refused_as_closed: Notify::new(),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no panic happens with the state locked")
+    }
+
+    /// Waits until a condition on holdings, commits or draining holds. Returns `false` at `until`.
+    pub(super) async fn wait_until(&self, until: Instant, holds: impl Fn() -> bool) -> bool {
+        loop {
+            let changed = self.changed.notified();
+            if holds() {
+                return true;
+            }
+            if Instant::now() >= until {
+                return false;
+            }
+            let _ = tokio::time::timeout_at(until.into(), changed).await;
+        }
     }
 
     /// Starts holding a queue at `start`, which is valid in this run of the broker. Returns `false`
@@ -208,13 +245,14 @@ impl Feed {
         let is_met = state.runs.get(&holding.place.broker) == Some(&run);
         if is_met && !state.stopped {
             state.take_in(self.orderly, holding, start, committed, fetcher);
+            self.changed.notify_waiters();
         }
         is_met || state.stopped
     }
 
-    /// Whether the positions in a broker's queues are valid in this run of it.
-    pub(super) fn is_met(&self, broker: &str, run: u64) -> bool {
-        self.lock().runs.get(broker) == Some(&run)
+    /// The run of a broker in which the positions in its queues are valid.
+    pub(super) fn run_of(&self, broker: &str) -> Option<u64> {
+        self.lock().runs.get(broker).copied()
     }
 
     /// Returns how far each queue of a broker was read.
@@ -231,17 +269,20 @@ impl Feed {
 
     /// Starts a new run of a broker. `ends` says where its queues ended at its start. Returns the
     /// messages that were read and that the broker has lost. Does nothing if `ends` lacks a queue,
-    /// which was taken over meanwhile.
+    /// which was taken over meanwhile, or if another task has replaced the run `known`.
     pub(super) fn meet(
         &self,
         broker: &Arc<str>,
+        known: Option<u64>,
         run: u64,
         ends: &HashMap<HeldId, u64>,
     ) -> Vec<Missed> {
         let mut guard = self.lock();
         let state = &mut *guard;
         let of = |held: &Held| held.holding.place.broker == *broker;
-        if state.held.iter().any(|(id, held)| of(held) && !ends.contains_key(id)) {
+        if state.runs.get(broker).copied() != known
+            || state.held.iter().any(|(id, held)| of(held) && !ends.contains_key(id))
+        {
             return Vec::new();
         }
         state.runs.insert(Arc::clone(broker), run);
@@ -261,7 +302,7 @@ impl Feed {
             }
         }
         drop(guard);
-        self.ended.notify_waiters();
+        self.changed.notify_waiters();
         missed
     }
 
@@ -307,33 +348,16 @@ impl Feed {
             (holding, fetcher, None, None);
     }
 
-    /// Stops fetching from a queue and giving out its records.
-    pub(super) fn revoke(&self, id: HeldId) {
-        let mut guard = self.lock();
-        let state = &mut *guard;
-        let Some(held) = state.held.get_mut(&id) else { return };
-        held.revoked = true;
-        // Records on their way would move the position, although no listener gets them any more.
-        held.asked = None;
-        held.waiting.clear();
-        state.delayed.retain(|delayed| delayed.0.id != id);
-    }
-
     /// Drops a queue at once, with its records.
     pub(super) fn drop_held(&self, id: HeldId) {
-        let held = self.lock().let_go(id);
-        let Some(mut held) = held else { return };
-        self.on_missed.tell(held.take_damaged());
-        self.ended.notify_waiters();
-    }
-
-    /// Stops giving out records.
-    pub(super) fn stop(&self) {
         let mut state = self.lock();
-        state.stopped = true;
-        let missed: Vec<_> = state.held.values_mut().filter_map(Held::take_damaged).collect();
+        let Some(mut held) = state.let_go(id) else { return };
+        state.note_loss(&held);
         drop(state);
-        self.on_missed.tell(missed);
+        self.on_missed.tell(held.take_damaged());
+        self.changed.notify_waiters();
+        // A poll may have to report the loss.
+        self.ready.notify_one();
     }
 
     /// Pauses or resumes a queue, also one that is not held at the moment.
@@ -357,8 +381,12 @@ impl Feed {
 
     /// Moves to another offset, and drops the fetched records.
     pub(super) fn seek(&self, id: HeldId, offset: u64) {
-        if let Some(held) = self.lock().held.get_mut(&id) {
-            held.waiting.clear();
+        let state = &mut *self.lock();
+        if let Some(held) = state.held.get_mut(&id) {
+            state.bytes -= held.bytes;
+            held.delivered_to = offset;
+            held.overtaken_to = 0;
+            held.waiting = Lanes::new(self.orderly);
             held.unfinished.clear();
             held.failed.clear();
             held.resumed = Position::new(offset);

@@ -1,7 +1,8 @@
 //! Tests of the feed with answers and calls that come late.
 
-use super::{BrokerShard, Feed, Holding, Room};
+use super::{BrokerShard, Feed, Holding};
 use crate::connection::Answer;
+use crate::consumer::budget::BufferLimits;
 use crate::consumer::held::{Position, Taken, Waiting};
 use crate::consumer::missed::OnMissed;
 use crate::filter::Filter;
@@ -15,7 +16,7 @@ use ringmq_schema::record::{Kind, RecordHeader};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 const TOPIC: u32 = 7;
@@ -29,6 +30,7 @@ fn holding() -> Holding {
         group_id: 1,
         generation: 1,
         filter: Arc::new(Filter::all()),
+        lease: None,
     }
 }
 
@@ -65,8 +67,9 @@ fn first_record() -> Record {
 }
 
 fn feed(orderly: bool) -> Feed {
-    let feed = Feed::new(Room { records: 100, bytes: 1 << 20 }, orderly, OnMissed::default());
-    feed.meet(&holding().place.broker, 0, &HashMap::new());
+    let limits = BufferLimits { queue_records: 100, queue_bytes: 1 << 20, budget_bytes: 1 << 20 };
+    let feed = Feed::new(limits, orderly, OnMissed::default());
+    feed.meet(&holding().place.broker, None, 0, &HashMap::new());
     let start = Position::new(0);
     feed.hold(holding(), 0, start, Some(start), Arc::new(Notify::new()));
     feed
@@ -80,7 +83,7 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
         let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
         feed.answered(&plan, &answer(0..3)).expect("a good answer");
         let taken: Vec<_> = std::iter::from_fn(|| {
-            let taken = feed.take()?;
+            let taken = feed.take(Instant::now())?;
             feed.finish(taken.ticket);
             Some(taken.ticket.id)
         })
@@ -91,7 +94,7 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
 
         feed.revoke(id);
         feed.answered(&plan, &answer(3..6)).expect("a good answer");
-        assert!(feed.take().is_none(), "a revoked queue gives nothing out");
+        assert!(feed.take(Instant::now()).is_none(), "a revoked queue gives nothing out");
         let commits = feed.to_commit(Some(id));
         // promise: at-least-once. No listener had more than the first three.
         assert_eq!(commits.iter().map(|commit| commit.at.offset).collect::<Vec<_>>(), [3]);
@@ -113,7 +116,7 @@ fn after_a_fetch_that_broke_off_the_broker_checks_the_records() {
     assert!(!next.checked, "files are sent again");
     feed.answered(&next, &answer_with(3..3, Status::ReadFailed)).expect("a good answer");
     let until = feed.plan(&broker, 0).err().flatten().expect("the queue waits a moment");
-    assert!(until > std::time::Instant::now());
+    assert!(until > Instant::now());
 }
 
 #[test]
@@ -123,13 +126,13 @@ fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
     let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
     feed.answered(&plan, &answer(0..2)).expect("a good answer");
     assert!(feed.to_commit(None).is_empty(), "nothing was consumed");
-    let taken = feed.take().expect("the first");
+    let taken = feed.take(Instant::now()).expect("the first");
     let message = first_record().on_attempt(4);
     feed.again(taken.ticket, Waiting::Again(Box::new(message)), Duration::from_secs(60));
     let commits = feed.to_commit(None);
     let [commit] = &commits[..] else { panic!("{} commits", commits.len()) };
     assert_eq!(commit.at, Position { offset: 0, attempts: 3 });
-    feed.committed(commit.id, commit.at);
+    feed.committed(commit);
     assert!(feed.to_commit(None).is_empty());
     feed.revoke(commit.id);
     feed.drop_held(commit.id);
@@ -151,17 +154,17 @@ fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() 
         feed.answered(&plan, &answer(0..2)).expect("a good answer");
     };
     fill();
-    let first = feed.take().expect("the first");
+    let first = feed.take(Instant::now()).expect("the first");
     feed.drop_held(first.ticket.id);
     let start = Position::new(0);
     feed.hold(holding(), 0, start, Some(start), Arc::new(Notify::new()));
     fill();
-    assert!(feed.take().is_none(), "one message at a time");
-    assert!(!feed.is_all_idle(), "the call still runs");
+    assert!(feed.take(Instant::now()).is_none(), "one message at a time");
+    assert!(!feed.is_idle(None), "the call still runs");
     feed.finish(first.ticket);
-    let again = feed.take().expect("the first once more");
+    let again = feed.take(Instant::now()).expect("the first once more");
     assert_eq!(again.ticket.offset, 0);
-    assert!(feed.take().is_none(), "one message at a time");
+    assert!(feed.take(Instant::now()).is_none(), "one message at a time");
     feed.finish(again.ticket);
-    assert!(feed.take().is_some());
+    assert!(feed.take(Instant::now()).is_some());
 }

@@ -3,9 +3,12 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 mod assignment;
+mod batches;
 mod beginnings;
 mod broadcasting;
+mod draining;
 mod lag;
+mod leases;
 mod pull;
 mod readers;
 mod reset;

@@ -1,0 +1,306 @@
+//! How a push or pull consumer ends. Close, shutdown and drop take the same steps: stop fetching,
+//! drain, cancel the remaining calls, commit, leave the group.
+//!
+//! Invariants:
+//! - the result is `Ok` only if the application has finished all that was delivered, and that is
+//!   committed if the consumer commits by itself;
+//! - heartbeats continue while it drains, and while an orderly call runs that cannot be cancelled;
+//! - nobody waits for itself: neither a listener that closes its consumer, nor the polling task.
+
+use super::lease::SESSION_TIMEOUT_MAX;
+use super::listener::{self, LEASE_CHECK, Workers};
+use super::reader::Reader;
+use crate::boxed::BoxFuture;
+use crate::closing::{Closing, drain_until};
+use crate::deadline;
+use crate::error::{Error, ErrorKind, Result};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
+use tracing::Instrument;
+
+/// Limit for the end of a dropped consumer.
+const DROP_LIMIT: Duration = Duration::from_secs(5);
+/// Pause before a commit is repeated.
+const COMMIT_PAUSE: Duration = Duration::from_millis(50);
+const CLOSE: &str = "close consumer";
+
+/// Phases of a consumer.
+#[derive(Debug, Clone)]
+pub(super) enum Phase {
+    Running,
+    /// It drains until this time, and waits to be closed.
+    Draining(Instant),
+    Closing {
+        drain_until: Instant,
+        until: Instant,
+    },
+    Closed(Result<()>),
+}
+
+/// Runs a function when it is dropped.
+pub(super) struct OnDrop<F: FnMut()>(pub(super) F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+impl Reader {
+    /// Starts the tasks that last as long as the consumer, and the one that ends it.
+    pub(super) fn supervise(self: &Arc<Self>, workers: Workers) {
+        let span = tracing::info_span!("consumer", group = self.settings.group);
+        if let Some(interval) = self.settings.commit_interval {
+            self.spawn(Arc::clone(self).keep_committing(interval).instrument(span.clone()));
+        }
+        // Heartbeats must not keep the queues after the application's runtime has ended.
+        let reader = Arc::clone(self);
+        let stopping = OnDrop(move || reader.stop());
+        let reader = Arc::clone(self);
+        self.spawn_on(&self.application, async move {
+            let _stopping = stopping;
+            reader.follow_moves().await;
+        });
+        let reader = Arc::clone(self);
+        let cancelled = OnDrop(move || {
+            reader.abort_tasks();
+            reader.publish(Err(Error::closed(CLOSE)));
+        });
+        let reader = Arc::clone(self);
+        let ending = async move {
+            let _cancelled = cancelled;
+            reader.end(workers).await;
+        };
+        self.background.spawn(ending.instrument(span));
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Running)
+    }
+
+    pub(super) async fn wait_stopping(&self) {
+        self.wait_phase(|phase| (!matches!(phase, Phase::Running)).then_some(())).await;
+    }
+
+    async fn wait_closed(&self) -> Result<()> {
+        let result = |phase: &Phase| match phase {
+            Phase::Closed(result) => Some(result.clone()),
+            _ => None,
+        };
+        self.wait_phase(result).await
+    }
+
+    async fn wait_phase<T>(&self, find: impl Fn(&Phase) -> Option<T>) -> T {
+        let mut phase = self.phase.subscribe();
+        loop {
+            if let Some(found) = find(&phase.borrow_and_update()) {
+                return found;
+            }
+            phase.changed().await.expect("the sender lives as long as the reader");
+        }
+    }
+
+    /// Moves on to the phase that `next` returns, if any.
+    fn advance(&self, next: impl FnOnce(&Phase) -> Option<Phase>) {
+        self.phase.send_if_modified(|phase| next(phase).map(|next| *phase = next).is_some());
+    }
+
+    /// Stops fetching. Returns the deadline for draining, which the first caller sets.
+    fn begin_draining(&self, until: Instant) -> Instant {
+        self.feed.stop();
+        self.advance(|phase| matches!(phase, Phase::Running).then_some(Phase::Draining(until)));
+        // A poll may wait for records.
+        self.feed.ready.notify_one();
+        if let Phase::Draining(first) = *self.phase.borrow() { first } else { until }
+    }
+
+    fn begin_closing(&self, drain_until: Instant, until: Instant) {
+        let closing = Phase::Closing { drain_until, until };
+        self.advance(|phase| matches!(phase, Phase::Draining(_)).then_some(closing));
+    }
+
+    fn publish(&self, result: Result<()>) {
+        self.hide();
+        self.advance(|phase| (!matches!(phase, Phase::Closed(_))).then_some(Phase::Closed(result)));
+    }
+
+    /// Ends a dropped consumer in the background. A shutdown that has begun keeps its limit.
+    pub(super) fn stop(&self) {
+        let own = drain_until(DROP_LIMIT);
+        let reserve = deadline::after(DROP_LIMIT) - own;
+        let drain_until = self.begin_draining(own);
+        self.begin_closing(drain_until, drain_until.max(own) + reserve);
+    }
+
+    /// Ends the consumer, and waits for this for at most `limit`.
+    pub(super) fn close(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let until = deadline::after(limit);
+            let calls_until = self.begin_draining(drain_until(limit)).min(drain_until(limit));
+            if listener::records_of_caller(self) > 0 {
+                let is_drained = self.wait_drained(calls_until).await;
+                let committed = self.commit_last(until, false).await;
+                // The consumer commits again and leaves when the caller has returned.
+                self.begin_closing(drain_until(limit), deadline::after(limit));
+                return if is_drained { committed } else { Err(self.unfinished()) };
+            }
+            self.begin_closing(calls_until, until);
+            let closed = timeout_at((until + COMMIT_PAUSE).into(), self.wait_closed()).await;
+            closed.unwrap_or_else(|_| Err(self.timed_out("it did not end in time")))
+        })
+    }
+
+    /// Returns whether the consumer was drained in time. A listener waits neither for itself nor for
+    /// others that wait here.
+    async fn wait_drained(&self, until: Instant) -> bool {
+        let own = listener::records_of_caller(self);
+        self.closing_records.fetch_add(own, Ordering::Relaxed);
+        let _counted = OnDrop(|| _ = self.closing_records.fetch_sub(own, Ordering::Relaxed));
+        let is_drained = || {
+            let excused = if own > 0 { self.closing_records.load(Ordering::Relaxed) } else { 0 };
+            self.feed.is_drained(None, excused, until)
+        };
+        let is_drained = self.feed.wait_until(until, is_drained).await;
+        if own > 0 {
+            return is_drained;
+        }
+        self.feed.stop_delivering(None);
+        self.feed.wait_until(until, || self.feed.is_idle(None)).await
+    }
+
+    /// Returns the deadlines for draining and for closing, once the consumer is to close.
+    async fn wait_closing(&self) -> (Instant, Instant) {
+        let closing = || {
+            self.wait_phase(|phase| match phase {
+                Phase::Closing { drain_until, until } => Some((*drain_until, *until)),
+                _ => None,
+            })
+        };
+        let abandoned = async {
+            self.wait_stopping().await;
+            sleep_until((self.begin_draining(Instant::now()) + DROP_LIMIT).into()).await;
+        };
+        tokio::select! {
+            _ = closing() => {}
+            // The shutdown was cancelled between its stages.
+            () = abandoned => self.stop(),
+        }
+        closing().await
+    }
+
+    async fn end(&self, mut workers: Workers) {
+        let (drain_until, until) = self.wait_closing().await;
+        let is_idle = self.wait_drained(drain_until).await;
+        workers.cancel(is_idle);
+        let mut keeps_queues = false;
+        if !is_idle {
+            self.fail();
+            let patience = until.saturating_duration_since(Instant::now()) / 4;
+            keeps_queues = self.feed.orderly && timeout(patience, workers.join()).await.is_err();
+        }
+        let committed = self.commit_last(until, !keeps_queues).await;
+        if let Some(local) = &self.settings.local {
+            local.close();
+        }
+        let result = if is_idle {
+            // The workers own the listener, and with it whatever the listener holds.
+            let _ = timeout_at(until.into(), workers.join()).await;
+            committed.and_then(|()| self.check_gaps())
+        } else {
+            Err(self.unfinished())
+        };
+        if let Err(error) = &result {
+            tracing::warn!(%error, "a consumer ended before its work was done");
+        }
+        self.publish(result);
+        if keeps_queues {
+            let last = deadline::after(SESSION_TIMEOUT_MAX);
+            while self.feed.has_leased_calls()
+                && Instant::now() < last
+                && timeout(LEASE_CHECK, workers.join()).await.is_err()
+            {}
+            // The failure to close in time is already reported.
+            let _ = self.commit_last(deadline::after(DROP_LIMIT), true).await;
+        }
+    }
+
+    /// Commits if the consumer does so by itself, and then leaves the group if asked to. A broker
+    /// that is offline delays only its own queues.
+    async fn commit_last(&self, until: Instant, leaves: bool) -> Result<()> {
+        let mut sessions = std::collections::HashMap::new();
+        if leaves {
+            self.abort_tasks();
+            sessions = std::mem::take(&mut *self.sessions());
+        }
+        // Queues that the user named are held without a session.
+        let mut brokers: BTreeSet<Arc<str>> = sessions.keys().map(Arc::clone).collect();
+        brokers.extend(self.feed.to_commit(None).into_iter().map(|it| it.holding.place.broker));
+        let ending = brokers.iter().map(async |broker| {
+            let committed = timeout_at(until.into(), self.commit_until_done(broker, until)).await;
+            if let Some(session) = sessions.get(broker) {
+                // Otherwise the broker removes the member after its session timeout.
+                let _ = timeout_at(until.into(), self.leave(broker, session.shards)).await;
+            }
+            committed.unwrap_or_else(|_| Err(self.timed_out("offsets were not committed in time")))
+        });
+        futures_util::future::join_all(ending).await.into_iter().collect()
+    }
+
+    /// Commits, and repeats the commit if that can help: a connection may have ended, or a broker
+    /// may be restarting.
+    async fn commit_until_done(&self, broker: &str, until: Instant) -> Result<()> {
+        if self.settings.commit_interval.is_none() {
+            return Ok(());
+        }
+        loop {
+            let mut commits = self.feed.to_commit(None);
+            commits.retain(|commit| &*commit.holding.place.broker == broker);
+            let Err(error) = self.commit_these(commits).await else {
+                return self.feed.check_lost_while_draining();
+            };
+            let pause = error.retry_after().unwrap_or(COMMIT_PAUSE);
+            if !error.is_retryable() || Instant::now() + pause >= until {
+                return Err(error);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    fn check_gaps(&self) -> Result<()> {
+        let text = "a message group did not catch up in time, so consumed messages of other \
+                    message groups will be redelivered";
+        if self.feed.has_gaps() { Err(self.timed_out(text)) } else { Ok(()) }
+    }
+
+    fn unfinished(&self) -> Error {
+        self.timed_out(match self.settings.listeners {
+            0 => "the last poll is not committed: its task did not poll, commit or close in time",
+            _ => "listener calls did not end in time, and their messages may be redelivered",
+        })
+    }
+
+    fn timed_out(&self, text: &str) -> Error {
+        Error::new(ErrorKind::Timeout, CLOSE, text).on(self.settings.group.as_str())
+    }
+}
+
+impl Closing for Reader {
+    fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.begin_draining(until);
+            self.polls.finish_own(&self.feed);
+            tokio::select! {
+                _ = self.wait_drained(until) => {}
+                // Calls that an earlier close cancelled never finish.
+                _ = self.wait_closed() => {}
+            }
+        })
+    }
+
+    fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move { self.close(limit).await })
+    }
+}

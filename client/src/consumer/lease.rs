@@ -1,0 +1,98 @@
+//! For how long a member may deliver from a queue, by its own clock.
+//!
+//! A broker gives a queue to another member when the owner has released it, and otherwise:
+//! - one session timeout after its last response to a heartbeat;
+//! - `reconnect_time` after the connection of the heartbeats closed;
+//! - one session timeout after it revoked the queue. The timeout of the latest heartbeat applies,
+//!   so a member keeps a revoked queue by asking for more, up to `max_session_timeout`.
+//!
+//! Invariant: a lease expires before each of these (promise: one-owner). Brokers do not report the
+//! two settings, so that holds for their defaults and above.
+
+use std::time::{Duration, Instant};
+
+/// Brokers raise shorter session timeouts to this.
+const SESSION_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The default of a broker's `max_session_timeout`.
+pub(super) const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+/// What is left of a lease when its connection closes. A broker's `reconnect_time` is 2 s.
+pub(super) const RECONNECT_LIMIT: Duration = Duration::from_millis(1500);
+/// Longest time for which a broker holds a heartbeat if nothing changes.
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
+/// See the module.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lease {
+    /// The broker had not revoked the queue at this time.
+    pub(super) confirmed_at: Instant,
+    pub(super) expires_at: Instant,
+}
+
+/// A session timeout that brokers accept.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SessionTimeout(Duration);
+
+impl Lease {
+    pub(super) fn is_valid(&self, now: Instant) -> bool {
+        now < self.expires_at
+    }
+}
+
+impl SessionTimeout {
+    pub(super) const DEFAULT: SessionTimeout = SessionTimeout(Duration::from_secs(10));
+
+    pub(super) fn new(timeout: Duration) -> SessionTimeout {
+        SessionTimeout(timeout.clamp(SESSION_TIMEOUT_MIN, Duration::from_millis(u32::MAX.into())))
+    }
+
+    pub(super) fn heartbeat_interval(self) -> Duration {
+        (self.0 / 3).min(HEARTBEAT_INTERVAL_MAX)
+    }
+
+    /// The timeout to ask for, to keep a queue that was revoked at most `revoked_for` ago.
+    pub(super) fn requested_ms(self, revoked_for: Option<Duration>) -> u32 {
+        let extra = revoked_for.map_or(Duration::ZERO, |time| time + self.heartbeat_interval());
+        u32::try_from((self.0 + extra).as_millis()).unwrap_or(u32::MAX)
+    }
+
+    /// The lease of a queue that a broker confirmed at this time or later.
+    pub(super) fn lease(self, confirmed_at: Instant) -> Lease {
+        let length = self.0.min(SESSION_TIMEOUT_MAX) - self.margin();
+        Lease { confirmed_at, expires_at: confirmed_at + length }
+    }
+
+    /// The lease of a revoked queue, after a heartbeat that asked to keep it and granted `session`.
+    pub(super) fn prolong(self, revoked: Lease, session: Lease) -> Lease {
+        let last = revoked.confirmed_at + SESSION_TIMEOUT_MAX - self.margin();
+        Lease { expires_at: session.expires_at.min(last), ..revoked }
+    }
+
+    /// Time to cancel a call before the next owner starts.
+    fn margin(self) -> Duration {
+        self.0.min(SESSION_TIMEOUT_MAX) / 10
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_outlasts_two_heartbeats_and_expires_before_the_broker_reassigns() {
+        let start = Instant::now();
+        for seconds in [0, 1, 10, 300, u64::MAX] {
+            let timeout = SessionTimeout::new(Duration::from_secs(seconds));
+            let granted = |revoked_for| {
+                let requested = Duration::from_millis(timeout.requested_ms(revoked_for).into());
+                start + requested.min(SESSION_TIMEOUT_MAX)
+            };
+            let lease = timeout.lease(start);
+            assert!(lease.is_valid(start + 2 * timeout.heartbeat_interval()));
+            assert!(!lease.is_valid(granted(None)));
+            for sent in [0, 20, 299, 400].map(Duration::from_secs) {
+                let session = timeout.lease(start + sent + timeout.heartbeat_interval());
+                assert!(!timeout.prolong(lease, session).is_valid(granted(Some(sent))));
+            }
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Listeners that reply to requests.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record, TopicSpec};
+use ringmq_tests::site::Site;
+use ringmq_tests::wait::{PATIENCE, until};
+use std::time::Duration;
+
+#[test]
+fn a_request_whose_requester_has_gone_is_not_retried() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &["--inbox-expiry=100ms", "--shards=1"]);
+    site.run(async |client| {
+        let admin = client.admin();
+        admin.create_topic(TopicSpec::new("prices").queues(1)).await.unwrap();
+        admin.create_group(GroupSpec::new("shop").max_attempts(1)).await.unwrap();
+        let reader = client.pull_consumer("").assign_topic("prices", Filter::all());
+        let mut reader = reader.from(ConsumeFrom::First).build().await.unwrap();
+        let requester = site.client().await;
+        let producer = requester.producer("customer").build().await.unwrap();
+        let request = tokio::select! {
+            reply = producer.request(Message::new("prices", "?"), PATIENCE) => panic!("{reply:?}"),
+            records = reader.poll(PATIENCE) => records.unwrap().remove(0),
+        };
+        requester.shutdown(PATIENCE).await.unwrap();
+        until("the inbox expires", async || {
+            request.reply("").await.is_err_and(|error| error.kind() == ringmq::ErrorKind::NotFound)
+        })
+        .await;
+
+        let shop = client.push_consumer("shop").subscribe("prices", Filter::all());
+        let shop = shop.from(ConsumeFrom::First).listen(async |request: Record| {
+            request.reply("12 EUR").await.map_err(|error| format!("no price was sent: {error}"))
+        });
+        let shop = shop.await.unwrap();
+        until("it is consumed", async || shop.positions().iter().any(|(_, at)| *at == 1)).await;
+        shop.close(Duration::from_secs(10)).await.unwrap();
+        assert!(admin.topic_stats("%DLQ%shop").await.is_err(), "no dead letters");
+    });
+    site.end();
+}
