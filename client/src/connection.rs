@@ -200,6 +200,8 @@ struct State {
     out_bytes: usize,
     /// Bytes that have left `out` so far.
     out_written: u64,
+    /// See [`Socket::limit_unsent`].
+    limits_unsent: bool,
     waiters: HashMap<u64, Waiter>,
     correlation: u64,
     /// The watcher looks soon by itself whether an answer is late.
@@ -321,6 +323,7 @@ impl Socket {
             }
         }
         state.is_used |= opcode != Opcode::Ping;
+        self.limit_unsent(state, run_bytes);
         let mut written = 0;
         if state.out.is_empty() && !corked {
             written = self.write_now(state, run);

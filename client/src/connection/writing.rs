@@ -7,7 +7,24 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// The kernel buffers megabytes, and hides whether a slow link is moving them. Responses show that
+/// for frames up to this size. From the first larger one on, the kernel gets no more unsent bytes
+/// than this, so that writes show it.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
 impl Socket {
+    /// Applies [`UNSENT_BYTES_MAX`] before a frame with this many bytes of records.
+    pub(super) fn limit_unsent(&self, state: &mut State, run_bytes: usize) {
+        if run_bytes > UNSENT_BYTES_MAX as usize
+            && !std::mem::replace(&mut state.limits_unsent, true)
+        {
+            // Without the option, large messages only need a longer timeout on a slow link.
+            #[cfg(target_os = "linux")]
+            let _ = socket2::SockRef::from(self.stream.as_ref())
+                .set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+        }
+    }
+
     /// Writes head and run until the socket takes no more. Returns how many bytes it took.
     pub(super) fn write_now(&self, state: &mut State, run: &Bytes) -> usize {
         if let Some(secured) = &self.secured {

@@ -11,11 +11,13 @@ use super::state::State;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Bytes that are admitted without any acknowledgement: less than a second at 10 Mbit/s. Each
+/// Bytes that are admitted without any acknowledgement: 0.4 s at 10 Mbit/s. Each
 /// acknowledged byte admits one more, so on a fast link the limit doubles with each round trip.
-pub(super) const BACKLOG_BYTES_MIN: usize = 1 << 20;
+pub(super) const BACKLOG_BYTES_MIN: usize = 512 << 10;
 /// Acknowledged bytes decay with this time constant, so the backlog drains in about this time.
-const DRAIN_TIME: Duration = Duration::from_secs(1);
+/// Connections share a link, so each batch may take as long as the whole backlog. That must be less
+/// than half of the default timeout, after which a batch is sent to another broker as well.
+const DRAIN_TIME: Duration = Duration::from_millis(500);
 /// A broker without progress for this long has an outage.
 const OUTAGE: Duration = Duration::from_secs(2);
 
@@ -23,19 +25,31 @@ const OUTAGE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Admission {
     recent_bytes: usize,
+    latency_min: Option<Duration>,
     has_outage: bool,
     /// The last entry of the ledger when the first call began to wait.
     waiting_behind: Option<u64>,
 }
 
 impl Admission {
-    pub(super) fn acknowledged(&mut self, bytes: u32) {
-        self.recent_bytes = self.recent_bytes.saturating_add(bytes as usize);
+    pub(super) fn acknowledged(&mut self, bytes: u32, latency: Duration) {
+        self.latency_min = Some(self.latency_min.map_or(latency, |min| min.min(latency)));
+        let mut bytes = bytes as usize;
+        // Batches that were sent together are acknowledged together, which looks like a high rate.
+        if latency > self.drain_time() {
+            bytes = (bytes as f64 * self.drain_time().div_duration_f64(latency)) as usize;
+        }
+        self.recent_bytes = self.recent_bytes.saturating_add(bytes);
+    }
+
+    /// A distant broker needs a backlog of one round trip.
+    fn drain_time(&self) -> Duration {
+        DRAIN_TIME.max(self.latency_min.unwrap_or_default())
     }
 
     fn decay(&mut self, elapsed: Duration) {
-        self.recent_bytes =
-            (self.recent_bytes as f64 * (-elapsed.div_duration_f64(DRAIN_TIME)).exp()) as usize;
+        let factor = (-elapsed.div_duration_f64(self.drain_time())).exp();
+        self.recent_bytes = (self.recent_bytes as f64 * factor) as usize;
     }
 
     fn backlog_bytes_max(&self) -> usize {
@@ -92,13 +106,31 @@ impl Engine {
 mod tests {
     use super::*;
 
+    /// The backlog after some rounds, in each of which all of it is acknowledged at once.
+    fn backlog_bytes(round_trip: Duration, bytes_per_second: f64) -> usize {
+        let mut admission = Admission::default();
+        for _ in 0..20 {
+            let bytes = admission.backlog_bytes_max().min(64 << 20);
+            let latency = round_trip + Duration::from_secs_f64(bytes as f64 / bytes_per_second);
+            admission.decay(latency);
+            admission.acknowledged(bytes as u32, latency);
+        }
+        admission.backlog_bytes_max()
+    }
+
+    #[test]
+    fn a_slow_link_keeps_the_backlog_small_and_a_long_one_does_not() {
+        assert!(backlog_bytes(Duration::from_millis(100), 1.25e6) < 1_500_000);
+        assert!(backlog_bytes(Duration::from_secs(1), 125e6) > 32 << 20);
+    }
+
     #[test]
     fn the_limit_follows_the_rate_of_acknowledgements() {
         let mut admission = Admission::default();
         assert_eq!(admission.backlog_bytes_max(), BACKLOG_BYTES_MIN);
         for bytes_per_step in [10_000_000, 10_000] {
             for _ in 0..2000 {
-                admission.acknowledged(bytes_per_step);
+                admission.acknowledged(bytes_per_step, Duration::ZERO);
                 admission.decay(DRAIN_TIME / 100);
             }
             let steps =

@@ -115,8 +115,9 @@ impl Producer {
     /// order, unless one of them must be sent again. Messages of a message group always keep their
     /// order.
     ///
-    /// Without `fail_fast`, it also waits while the window holds more than 1 MiB plus what brokers
-    /// acknowledge in a second. So a loop runs at the speed of the link, and leaves little to flush.
+    /// Without `fail_fast`, it also waits while the window holds more than 512 KiB plus what
+    /// brokers acknowledge in half a second. So a loop runs at the speed of the link, and leaves
+    /// little to flush.
     ///
     /// # Cancel safety
     ///

@@ -46,7 +46,7 @@ impl Engine {
         match answer.and_then(|answer| read_stored(&answer, &batch, &queue, Some(shard))) {
             Ok(stored) => {
                 state.faults.answered(queue.host(), now - sent, now);
-                state.admission.acknowledged(batch.room.bytes);
+                state.admission.acknowledged(batch.room.bytes, now - sent);
                 state.lanes[lane].first_acknowledged.get_or_insert(id);
                 state.lanes[lane].is_failing = false;
                 state.ended.push((batch, Ok(stored)));
