@@ -179,7 +179,7 @@ impl PullConsumerBuilder {
 
     /// Gives a queue to another member only after a commit of everything that polls returned, so
     /// that the other member does not get the same messages. [`PullConsumer::is_commit_due`] says
-    /// whether a queue waits for this, at most 8 s. Default: queues go to other members at once.
+    /// whether a queue waits for this, at most 8 s. Default: the next poll also ends the wait.
     pub fn commit_before_release(mut self) -> PullConsumerBuilder {
         self.release_committed = true;
         self
@@ -304,6 +304,7 @@ impl PullConsumer {
         self.reader.asker.pool.check_open("poll")?;
         let deadline = deadline::after(timeout).into();
         self.reader.polls.begin();
+        self.reader.feed.begin_poll();
         let _polling = OnDrop(|| self.reader.polls.end());
         self.pacer.pace().await;
         loop {
@@ -450,7 +451,7 @@ impl PullConsumer {
     ///
     /// An error of kind [`Fenced`](ErrorKind::Fenced) names queues that were revoked before their
     /// records were committed. Their next owners get these records again, and you can continue to
-    /// poll. [`commit_before_release`](PullConsumerBuilder::commit_before_release) avoids that.
+    /// poll. A revoked queue waits for a commit until the next poll, for at most 8 s.
     ///
     /// # Cancel safety
     ///

@@ -294,6 +294,11 @@ impl Reader {
             feed.stop_delivering(Some(id));
             until = deadline::after(Duration::MAX);
         }
+        if self.settings.commit_interval.is_none()
+            && let Some(poll) = feed.uncommitted_poll(id)
+        {
+            feed.wait_until(until, || feed.uncommitted_poll(id) != Some(poll)).await;
+        }
         let is_committed = || !self.settings.release_committed || feed.is_committed(id);
         feed.wait_until(until, || feed.is_idle(Some(id)) && is_committed()).await;
         self.commit_and_drop(id).await;

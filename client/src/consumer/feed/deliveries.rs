@@ -107,6 +107,10 @@ impl Feed {
             *bytes_left = bytes_left.saturating_sub(next.ticket.bytes as usize);
             some.push(next);
         }
+        if !some.is_empty() && state.open_poll.is_none() {
+            state.ids += 1;
+            state.open_poll = Some(state.ids);
+        }
         self.leave_rest(state);
         some.into_iter().map(Next::open)
     }

@@ -93,6 +93,8 @@ struct State {
     running: BTreeMap<HeldId, (Holding, usize)>,
     /// Queues that were dropped with delivered records that are not committed.
     lost: BTreeMap<Arc<Queue>, commits::LostQueue>,
+    /// Identifies the poll whose records the application is processing.
+    open_poll: Option<u64>,
     /// The sum of the bytes of the held queues.
     bytes: usize,
     /// An empty queue waits for space in the budget.

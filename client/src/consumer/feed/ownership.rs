@@ -97,6 +97,19 @@ impl Feed {
         self.changed.notify_waiters();
     }
 
+    /// The application asks for more records, so it is done with those of the last poll.
+    pub(in crate::consumer) fn begin_poll(&self) {
+        self.lock().open_poll = None;
+        self.changed.notify_waiters();
+    }
+
+    /// The poll that the application is processing, if a commit after it would advance this queue.
+    pub(in crate::consumer) fn uncommitted_poll(&self, id: HeldId) -> Option<u64> {
+        let state = self.lock();
+        let held = state.held.get(&id)?;
+        state.open_poll.filter(|_| held.delivered_to > held.committed_to)
+    }
+
     /// Whether the application has no record.
     pub(in crate::consumer) fn is_idle(&self, only: Only) -> bool {
         self.lock().in_process(only) == 0

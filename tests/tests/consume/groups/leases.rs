@@ -166,12 +166,28 @@ fn a_blocking_call_that_timed_out_keeps_its_message_group_and_its_slot() {
 }
 
 #[test]
+fn a_revoked_queue_waits_for_the_commit_that_follows_a_poll() {
+    with_site(async |_, client| {
+        fill(client, 2, 5).await;
+        let mut first = polling(client, "g", "t").await;
+        poll_all(&mut first, 10).await;
+        let second = polling(client, "g", "t").await;
+        until("a queue is revoked", async || first.positions().len() == 1).await;
+        a_moment(SECOND / 2).await;
+        first.commit().await.unwrap();
+        assert_eq!(committed(client, "g").await, 10);
+        until("it has moved", async || second.positions().len() == 1).await;
+    });
+}
+
+#[test]
 fn a_commit_reports_records_of_a_revoked_queue_once() {
     with_site(async |_, client| {
         fill(client, 2, 5).await;
         let mut first = polling(client, "g", "t").await;
         poll_all(&mut first, 10).await;
         let second = polling(client, "g", "t").await;
+        assert!(first.poll(Duration::ZERO).await.unwrap().is_empty());
         until("a queue has moved", async || second.positions().len() == 1).await;
         assert_eq!(first.commit().await.unwrap_err().kind(), ErrorKind::Fenced);
         assert_eq!(committed(client, "g").await, 5, "the other queue is committed");
