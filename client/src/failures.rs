@@ -6,6 +6,7 @@
 //! - the memory does not grow with the number of failures.
 
 use crate::error::{Error, ErrorKind, Result};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The unreported failures of a producer or a client.
@@ -13,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 pub(crate) struct Failures {
     parent: Option<Arc<Failures>>,
     unreported: Mutex<Option<Unreported>>,
+    errors_returned: AtomicU32,
 }
 
 struct Unreported {
@@ -23,11 +25,20 @@ struct Unreported {
 
 impl Failures {
     pub(crate) fn child(self: &Arc<Self>) -> Arc<Failures> {
-        Arc::new(Failures { parent: Some(Arc::clone(self)), unreported: Mutex::default() })
+        Arc::new(Failures { parent: Some(Arc::clone(self)), ..Failures::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Unreported>> {
         self.unreported.lock().expect("nothing panics with it locked")
+    }
+
+    /// Changes whenever `enqueue` or a `Delivery` returns an error.
+    pub(crate) fn errors_returned(&self) -> u32 {
+        self.errors_returned.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_error_returned(&self) {
+        self.errors_returned.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn add(&self, messages: u64, error: &Error) {

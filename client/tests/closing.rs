@@ -73,6 +73,22 @@ async fn a_failure_is_reported_once() {
 }
 
 #[tokio::test]
+async fn an_error_stands_for_the_deliveries_that_are_dropped_because_of_it() {
+    let (fake, _, producer) = start().await;
+    reject_all(&fake);
+    drop(producer.enqueue(message()).await.unwrap());
+    let first = producer.enqueue(message()).await.unwrap();
+    let failed = producer.enqueue(message()).await.unwrap();
+    producer.flush().await;
+    let pending = producer.enqueue(message()).await.unwrap();
+    first.await.unwrap_err();
+    drop((failed, pending));
+    drop(producer.enqueue(message()).await.unwrap());
+    let error = producer.close(LIMIT).await.unwrap_err();
+    assert!(error.to_string().contains(" 2 messages failed"), "the first and the last: {error}");
+}
+
+#[tokio::test]
 async fn close_reports_a_message_that_is_not_flushed() {
     let (fake, _, producer) = start().await;
     fake.with(0, |broker| broker.stored_as = SendStatus::FlushDiskTimeout);

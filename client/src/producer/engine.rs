@@ -150,10 +150,7 @@ impl Engine {
             Err(error) if is_closing => (batch.enqueued + batch.one_way, error),
             Err(error) => (batch.enqueued, error),
         };
-        if messages > 0 {
-            self.failures.add(u64::from(messages), error);
-            batch.outcome.failures.get_or_init(|| Arc::clone(&self.failures));
-        }
+        batch.outcome.count_failures(&self.failures, messages, error);
     }
 
     /// Takes room for messages that can only go to a broker that does not answer. Without enough,
@@ -250,11 +247,12 @@ impl Engine {
             at,
             due_ms: message.deliver_ms,
             accept_weaker: self.settings.accept_weaker,
-            is_counted: mode == Mode::Enqueued,
+            errors_before: (mode == Mode::Enqueued).then(|| self.failures.errors_returned()),
             sending: Sending::default(),
         };
         if open.records == 0 {
             open.sequence = state.ledger.add();
+            open.outcome.failures.get_or_init(|| Arc::clone(&self.failures));
         }
         open.records += 1;
         open.enqueued += u32::from(mode == Mode::Enqueued);
@@ -330,7 +328,7 @@ impl Engine {
                 at,
                 due_ms: message.deliver_ms,
                 accept_weaker: self.settings.accept_weaker,
-                is_counted: false,
+                errors_before: None,
                 sending: Sending::default(),
             });
             batch.records += 1;

@@ -42,7 +42,7 @@ impl Stored {
 #[derive(Default)]
 pub(super) struct Outcome {
     state: Mutex<Waiting>,
-    /// Where its enqueued messages are counted, if they have failed.
+    /// Where its enqueued messages are counted, if they fail.
     pub(super) failures: OnceLock<Arc<Failures>>,
 }
 
@@ -50,9 +50,32 @@ pub(super) struct Outcome {
 struct Waiting {
     result: Option<Result<Stored>>,
     wakers: Vec<Option<Waker>>,
+    /// Its failed messages were added to [`Outcome::failures`].
+    is_counted: bool,
+    /// Number of its messages whose failure `close` need not report.
+    waived: u32,
 }
 
 impl Outcome {
+    /// Counts this many failed messages, less those that were waived.
+    pub(super) fn count_failures(&self, failures: &Failures, messages: u32, error: &Error) {
+        let mut state = self.state.lock().expect("nothing panics with it locked");
+        state.is_counted = true;
+        if messages > state.waived {
+            failures.add(u64::from(messages - state.waived), error);
+        }
+    }
+
+    /// Keeps `close` from reporting the failure of one message, whether it has failed yet or not.
+    #[cold]
+    fn waive(&self, failures: &Failures) {
+        let mut state = self.state.lock().expect("nothing panics with it locked");
+        state.waived += 1;
+        if state.is_counted {
+            failures.remove(1);
+        }
+    }
+
     /// Sets the result of the batch, and wakes all tasks that wait for it.
     pub(super) fn resolve(&self, result: Result<Stored>) {
         let wakers = {
@@ -102,8 +125,9 @@ pub struct Delivery {
     /// Delivery time in ms; 0: at once.
     pub(super) due_ms: i64,
     pub(super) accept_weaker: bool,
-    /// If it fails, that counts in [`Outcome::failures`] until this future returns the error.
-    pub(super) is_counted: bool,
+    /// [`Failures::errors_returned`] at its `enqueue`. `None` for other sends, and once it has
+    /// returned its result.
+    pub(super) errors_before: Option<u32>,
     /// Ends with the future.
     pub(super) sending: Sending,
 }
@@ -147,13 +171,27 @@ impl Future for Delivery {
         let polled = self.outcome.poll(self.index, context, |stored| self.receipt(stored));
         if let Poll::Ready(result) = &polled {
             self.sending.end(result);
-            if result.is_err()
-                && std::mem::take(&mut self.is_counted)
+            if self.errors_before.take().is_some()
+                && result.is_err()
                 && let Some(failures) = self.outcome.failures.get()
             {
-                failures.remove(1);
+                failures.note_error_returned();
+                self.outcome.waive(failures);
             }
         }
         polled
+    }
+}
+
+impl Drop for Delivery {
+    #[inline]
+    fn drop(&mut self) {
+        // An application that gives up its deliveries at the first error has handled them all.
+        if let Some(before) = self.errors_before
+            && let Some(failures) = self.outcome.failures.get()
+            && failures.errors_returned() != before
+        {
+            self.outcome.waive(failures);
+        }
     }
 }
