@@ -446,7 +446,8 @@ impl Engine {
                 continue;
             }
             batch.address(target.topic_id, target.queue.number());
-            if batch.relative {
+            // The recall handle must have the delivery time of the copy that may be stored.
+            if batch.relative && batch.may_move() {
                 batch.go_by(connection.clock().ahead_ms());
             }
             // Nobody would get the handle to recall a second copy of a delayed message.
