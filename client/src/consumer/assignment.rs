@@ -272,7 +272,8 @@ impl Reader {
         unknown
     }
 
-    /// Prolongs the lease of a draining queue. After it has expired, another member may be the owner.
+    /// Prolongs the lease of a draining queue. After it has expired, another member may be the
+    /// owner.
     fn keep_revoked(&self, id: HeldId, holding: &Holding, session: Lease) {
         if holding.lease.is_none_or(|lease| lease.is_valid(Instant::now())) {
             self.feed

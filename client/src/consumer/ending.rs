@@ -153,8 +153,8 @@ impl Reader {
         })
     }
 
-    /// Returns whether the consumer was drained in time. A listener waits neither for itself nor for
-    /// others that wait here.
+    /// Returns whether the consumer was drained in time. A listener waits neither for itself nor
+    /// for others that wait here.
     async fn wait_drained(&self, until: Instant) -> bool {
         let own = listener::records_of_caller(self);
         self.closing_records.fetch_add(own, Ordering::Relaxed);
@@ -208,7 +208,9 @@ impl Reader {
         let result = if is_idle {
             // The workers own the listener, and with it whatever the listener holds.
             let _ = timeout_at(until.into(), workers.join()).await;
-            committed.and_then(|()| self.check_gaps())
+            committed
+                .and(self.check_gaps())
+                .and(self.polls.check_uninterrupted(&self.settings.group))
         } else {
             Err(self.unfinished())
         };
@@ -291,7 +293,7 @@ impl Closing for Reader {
     fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.begin_draining(until);
-            self.polls.finish_own(&self.feed);
+            self.polls.interrupt_own(&self.feed);
             tokio::select! {
                 _ = self.wait_drained(until) => {}
                 // Calls that an earlier close cancelled never finish.

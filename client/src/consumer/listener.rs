@@ -261,7 +261,7 @@ impl Worker {
         for Delivery { ticket, record } in batch {
             if interrupt == Some(Interrupt::LeaseExpired) {
                 let queue = record.queue();
-                tracing::warn!(%queue, offset = ticket.offset, error, "a listener call is cancelled");
+                tracing::warn!(%queue, offset = ticket.offset, error, "a call is cancelled");
                 feed.again(*ticket, Waiting::Again(Box::new(record.clone())), Duration::ZERO);
             } else {
                 self.retry(*ticket, record.clone(), error.clone());

@@ -1,10 +1,11 @@
 //! What the rest of a pull consumer knows about the application's polls.
 //!
 //! Invariant: with auto-commit, the records of a poll count as consumed only when the application
-//! polls, commits or closes, or when the task that polled them shuts the client down.
+//! polls, commits or closes. A shutdown cannot know whether they were processed.
 
 use super::feed::{Feed, HeldId};
 use super::held::Ticket;
+use crate::error::{Error, Result};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
@@ -18,6 +19,8 @@ struct LastPoll {
     /// Its records that are not consumed yet.
     tickets: Vec<Ticket>,
     poller: Option<Poller>,
+    /// Its task has shut the client down, so it can no longer be committed.
+    is_interrupted: bool,
     /// `None` during a poll, and in a push consumer.
     ended_at: Option<Instant>,
 }
@@ -64,12 +67,22 @@ impl Polls {
         feed.finish_all(self.lock().tickets.drain(..));
     }
 
-    /// The same, if the caller polled them.
-    pub(super) fn finish_own(&self, feed: &Feed) {
+    /// Leaves the last poll unconsumed if it is the caller's, who would wait for itself.
+    pub(super) fn interrupt_own(&self, feed: &Feed) {
         let mut last = self.lock();
-        if last.poller == Some(Poller::current()) {
-            feed.finish_all(last.tickets.drain(..));
+        if !last.tickets.is_empty() && last.poller == Some(Poller::current()) {
+            last.is_interrupted = true;
+            last.tickets.drain(..).for_each(|ticket| feed.abandon(ticket));
         }
+    }
+
+    pub(super) fn check_uninterrupted(&self, group: &str) -> Result<()> {
+        if !self.lock().is_interrupted {
+            return Ok(());
+        }
+        let text = "the records of the last poll will be redelivered: if they are processed, \
+                    commit or close the consumer before the shutdown; otherwise drop it";
+        Err(Error::invalid("commit", text).on(group))
     }
 
     /// Leaves the records of one queue, or of all, unconsumed.

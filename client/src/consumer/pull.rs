@@ -158,8 +158,8 @@ impl PullConsumerBuilder {
         self
     }
 
-    /// Longest time between two polls. After it, a consumer that subscribes leaves its group, so that
-    /// other members get its queues. The next poll joins again. Default: 5 min.
+    /// Longest time between two polls. After it, a consumer that subscribes leaves its group, so
+    /// that other members get its queues. The next poll joins again. Default: 5 min.
     pub fn max_poll_interval(mut self, interval: Duration) -> PullConsumerBuilder {
         self.poll_interval_max = interval;
         self
@@ -169,9 +169,8 @@ impl PullConsumerBuilder {
     /// the next poll begins, so messages in processing are not lost when the process dies. Default:
     /// only [`commit`](PullConsumer::commit) commits.
     ///
-    /// [`close`](PullConsumer::close) commits the last poll, and so does [`Client::shutdown`] in the
-    /// task that polled. In another task, it waits for the next poll. If you have not processed all
-    /// records, drop the consumer first.
+    /// [`close`](PullConsumer::close) commits the last poll. [`Client::shutdown`] does not: in the
+    /// task that polled it returns an error, and in another it waits for the next poll.
     pub fn auto_commit(mut self, interval: Duration) -> PullConsumerBuilder {
         self.auto_commit = Some(interval);
         self
@@ -273,8 +272,8 @@ impl PullConsumer {
     /// Returns the next records, each queue in order. Waits for at least one record, and returns
     /// none after `timeout`. If an earlier `commit_async` failed, its error is returned here.
     ///
-    /// An error of kind [`Fenced`](ErrorKind::Fenced) can also say that a queue was revoked while you
-    /// were replaying it after a [`seek`](PullConsumer::seek). You can continue to poll.
+    /// An error of kind [`Fenced`](ErrorKind::Fenced) can also say that a queue was revoked while
+    /// you were replaying it after a [`seek`](PullConsumer::seek). You can continue to poll.
     ///
     /// # Cancel safety
     ///
@@ -423,8 +422,8 @@ impl PullConsumer {
     /// group backwards, also not after a seek to an earlier position;
     /// [`Admin::reset_offsets`](crate::Admin::reset_offsets) does.
     ///
-    /// Other queues are not affected. To get the rest of a poll again, seek in each of its queues. A
-    /// consumer that has just subscribed waits for the queue, for at most the request timeout.
+    /// Other queues are not affected. To get the rest of a poll again, seek in each of its queues.
+    /// A consumer that has just subscribed waits for the queue, for at most the request timeout.
     pub async fn seek(&mut self, queue: &Queue, to: SeekTo) -> Result<()> {
         let feed = &self.reader.feed;
         if self.filters.contains_key(&queue.topic) {
@@ -473,6 +472,7 @@ impl PullConsumer {
     pub async fn commit(&mut self) -> Result<()> {
         self.check_group()?;
         self.finish_returned();
+        self.reader.polls.check_uninterrupted(&self.reader.settings.group)?;
         let committed = self.reader.commit_patiently().await;
         if committed.as_ref().is_err_and(|error| error.kind() != ErrorKind::Fenced) {
             return committed;

@@ -233,8 +233,8 @@ impl PushConsumerBuilder {
     }
 
     /// Like [`PushConsumerBuilder::listen`], with up to [`max_batch`](Self::max_batch) messages of
-    /// one queue in a call. A batch has the messages that are available, and does not wait for more.
-    /// If the call fails, all of them have failed. Each is then retried in a call of its own.
+    /// one queue in a call. A batch has the messages that are available, and does not wait for
+    /// more. If the call fails, all of them have failed. Each is then retried in a call of its own.
     ///
     /// ```no_run
     /// # async fn insert(_: &[ringmq::Record]) -> std::io::Result<()> { Ok(()) }
@@ -253,8 +253,8 @@ impl PushConsumerBuilder {
     }
 
     /// Like [`PushConsumerBuilder::listen_orderly`], with batches as in
-    /// [`PushConsumerBuilder::listen_batch`]. A batch is in queue order, and can have several message
-    /// groups. No other call has one of these groups at the same time.
+    /// [`PushConsumerBuilder::listen_batch`]. A batch is in queue order, and can have several
+    /// message groups. No other call has one of these groups at the same time.
     pub async fn listen_orderly_batch<L, F, E>(self, listener: L) -> Result<PushConsumer>
     where
         L: Fn(Vec<Record>) -> F + Send + Sync + 'static,

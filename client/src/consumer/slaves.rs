@@ -45,8 +45,8 @@ impl Slaves {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    /// Whether a slave's answer continues what the last known master said. Older slaves do not name their
-    /// epoch.
+    /// Whether a slave's answer continues what the last known master said. Older slaves do not name
+    /// their epoch.
     fn continues(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
         let known = self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |told| told.epoch);
         epoch == 0 || epoch == known
@@ -120,8 +120,8 @@ impl Reader {
         }
     }
 
-    /// Renews the leases of the queues that a slave still has under this member's generation. A slave
-    /// can be behind, so that is not enough for an orderly listener.
+    /// Renews the leases of the queues that a slave still has under this member's generation. A
+    /// slave can be behind, so that is not enough for an orderly listener.
     pub(super) async fn renew_at_slaves(self: Arc<Self>, broker: Arc<str>) {
         let mut by_shard: HashMap<u16, Vec<(HeldId, Holding)>> = HashMap::new();
         for (id, holding, revoked) in self.feed.held_of(&broker) {

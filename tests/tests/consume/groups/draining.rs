@@ -61,18 +61,20 @@ fn a_stuck_message_group_blocks_no_other_and_fails_the_close() {
 
 async fn auto_committing(client: &Client) -> PullConsumer {
     let builder = client.pull_consumer("g").subscribe("t", Filter::all());
-    builder.from(ConsumeFrom::First).auto_commit(PATIENCE).build().await.unwrap()
+    builder.from(ConsumeFrom::First).max_records(1).auto_commit(PATIENCE).build().await.unwrap()
 }
 
 #[test]
-fn a_shutdown_by_the_polling_task_commits_the_last_poll() {
+fn a_shutdown_by_the_polling_task_reports_the_last_poll_and_commits_the_earlier_ones() {
     with_site(async |site, observer| {
         fill(observer, 1, 5).await;
         let client = site.client().await;
         let mut consumer = auto_committing(&client).await;
         poll_all(&mut consumer, 5).await;
-        client.shutdown(CLOSING).await.unwrap();
-        assert_eq!(committed(observer, "g").await, 5);
+        let error = client.shutdown(PATIENCE).await.unwrap_err();
+        assert!(error.to_string().contains("close the consumer before"), "{error}");
+        consumer.commit().await.unwrap_err();
+        assert_eq!(committed(observer, "g").await, 4);
     });
 }
 
