@@ -32,7 +32,7 @@ impl Failures {
         self.unreported.lock().expect("nothing panics with it locked")
     }
 
-    /// Changes whenever `enqueue` or a `Delivery` returns an error.
+    /// Changes whenever a `Delivery` returns an error.
     pub(crate) fn errors_returned(&self) -> u32 {
         self.errors_returned.load(Ordering::Relaxed)
     }

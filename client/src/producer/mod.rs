@@ -149,12 +149,7 @@ impl Producer {
         let mut taken = self.accept(message, mode).await;
         match &mut taken {
             Ok(delivery) => delivery.sending = sending,
-            Err(_) => {
-                if mode == Mode::Enqueued {
-                    self.inner.engine.failures.note_error_returned();
-                }
-                sending.end(&taken);
-            }
+            Err(_) => sending.end(&taken),
         }
         taken
     }
@@ -381,8 +376,8 @@ impl Producer {
     ///
     /// Fails if the limit ends first, or if a message from [`enqueue`](Producer::enqueue) has failed
     /// at any time and its [`Delivery`] has not returned the error. Each failure is reported once.
-    /// An error from `enqueue` or a `Delivery` also stands for the deliveries that you hold at that
-    /// moment and drop afterwards, as `delivery.await?` in a loop does.
+    /// An error from a `Delivery` also stands for the deliveries that you hold at that moment and
+    /// drop afterwards, as `delivery.await?` in a loop does.
     pub async fn close(&self, limit: Duration) -> Result<()> {
         if let Some(checking) = &self.inner.checking {
             checking.stop();
