@@ -3,8 +3,7 @@
 use crate::access::{configured, credentials};
 use crate::admin::Admin;
 use crate::boxed::BoxFuture;
-pub(crate) use crate::closing::Closing;
-use crate::closing::{self, Parts};
+use crate::closing::{self, Closing, Parts};
 use crate::connection::{Actor, PingInterval};
 use crate::consumer::{
     GroupAccess, PullConsumerBuilder, PushConsumerBuilder, SimpleConsumerBuilder,

@@ -2,10 +2,10 @@
 //!
 //! They end when the last handle of the client is dropped, within the client's limit.
 
+use crate::Client;
 use crate::background::cannot_start;
 use crate::error::{Error, Result};
 use crate::pacing::is_in_async_code;
-use crate::{Client, Record};
 use std::cell::Cell;
 use std::future::Future;
 use std::sync::{Arc, mpsc};
@@ -127,15 +127,6 @@ impl Wake for Unpark {
 /// Async code must not wait, and a listener would wait for itself.
 fn may_wait_for_end() -> bool {
     !CALLS_LISTENERS.get() && !is_in_async_code()
-}
-
-/// Calls a listener on a thread that it may block.
-pub(super) async fn call<L, T>(listener: Arc<L>, record: Record) -> T
-where
-    L: Fn(Record) -> T + Send + Sync + 'static,
-    T: Send + 'static,
-{
-    run(move || listener(record)).await
 }
 
 /// Runs application code on a thread that it may block. Dropping the future does not stop it.

@@ -7,6 +7,7 @@ mod messages;
 mod names;
 mod producing;
 mod requests;
+mod shutdown;
 mod slow_link;
 mod timers;
 mod topics;
