@@ -101,6 +101,21 @@ fn a_client_outlives_other_runtimes_that_used_it() {
 }
 
 #[test]
+fn the_end_of_a_runtime_sends_no_message_again() {
+    let (servers, fake) = servers();
+    let client = servers.block_on(fake.client());
+    let producer = servers.block_on(client.producer("p").timeout(LIMIT).build()).unwrap();
+    let delivery = run(async {
+        // Opens the connection in this runtime.
+        client.producer("first").build().await?.send(message()).await?;
+        fake.with(0, |broker| broker.is_frozen = true);
+        producer.enqueue(message()).await
+    });
+    fake.with(0, |broker| broker.is_frozen = false);
+    assert_eq!(servers.block_on(delivery.unwrap()).unwrap_err().kind(), ErrorKind::Unknown);
+}
+
+#[test]
 fn a_plain_thread_sends_one_way() {
     let (servers, fake) = servers();
     let producer = servers.block_on(async { fake.client().await.producer("p").build().await });

@@ -104,7 +104,8 @@ impl Socket {
         // A client that outlives this runtime then opens another connection.
         spawn_guarded(Arc::clone(&connection).read_frames(incoming, pushes), move || {
             let text = "the Tokio runtime that opened the connection has ended";
-            socket.close(Error::new(ErrorKind::Unknown, "read", text).on(&*socket.address));
+            let error = Error::new(ErrorKind::Unknown, "read", text).on(&*socket.address);
+            socket.close(error.because(Error::closed("read")));
         });
         tokio::spawn(Arc::clone(&connection).write_frames());
         let guard = CloseUnlessKept(Some(&connection));

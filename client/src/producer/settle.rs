@@ -283,8 +283,12 @@ fn read_stored(
 }
 
 fn retry_of(error: &Error) -> Retry {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<Error>());
+    let is_closed_here = cause.is_some_and(|cause| cause.kind() == ErrorKind::Closed);
     match (error.status(), error.kind()) {
         (Some(status), _) => status.retry(),
+        // The connection's runtime is ending. The broker is healthy, so a retry is a duplicate.
+        (None, ErrorKind::Unknown) if is_closed_here => Retry::Never,
         (None, ErrorKind::Unreachable | ErrorKind::Unknown) => Retry::Elsewhere,
         _ => Retry::Never,
     }
