@@ -14,6 +14,7 @@ use crate::boxed::BoxFuture;
 use crate::closing::{Closing, drain_until};
 use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
+use ringmq_schema::error::Status;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -263,6 +264,10 @@ impl Reader {
             let Err(error) = self.commit_these(commits).await else {
                 return self.feed.check_lost_while_draining();
             };
+            if error.status() == Some(Status::Fenced) && !self.settings.subscriptions.is_empty() {
+                // The queue is dropped, and the next round reports what is lost with it.
+                continue;
+            }
             let pause = error.retry_after().unwrap_or(COMMIT_PAUSE);
             if !error.is_retryable() || Instant::now() + pause >= until {
                 return Err(error);

@@ -72,6 +72,7 @@ pub(super) struct Held {
     /// The queue is in the list of those with records to take.
     pub(super) listed: bool,
     pub(super) revoked: bool,
+    pub(super) was_revoked_before_close: bool,
     /// Only the budget kept the queue out of the last fetch.
     pub(super) exceeds_budget: bool,
     pub(super) paused: bool,

@@ -397,7 +397,7 @@ impl Reader {
     /// Drops a queue that belongs to another member now.
     pub(super) fn fenced(&self, id: HeldId, place: &BrokerShard) {
         tracing::info!(broker = %place.broker, "a queue belongs to another member now");
-        self.feed.drop_held(id);
+        self.feed.drop_fenced(id);
         self.beat(&place.broker);
     }
 

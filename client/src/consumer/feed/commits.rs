@@ -24,10 +24,12 @@ pub(super) struct LostQueue {
 
 impl State {
     /// Remembers what the application must learn about a queue that is no longer held.
-    pub(super) fn note_loss(&mut self, held: &Held) {
+    pub(super) fn note_loss(&mut self, held: &Held, is_fenced: bool) {
         let Holding { queue, lease: Some(_), .. } = &held.holding else { return };
         if held.delivered_to > held.committed_to {
-            let lost = LostQueue { delivered_to: held.delivered_to, was_draining: self.stopped };
+            // A close does not fail for a queue that the member no longer owned when it began.
+            let was_draining = self.stopped && !(is_fenced && held.was_revoked_before_close);
+            let lost = LostQueue { delivered_to: held.delivered_to, was_draining };
             self.lost.insert(Arc::clone(queue), lost);
         } else if held.position().offset.max(held.delivered_to) < held.committed_to {
             self.lost_replays.push(Arc::clone(queue));

@@ -156,6 +156,7 @@ impl State {
             drain_to: None,
             listed: false,
             revoked: false,
+            was_revoked_before_close: false,
             exceeds_budget: false,
             paused,
             blocked_until: None,
@@ -352,9 +353,18 @@ impl Feed {
 
     /// Drops a queue at once, with its records.
     pub(super) fn drop_held(&self, id: HeldId) {
+        self.drop_queue(id, false);
+    }
+
+    /// The same for a queue that another member owns already.
+    pub(super) fn drop_fenced(&self, id: HeldId) {
+        self.drop_queue(id, true);
+    }
+
+    fn drop_queue(&self, id: HeldId, is_fenced: bool) {
         let mut state = self.lock();
         let Some(mut held) = state.let_go(id) else { return };
-        state.note_loss(&held);
+        state.note_loss(&held, is_fenced);
         drop(state);
         self.on_missed.tell(held.take_damaged());
         self.changed.notify_waiters();

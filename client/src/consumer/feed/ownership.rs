@@ -74,8 +74,10 @@ impl Feed {
     /// Starts draining a queue that goes to another member.
     pub(in crate::consumer) fn revoke(&self, id: HeldId) {
         let mut state = self.lock();
+        let is_closing = state.stopped;
         let Some(held) = state.held.get_mut(&id) else { return };
         held.revoked = true;
+        held.was_revoked_before_close |= !is_closing;
         state.drain(Some(id), self.orderly);
     }
 
