@@ -5,6 +5,7 @@
 mod access;
 mod cluster;
 mod consume;
+mod contract;
 mod examples;
 mod gateway;
 mod operate;

@@ -1,0 +1,91 @@
+//! A client that creates the states which no command creates: open transactions, listeners that
+//! fail or hang, and every result of a message trace. Its scenario creates its topics and groups.
+
+use ringmq::{Client, ClientInfo, ConsumeFrom, Filter, Message, MessageId, Record, Resolution};
+use ringmq_tests::runtime::Runtime;
+use ringmq_tests::wait::{PATIENCE, until};
+use std::any::Any;
+use std::future::pending;
+use std::path::Path;
+use std::time::Duration;
+
+const TRACED: &str = "traced";
+const NOT_UTF8: &[u8] = b"\xff";
+const MOMENT: Duration = Duration::from_millis(50);
+
+pub(super) struct Application {
+    _handles: Box<dyn Any>,
+    _runtime: Runtime,
+}
+
+impl Application {
+    pub(super) fn start(namesrv: &str, folder: &Path) -> Application {
+        let runtime = Runtime::new();
+        let handles = runtime.block_on(async {
+            let builder = Client::builder(namesrv).trace(1.0);
+            let builder = builder.connect_timeout(PATIENCE).request_timeout(PATIENCE);
+            let client = builder.connect().await.unwrap();
+            let device = ClientInfo::new("device").language("mqtt").version("5").user("ann");
+            let device = client.register(device).unwrap();
+            (produce(&client).await, consume(&client, folder).await, device, client)
+        });
+        Application { _handles: Box::new(handles), _runtime: runtime }
+    }
+
+    pub(super) fn traced_id() -> MessageId {
+        MessageId::of(TRACED)
+    }
+}
+
+fn with_all_fields(topic: &str) -> Message {
+    Message::new(topic, "text").tag("paid").key("k").property("region", "eu").flag(1)
+}
+
+async fn produce(client: &Client) -> Box<dyn Any> {
+    let builder = client.producer("shop").timeout(PATIENCE);
+    let producer = builder.transactional(async |_| Resolution::Unknown).build().await.unwrap();
+    let mut open = Vec::new();
+    for message in [with_all_fields("payments"), Message::new("payments", NOT_UTF8)] {
+        open.push(producer.begin(message).await.unwrap());
+    }
+    let sender = client.producer("sender").timeout(PATIENCE).build().await.unwrap();
+    let _ = sender.send(with_all_fields("events").id(TRACED)).await.unwrap();
+    sender.send_oneway(Message::new("events", "one-way").id(TRACED)).unwrap();
+    // The topic accepts only messages with a message group.
+    sender.send(Message::new("ordered", "rejected").id(TRACED)).await.unwrap_err();
+    Box::new((open, producer, sender))
+}
+
+async fn consume(client: &Client, folder: &Path) -> Box<dyn Any> {
+    let push = |group: &str, topic: &str| {
+        client.push_consumer(group).from(ConsumeFrom::First).subscribe(topic, Filter::all())
+    };
+    let fail = |_: Record| async { Err::<(), _>("no carrier") };
+    let hang = |_: Record| pending::<Result<(), &str>>();
+    let reply = |request: Record| async move {
+        match request.body() {
+            b"binary" => request.reply(NOT_UTF8).await,
+            _ => request.reply_with(with_all_fields("")).await,
+        }
+    };
+    let consumers = [
+        push("billing", "events").listen(|_| async { Ok::<(), &str>(()) }).await,
+        push("retrying", "events").listen(fail).await,
+        push("broadcast", "events")
+            .broadcasting()
+            .offsets_file(folder.join("offsets"))
+            .listen(fail)
+            .await,
+        push("slow", "events").listener_timeout(MOMENT).listen(hang).await,
+        push("stuck", "events").listen(hang).await,
+        push("failing", "orders").listen(fail).await,
+        push("replying", "requests").listen(reply).await,
+    ];
+    let simple = client.simple_consumer("dropping").from(ConsumeFrom::First);
+    let simple = simple.subscribe("events", Filter::all()).build().await.unwrap();
+    until("a message is received and dropped", async || {
+        simple.receive(1, MOMENT).await.is_ok_and(|received| !received.is_empty())
+    })
+    .await;
+    Box::new((consumers.map(Result::unwrap), simple))
+}

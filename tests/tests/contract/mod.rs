@@ -1,0 +1,136 @@
+//! What scripts rely on: the keys, types and enumerated values of `ringmq -o json`, and exit codes.
+//!
+//! The files in `scenarios` run the commands against real servers; [`scenario`] has their syntax.
+//! They grow with the product. What they observe must include every `tests/samples/cli-*.txt`.
+//! Those files were recorded from releases, and are never edited. To record another release:
+//!
+//! ```sh
+//! TEST_PROGRAMS=DIR TEST_RECORD_CONTRACT=1 cargo test -p ringmq-tests --test live contract
+//! ```
+//!
+//! `DIR` has the programs of that release, whose version names the file.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+mod application;
+mod fixture;
+mod pinned;
+mod rocketmq;
+mod scenario;
+
+use pinned::Contract;
+use ringmq_tests::server::binary;
+use std::fs::{self, File};
+use std::io::Write;
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+
+/// Why commands print no JSON. Scenarios may still run them for their exit codes.
+const WITHOUT_JSON: [(&str, &str); 5] = [
+    ("prints prose in 0.3.0", "dev, quickstart"),
+    ("is a server, and prints a ready line", "namesrv, broker, gateway, dashboard"),
+    ("passes its arguments to `ringmq-bench`, which has no `-o`", "bench"),
+    (
+        "generates a file, whose format does not depend on `-o`",
+        "generate certificates, generate cluster-key, generate completions, generate config, \
+         generate grafana-dashboard, generate man, generate prometheus-rules, generate systemd",
+    ),
+    (
+        "prints nothing to stdout",
+        "cluster demote, cluster drain, cluster failover, cluster forget, cluster promote, \
+         cluster undrain, context rm, context save, context use, group rm, log move, log repair, \
+         message resend, topic rm, user alter, user create, user key rm, user password, user rm",
+    ),
+];
+
+#[test]
+fn every_command_keeps_its_released_json_and_exit_codes() {
+    let commands = commands_below("");
+    let mut observed = Contract::of_commands(&commands);
+    let scenarios = files("tests/contract/scenarios", "");
+    thread::scope(|scope| {
+        let running = scenarios.iter().map(|file| scope.spawn(|| scenario::run(file, &commands)));
+        for scenario in running.collect::<Vec<_>>() {
+            observed.merge(scenario.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        }
+    });
+
+    let mut uncovered = commands;
+    uncovered.retain(|command| !observed.has_json(command) && !is_without_json(command));
+    assert!(uncovered.is_empty(), "add these to a scenario, or to WITHOUT_JSON: {uncovered:?}");
+
+    if std::env::var_os("TEST_RECORD_CONTRACT").is_some() {
+        record(&observed);
+    }
+    for file in files("samples", "cli-") {
+        let broken = Contract::parse(&fs::read_to_string(&file).unwrap()).broken_by(&observed);
+        assert!(broken.is_empty(), "incompatible with {}:\n{}", file.display(), broken.join("\n"));
+    }
+}
+
+fn is_without_json(command: &str) -> bool {
+    WITHOUT_JSON.iter().flat_map(|(_, names)| names.split(", ")).any(|name| name == command)
+}
+
+/// The commands that run by themselves, according to `--help`. `mirror` also has a subcommand.
+fn commands_below(command: &str) -> Vec<String> {
+    if command == "bench" {
+        return vec![command.to_owned()];
+    }
+    let help = stdout_of(&format!("{command} --help"));
+    let usage = help.lines().find(|line| line.starts_with("Usage:")).unwrap();
+    let mut commands = Vec::from_iter((!usage.contains("<COMMAND>")).then(|| command.to_owned()));
+    let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    for line in section.map_while(|line| line.strip_prefix("  ")) {
+        if let Some(name) = line.split(' ').next().filter(|name| !["", "help"].contains(name)) {
+            commands.extend(commands_below(format!("{command} {name}").trim()));
+        }
+    }
+    assert!(!commands.is_empty(), "no subcommands were found in: {help}");
+    commands
+}
+
+fn stdout_of(arguments: &str) -> String {
+    let output =
+        Command::new(binary("ringmq")).args(arguments.split_whitespace()).output().unwrap();
+    assert!(output.status.success(), "ringmq {arguments}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn record(observed: &Contract) {
+    assert!(std::env::var_os("TEST_PROGRAMS").is_some(), "set TEST_PROGRAMS to a release");
+    let version = stdout_of("--version");
+    let version = version.split_whitespace().nth(1).unwrap();
+    let path = in_package(&format!("samples/cli-{version}.txt"));
+    let mut file = File::create_new(&path)
+        .unwrap_or_else(|error| panic!("{} is recorded only once: {error}", path.display()));
+    writeln!(file, "# Exit codes and `-o json` of ringmq {version}. Never edit this file.")
+        .unwrap();
+    write!(file, "# See tests/tests/contract/mod.rs.\n{observed}").unwrap();
+}
+
+fn in_package(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+}
+
+fn files(folder: &str, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(in_package(folder)).unwrap();
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    files.retain(|file| {
+        let name = file.file_name().unwrap().to_string_lossy();
+        name.starts_with(prefix) && name.ends_with(".txt")
+    });
+    assert!(!files.is_empty(), "{folder} has no {prefix}*.txt");
+    files
+}
+
+/// Splits at spaces outside double quotes, and keeps the quotes.
+fn words(line: &str) -> Vec<&str> {
+    let mut is_quoted = false;
+    let words = line.split(|character| {
+        is_quoted ^= character == '"';
+        character == ' ' && !is_quoted
+    });
+    words.filter(|word| !word.is_empty()).collect()
+}
