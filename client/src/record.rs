@@ -7,10 +7,13 @@
 
 use crate::compression;
 use crate::consumer::Asker;
-use crate::message::Flush;
-use crate::types::{ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, time_of};
+use crate::error::Error;
+use crate::message::{Flush, Message};
+use crate::types::{
+    ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, time_of, unix_ms,
+};
 use bytes::Bytes;
-use ringmq_schema::build::MessageSpec;
+use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::fields::MessageFields;
 use ringmq_schema::message::Message as Field;
 use ringmq_schema::names::RETRY_PREFIX;
@@ -54,6 +57,35 @@ pub struct Origin {
 }
 
 impl Record {
+    /// The record that a consumer would get for `message`, to test a listener without a broker.
+    ///
+    /// It is a first delivery, stored at the time of this call at offset 0 of the
+    /// [message's queue](Message::queue), or of queue 0 of the broker `test`. A message that exceeds
+    /// a limit of its body, tag, keys or properties fails with [`Invalid`](crate::ErrorKind::Invalid).
+    ///
+    /// ```
+    /// # use ringmq::{Message, Record};
+    /// let record = Record::from_message(Message::new("orders", "a book").tag("paid"))?;
+    /// assert_eq!(record.tag(), Some("paid"));
+    /// # Ok::<(), ringmq::Error>(())
+    /// ```
+    pub fn from_message(message: Message) -> Result<Record, Error> {
+        let invalid = |why: String| Error::invalid("build a record", why).on(message.topic());
+        let queue = message.queue.clone().unwrap_or_else(|| Queue::new(message.topic(), "test", 0));
+        let id = message.id.map_or_else(|| uuid::Uuid::now_v7().into_bytes(), |id| id.0);
+        let now_ms = unix_ms(SystemTime::now());
+        let mut bytes = Vec::new();
+        let built =
+            message.with_spec(id, message.born_ms.unwrap_or(now_ms), message.flush, |spec| {
+                RecordBuilder::new().append(&mut bytes, 0, queue.id, spec)
+            });
+        built.map_err(|error| invalid(error.to_string()))?;
+        let (header, _) = RecordHeader::mut_from_prefix(&mut bytes).expect("it was just built");
+        header.store_ms = now_ms.into();
+        header.seal();
+        Record::verify(&Arc::new(queue), 0, bytes.into()).map_err(invalid)
+    }
+
     /// Verifies the one record that fills `bytes`.
     pub(crate) fn verify(queue: &Arc<Queue>, shard: u16, bytes: Bytes) -> Result<Record, String> {
         let (_, found) = record::read_one(&bytes, 0).map_err(|error| error.to_string())?;
