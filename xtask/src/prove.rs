@@ -22,17 +22,25 @@ struct Suite {
     prefix: &'static str,
     /// Seeds of one batch.
     batch: u64,
-    is_simulated: bool,
+    kind: Kind,
 }
 
-const SUITES: [Suite; 6] = [
+/// Decides which variables give a suite its seeds.
+#[derive(Debug, PartialEq, Eq)]
+enum Kind {
+    Simulation,
+    Chaos,
+    Applications,
+}
+
+const SUITES: [Suite; 7] = [
     Suite {
         title: "simulated brokers",
         program: "sim",
         test: "simulation_seeds_are_clean",
         prefix: "simulation: ",
         batch: 200,
-        is_simulated: true,
+        kind: Kind::Simulation,
     },
     Suite {
         title: "simulated replica sets",
@@ -40,7 +48,7 @@ const SUITES: [Suite; 6] = [
         test: "sets_of_replicas_lose_nothing",
         prefix: "replicas: ",
         batch: 100,
-        is_simulated: true,
+        kind: Kind::Simulation,
     },
     Suite {
         title: "real processes",
@@ -48,7 +56,7 @@ const SUITES: [Suite; 6] = [
         test: "pairs_of_faults_lose_nothing",
         prefix: "chaos: ",
         batch: 1,
-        is_simulated: false,
+        kind: Kind::Chaos,
     },
     Suite {
         title: "simulated clusters",
@@ -56,7 +64,7 @@ const SUITES: [Suite; 6] = [
         test: "drains_and_new_brokers_reorder_no_message_group",
         prefix: "cluster: ",
         batch: 200,
-        is_simulated: true,
+        kind: Kind::Simulation,
     },
     Suite {
         title: "simulated functions",
@@ -64,7 +72,7 @@ const SUITES: [Suite; 6] = [
         test: "functions_skip_nothing_through_deploys_faults_and_crashes",
         prefix: "functions: ",
         batch: 50,
-        is_simulated: true,
+        kind: Kind::Simulation,
     },
     Suite {
         title: "simulated moves",
@@ -72,7 +80,15 @@ const SUITES: [Suite; 6] = [
         test: "a_moved_queue_is_whole_in_one_place",
         prefix: "moves: ",
         batch: 100,
-        is_simulated: true,
+        kind: Kind::Simulation,
+    },
+    Suite {
+        title: "generated applications",
+        program: "applications",
+        test: "generated_applications_are_clean",
+        prefix: "applications: ",
+        batch: 200,
+        kind: Kind::Applications,
     },
 ];
 
@@ -100,7 +116,9 @@ struct Tally {
 
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let options = parse(args)?;
-    crate::run(cargo(&["test", "--workspace", "--test", "sim", "--test", "live", "--no-run"]))?;
+    let mut build = cargo(&["test", "--workspace", "--no-run"]);
+    build.args(["--test", "sim", "--test", "live", "--test", "applications"]);
+    crate::run(build)?;
     crate::run(cargo(&["build", "--workspace", "--bins", "--examples"]))?;
     // No run uses a seed in each microsecond, so no later run repeats one.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).context("reading the clock")?;
@@ -141,6 +159,7 @@ fn run_batch(suite: &Suite, first: u64, tally: &mut Tally) -> anyhow::Result<()>
     let mut command = cargo(&suite.args());
     // These would replace the batch with one seed, or change its seeds.
     command.env_remove("RINGMQ_SIM_SEED").env_remove("RINGMQ_SIM_STEP");
+    command.env_remove("RINGMQ_APP_SEED").env_remove("RINGMQ_APP_PLAN");
     let begun = Instant::now();
     let output = command.envs(suite.variables(first)).output().context("starting cargo")?;
     tally.spent += begun.elapsed();
@@ -168,9 +187,10 @@ impl Suite {
 
     /// The environment of the batch that begins with the seed `first`.
     fn variables(&self, first: u64) -> [(&'static str, String); 2] {
-        let variables = match self.is_simulated {
-            true => [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch)],
-            false => [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch)],
+        let variables = match self.kind {
+            Kind::Simulation => [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch)],
+            Kind::Chaos => [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch)],
+            Kind::Applications => [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.batch)],
         };
         variables.map(|(name, number)| (name, number.to_string()))
     }
@@ -181,9 +201,10 @@ impl Suite {
     }
 
     fn replay_seed(&self, seed: u64) -> String {
-        match self.is_simulated {
-            true => format!("RINGMQ_SIM_SEED={seed} cargo {}", self.args().join(" ")),
-            false => self.replay_batch(seed),
+        match self.kind {
+            Kind::Simulation => format!("RINGMQ_SIM_SEED={seed} cargo {}", self.args().join(" ")),
+            Kind::Chaos => self.replay_batch(seed),
+            Kind::Applications => format!("RINGMQ_APP_SEED={seed} cargo {}", self.args().join(" ")),
         }
     }
 }
@@ -201,7 +222,7 @@ impl Tally {
                 self.failures.push(Failure { what, replay });
             } else if line.starts_with(|first: char| first.is_ascii_digit()) {
                 has_counts = true;
-                if !suite.is_simulated {
+                if suite.kind != Kind::Simulation {
                     self.count(line.split(';').next().unwrap_or(line));
                 }
             }
@@ -280,6 +301,7 @@ mod tests {
         add(1, 1, false, "replicas: seed 5: a gap\nreplicas: 100 seeds, 1 failed, Summary");
         add(2, 1, true, "[names-1] WARN\nchaos: 3 rounds, 500 acknowledged, 0 lost; Pairs");
         add(2, 2, false, "chaos: seed 2: round 1\nchaos: 1 rounds, 90 acknowledged, 4 lost; Pairs");
+        add(6, 1, false, "applications: seed 9: Lost\napplications: 199 clean, 1 failed");
         let expected = "\
 simulated brokers: 400 seeds; failures: 1
   seed 207 and 2 like it: lost
@@ -293,6 +315,9 @@ real processes: 2 seeds, 4 rounds, 590 acknowledged, 4 lost; failures: 1
 simulated clusters: 0 seeds; failures: 0
 simulated functions: 0 seeds; failures: 0
 simulated moves: 0 seeds; failures: 0
+generated applications: 200 seeds, 199 clean, 1 failed; failures: 1
+  seed 9: Lost
+    replay: RINGMQ_APP_SEED=9 cargo test --workspace --test applications generated_applications_are_clean -- --nocapture
 ";
         assert_eq!(report(&tallies), expected);
     }

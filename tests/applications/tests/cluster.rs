@@ -1,0 +1,199 @@
+//! The servers that applications share: a name server and two brokers, each behind a proxy.
+//!
+//! A probe sends to every shard through the proxies. If it is slow, the machine has stalled, which
+//! is a fault that no plan has asked for.
+
+use crate::instance::{number_of, numbered, output_topic};
+use crate::oracle::Position;
+use crate::plan::{Kind, Output, Plan};
+use ringmq::{Client, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec};
+use ringmq_tests::proxy::{Link, Proxy};
+use ringmq_tests::runtime::Runtime;
+use ringmq_tests::site::{Site, send_all};
+use ringmq_tests::wait::{PATIENCE, until_ok};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// A delay that counts as a stall. Every timeout of a plan leaves time for several shorter ones.
+pub(crate) const STALL: Duration = Duration::from_millis(600);
+const PROBE_PAUSE: Duration = Duration::from_millis(150);
+const BROKERS: [&str; 2] = ["a", "b"];
+
+pub(crate) struct Cluster {
+    client: Client,
+    producer: Producer,
+    /// Those of the brokers, then that of the name server.
+    proxies: [Proxy; 3],
+    probe: Arc<Mutex<Probe>>,
+    runtime: Runtime,
+    site: Mutex<Site>,
+}
+
+struct Probe {
+    responded_at: Instant,
+    stalled_at: Option<Instant>,
+    /// The highest recent one; it decays with each response.
+    latency: Duration,
+}
+
+/// The input topic of an application.
+#[derive(Default)]
+pub(crate) struct Input {
+    pub(crate) queues: Vec<Queue>,
+    /// Of each message.
+    pub(crate) positions: Vec<Position>,
+}
+
+impl Cluster {
+    pub(crate) fn start(brokers: usize) -> Cluster {
+        let folder = tempfile::tempdir().unwrap();
+        let mut site = Site::empty(folder.path(), &["names"]).owning(folder);
+        let runtime = Runtime::new();
+        let proxies = [(); 3].map(|()| Proxy::without_target(&runtime));
+        proxies[2].set_target(Some(site.addresses[0]));
+        for (index, name) in BROKERS[..brokers].iter().enumerate() {
+            let advertise = format!("--advertise={}", proxies[index].address);
+            site.add_broker(site.broker_options(name, &[&advertise, "--busy-poll-us=0"]));
+            proxies[index].set_target(Some(site.running(index).address()));
+        }
+        let client = runtime.block_on(site.client());
+        let producer = client.producer("test").timeout(PATIENCE).idempotent(true);
+        let producer = runtime.block_on(producer.build()).unwrap();
+        let probe = Arc::new(Mutex::new(Probe {
+            responded_at: Instant::now(),
+            stalled_at: None,
+            latency: Duration::ZERO,
+        }));
+        Cluster { client, producer, proxies, probe, runtime, site: Mutex::new(site) }
+    }
+
+    /// Both brokers, and the probe.
+    pub(crate) fn shared() -> Cluster {
+        let cluster = Cluster::start(BROKERS.len());
+        let queues = cluster.runtime.block_on(cluster.create_topic("probe", BROKERS.len(), 2));
+        let producer = cluster.producer.clone();
+        let probe = Arc::clone(&cluster.probe);
+        cluster.runtime.spawn(async move {
+            loop {
+                let messages = queues.iter().map(|it| Message::new("probe", "?").queue(it.clone()));
+                send_all(&producer, messages.collect::<Vec<_>>()).await;
+                probe.lock().unwrap().note_response();
+                tokio::time::sleep(PROBE_PAUSE).await;
+            }
+        });
+        cluster
+    }
+
+    /// How long a send has recently taken.
+    pub(crate) fn latency(&self) -> Duration {
+        self.probe.lock().unwrap().latency
+    }
+
+    pub(crate) fn has_stalled_since(&self, since: Instant) -> bool {
+        let probe = self.probe.lock().unwrap();
+        probe.responded_at.elapsed() > STALL || probe.stalled_at.is_some_and(|at| at >= since)
+    }
+
+    /// Gives a client its link, and returns the address of the name server.
+    pub(crate) fn attach(&self, client: &str, link: &Arc<Link>) -> String {
+        self.proxies.iter().for_each(|proxy| proxy.attach(client, link));
+        self.proxies[2].address.to_string()
+    }
+
+    pub(crate) fn kill_broker(&self) {
+        self.proxies[0].set_target(None);
+        self.site.lock().unwrap().kill(0);
+    }
+
+    pub(crate) fn restart_broker(&self) {
+        let mut site = self.site.lock().unwrap();
+        site.restart(0);
+        self.proxies[0].set_target(Some(site.broker().address()));
+    }
+
+    /// Creates an application's consumer group, and its input topic with all messages.
+    pub(crate) fn create_input(&self, name: &str, plan: &Plan) -> Input {
+        if plan.kind == Kind::Sender {
+            return Input::default();
+        }
+        self.runtime.block_on(async {
+            let second = Duration::from_secs(1);
+            let group = GroupSpec::new(name).retry_pauses([second]).shortest_invisible(second);
+            until_ok(name, async || self.client.admin().create_group(group.clone()).await).await;
+            let queues = self.create_topic(name, plan.brokers, plan.queues).await;
+            // From the last queue on, which is the first to move to a new member.
+            let queue_of = |number| {
+                queues.len()
+                    - 1
+                    - plan.message_group(number).unwrap_or(number) as usize % queues.len()
+            };
+            let messages = (0..plan.messages).map(|number| {
+                let message = numbered(name, number, 8, plan.message_group(number));
+                message.queue(queues[queue_of(number)].clone())
+            });
+            let receipts = send_all(&self.producer, messages).await;
+            let positions = (0..).zip(receipts).map(|(number, receipt)| Position {
+                queue: queue_of(number),
+                offset: receipt.offset,
+            });
+            Input { positions: positions.collect(), queues }
+        })
+    }
+
+    pub(crate) fn create_output(&self, name: &str, plan: &Plan) -> Vec<Queue> {
+        if plan.output == Output::None {
+            return Vec::new();
+        }
+        self.runtime.block_on(self.create_topic(&output_topic(name), plan.brokers, plan.queues))
+    }
+
+    async fn create_topic(&self, name: &str, brokers: usize, queues: u32) -> Vec<Queue> {
+        let spec = TopicSpec::new(name).queues(queues).message_type(MessageType::Unspecified);
+        let spec = if brokers == 1 { spec.on_broker(BROKERS[0]) } else { spec };
+        until_ok(name, async || self.client.admin().create_topic(spec.clone()).await).await;
+        until_ok(name, async || match self.producer.queues(name).await {
+            Ok(found) if found.len() == brokers * queues as usize => Ok(found),
+            other => Err(format!("{other:?}")),
+        })
+        .await
+    }
+
+    /// The committed offset of each queue.
+    pub(crate) fn offsets(&self, group: &str, queues: &[Queue]) -> Vec<u64> {
+        let query = until_ok(group, async || self.client.admin().lag(group).await);
+        let lags = self.runtime.block_on(query);
+        let committed = |queue| lags.iter().find(|it| &it.queue == queue)?.committed;
+        queues.iter().map(|queue| committed(queue).unwrap_or(0)).collect()
+    }
+
+    /// The numbers of the messages in each queue.
+    pub(crate) fn stored(&self, queues: &[Queue]) -> Vec<Vec<u64>> {
+        let read = async |queue: &Queue| {
+            let reader = self.client.group_access("test");
+            let mut numbers = Vec::new();
+            loop {
+                let offset = numbers.len() as u64;
+                let pulled =
+                    reader.pull(queue, &Filter::all(), offset, 1024, Duration::ZERO).await?;
+                if pulled.records.is_empty() {
+                    return Ok::<_, ringmq::Error>(numbers);
+                }
+                numbers.extend(pulled.records.iter().map(number_of));
+            }
+        };
+        let stored = |queue| self.runtime.block_on(until_ok("output", async || read(queue).await));
+        queues.iter().map(stored).collect()
+    }
+}
+
+impl Probe {
+    fn note_response(&mut self) {
+        let now = Instant::now();
+        if now - self.responded_at > STALL {
+            self.stalled_at = Some(now);
+        }
+        let latency = (now - self.responded_at).saturating_sub(PROBE_PAUSE);
+        self.latency = latency.max(self.latency * 7 / 8);
+        self.responded_at = now;
+    }
+}

@@ -1,0 +1,119 @@
+//! The journal of one application: a file to which its instances and the test append lines.
+//!
+//! Each line is one write, so the file orders the events of all processes, and survives SIGKILL.
+//! Timestamps and the client's log lines are for people; the oracle uses only the order.
+
+use ringmq::ErrorKind;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+/// The instance that has the plan's mishap, fault and ending.
+pub(crate) const FIRST: usize = 0;
+/// The instance that joins it or succeeds it.
+pub(crate) const SECOND: usize = 1;
+
+/// An instance and what happened to it.
+pub(crate) type Entry = (usize, Event);
+
+/// Input messages are named by their number, and output messages by an id for each send.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Event {
+    /// A call of the handler, with one message or a batch.
+    Began(Vec<u64>),
+    Ended(Vec<u64>, Outcome),
+    Polled(Vec<u64>),
+    /// The queue of this message is paused.
+    Paused(u64),
+    Resumed,
+    /// `commit` returned `Ok` after these messages were processed.
+    Committed(Vec<u64>),
+    Acked(u64),
+    Enqueued(u64),
+    Sent(u64),
+    SendFailed {
+        id: u64,
+        maybe_stored: bool,
+        error: String,
+    },
+    Recalled(u64),
+    /// Any other call of the client failed.
+    Failed(String),
+    Panicked(String),
+    Closing,
+    Closed(Result<(), String>),
+    /// A thread that only sleeps woke up late.
+    Stalled,
+
+    // The test writes the rest.
+    FaultBegan,
+    FaultEnding,
+    Killing,
+    Exited,
+    /// What the brokers report next is no older than this entry.
+    Querying,
+    /// The committed offset of each queue.
+    Offsets(Vec<u64>),
+    /// The ids in each queue of the output topic.
+    Stored(Vec<Vec<u64>>),
+    GaveUp(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Processed,
+    Failed,
+    Cancelled,
+}
+
+/// The test's end of the file.
+pub(crate) struct Journal {
+    pub(crate) file: File,
+    pub(crate) entries: Vec<Entry>,
+    reader: BufReader<File>,
+    line: String,
+}
+
+impl Event {
+    pub(crate) fn send_failed(id: u64, error: &ringmq::Error) -> Event {
+        let maybe_stored = matches!(error.kind(), ErrorKind::Unknown | ErrorKind::StoredWeaker);
+        Event::SendFailed { id, maybe_stored, error: format!("{:?}: {error}", error.kind()) }
+    }
+
+    pub(crate) fn append(&self, instance: usize, mut file: impl Write) {
+        let ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
+        let time = format!("{:02}:{:02}.{:03}", ms / 60_000 % 60, ms / 1000 % 60, ms % 1000);
+        let line = serde_json::to_string(&(time, instance, self)).unwrap() + "\n";
+        file.write_all(line.as_bytes()).unwrap();
+    }
+}
+
+impl Journal {
+    pub(crate) fn create(path: &Path) -> Journal {
+        let file = File::options().append(true).create_new(true).open(path).unwrap();
+        let reader = BufReader::new(File::open(path).unwrap());
+        Journal { file, entries: Vec::new(), reader, line: String::new() }
+    }
+
+    pub(crate) fn note(&mut self, instance: usize, event: Event) {
+        event.append(instance, &self.file);
+        self.refresh();
+    }
+
+    /// Reads the lines that are new and complete.
+    pub(crate) fn refresh(&mut self) {
+        while self.reader.read_line(&mut self.line).unwrap() > 0 && self.line.ends_with('\n') {
+            // SIGKILL can cut a write at a page boundary. The next entry then ends that line.
+            let mut starts = self.line.match_indices("[\"");
+            let entry = starts.find_map(|(at, _)| serde_json::from_str(&self.line[at..]).ok());
+            self.entries.extend(entry.map(|it: (String, usize, Event)| (it.1, it.2)));
+            self.line.clear();
+        }
+    }
+
+    pub(crate) fn events(&self) -> impl Iterator<Item = &Event> {
+        self.entries.iter().map(|(_, event)| event)
+    }
+}

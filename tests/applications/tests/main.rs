@@ -1,0 +1,110 @@
+//! Ordinary, imperfect applications of the Rust client, generated from seeds.
+//!
+//! A seed gives a `plan`. A `scenario` runs it as one or two processes, each an `instance`, against a
+//! `cluster`. The `oracle` judges their `journal`, and `search` shrinks a plan that fails.
+//!
+//! | variable | |
+//! |---|---|
+//! | `RINGMQ_APP_FIRST`, `RINGMQ_APP_SEEDS` | the first seed, and how many |
+//! | `RINGMQ_APP_SEED` | only these seeds, separated by commas |
+//! | `RINGMQ_APP_PLAN` | only this plan, as a failure prints it |
+//! | `RINGMQ_APP_SHRINK` | how many failures are shrunk; default: 1 |
+//! | `RINGMQ_APP_LOG` | adds the client's log to the journal, at a level such as `debug` |
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+mod api;
+mod cluster;
+mod consumers;
+mod instance;
+mod journal;
+mod oracle;
+mod plan;
+mod scenario;
+mod search;
+
+use plan::Plan;
+use ringmq_tests::{rounds, say};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use scenario::Verdict;
+use search::Finding;
+use std::path::Path;
+
+const TEST: &str = "generated_applications_are_clean";
+/// Bounds the topics and the disk space of a cluster.
+const PLANS_PER_CLUSTER: usize = 500;
+/// Seeds beyond those of the short form that have found bugs. To keep their plans, add new choices
+/// at the end of `Plan::draw`.
+const REGRESSIONS: [u64; 20] = [
+    1765, 1440, 1347, 905, 836, 602, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125, 123, 112,
+    100, 92,
+];
+
+#[test]
+fn generated_applications_are_clean() {
+    if let Ok(json) = std::env::var(instance::VARIABLE) {
+        instance::main(&json);
+    }
+    // The proxies have two sockets for each connection of each application.
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+    let cases = cases();
+    let mut failures = Vec::new();
+    let mut clean = 0;
+    for cases in cases.chunks(PLANS_PER_CLUSTER) {
+        let plans: Vec<Plan> = cases.iter().map(|(_, plan)| *plan).collect();
+        search::run_all(&plans, |index, finding| {
+            let (name, plan) = &cases[index];
+            match finding {
+                Finding::Clean => clean += 1,
+                Finding::Inconclusive => say(format!("{name} is inconclusive: the machine stalls")),
+                Finding::Failed(verdict) => {
+                    report(name, plan, &verdict);
+                    failures.push((name, *plan, verdict.violations[0].rule));
+                }
+            }
+        });
+    }
+    let failed = failures.len();
+    let inconclusive = cases.len() - clean - failed;
+    say(format!("applications: {clean} clean, {inconclusive} inconclusive, {failed} failed"));
+    for (name, plan, rule) in failures.into_iter().take(rounds("RINGMQ_APP_SHRINK", 1, 1) as usize)
+    {
+        let shrunk = search::shrink(plan, |plans| search::breaking(rule, plans));
+        say(format!("{name}, shrunk for {rule:?}: {}", replay(&shrunk)));
+    }
+    assert_eq!(failed, 0, "applications have failed");
+    assert!(clean > inconclusive, "the machine is too busy to judge the applications");
+}
+
+/// The plans that the environment asks for, each with a name.
+fn cases() -> Vec<(String, Plan)> {
+    if let Ok(json) = std::env::var("RINGMQ_APP_PLAN") {
+        let plan: Plan = serde_json::from_str(&json).expect("RINGMQ_APP_PLAN is a plan");
+        return vec![("plan".to_owned(), plan.normalized())];
+    }
+    let first = rounds("RINGMQ_APP_FIRST", 1, 1);
+    let seeds: Vec<u64> = match std::env::var("RINGMQ_APP_SEED") {
+        Ok(list) => list.split(',').map(|it| it.parse().expect("a seed is a number")).collect(),
+        Err(_) => match rounds("RINGMQ_APP_SEEDS", 0, 2000) {
+            0 => REGRESSIONS.into_iter().chain(first..first + 80).collect(),
+            count => (first..first + count).collect(),
+        },
+    };
+    seeds.into_iter().map(|seed| (format!("seed {seed}"), Plan::draw(seed))).collect()
+}
+
+/// A replay may take another course, so the journal is kept.
+fn report(name: &str, plan: &Plan, verdict: &Verdict) {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("applications");
+    let path = folder.join(name.replace(' ', "-"));
+    std::fs::create_dir_all(folder).unwrap();
+    std::fs::write(&path, &verdict.journal).unwrap();
+    let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
+    say(format!("applications: {name}: {}", violations.collect::<Vec<_>>().join(" | ")));
+    say(format!("  journal: {}\n  replay: {}", path.display(), replay(plan)));
+}
+
+fn replay(plan: &Plan) -> String {
+    let json = serde_json::to_string(plan).unwrap();
+    format!("RINGMQ_APP_PLAN='{json}' cargo test --workspace --test applications {TEST}")
+}
