@@ -17,6 +17,7 @@ mod cluster;
 mod consumers;
 mod instance;
 mod journal;
+mod manual;
 mod oracle;
 mod plan;
 mod scenario;
