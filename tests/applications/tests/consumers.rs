@@ -4,7 +4,7 @@ use crate::api::{Client, Either, Producer, PullConsumer, PushConsumer, Received,
 use crate::api::{immediate, open, wait};
 use crate::instance::{Instance, Stage, cancelling, number_of};
 use crate::journal::Event;
-use crate::plan::{INVISIBLE_MS, Kind, LISTENER_TIMEOUT_MS, Mishap};
+use crate::plan::{Ending, INVISIBLE_MS, Kind, LISTENER_TIMEOUT_MS, Mishap};
 use futures_util::FutureExt;
 use ringmq::{ConsumeFrom, Filter, Record, Result, SeekTo};
 use std::time::Duration;
@@ -129,26 +129,38 @@ async fn pull(app: &Instance, client: &Client, producer: &Producer) -> Result<Pu
             app.note(Event::Paused(number_of(record)));
             paused = Some(record.queue().clone());
         }
-        let processed = process_poll(app, &mut consumer, producer, &records).await;
+        let Some(processed) = process_poll(app, &mut consumer, producer, &records).await else {
+            app.note(Event::Interrupted);
+            return Ok(consumer);
+        };
         if plan.kind == Kind::PullCommit
             && app.check(wait!(&mut consumer, |it| it.commit())).is_some()
         {
             app.note(Event::Committed(processed));
         }
     }
+    if plan.kind == Kind::PullAutoCommit && plan.ending == Ending::Shutdown {
+        // A shutdown cannot know that the last poll is processed.
+        app.check(wait!(&mut consumer, |it| it.commit()));
+    }
     Ok(consumer)
 }
 
 /// After a failure it seeks back to the record, and goes on with the records of other queues.
+/// Returns `None` if it is interrupted, as by a `select!` on a signal.
 async fn process_poll(
     app: &Instance,
     consumer: &mut PullConsumer,
     producer: &Producer,
     records: &[Record],
-) -> Vec<u64> {
+) -> Option<Vec<u64>> {
     let mut processed = Vec::new();
     let mut rewound = Vec::new();
     for record in records {
+        // Closing the consumer would declare the whole poll processed.
+        if app.has_reached(Stage::Stopping) && app.plan.ending != Ending::Close {
+            return None;
+        }
         if rewound.contains(&record.queue()) {
             continue;
         }
@@ -161,7 +173,7 @@ async fn process_poll(
         rewound.push(record.queue());
         app.sleep(BACKOFF).await;
     }
-    processed
+    Some(processed)
 }
 
 async fn simple(

@@ -28,6 +28,8 @@ pub(crate) enum Event {
     /// The queue of this message is paused.
     Paused(u64),
     Resumed,
+    /// The instance stops before it has processed all records of its last poll.
+    Interrupted,
     /// `commit` returned `Ok` after these messages were processed.
     Committed(Vec<u64>),
     Acked(u64),

@@ -134,6 +134,7 @@ impl<'a> Oracle<'a> {
                 history.paused_queue = Some(self.positions[*number as usize].queue)
             }
             Event::Resumed => history.paused_queue = None,
+            Event::Interrupted => history.is_aborting = true,
             Event::Committed(numbers) => self.committed.extend(numbers),
             Event::Acked(number) => history.acked.extend([number]),
             Event::Enqueued(id) => history.enqueued.push(*id),
@@ -148,7 +149,7 @@ impl<'a> Oracle<'a> {
             Event::Closing => {
                 // The tasks of an async client end with the runtime of `main`.
                 let is_abrupt = plan.ending == Ending::Drop && plan.api != Api::Blocking;
-                history.is_aborting =
+                history.is_aborting |=
                     instance == FIRST && (is_abrupt || plan.limit_ms < AMPLE_LIMIT_MS);
             }
             Event::Closed(Ok(())) => history.has_closed_ok = true,
