@@ -26,6 +26,12 @@ pub fn unattended(message: Message, unattended: bool) -> Message {
     Message { unattended, ..message }
 }
 
+/// Keeps `shutdown` from reporting the failed sends of producers that are built later. A gateway drops
+/// a delivery only if its sender has gone without an acknowledgement, or has asked for none.
+pub fn ignore_dropped_deliveries(client: &Client) {
+    client.inner.failures.disable();
+}
+
 /// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. `None`: it holds the messages back.
 pub fn pull_limited<'a>(
     admin: &'a Admin,
