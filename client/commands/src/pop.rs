@@ -58,18 +58,23 @@ pub(super) async fn run(args: &Pop, global: &Global) -> Result<(), Failure> {
         .await?;
     let offline = warn_of_offline(&client, &args.topic, &[]).await.unwrap_or_default();
     let mut interrupt = Interrupt::listen()?;
-    let popped = pop(&client, &consumer, args, global, &offline, &mut interrupt).await;
-    if let Ok(unacknowledged) = &popped
-        && !global.quiet
-    {
-        say_what_follows(unacknowledged, args, &client).await;
+    let mut unacknowledged = Vec::new();
+    let popped =
+        pop(&client, &consumer, args, global, &offline, &mut interrupt, &mut unacknowledged).await;
+    if !global.quiet {
+        say_what_follows(&unacknowledged, args, &client).await;
     }
     let closed = close(&client, CLOSE_LIMIT, Ok(())).await;
-    popped?;
-    losses.end().and(closed)
+    match (popped, losses.end()) {
+        (Err(failure), Err(lost)) => {
+            lost.show(global.quiet);
+            Err(failure)
+        }
+        (popped, complete) => popped.and(complete).and(closed),
+    }
 }
 
-/// Prints messages. Returns the delivery attempts of those that it did not acknowledge.
+/// Prints messages. `unacknowledged` gets the delivery attempts of those that it did not acknowledge.
 async fn pop(
     client: &Client,
     consumer: &SimpleConsumer,
@@ -77,14 +82,13 @@ async fn pop(
     global: &Global,
     offline: &[String],
     interrupt: &mut Interrupt,
-) -> Result<Vec<u32>, Failure> {
-    let mut unacknowledged = Vec::new();
+    unacknowledged: &mut Vec<u32>,
+) -> Result<(), Failure> {
     let (deadline, mut printed) = (Instant::now() + args.wait, 0u64);
     let mut is_interrupted = false;
     while printed < args.count && !is_interrupted {
-        let asked = Instant::now();
         // `--wait` counts for the first message only.
-        let may_wait = printed == 0 && asked < deadline;
+        let may_wait = printed == 0 && Instant::now() < deadline;
         let receiving = receive(consumer, args.count - printed, may_wait);
         tokio::pin!(receiving);
         let received = tokio::select! {
@@ -102,7 +106,7 @@ async fn pop(
         };
         if received.is_empty() {
             if is_interrupted
-                || !may_wait && is_finished(client, args, global, offline, asked.elapsed()).await?
+                || !may_wait && is_finished(client, consumer, args, global, offline).await?
             {
                 break;
             }
@@ -127,10 +131,10 @@ async fn pop(
     if printed == 0 && is_filtered && !args.keep_unwanted && !global.quiet {
         eprintln!("no message received; those that do not match the filter count as consumed");
     }
-    Ok(unacknowledged)
+    Ok(())
 }
 
-/// Asks the shards once. Waits for slow ones if no further round follows an empty result.
+/// Asks the shards. Waits for slow ones if no further round follows an empty result.
 async fn receive(
     consumer: &SimpleConsumer,
     wanted: u64,
@@ -147,29 +151,43 @@ async fn receive(
     }
 }
 
-/// Whether to stop after an empty result that `took` this long. Warns if a broker may have more.
+/// Whether to stop after an empty result. Warns if a broker may have more.
 async fn is_finished(
     client: &Client,
+    consumer: &SimpleConsumer,
     args: &Pop,
     global: &Global,
     offline: &[String],
-    took: Duration,
 ) -> Result<bool, Failure> {
-    if took >= global.timeout {
-        eprintln!(
-            "a broker did not respond within {} (--timeout): {NOT_RECEIVED}; `ringmq cluster status` \
-             shows the brokers",
-            age(global.timeout)
-        );
+    let mut silent = ringmq::gateway::silent_brokers(consumer);
+    if !silent.is_empty() {
+        let offline = offline_now(client, &args.topic, offline).await?;
+        silent.retain(|broker| !offline.iter().any(|name| **name == **broker));
+        for broker in silent {
+            eprintln!(
+                "broker {broker} did not respond within {} (--timeout): {NOT_RECEIVED}; \
+                 `ringmq cluster status` shows the brokers",
+                age(global.timeout)
+            );
+        }
         return Ok(true);
     }
     let group = client.admin().describe_group(&args.group).await;
     if group.is_ok_and(|group| group.throttled.is_some()) {
         return Ok(false);
     }
-    match warn_of_offline(client, &args.topic, offline).await {
+    offline_now(client, &args.topic, offline).await.map(|_| true)
+}
+
+/// Like [`warn_of_offline`], but fails only if all brokers or all name servers are offline.
+async fn offline_now(
+    client: &Client,
+    topic: &str,
+    known: &[String],
+) -> Result<Vec<String>, Failure> {
+    match warn_of_offline(client, topic, known).await {
         Err(failure) if failure.exit == Exit::Unreachable => Err(failure),
-        _ => Ok(true),
+        offline => Ok(offline.unwrap_or_default()),
     }
 }
 
