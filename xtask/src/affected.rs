@@ -12,9 +12,10 @@ const EVERYTHING: &str = "clippy tests portable faults interop compare";
 /// What links the client, or runs the program `ringmq`. That leaves out the simulations, and the
 /// tests of the core and of single servers.
 const CLIENT: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
-                      test:elections faults interop compare";
+                      test:elections test:applications faults interop compare";
 const GATEWAY: &str = "clippy unit test:cli test:live faults interop compare";
-const TOOLS: &str = "clippy unit test:cli test:live test:elections faults interop";
+const TOOLS: &str = "clippy unit test:cli test:live test:elections test:applications:manual:: \
+                     faults interop";
 
 /// The first rule whose prefix a path has names its steps. Tests run the commands of some pages of
 /// the manual, and `test:cli` checks the links of all.
@@ -23,7 +24,7 @@ const RULES: &[(&str, &str)] = &[
     ("CONTRIBUTING.md", "test:cli test:live:examples::"),
     ("README.md", "test:cli test:live:examples::"),
     ("SECURITY.md", "test:cli"),
-    ("docs/clients/", "test:cli test:live:examples:: faults compare"),
+    ("docs/clients/", "test:cli test:live:examples:: test:applications:manual:: faults compare"),
     ("docs/operating/", "test:cli faults"),
     ("docs/runbook.md", "unit test:cli"),
     ("docs/", "test:cli"),
@@ -42,6 +43,7 @@ const RULES: &[(&str, &str)] = &[
     ("client/terminal/", TOOLS),
     ("client/", CLIENT),
     ("gateway/", GATEWAY),
+    ("tests/applications/", "clippy test:applications"),
     ("tests/interop/", "faults interop compare"),
     ("tests/kubernetes/", "faults"),
     ("tests/sim/tests/", "clippy test:sim"),

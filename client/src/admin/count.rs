@@ -55,7 +55,7 @@ impl Admin {
         bounds: LagBounds,
     ) -> Counted {
         let mut counted = Counted::default();
-        let deadline = Instant::now() + bounds.time;
+        let deadline = crate::deadline::after(bounds.time);
         let mut at = range.start;
         while at < range.end {
             match self.count_some(counting, at..range.end, &mut counted).await {
