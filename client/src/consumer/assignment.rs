@@ -318,6 +318,8 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
     let mut renewing = JoinSet::new();
     let mut connection: Option<Arc<Connection>> = None;
     let mut version = 0;
+    // Leases have missed a renewal, so the broker must not hold the next heartbeat.
+    let mut is_renewal_due = false;
     let mut master_failed = |connection: &mut Option<Arc<Connection>>| {
         if connection.take_if(|connection| connection.is_closed()).is_some() {
             let until = Instant::now() + RECONNECT_LIMIT;
@@ -341,7 +343,7 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
             continue;
         }
         let interval = reader.settings.session_timeout.heartbeat_interval();
-        let wait = if version == 0 { Duration::ZERO } else { interval };
+        let wait = if version == 0 || is_renewal_due { Duration::ZERO } else { interval };
         let assigned = tokio::select! {
             assigned = reader.heartbeat(&broker, version, wait) => assigned,
             // A queue was fenced: ask again for the whole assignment.
@@ -350,13 +352,18 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
                 continue;
             }
             // A queue was given back: report it at once.
-            Some(_) = releases.join_next(), if !releases.is_empty() => continue,
+            Some(_) = releases.join_next(), if !releases.is_empty() => {
+                is_renewal_due = true;
+                continue;
+            }
         };
         match assigned {
             Ok(assigned) => {
                 let unknown = reader.agree(&broker, &assigned, &mut releases).await;
                 let same = assigned.version == version;
                 version = assigned.version;
+                // The response that revokes a queue does not renew its lease.
+                is_renewal_due = !same && !releases.is_empty();
                 connection = Some(assigned.connection);
                 if unknown {
                     if is_free(&mut refreshing) {
@@ -365,7 +372,7 @@ async fn keep_session(reader: Arc<Reader>, name: Arc<str>, beat: Arc<Notify>) {
                     }
                     version = 0;
                 }
-                if unknown || (same && wait.is_zero()) {
+                if unknown || (same && version == 0) {
                     tokio::time::sleep(PAUSE).await;
                 }
             }

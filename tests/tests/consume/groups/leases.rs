@@ -68,6 +68,37 @@ fn a_queue_stays_with_its_member_until_the_orderly_call_ends() {
 }
 
 #[test]
+fn releasing_queues_one_after_another_cancels_no_orderly_call() {
+    with_site(async |_, client| {
+        let count = fill(client, 32, 1).await.len();
+        let seen = Seen::default();
+        let gate = Arc::new(Semaphore::new(0));
+        let start = || {
+            let seen = seen.clone();
+            let gate = Arc::clone(&gate);
+            let builder = push(client).session_timeout(SESSION).concurrency(count);
+            builder.listen_orderly(move |record| {
+                seen.add(&record);
+                let gate = Arc::clone(&gate);
+                async move { gate.acquire().await.map(|permit| permit.forget()) }
+            })
+        };
+        let first = start().await.unwrap();
+        until("each queue has a call", async || seen.all().len() == count).await;
+        let second = start().await.unwrap();
+        until("queues are revoked", async || first.queues().len() < count).await;
+        // Releases are more frequent than heartbeats, for longer than a lease lasts.
+        for _ in 0..count {
+            a_moment(SECOND / 5).await;
+            gate.add_permits(1);
+        }
+        assert_eq!(seen.all().len(), count, "no call is repeated");
+        first.close(CLOSING).await.unwrap();
+        second.close(CLOSING).await.unwrap();
+    });
+}
+
+#[test]
 fn an_expired_lease_cancels_the_orderly_call_and_starts_no_other() {
     with_site(async |site, client| {
         fill(client, 1, 3).await;
