@@ -408,8 +408,6 @@ async fn member(
     let losses = losses.clone();
     // So that another member that gets a queue does not print the same messages.
     let builder = client.pull_consumer(group).from(beginning(from)).commit_before_release();
-    // The reader of a pipe, such as a pager, may pause for any time.
-    let builder = builder.max_poll_interval(Duration::MAX);
     let builder = builder.on_missed(move |missed| losses.add(missed));
     Ok(builder.subscribe(args.topic.as_str(), filter(args)).build().await?)
 }

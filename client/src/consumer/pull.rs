@@ -94,7 +94,7 @@ impl PullConsumerBuilder {
                 budget_bytes: BUDGET_BYTES,
             },
             auto_commit: None,
-            poll_interval_max: Duration::from_secs(300),
+            poll_interval_max: Duration::MAX,
             release_committed: false,
             on_missed: OnMissed::default(),
         }
@@ -159,7 +159,8 @@ impl PullConsumerBuilder {
     }
 
     /// Longest time between two polls. After it, a consumer that subscribes leaves its group, so
-    /// that other members get its queues. The next poll joins again. Default: 5 min.
+    /// that other members get its queues. The next poll joins again, and repeats uncommitted
+    /// records, so allow for the slowest batch. Default: no limit.
     pub fn max_poll_interval(mut self, interval: Duration) -> PullConsumerBuilder {
         self.poll_interval_max = interval;
         self
