@@ -255,30 +255,31 @@ impl Worker {
 
     fn settle(&self, batch: &[Delivery], result: Result<(), String>, interrupt: Option<Interrupt>) {
         let feed = &self.reader.feed;
-        let Some(error) = result.err().filter(|error| !is_abandoned_request(batch, error)) else {
+        let Err(error) = result else {
             return feed.finish_all(batch.iter().map(|delivery| delivery.ticket));
         };
+        let is_final = is_abandoned_request(batch, &error);
         for Delivery { ticket, record } in batch {
             if interrupt == Some(Interrupt::LeaseExpired) {
                 let queue = record.queue();
                 tracing::warn!(%queue, offset = ticket.offset, error, "a call is cancelled");
                 feed.again(*ticket, Waiting::Again(Box::new(record.clone())), Duration::ZERO);
             } else {
-                self.retry(*ticket, record.clone(), error.clone());
+                self.retry(*ticket, record.clone(), error.clone(), is_final);
             }
         }
     }
 
     /// Handles a failed message. It goes back to the broker, or, in an orderly queue, is repeated
-    /// here until its attempts are used up.
-    fn retry(&self, ticket: Ticket, record: Record, error: String) {
+    /// here until its attempts are used up. After a final failure it has no further attempt.
+    fn retry(&self, ticket: Ticket, record: Record, error: String, is_final: bool) {
         let feed = &self.reader.feed;
         let attempt = record.delivery_attempt();
         let offset = ticket.offset;
         tracing::warn!(queue = %record.queue(), offset, attempt, error, "a listener failed");
         let is_local = self.reader.settings.local.is_some();
         let waiting = Waiting::Again(Box::new(record));
-        if (feed.orderly || is_local) && attempt < self.reader.max_attempts() {
+        if (feed.orderly || is_local) && !is_final && attempt < self.reader.max_attempts() {
             return feed.again(ticket, waiting.once_more(), self.settings.backoff);
         }
         if is_local {
@@ -286,7 +287,12 @@ impl Worker {
             tracing::error!(offset, attempt, "a message has failed too often and is left out");
             return feed.finish(ticket);
         }
-        self.reader.send_back(Returned { ticket, waiting, dead_letter: feed.orderly, error });
+        self.reader.send_back(Returned {
+            ticket,
+            waiting,
+            dead_letter: feed.orderly || is_final,
+            error,
+        });
     }
 
     fn begin_traces(&self, batch: &[Delivery]) -> Vec<Option<Delivering>> {
@@ -309,9 +315,7 @@ impl Worker {
             let failure = match (interrupt, result) {
                 (Some(Interrupt::Timeout), _) => Some(TraceResult::TimedOut),
                 (Some(Interrupt::LeaseExpired), _) => Some(TraceResult::Dropped),
-                (_, Err(error)) if is_abandoned_request(batch, error) => {
-                    Some(TraceResult::Consumed)
-                }
+                (_, Err(error)) if is_abandoned_request(batch, error) => Some(last),
                 _ => is_last.then_some(last),
             };
             trace.listened(result, self.settings.timeout, failure);

@@ -78,7 +78,7 @@ impl Record {
     ///
     /// An error of kind [`NotFound`](crate::ErrorKind::NotFound) says that the producer has gone. A reply that comes after the producer
     /// has given up, or is not the first, is dropped without an error.
-    /// If a listener fails with the text of that error, the request is not retried.
+    /// If a listener fails with the text of that error, the request becomes a dead letter at once.
     ///
     /// ```no_run
     /// # async fn example(client: ringmq::Client) -> ringmq::Result<()> {

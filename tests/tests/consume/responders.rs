@@ -3,17 +3,17 @@
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, Record, TopicSpec};
 use ringmq_tests::site::Site;
-use ringmq_tests::wait::{PATIENCE, until};
+use ringmq_tests::wait::{PATIENCE, until, until_ok};
 use std::time::Duration;
 
 #[test]
-fn a_request_whose_requester_has_gone_is_not_retried() {
+fn a_request_whose_requester_has_gone_becomes_a_dead_letter_without_a_retry() {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::new(folder.path(), &["--inbox-expiry=100ms", "--shards=1"]);
     site.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("prices").queues(1)).await.unwrap();
-        admin.create_group(GroupSpec::new("shop").max_attempts(1)).await.unwrap();
+        admin.create_group(GroupSpec::new("shop").max_attempts(16)).await.unwrap();
         let reader = client.pull_consumer("").assign_topic("prices", Filter::all());
         let mut reader = reader.from(ConsumeFrom::First).build().await.unwrap();
         let requester = site.client().await;
@@ -35,7 +35,8 @@ fn a_request_whose_requester_has_gone_is_not_retried() {
         let shop = shop.await.unwrap();
         until("it is consumed", async || shop.positions().iter().any(|(_, at)| *at == 1)).await;
         shop.close(Duration::from_secs(10)).await.unwrap();
-        assert!(admin.topic_stats("%DLQ%shop").await.is_err(), "no dead letters");
+        let queues = until_ok("a dead letter", async || admin.topic_stats("%DLQ%shop").await).await;
+        assert_eq!(queues.iter().map(|queue| queue.max_offset).sum::<u64>(), 1);
     });
     site.end();
 }
