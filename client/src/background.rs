@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - a client has at most one such thread, shared with the clients that act for its users;
-//! - no application code runs on it.
+//! - no application code runs on it, except `on_missed`, which must not block.
 
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::FutureExt as _;

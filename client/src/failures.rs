@@ -26,13 +26,17 @@ struct Unreported {
 
 impl Failures {
     pub(crate) fn child(self: &Arc<Self>) -> Arc<Failures> {
-        let is_disabled = self.is_disabled.load(Ordering::Relaxed).into();
+        let is_disabled = self.is_disabled().into();
         Arc::new(Failures { parent: Some(Arc::clone(self)), is_disabled, ..Failures::default() })
     }
 
     /// Counts no failure from here on, nor do later children.
     pub(crate) fn disable(&self) {
         self.is_disabled.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_disabled(&self) -> bool {
+        self.is_disabled.load(Ordering::Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Unreported>> {
@@ -49,7 +53,7 @@ impl Failures {
     }
 
     pub(crate) fn add(&self, messages: u64, error: &Error) {
-        if self.is_disabled.load(Ordering::Relaxed) {
+        if self.is_disabled() {
             return;
         }
         let mut guard = self.lock();

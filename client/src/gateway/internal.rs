@@ -26,9 +26,9 @@ pub fn unattended(message: Message, unattended: bool) -> Message {
     Message { unattended, ..message }
 }
 
-/// Keeps `shutdown` from reporting the failed sends of producers that are built later. A gateway drops
-/// a delivery only if its sender has gone without an acknowledgement, or has asked for none.
-pub fn ignore_dropped_deliveries(client: &Client) {
+/// Keeps `shutdown` from reporting failed sends and unreleased messages of the producers and simple
+/// consumers that are built later. A gateway has promised its clients nothing about either.
+pub fn ignore_unacknowledged_messages(client: &Client) {
     client.inner.failures.disable();
 }
 

@@ -146,7 +146,8 @@ impl Engine {
                 released.into_iter().collect()
             };
             match tokio::time::timeout(limit, ending).await {
-                Ok(released) => released,
+                Ok(released) if self.reports_unfinished => released,
+                Ok(_) => Ok(()),
                 Err(cause) => {
                     self.disconnect();
                     let text =
@@ -162,6 +163,9 @@ impl Engine {
 impl Closing for Engine {
     fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            if !self.reports_unfinished {
+                return;
+            }
             // Prefetched messages are released first, so that they do not expire during the wait.
             let closed = self.close(until.saturating_duration_since(Instant::now())).await;
             self.lock().drained.get_or_insert(closed);
@@ -177,7 +181,7 @@ impl Closing for Engine {
                 None => self.close(limit).await?,
             }
             let count = self.in_process.receiver_count();
-            if count == 0 {
+            if count == 0 || !self.reports_unfinished {
                 return Ok(());
             }
             let text =
