@@ -245,8 +245,17 @@ impl Stream {
             }
             punctuality.note(due_ns, now_ns, held_ns);
             let messages = self.batch;
-            let request = runtime.block_on(self.start(due_ns, messages));
-            if self.window_is_full() {
+            // Backpressure makes `enqueue` wait before the window is full.
+            let mut has_waited = false;
+            let request = {
+                let mut starting = std::pin::pin!(self.start(due_ns, messages));
+                runtime.block_on(poll_fn(|context| {
+                    let polled = starting.as_mut().poll(context);
+                    has_waited |= polled.is_pending();
+                    polled
+                }))
+            };
+            if has_waited || self.window_is_full() {
                 held_ns += self.run.clock.now_ns() - now_ns;
             }
             if request.is_some_and(|request| started.send(request).is_err()) {
