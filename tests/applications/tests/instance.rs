@@ -6,7 +6,7 @@
 use crate::api::{Client, Delivery, Either, Producer, open, wait};
 use crate::cluster::STALL;
 use crate::consumers::{self, Consumer};
-use crate::journal::{Event, Outcome};
+use crate::journal::{Event, Outcome, describe};
 use crate::plan::{Api, Ending, Kind, LISTENER_TIMEOUT_MS, Mishap, Output, Plan};
 use futures_util::FutureExt;
 use ringmq::{Compression, Message, Result, blocking};
@@ -139,9 +139,7 @@ impl Instance {
 
     /// Journals an error.
     pub(crate) fn check<T>(&self, result: Result<T>) -> Option<T> {
-        result
-            .map_err(|error| self.note(Event::Failed(format!("{:?}: {error}", error.kind()))))
-            .ok()
+        result.map_err(|error| self.note(Event::Failed(describe(&error)))).ok()
     }
 
     pub(crate) fn has_reached(&self, stage: Stage) -> bool {
@@ -195,7 +193,7 @@ impl Instance {
             Ending::Shutdown => wait!(&client, |it| it.shutdown(self.limit())),
             Ending::Drop | Ending::Kill => return Ok(()),
         };
-        self.note(Event::Closed(closed.map_err(|error| error.to_string())));
+        self.note(Event::Closed(closed.map_err(|error| describe(&error))));
         let deliveries = std::mem::take(&mut *self.state.deliveries.lock().unwrap());
         for (id, delivery) in deliveries {
             let sent = match delivery {

@@ -78,10 +78,15 @@ pub(crate) struct Journal {
     line: String,
 }
 
+/// An error as the journal has it: its kind, then its text.
+pub(crate) fn describe(error: &ringmq::Error) -> String {
+    format!("{:?}: {error}", error.kind())
+}
+
 impl Event {
     pub(crate) fn send_failed(id: u64, error: &ringmq::Error) -> Event {
         let maybe_stored = matches!(error.kind(), ErrorKind::Unknown | ErrorKind::StoredWeaker);
-        Event::SendFailed { id, maybe_stored, error: format!("{:?}: {error}", error.kind()) }
+        Event::SendFailed { id, maybe_stored, error: describe(error) }
     }
 
     pub(crate) fn append(&self, instance: usize, mut file: impl Write) {

@@ -211,17 +211,35 @@ impl<'a> Oracle<'a> {
         self.plan.fault == Fault::None && !self.instances[instance].is_aborting
     }
 
+    /// A rebalance waits only 8 s for concurrent calls. The next owner then repeats messages, and a
+    /// close at that time says so.
+    fn outlasts_rebalance(&self) -> bool {
+        self.plan.kind == Kind::Concurrent && self.plan.joins && self.plan.mishap == Mishap::Lingers
+    }
+
     /// Whether all that the instance processes must count as consumed.
     fn keeps_progress(&self, instance: usize) -> bool {
         let plan = self.plan;
         let drops_last_poll = plan.kind == Kind::PullAutoCommit && plan.ending == Ending::Drop;
         // A call that cannot be cancelled has failed by the time at which it succeeds.
         let succeeds_late = plan.mishap == Mishap::TimesOut && plan.blocks;
-        self.is_healthy(instance) && (instance == SECOND || !(drops_last_poll || succeeds_late))
+        let loses_progress = drops_last_poll || succeeds_late || self.outlasts_rebalance();
+        self.is_healthy(instance) && (instance == SECOND || !loses_progress)
+    }
+
+    /// Whether the instance has processed the message, and no copy may be left. If a failure was not
+    /// committed, the message is both in its queue and in the retry topic.
+    fn has_consumed(&self, instance: usize, number: u64) -> bool {
+        let has_copy = self.may_be_retried(number) && !self.keeps_progress(FIRST);
+        self.instances[instance].processed.contains(&number)
+            && self.keeps_progress(instance)
+            && !has_copy
     }
 
     fn failed(&mut self, instance: usize, error: &str) {
-        if self.is_healthy(instance) {
+        let is_revoked =
+            instance == FIRST && self.outlasts_rebalance() && error.starts_with("Fenced");
+        if self.is_healthy(instance) && !is_revoked {
             self.report(Rule::Failed, format!("instance {instance}: {error}"));
         }
     }
@@ -257,7 +275,7 @@ impl<'a> Oracle<'a> {
                 || self.plan.fault == Fault::Freeze
                 || (self.plan.blocks && !self.is_healthy(other));
             let is_acked = history.acked.contains(&number) && self.plan.fault != Fault::Freeze;
-            if is_acked || (history.processed.contains(&number) && self.keeps_progress(other)) {
+            if is_acked || self.has_consumed(other, number) {
                 self.report(
                     Rule::Repeated,
                     format!("{call}, which instance {other} had processed"),
@@ -303,10 +321,9 @@ impl<'a> Oracle<'a> {
 
     fn querying(&mut self) {
         self.due_by_commit = std::mem::take(&mut self.committed);
-        let ended = [FIRST, SECOND]
-            .into_iter()
-            .filter(|it| self.instances[*it].has_exited && self.keeps_progress(*it));
-        self.due_by_ending = ended.flat_map(|it| &self.instances[it].processed).copied().collect();
+        let ended = [FIRST, SECOND].into_iter().filter(|it| self.instances[*it].has_exited);
+        let is_due = |number: &u64| ended.clone().any(|it| self.has_consumed(it, *number));
+        self.due_by_ending = (0..self.plan.messages).filter(is_due).collect();
     }
 
     fn check_offsets(&mut self, offsets: &[u64]) {
