@@ -18,17 +18,19 @@ const TOOLS: &str = "clippy unit test:cli test:live test:elections test:applicat
                      faults interop";
 
 /// The first rule whose prefix a path has names its steps. Tests run the commands of some pages of
-/// the manual, and `test:cli` checks the links of all.
+/// the manual.
 const RULES: &[(&str, &str)] = &[
-    ("ARCHITECTURE.md", "test:cli"),
-    ("CONTRIBUTING.md", "test:cli test:live:examples::"),
-    ("README.md", "test:cli test:live:examples::"),
-    ("SECURITY.md", "test:cli"),
-    ("docs/clients/", "test:cli test:live:examples:: test:applications:manual:: faults compare"),
-    ("docs/operating/", "test:cli faults"),
-    ("docs/runbook.md", "unit test:cli"),
+    ("ARCHITECTURE.md", ""),
+    ("CONTRIBUTING.md", "test:live:examples::"),
+    ("README.md", "test:live:examples::"),
+    ("SECURITY.md", ""),
+    ("docs/clients/", "test:live:examples:: test:applications:manual:: faults compare"),
+    ("docs/operating/", "faults"),
+    ("docs/runbook.md", "unit test:cli:alerts::"),
+    ("docs/concepts/", ""),
+    ("docs/internals/", ""),
     ("docs/", "test:cli"),
-    ("deploy/", "test:cli faults"),
+    ("deploy/", "test:live:operate::containers:: faults"),
     ("Dockerfile", "faults"),
     ("bench/benches/", "clippy"),
     ("bench/quickstart/", TOOLS),
@@ -107,10 +109,10 @@ mod tests {
     #[test]
     fn a_known_path_affects_only_its_steps() {
         assert_eq!(steps([]), [""; 0]);
-        assert_eq!(steps(["docs/concepts/topics.md"]), ["lint", "test:cli", "test:project"]);
+        assert_eq!(steps(["docs/concepts/topics.md"]), ["lint", "test:project"]);
         assert_eq!(
             steps(["README.md", "tests/tests/consume/pop.rs"]),
-            ["clippy", "lint", "portable", "test:cli", "test:live", "test:project"]
+            ["clippy", "lint", "portable", "test:live", "test:project"]
         );
     }
 

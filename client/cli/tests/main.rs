@@ -15,7 +15,6 @@ mod fake;
 mod files;
 mod habits;
 mod help;
-mod links;
 mod log;
 mod manual;
 mod misreads;

@@ -5,7 +5,7 @@
 //! Those files were recorded from releases, and are never edited. To record another release:
 //!
 //! ```sh
-//! TEST_PROGRAMS=DIR TEST_RECORD_CONTRACT=1 cargo test -p ringmq-tests --test live contract
+//! TEST_PROGRAMS=DIR TEST_RECORD_CONTRACT=1 cargo test --workspace --test live contract
 //! ```
 //!
 //! `DIR` has the programs of that release, whose version names the file.

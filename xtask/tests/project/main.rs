@@ -3,3 +3,4 @@
 mod files;
 mod guarantees;
 mod imports;
+mod links;

@@ -66,7 +66,7 @@ fn links_and_headings_are_read_as_github_reads_them() {
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
 fn read(file: &Path) -> String {
