@@ -117,7 +117,18 @@ fn the_protocols_of_the_gateway_know_only_their_base() {
 #[test]
 fn the_lower_layers_of_the_client_import_nothing_above_them() {
     // From the bottom up.
-    let layers = ["types", "boxed", "clock", "error", "fence", "race", "message", "connection"];
+    let layers = [
+        "types",
+        "boxed",
+        "clock",
+        "deadline",
+        "error",
+        "background",
+        "fence",
+        "race",
+        "message",
+        "connection",
+    ];
     let imports = imports("client/src");
     assert!(imports["connection"].contains_key("error"), "{imports:?}");
     for (index, module) in layers.into_iter().enumerate() {
