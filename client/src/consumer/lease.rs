@@ -20,7 +20,7 @@ pub(super) const RECONNECT_LIMIT: Duration = Duration::from_millis(1500);
 /// Longest time for which a broker holds a heartbeat if nothing changes.
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-/// See the module.
+/// A member's right to deliver from one queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lease {
     /// The broker had not revoked the queue at this time.

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
-/// See the module.
+/// The application's last poll, shared with the consumer's tasks.
 #[derive(Default)]
 pub(super) struct Polls(Mutex<LastPoll>);
 

@@ -21,7 +21,7 @@ const DRAIN_TIME: Duration = Duration::from_millis(500);
 /// A broker without progress for this long has an outage.
 const OUTAGE: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The measured throughput that limits the backlog of a producer.
 #[derive(Default)]
 pub(super) struct Admission {
     recent_bytes: usize,

@@ -24,7 +24,7 @@
 //! the user changes. Name servers learn users from brokers. All connections of a user to a broker
 //! share the counters of its quotas (`quotas.rs`). A gateway is a server of the cluster and names
 //! the user of each request; it follows the users of a broker to know who its clients are
-//! (`base/accounts.rs`).
+//! (`gateway/base/src/accounts.rs`).
 
 pub mod acting;
 pub mod certificates;
