@@ -1,7 +1,7 @@
 //! The users of the cluster: a copy for all protocols, which follows one broker at a time.
 //!
 //! Invariants:
-//! - while a broker responds, the copy is at most [`PAUSE`] old, and [`ANSWER`] more when one falls silent;
+//! - while a broker responds, the copy is at most `PAUSE` old, and `ANSWER` more when one falls silent;
 //! - nobody is refused by an old copy: a refusal waits for a new one, or says that there is none;
 //! - the newest change of a user counts, as at brokers and name servers. So a broker that has missed a
 //!   deletion does not undo it.
