@@ -160,35 +160,30 @@ async fn is_finished(
     offline: &[String],
 ) -> Result<bool, Failure> {
     let mut silent = ringmq::gateway::silent_brokers(consumer);
-    if !silent.is_empty() {
-        let offline = offline_now(client, &args.topic, offline).await?;
-        silent.retain(|broker| !offline.iter().any(|name| **name == **broker));
-        for broker in silent {
-            eprintln!(
-                "broker {broker} did not respond within {} (--timeout): {NOT_RECEIVED}; \
-                 `ringmq cluster status` shows the brokers",
-                age(global.timeout)
-            );
+    if !silent.is_empty()
+        && let Ok(away) = Away::with(&args.topic, &client.admin()).await
+    {
+        silent.retain(|broker| !away.names().iter().any(|name| **name == **broker));
+    }
+    if silent.is_empty() {
+        let group = client.admin().describe_group(&args.group).await;
+        if group.is_ok_and(|group| group.throttled.is_some()) {
+            return Ok(false);
         }
-        return Ok(true);
     }
-    let group = client.admin().describe_group(&args.group).await;
-    if group.is_ok_and(|group| group.throttled.is_some()) {
-        return Ok(false);
+    if let Err(failure) = warn_of_offline(client, &args.topic, offline).await
+        && failure.exit == Exit::Unreachable
+    {
+        return Err(failure);
     }
-    offline_now(client, &args.topic, offline).await.map(|_| true)
-}
-
-/// Like [`warn_of_offline`], but fails only if all brokers or all name servers are offline.
-async fn offline_now(
-    client: &Client,
-    topic: &str,
-    known: &[String],
-) -> Result<Vec<String>, Failure> {
-    match warn_of_offline(client, topic, known).await {
-        Err(failure) if failure.exit == Exit::Unreachable => Err(failure),
-        offline => Ok(offline.unwrap_or_default()),
+    for broker in silent {
+        eprintln!(
+            "broker {broker} did not respond within {} (--timeout): {NOT_RECEIVED}; \
+             `ringmq cluster status` shows the brokers",
+            age(global.timeout)
+        );
     }
+    Ok(true)
 }
 
 /// Returns the topic's offline brokers, and warns unless they are the `known` ones.
