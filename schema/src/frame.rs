@@ -59,6 +59,9 @@ pub const FEATURE_USER_LIMITS: u64 = 1 << 11;
 pub const FEATURE_FLOW_CONTROL: u64 = 1 << 12;
 /// A server can move queues, and a client follows them.
 pub const FEATURE_MOVES: u64 = 1 << 13;
+/// Feature in `HelloAnswer`, and in a broker's `Hello` to a name server: the server merges definitions per
+/// field. A broker also keeps a trash, checks the moves that it receives, and grows fixed topics.
+pub const FEATURE_METADATA: u64 = 1 << 14;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 32;
 /// The frame is an answer.

@@ -27,6 +27,8 @@ impl Format {
     pub const FLOW_CONTROL: Format = Format(6);
     /// Also queues that move between brokers.
     pub const MOVES: Format = Format(7);
+    /// Also definitions that merge per field, the trash, and fixed topics that have grown.
+    pub const METADATA: Format = Format(8);
     /// The newest that this version reads.
     pub const NEWEST: Format = Format::MOVES;
 

@@ -80,7 +80,8 @@ impl Session {
             | frame::FEATURE_FUNCTIONS
             | frame::FEATURE_USER_LIMITS
             | frame::FEATURE_FLOW_CONTROL
-            | frame::FEATURE_MOVES;
+            | frame::FEATURE_MOVES
+            | frame::FEATURE_METADATA;
         let hello = ClientHello { features, ..ClientHello::new(&client) };
         Session {
             builder: FrameBuilder::new(),

@@ -334,7 +334,10 @@ fn features(state: &BrokerState) -> u64 {
     let consumers =
         FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
     let users = FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_USER_LIMITS;
-    let topics = FEATURE_FIXED_TOPICS | frame::FEATURE_FLOW_CONTROL | frame::FEATURE_MOVES;
+    let topics = FEATURE_FIXED_TOPICS
+        | frame::FEATURE_FLOW_CONTROL
+        | frame::FEATURE_MOVES
+        | frame::FEATURE_METADATA;
     users | topics | consumers | creates | checks
 }
 
