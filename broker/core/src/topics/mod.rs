@@ -9,6 +9,7 @@ pub(crate) mod altered;
 pub(crate) mod changes;
 mod closing;
 pub(crate) mod definitions;
+mod deletions;
 mod fixed;
 pub(crate) mod purge;
 pub(crate) mod stored;
