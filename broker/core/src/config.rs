@@ -159,6 +159,8 @@ pub struct ShardConfig {
     pub log_id: u64,
     /// Format of the data directory when the shard is opened.
     pub format: Format,
+    /// The newest format that it may get. Finalizing an upgrade raises it.
+    pub format_max: Format,
     /// State of the rate limits of topics and groups, which all shards of a broker share.
     pub rates: Arc<Rates>,
     /// Name of the broker.
@@ -322,6 +324,8 @@ pub struct ShardConfig {
     /// How long deleted topics and groups are remembered, ms. A broker that was away for longer
     /// brings them back.
     pub remember_deletions_ms: u64,
+    /// How long the trash is kept, and retention waits for offline brokers, ms.
+    pub deletion_grace_ms: u64,
     /// Most members of a group.
     pub members: usize,
     /// Longest session timeout that a member may ask for, ms. A timeout below 1000 is raised to
@@ -363,6 +367,7 @@ impl ShardConfig {
     pub(crate) fn take_over(&mut self, new: &ShardConfig) {
         self.retention_ms = new.retention_ms;
         self.retention_bytes = new.retention_bytes;
+        self.deletion_grace_ms = new.deletion_grace_ms;
         self.scrub_rate = new.scrub_rate;
         self.moves = new.moves;
         self.request_wait_ms = new.request_wait_ms;
@@ -389,6 +394,7 @@ impl ShardConfig {
             shards,
             log_id,
             format: Format::FIRST,
+            format_max: Format::NEWEST,
             rates: Arc::default(),
             broker: "broker-a".to_owned(),
             flush: FlushMode::Sync,
@@ -463,6 +469,7 @@ impl ShardConfig {
             queues: 1_000_000,
             groups: 10_000,
             remember_deletions_ms: 30 * 24 * 3_600_000,
+            deletion_grace_ms: 24 * 3_600_000,
             members: 10_000,
             session_timeout_ms: 300_000,
             reconnect_ms: 2000,

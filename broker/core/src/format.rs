@@ -2,6 +2,8 @@
 //!
 //! Invariants:
 //! - a directory keeps its format until a record needs a newer one, so an upgrade can be rolled back;
+//! - ordinary commands would need format 8, so an upgraded directory gets it only when an operator
+//!   finalizes the upgrade ([`ShardConfig::format_max`](crate::ShardConfig::format_max));
 //! - the directory names the newer format durably before such a record is written, on a master and
 //!   on a slave ([`Action::RaiseFormat`](crate::Action::RaiseFormat));
 //! - a slave gets nothing of a log whose format it cannot read.
@@ -30,11 +32,17 @@ impl Format {
     /// Also definitions that merge per field, the trash, and fixed topics that have grown.
     pub const METADATA: Format = Format(8);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::MOVES;
+    pub const NEWEST: Format = Format::METADATA;
+    /// The newest that an upgraded directory gets before the upgrade is finalized.
+    pub const UNFINALIZED_MAX: Format = Format::MOVES;
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {
-        if self <= Format::FIRST { "0.2.0" } else { "0.3.0" }
+        match self {
+            _ if self <= Format::FIRST => "0.2.0",
+            _ if self <= Format::MOVES => "0.3.0",
+            _ => "0.4.0",
+        }
     }
 }
 

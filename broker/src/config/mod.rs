@@ -346,6 +346,9 @@ ringmq_service::settings! {
     /// How long the deletion of a topic or consumer group is remembered. A broker that was offline
     /// for longer recreates them when it returns.
     remember_deletions: Duration = Duration::from_secs(30 * 24 * 3600);
+    /// How long the trash keeps messages, and how long retention waits for offline brokers that may
+    /// have newer settings. Both end early when disk space is low.
+    deletion_grace: Duration = Duration::from_secs(24 * 3600);
     /// Maximum number of members per consumer group.
     max_members: usize = 10_000;
     /// Maximum number of long-polling fetch requests per shard. The same limit applies separately
@@ -662,6 +665,7 @@ impl BrokerConfig {
             shards,
             log_id,
             format: ringmq_core::Format::FIRST,
+            format_max: ringmq_core::Format::NEWEST,
             rates: Default::default(),
             broker: self.broker.clone(),
             flush: self.flush,
@@ -736,6 +740,7 @@ impl BrokerConfig {
             queues: self.max_queues as u64,
             groups: self.max_groups,
             remember_deletions_ms: ms(self.remember_deletions),
+            deletion_grace_ms: ms(self.deletion_grace),
             members: self.max_members,
             session_timeout_ms: ms(self.max_session_timeout),
             reconnect_ms: ms(self.reconnect_time),

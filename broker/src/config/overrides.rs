@@ -39,6 +39,7 @@ pub(crate) const LIVE: &[&str] = &[
     "max_open_transactions",
     "max_latest_keys",
     "keep_deleted_keys",
+    "deletion_grace",
     "max_topics",
     "max_queues",
     "max_groups",

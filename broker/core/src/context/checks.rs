@@ -14,6 +14,8 @@ use ringmq_schema::placement::{shard_of_group, shard_of_queue};
 pub(crate) const READ: u8 = 4;
 /// See [`READ`].
 pub(crate) const WRITE: u8 = 2;
+/// A disk is under pressure below this multiple of its minimum free space.
+const PRESSURE_RESERVES: u64 = 2;
 
 impl<M: Memory> Context<M> {
     /// Whether the shard can append records of its own state.
@@ -54,8 +56,36 @@ impl<M: Memory> Context<M> {
         Ok(())
     }
 
-    /// Refuses a change that needs this format while a connected slave cannot read it.
+    /// Whether records of this format may be written.
+    pub(crate) fn may_write(&self, needed: Format) -> bool {
+        needed <= self.config.format_max.max(self.format)
+            && self.oldest_slave.is_none_or(|(reads, _)| reads >= needed)
+    }
+
+    /// Refuses a change that needs this format, unless [`Context::may_write`].
     pub(crate) fn check_format(&self, needed: Format) -> Handled {
+        if self.may_write(needed) {
+            return Ok(());
+        }
+        self.check_slaves_read(needed)?;
+        let text = format!(
+            "this needs data format {}, and the upgrade of broker {} is not finalized: run `ringmq \
+             cluster finalize`. Nothing was changed there",
+            needed.0, self.config.broker
+        );
+        Err(refuse(Status::Unsupported, text))
+    }
+
+    /// Whether the shard's disk is so full that nothing is kept as a precaution any more.
+    pub(crate) fn is_under_pressure(&self) -> bool {
+        let host = &self.figures.host;
+        host.disk_free < host.disk_reserve.saturating_mul(PRESSURE_RESERVES)
+            || !self.disk_has_room
+            || self.log.lacks_segments().is_some()
+    }
+
+    /// Refuses a format that a connected slave cannot read.
+    pub(crate) fn check_slaves_read(&self, needed: Format) -> Handled {
         let Some((_, replica)) = self.oldest_slave.filter(|(reads, _)| *reads < needed) else {
             return Ok(());
         };

@@ -11,7 +11,7 @@ use crate::shard::Shard;
 use std::sync::Arc;
 
 impl<M: Memory> Shard<M> {
-    /// Sets what the runtime knows. Only the shard's figures show it.
+    /// Sets what the runtime knows.
     pub fn set_host(&mut self, host: Host) {
         self.cx.figures.host = host;
     }
