@@ -1,0 +1,86 @@
+//! The interface between a history and the cluster that it runs on, real or simulated.
+//!
+//! A driver judges nothing. It performs steps, and reports what a user would see.
+
+use crate::step::{Broker, Field, MessageNumber, Object, Step};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most brokers in a history.
+pub const BROKERS_MAX: usize = 4;
+
+/// A cluster that begins with its name servers, and without a broker.
+///
+/// Its brokers have no `clock_hold`, and segments that grow from 64 KiB to at most 1 MiB. Their
+/// default retention and their `deletion_grace` outlast the history.
+pub trait Driver {
+    /// Performs a step.
+    fn apply(&mut self, step: &Step) -> Outcome;
+
+    /// Reads the whole cluster, and changes nothing. All brokers are online. After an error, it is
+    /// called again later.
+    fn observe(&mut self) -> Result<Observation, String>;
+}
+
+/// What stays the same throughout a history.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Setup {
+    /// The number of shards of each broker.
+    pub shards: [u16; BROKERS_MAX],
+    /// This broker is a `sync_master` with one slave. They stop and start together.
+    pub replica_set: Option<Broker>,
+    /// The name server runs the controller.
+    pub controller: bool,
+    /// Clients must authenticate.
+    pub access_control: bool,
+    /// The name server is of the last release, until its first restart.
+    pub released_name_server: bool,
+    /// Every other command is given with the last release's program.
+    pub released_client: bool,
+    /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
+    pub clock_skew: bool,
+}
+
+/// How a step ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Status {
+    /// Exit code 0, or `Ok`.
+    Done,
+    /// An error. The step may have applied, in whole or in part.
+    Failed(String),
+    /// The driver did nothing. It may skip any step but `Start`, `Stop` and `Wait`.
+    Skipped,
+    /// A server has crashed or does not start, which ends the history.
+    Crashed(String),
+}
+
+/// The result of a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outcome {
+    /// How it ended.
+    pub status: Status,
+    /// The messages that the step reports. A send adds the broker that stored each, if it is known.
+    pub messages: Vec<(MessageNumber, Option<Broker>)>,
+}
+
+/// What a cluster holds.
+#[derive(Debug, Clone, Default)]
+pub struct Observation {
+    /// Messages that a consumer can read in their topic.
+    pub readable: BTreeSet<MessageNumber>,
+    /// Delayed messages that are not due, and those of open transactions.
+    pub pending: BTreeSet<MessageNumber>,
+    /// Unhandled dead letters.
+    pub dead_letters: BTreeSet<MessageNumber>,
+    /// Messages that can be exported from a broker's trash.
+    pub trash: BTreeSet<MessageNumber>,
+    /// Each broker's definitions. A field that is left out counts as 0.
+    pub definitions: BTreeMap<(Object, Broker), BTreeMap<Field, u64>>,
+    /// A description of each move that has not ended.
+    pub moves: Vec<String>,
+}
+
+impl From<Status> for Outcome {
+    fn from(status: Status) -> Outcome {
+        Outcome { status, messages: Vec::new() }
+    }
+}

@@ -1,0 +1,447 @@
+//! Draws a history from a seed.
+//!
+//! A history has few objects and only some kinds of action, so that its steps meet each other
+//! ("Swarm Testing", Groce et al., 2012). The generator assumes that every command succeeds.
+
+use crate::driver::{BROKERS_MAX, Setup, Status};
+use crate::history::History;
+use crate::random::Random;
+use crate::step::{
+    Batch, Broker, Field, Fields, Group, MessageNumber, Object, SHORT_RETENTION_S, Step, Topic,
+};
+use crate::topology::{Brokers, Topology};
+
+const STEPS_MIN: u64 = 14;
+const STEPS_MAX: u64 = 26;
+const DAY_S: u64 = 86_400;
+const ACLS: u8 = 4;
+
+type Action = fn(&mut Generator);
+
+/// Each action, the percentage of histories that have it, and its weight in those.
+const ACTIONS: [(Action, u64, usize); 16] = [
+    (Generator::send, 100, 5),
+    (Generator::take_turns, 70, 5),
+    (Generator::stop_or_start, 60, 2),
+    (Generator::add_broker, 40, 1),
+    (Generator::alter_topic, 60, 5),
+    (Generator::create_or_delete_topic, 45, 3),
+    (Generator::consume, 60, 3),
+    (Generator::change_group, 30, 3),
+    (Generator::move_queues, 40, 3),
+    (Generator::retire, 40, 2),
+    (Generator::back_up_or_restore, 25, 4),
+    (Generator::handle_messages, 35, 2),
+    (Generator::handle_dead_letters, 10, 3),
+    (Generator::change_function, 10, 4),
+    (Generator::maintain, 40, 2),
+    (Generator::wait, 50, 1),
+];
+
+struct Generator {
+    random: Random,
+    topology: Topology,
+    topics: Vec<Topic>,
+    groups: Vec<Group>,
+    /// The percentage of starts that use the last release.
+    released_percent: u64,
+    next_number: MessageNumber,
+    steps: Vec<Step>,
+}
+
+impl History {
+    /// The history of a seed.
+    pub fn draw(seed: u64) -> History {
+        History::draw_with(seed, &Topic::ALL)
+    }
+
+    /// A history that has only these types of topic.
+    pub fn draw_with(seed: u64, types: &[Topic]) -> History {
+        Generator::new(seed, types).generate()
+    }
+
+    /// A history with servers or clients of the last release, and with upgrades and rollbacks.
+    pub fn draw_mixed(seed: u64) -> History {
+        let mut generator = Generator::new(seed, &Topic::ALL);
+        let Generator { random, topology, released_percent, .. } = &mut generator;
+        *released_percent = *random.pick(&[0, 50, 50, 50]);
+        topology.setup.released_client = *released_percent == 0 || random.percent(30);
+        topology.setup.released_name_server = random.percent(30);
+        generator.generate()
+    }
+}
+
+impl Generator {
+    fn new(seed: u64, types: &[Topic]) -> Generator {
+        let mut random = Random::new(seed);
+        let replica_set = random.percent(10).then(|| Broker(random.below(2) as u8));
+        let setup = Setup {
+            shards: std::array::from_fn(|_| random.between(1, 2) as u16),
+            replica_set,
+            controller: replica_set.is_some() && random.percent(50),
+            access_control: random.percent(12),
+            ..Setup::default()
+        };
+        let count = if random.percent(25) { 2 } else { 1 };
+        let mut topics: Vec<Topic> = (0..count).map(|_| *random.pick(types)).collect();
+        topics.dedup();
+        Generator {
+            groups: (0..random.between(1, 2)).map(|_| *random.pick(&Group::ALL)).collect(),
+            random,
+            topology: Topology::new(&setup),
+            topics,
+            released_percent: 0,
+            next_number: 0,
+            steps: Vec::new(),
+        }
+    }
+
+    fn generate(mut self) -> History {
+        let setup = self.topology.setup.clone();
+        let mut actions: Vec<Action> = Vec::new();
+        for (action, percent, weight) in ACTIONS {
+            if self.random.percent(percent) {
+                actions.extend(vec![action; weight]);
+            }
+        }
+        self.push(Step::Start { broker: Broker(0), released: self.released_percent > 0 });
+        for _ in 0..*self.random.pick(&[0, 1, 1, 1, 1, 2]) {
+            self.add_broker();
+        }
+        for topic in self.topics.clone() {
+            self.create_topic(topic);
+        }
+        if setup.access_control {
+            self.push(Step::Create { object: Object::User, fields: Vec::new() });
+            actions.extend([Generator::change_user as Action; 10]);
+        }
+        if setup.replica_set.is_some() {
+            actions.extend([Generator::change_replica_set as Action; 3]);
+        }
+        if self.released_percent > 0 {
+            actions.extend([Generator::upgrade as Action; 2]);
+        }
+        let count = self.random.between(STEPS_MIN, STEPS_MAX) as usize;
+        while self.steps.len() < count {
+            self.random.pick(&actions)(&mut self);
+        }
+        History { setup, steps: self.steps }
+    }
+
+    fn push(&mut self, step: Step) {
+        if self.topology.allows(&step) {
+            self.topology.apply(&step, &Status::Done);
+            self.steps.push(step);
+        }
+    }
+
+    fn push_one_of(&mut self, steps: &[Step]) {
+        let step = self.random.pick(steps).clone();
+        self.push(step);
+    }
+
+    fn topic(&mut self) -> Topic {
+        *self.random.pick(&self.topics)
+    }
+
+    fn one_of(&mut self, brokers: Brokers) -> Option<Broker> {
+        brokers.iter().nth(self.random.index(brokers.len())).copied()
+    }
+
+    fn online_broker(&mut self) -> Broker {
+        self.one_of(self.topology.online.clone()).expect("every action leaves a broker online")
+    }
+
+    fn value(&mut self, field: Field) -> (Field, u64) {
+        let value = match field {
+            Field::Queues => self.random.between(1, 3),
+            Field::Retention if self.random.percent(30) => SHORT_RETENTION_S,
+            Field::Retention => self.random.between(4, 60) * DAY_S,
+            Field::RetentionBytes => *self.random.pick(&[400_000, 700_000, 700_000, 1_800_000]),
+            Field::Flush => self.random.between(1, 2),
+            Field::MaxAttempts | Field::Module => self.random.between(20, 99),
+            Field::Acl(_) | Field::AccessKey(_) => u64::from(self.random.percent(60)),
+            Field::SendRate | Field::ConsumeRate | Field::MaxConnections | Field::MaxTopics => {
+                self.random.between(5000, 9999)
+            }
+        };
+        (field, value)
+    }
+
+    fn one_field(&mut self, fields: &[Field]) -> Fields {
+        let field = *self.random.pick(fields);
+        vec![self.value(field)]
+    }
+
+    fn start(&mut self, broker: Broker) {
+        if self.random.percent(self.released_percent) {
+            self.push(Step::Start { broker, released: true });
+        }
+        self.push(Step::Start { broker, released: false });
+    }
+
+    fn stop(&mut self, broker: Broker) {
+        let kill = self.random.percent(30);
+        self.push(Step::Stop { broker, kill });
+    }
+
+    fn add_broker(&mut self) {
+        let count = self.topology.existing().len() + self.topology.decommissioned.len();
+        if count < BROKERS_MAX {
+            self.start(Broker(count as u8));
+        }
+    }
+
+    fn stop_or_start(&mut self) {
+        match self.one_of(self.topology.stopped.clone()) {
+            Some(broker) => self.start(broker),
+            None => self.take_turns(),
+        }
+    }
+
+    /// Stops a broker or, if one is stopped, lets that one run alone.
+    fn take_turns(&mut self) {
+        if let Some(next) = self.one_of(self.topology.stopped.clone()) {
+            for broker in self.topology.online.clone() {
+                self.stop(broker);
+            }
+            return self.start(next);
+        }
+        let broker = self.online_broker();
+        self.stop(broker);
+        if self.topology.online.is_empty() {
+            self.add_broker();
+        }
+        if self.topology.online.is_empty() {
+            self.start(broker);
+        }
+    }
+
+    fn upgrade(&mut self) {
+        if self.random.percent(60) {
+            let broker = self.online_broker();
+            self.stop(broker);
+            return self.start(broker);
+        }
+        self.push(Step::RestartNameServers);
+        for broker in self.topology.unfinalized.clone() {
+            self.stop(broker);
+            self.push(Step::Start { broker, released: false });
+        }
+        self.push(Step::Finalize);
+    }
+
+    fn back_up_or_restore(&mut self) {
+        let Some(broker) = self.one_of(&self.topology.backed_up & &self.topology.existing()) else {
+            self.send();
+            for broker in self.topology.existing() {
+                self.push(Step::Backup(broker));
+            }
+            return;
+        };
+        self.stop(broker);
+        self.push(Step::Restore(broker));
+        self.start(broker);
+    }
+
+    fn wait(&mut self) {
+        let ms = *self.random.pick(&[300, 1200, 2500]);
+        self.push(Step::Wait { ms });
+    }
+
+    fn maintain(&mut self) {
+        let broker = self.online_broker();
+        let topic = self.topic();
+        let mut steps = vec![Step::RestartNameServers; 3];
+        steps.extend([Step::Drain(broker), Step::EmptyTrash(topic), Step::Finalize]);
+        steps.extend(self.topology.drained.iter().copied().map(Step::Undrain));
+        for broker in &self.topology.stopped {
+            steps.extend([Step::MoveShard(*broker), Step::Forget(*broker)]);
+        }
+        self.push_one_of(&steps);
+    }
+
+    fn change_replica_set(&mut self) {
+        let Some(broker) = self.topology.setup.replica_set else { return };
+        let steps = [Step::Failover, Step::Failover, Step::ContinueAlone, Step::RepairSlave];
+        self.push_one_of(&steps.map(|step| step(broker)));
+    }
+
+    fn create_topic(&mut self, topic: Topic) {
+        let mut fields = vec![self.value(Field::Queues)];
+        match self.random.below(5) {
+            _ if self.topology.is_mixed() => {}
+            0 => fields.push((Field::Retention, SHORT_RETENTION_S)),
+            1 => fields.push(self.value(Field::RetentionBytes)),
+            2 => fields.extend(self.one_field(&[Field::Retention, Field::Flush])),
+            _ => {}
+        }
+        self.push(Step::Create { object: Object::Topic(topic), fields });
+    }
+
+    fn create_or_delete_topic(&mut self) {
+        let topic = self.topic();
+        let deletes = self.random.percent(75);
+        if deletes {
+            let no_trash = self.random.percent(10) && !self.topology.is_mixed();
+            self.push(Step::Delete { object: Object::Topic(topic), no_trash });
+        }
+        if !deletes || self.random.percent(75) {
+            self.create_topic(topic);
+        }
+    }
+
+    fn alter_topic(&mut self) {
+        use Field::{ConsumeRate, Flush, Queues, Retention, RetentionBytes, SendRate};
+        let object = Object::Topic(self.topic());
+        let only_on = self.random.percent(20).then(|| self.online_broker());
+        let fields = match only_on {
+            Some(_) => self.one_field(&[Queues, SendRate]),
+            None if self.random.percent(50) => self.one_field(&[Retention]),
+            None => self.one_field(&[Queues, RetentionBytes, Flush, SendRate, ConsumeRate]),
+        };
+        self.push(Step::Alter { object, fields, only_on });
+    }
+
+    fn send(&mut self) {
+        let topic = self.topic();
+        let pending = matches!(topic, Topic::Delay | Topic::Transaction) && self.random.percent(35);
+        // Large batches fill segments, without which nothing expires.
+        let is_large = !pending && self.random.percent(35);
+        let count = if is_large { self.random.between(10, 40) } else { self.random.between(4, 12) };
+        let numbers = self.next_number..self.next_number + count as u32;
+        self.next_number = numbers.end;
+        let body_bytes = if is_large { 16 << 10 } else { 32 };
+        let keys = *self.random.pick(&[1, 7, 7, 1000]);
+        self.push(Step::Send(Batch { topic, numbers, body_bytes, keys, pending }));
+    }
+
+    fn consume(&mut self) {
+        let group = *self.random.pick(&self.groups);
+        let topic = self.topic();
+        let max = *self.random.pick(&[3, 1000]);
+        self.push(Step::Consume { group, topic, max, reject: false });
+    }
+
+    fn change_group(&mut self) {
+        let group = *self.random.pick(&self.groups);
+        let object = Object::Group(group);
+        let topic = self.topic();
+        let fields = self.one_field(&[Field::MaxAttempts, Field::ConsumeRate]);
+        if !self.steps.iter().any(|step| step.objects().contains(&object)) {
+            let consume = Step::Consume { group, topic, max: 3, reject: false };
+            return self.push_one_of(&[Step::Create { object, fields }, consume]);
+        }
+        let step = match self.random.below(9) {
+            0 => Step::Create { object, fields },
+            1 => Step::Delete { object, no_trash: false },
+            2 => Step::DeleteOffsets { group, topic },
+            3..=5 => Step::Reset { group, topic, to_last: self.random.percent(50) },
+            _ => Step::Alter { object, fields, only_on: None },
+        };
+        self.push(step);
+    }
+
+    fn handle_messages(&mut self) {
+        let topic = self.topic();
+        let mut steps = vec![Step::Purge(topic), Step::Resend(topic)];
+        match topic {
+            Topic::Delay => steps.extend(vec![Step::Discard(topic); 3]),
+            Topic::Transaction => steps.extend([Step::Discard(topic), Step::Commit]),
+            _ => {}
+        }
+        self.push_one_of(&steps);
+    }
+
+    fn handle_dead_letters(&mut self) {
+        let reject = Step::Consume { group: Group::Pop, topic: self.topic(), max: 3, reject: true };
+        if !self.steps.contains(&reject) {
+            self.push(reject.clone());
+            self.send();
+            return self.push(reject);
+        }
+        self.push_one_of(&[
+            reject,
+            Step::RetryDeadLetters,
+            Step::ResendDeadLetters,
+            Step::DiscardDeadLetters,
+        ]);
+    }
+
+    fn change_user(&mut self) {
+        let object = Object::User;
+        let acl = Field::Acl(self.random.below(ACLS.into()) as u8);
+        let fields = match self.random.below(12) {
+            0 => {
+                self.push(Step::Delete { object, no_trash: false });
+                let create = Step::Create { object, fields: self.one_field(&[Field::MaxTopics]) };
+                return self.push_one_of(&[create, Step::RestartNameServers]);
+            }
+            1 => return self.push(Step::ChangePassword),
+            2 | 3 => (0..ACLS).map(|number| (Field::Acl(number), 1)).collect(),
+            4 | 5 => self.one_field(&[Field::MaxConnections, Field::MaxTopics]),
+            _ => self.one_field(&[acl, Field::AccessKey(0)]),
+        };
+        self.push(Step::Alter { object, fields, only_on: None });
+    }
+
+    fn change_function(&mut self) {
+        let object = Object::Function;
+        let deploy = Step::Create { object, fields: self.one_field(&[Field::Module]) };
+        self.push_one_of(&[deploy.clone(), deploy, Step::Delete { object, no_trash: false }]);
+    }
+
+    /// Whether a command waits for its moves, which wait for open transactions.
+    fn prepare_moves(&mut self) -> bool {
+        if self.random.percent(80) {
+            for broker in self.topology.stopped.clone() {
+                self.start(broker);
+            }
+        }
+        if (&self.topology.online - &self.topology.drained).len() < 2 || self.random.percent(40) {
+            self.add_broker();
+        }
+        let wait = self.random.percent(70);
+        if wait && self.topics.contains(&Topic::Transaction) {
+            self.push(Step::Commit);
+        }
+        if !wait && self.random.percent(50) {
+            let broker = self.online_broker();
+            self.push(Step::SetMoveRate { broker, bytes: 256 << 10 });
+        }
+        wait
+    }
+
+    fn move_queues(&mut self) {
+        let topic = self.topic();
+        match self.random.below(6) {
+            0 => self.push(Step::Fix(topic)),
+            1 => self.push(Step::Grow(topic)),
+            _ => {
+                let wait = self.prepare_moves();
+                self.push(Step::Rebalance { topic, wait });
+                self.maybe_cancel(wait);
+            }
+        }
+    }
+
+    fn maybe_cancel(&mut self, has_waited: bool) {
+        if !has_waited && self.random.percent(30) {
+            self.push(Step::CancelMoves);
+        }
+    }
+
+    fn retire(&mut self) {
+        let broker = self.online_broker();
+        let wait = self.prepare_moves();
+        let to = Some(self.online_broker()).filter(|to| *to != broker);
+        self.push(Step::Retire { broker, to, wait });
+        self.maybe_cancel(wait);
+        if self.random.percent(75) {
+            self.push(Step::Decommission(broker));
+        }
+        if self.random.percent(40) {
+            self.push(Step::Forget(broker));
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The generator has every command that changes a cluster, and every type of topic.
+//!
+//! The command reference is generated from the grammar, so a new command appears in it.
+
+use ringmq_operators::History;
+use std::collections::BTreeSet;
+
+const REFERENCE: &str = include_str!("../../../docs/reference/cli.md");
+
+/// The commands that no history runs, by reason. A name covers its subcommands.
+const NOT_GENERATED: [&str; 4] = [
+    // They only read.
+    "doctor, top, bundle, config show, cluster status, cluster brokers, cluster clients, \
+     cluster controller, topic ls, topic describe, topic route, topic stats, group ls, \
+     group settings, group describe, group members, message get, message trace, message find, \
+     message print, dlq ls, dlq show, dlq export, timer ls, tx ls, tx show, function ls, \
+     function describe, user ls, user describe, user key ls, acl ls, trash ls, log inspect, \
+     log verify, log diff, log dump, log truncated, log trash",
+    // They work on the operator's own host.
+    "config import, function new, function test, context, tune, generate",
+    // They run servers.
+    "dev, quickstart, namesrv, broker, gateway, dashboard",
+    // They are applications. A history uses the client itself, which reports each message.
+    "topic produce, topic consume, topic request, group pop, bench, mirror",
+];
+
+/// The command lines of the seeds of a whole run.
+fn generated() -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for history in (1..=500).map(History::draw) {
+        lines.extend(history.steps.iter().flat_map(|step| step.commands(&history.setup)));
+    }
+    lines
+}
+
+fn begins_with(line: &str, command: &str) -> bool {
+    line.strip_prefix(command).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+}
+
+/// The commands that have no subcommands.
+fn commands() -> Vec<&'static str> {
+    let names: Vec<&str> =
+        REFERENCE.lines().filter_map(|it| Some(it.split_once("## ringmq ")?.1)).collect();
+    let is_leaf =
+        |name: &&str| !names.iter().any(|other| other != name && begins_with(other, name));
+    names.iter().copied().filter(is_leaf).collect()
+}
+
+#[test]
+fn every_command_that_changes_a_cluster_is_generated() {
+    let lines = generated();
+    let mut missing = commands();
+    assert!(missing.contains(&"topic rm"), "the reference has another form");
+    missing.retain(|command| !lines.iter().any(|line| begins_with(line, command)));
+    for name in NOT_GENERATED.iter().flat_map(|names| names.split(", ")) {
+        missing.retain(|command| !begins_with(command, name));
+    }
+    assert!(missing.is_empty(), "add {missing:?} to `Step` and the generator, or to NOT_GENERATED");
+}
+
+#[test]
+fn every_type_of_topic_is_generated() {
+    let lines = generated();
+    let row = REFERENCE.lines().find(|line| line.starts_with("| `--type TYPE`")).unwrap();
+    let types = row.split_once("[values: ").unwrap().1.split('`').skip(1).step_by(2);
+    let flags = types.map(|name| format!("--type {name}"));
+    for flag in flags.chain(["--latest-per-key", "--fixed"].map(str::to_owned)) {
+        assert!(lines.iter().any(|line| line.contains(&flag)), "no history has {flag}");
+    }
+}

@@ -1,0 +1,144 @@
+//! Generated histories of operators' commands, each on a cluster of real processes.
+//!
+//! | variable | |
+//! |---|---|
+//! | `RINGMQ_OPS_FIRST`, `RINGMQ_OPS_SEEDS` | the first seed, and how many |
+//! | `RINGMQ_OPS_SEED` | only these seeds, separated by commas |
+//! | `RINGMQ_OPS_STEPS` | only these steps of each seed, as a shrunk failure prints them |
+//! | `RINGMQ_OPS_SHRINK` | how many failures are shrunk; default: none, since one takes minutes |
+//! | `RINGMQ_OPS_AT_ONCE` | how many clusters run side by side |
+//! | `TEST_RELEASED_PROGRAMS` | a folder with the last release's programs, which every tenth seed mixes in |
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+mod command_line;
+mod coverage;
+mod driver;
+mod judgements;
+mod observer;
+mod servers;
+mod traffic;
+
+use driver::ProcessDriver;
+use ringmq_operators::{History, Rule, Verdict, run, shrink};
+use ringmq_tests::{rounds, say};
+use std::path::Path;
+use std::sync::Mutex;
+
+const TEST: &str = "generated_histories_are_clean";
+/// A cluster mostly waits.
+const CLUSTERS_PER_CPU: u64 = 6;
+/// The seed does not fix the scheduling, so a history can pass by chance.
+const SHRINK_ATTEMPTS: usize = 3;
+/// The short form. Release 0.3.0 fails each of these seeds in another way.
+const REGRESSIONS: [u64; 1] = [1];
+
+#[test]
+fn generated_histories_are_clean() {
+    let seeds = seeds();
+    let histories: Vec<History> = seeds.iter().map(|seed| history(*seed)).collect();
+    let mut failures = Vec::new();
+    run_all(&histories, |index, verdict, logs| {
+        report(seeds[index], verdict, logs);
+        failures.extend(verdict.violations.first().map(|violation| (index, violation.rule)));
+    });
+    let failed = failures.len();
+    let mixed = seeds.iter().filter(|seed| is_mixed(**seed)).count();
+    say(format!("histories: {} clean, {failed} failed, {mixed} mixed", seeds.len() - failed));
+    for (index, rule) in failures.into_iter().take(rounds("RINGMQ_OPS_SHRINK", 0, 0) as usize) {
+        report_shrunk(seeds[index], &histories[index], rule);
+    }
+    assert_eq!(failed, 0, "histories have failed");
+}
+
+fn list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
+    let parse =
+        |item: &str| item.parse().unwrap_or_else(|_| panic!("{variable}: {item} is no number"));
+    Some(std::env::var(variable).ok()?.split(',').map(parse).collect())
+}
+
+fn seeds() -> Vec<u64> {
+    let first = rounds("RINGMQ_OPS_FIRST", 1, 1);
+    list("RINGMQ_OPS_SEED").unwrap_or_else(|| match rounds("RINGMQ_OPS_SEEDS", 0, 500) {
+        0 => REGRESSIONS.to_vec(),
+        count => (first..first + count).collect(),
+    })
+}
+
+fn is_mixed(seed: u64) -> bool {
+    seed.is_multiple_of(10) && servers::released_programs().is_some()
+}
+
+fn history(seed: u64) -> History {
+    let history = if is_mixed(seed) { History::draw_mixed(seed) } else { History::draw(seed) };
+    list("RINGMQ_OPS_STEPS").map(|steps| history.only(&steps)).unwrap_or(history)
+}
+
+/// Passes each history's index, its verdict and the logs of its servers to `found`.
+fn run_all(histories: &[History], found: impl FnMut(usize, &Verdict, &str) + Send) {
+    // No cluster should wait for a build.
+    for name in ["ringmq", "ringmq-broker", "ringmq-namesrv"] {
+        servers::program(name, false);
+    }
+    let usual =
+        CLUSTERS_PER_CPU * std::thread::available_parallelism().unwrap().get().min(8) as u64;
+    let waiting = Mutex::new(histories.iter().enumerate());
+    let next = || waiting.lock().unwrap().next();
+    let found = Mutex::new(found);
+    std::thread::scope(|scope| {
+        for _ in 0..rounds("RINGMQ_OPS_AT_ONCE", usual, usual) {
+            scope.spawn(|| {
+                while let Some((index, history)) = next() {
+                    let mut driver = ProcessDriver::new(&history.setup);
+                    let verdict = run(history, &mut driver);
+                    let logs = driver.servers.into_logs();
+                    found.lock().unwrap()(index, &verdict, &logs);
+                }
+            });
+        }
+    });
+}
+
+/// A replay may take another course, so the script and the logs of a failure are kept. With
+/// `TEST_LOG`, all are.
+fn report(seed: u64, verdict: &Verdict, logs: &str) {
+    let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
+    let violations = violations.collect::<Vec<_>>().join(" | ").replace('\n', " ");
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operators");
+    let path = folder.join(format!("seed-{seed}"));
+    if !violations.is_empty() || std::env::var_os("TEST_LOG").is_some() {
+        std::fs::create_dir_all(folder).unwrap();
+        std::fs::write(&path, format!("{}# {violations}\n{logs}", verdict.script())).unwrap();
+    }
+    if !violations.is_empty() {
+        say(format!("histories: seed {seed}: {violations}\n  script: {}", path.display()));
+        say(format!("  replay and shrink: RINGMQ_OPS_SHRINK=1 {}", replay(seed)));
+    }
+}
+
+fn report_shrunk(seed: u64, history: &History, rule: Rule) {
+    let mut scripts = Vec::new();
+    let kept = shrink(history, |histories| {
+        let mut fails = vec![false; histories.len()];
+        for _ in 0..SHRINK_ATTEMPTS {
+            let open: Vec<usize> = (0..fails.len()).filter(|index| !fails[*index]).collect();
+            let again: Vec<History> = open.iter().map(|index| histories[*index].clone()).collect();
+            run_all(&again, |index, verdict, _| {
+                if verdict.breaks(rule) {
+                    fails[open[index]] = true;
+                    scripts.push((again[index].clone(), verdict.script()));
+                }
+            });
+        }
+        fails
+    });
+    let script = scripts.into_iter().find(|it| it.0 == history.only(&kept)).map(|it| it.1);
+    let chosen: Option<Vec<usize>> = list("RINGMQ_OPS_STEPS");
+    let steps = kept.iter().map(|at| chosen.as_ref().map_or(*at, |it| it[*at]).to_string());
+    let steps = steps.collect::<Vec<_>>().join(",");
+    say(format!("seed {seed}, shrunk for {rule:?}: RINGMQ_OPS_STEPS={steps} {}", replay(seed)));
+    say(script.unwrap_or_default());
+}
+
+fn replay(seed: u64) -> String {
+    format!("RINGMQ_OPS_SEED={seed} cargo test --workspace --test operators {TEST}")
+}

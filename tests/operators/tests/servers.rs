@@ -1,0 +1,267 @@
+//! The processes and directories of one history's cluster.
+//!
+//! A cluster has a loopback address of its own, so that no server of another history takes the port
+//! of a stopped one. A start or a stop ends when the name server lists exactly the running brokers.
+
+use ringmq::{BrokerStatus, Client};
+use ringmq_operators::{Broker, Setup};
+use ringmq_tests::elections::free_address;
+use ringmq_tests::server::{PATIENCE, Process, binary};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+pub(crate) const CLUSTER_KEY: &str = "a-cluster-key-for-generated-histories-0123456789";
+
+/// Small files and few threads, because many clusters run at once.
+const BROKER_FLAGS: &str = "--port=0 --http-listen=off --cores=1 --busy-poll-us=0 --clock-hold=0s \
+    --delay-hold=0s --first-segment-bytes=64KiB --segment-bytes=1MiB --unit-bytes=64KiB \
+    --snapshot-bytes=1MiB --snapshot-pause=1s --zero-ahead-bytes=0 --ready-memory-bytes=0 \
+    --disk-free-bytes=64MiB --scrub-rate=0 --transfer-threads=0 --transaction-timeout=1h \
+    --replica-silence=5s --replica-lag=10s --replica-timeout=10s";
+
+pub(crate) type Fallible<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+/// A broker's name and `broker_id`.
+pub(crate) type Replica = (Broker, u32);
+
+pub(crate) struct Servers {
+    pub(crate) setup: Setup,
+    pub(crate) address: SocketAddr,
+    pub(crate) stopped: BTreeSet<Broker>,
+    /// Those that last started with the last release.
+    pub(crate) released: BTreeSet<Broker>,
+    running: BTreeMap<Replica, Process>,
+    name_server: Option<Process>,
+    folder: tempfile::TempDir,
+}
+
+/// The folder with the programs of the last release, if the environment names one.
+pub(crate) fn released_programs() -> Option<PathBuf> {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    Some(workspace.join(std::env::var_os("TEST_RELEASED_PROGRAMS")?))
+}
+
+pub(crate) fn program(name: &str, released: bool) -> PathBuf {
+    if released { released_programs().expect("a mixed history").join(name) } else { binary(name) }
+}
+
+pub(crate) fn directory(replica: Replica) -> String {
+    match replica {
+        (broker, 0) => broker.to_string(),
+        (broker, id) => format!("{broker}{id}"),
+    }
+}
+
+impl Servers {
+    pub(crate) fn new(setup: &Setup) -> Servers {
+        static HOSTS: AtomicU32 = AtomicU32::new(0);
+        let mut servers = Servers {
+            setup: setup.clone(),
+            address: free_address((2 + HOSTS.fetch_add(1, Ordering::Relaxed) % 250) as u8),
+            stopped: BTreeSet::new(),
+            released: BTreeSet::new(),
+            running: BTreeMap::new(),
+            name_server: None,
+            folder: tempfile::tempdir().unwrap(),
+        };
+        servers.write("key", CLUSTER_KEY.as_bytes());
+        servers.start_name_server(setup.released_name_server).unwrap();
+        servers
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Writes a file that only its owner can read, as secrets must be.
+    pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
+        let file = tempfile::NamedTempFile::new_in(&self.folder).unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        file.persist(self.path(name)).unwrap();
+    }
+
+    /// A server that appends its log to a file: the logs of all histories would be unreadable.
+    fn server(&self, name: &str, log: &str, released: bool) -> Command {
+        let mut command = Command::new("sh");
+        command.arg("-c").arg(format!("exec \"$0\" \"$@\" 2>>{log}.log"));
+        command.arg(program(name, released)).current_dir(&self.folder);
+        command.env("RINGMQ_LOG", std::env::var_os("TEST_LOG").unwrap_or_else(|| "info".into()));
+        if self.setup.access_control {
+            command.args(["--access=on", "--cluster-key-file=key"]);
+        }
+        command
+    }
+
+    pub(crate) fn start_name_server(&mut self, released: bool) -> Fallible {
+        self.name_server = None;
+        let mut command = self.server("ringmq-namesrv", "names", released);
+        command.arg(format!("--listen={}", self.address));
+        if self.setup.controller {
+            command.arg(format!("--peers=1={}", self.address));
+            command.args(["--controller=1", "--data-dir=names", "--replica-silence=5s"]);
+        }
+        self.name_server = Some(Process::try_run("names", command)?);
+        Ok(())
+    }
+
+    fn replicas(&self, broker: Broker) -> Vec<Replica> {
+        let count = if self.setup.replica_set == Some(broker) { 2 } else { 1 };
+        (0..count).map(|id| (broker, id)).collect()
+    }
+
+    pub(crate) fn start(&mut self, broker: Broker, released: bool) -> Fallible {
+        self.stopped.remove(&broker);
+        self.released.remove(&broker);
+        self.released.extend(released.then_some(broker));
+        for replica in self.replicas(broker) {
+            self.start_replica(replica)?;
+        }
+        self.await_registrations()
+    }
+
+    pub(crate) fn start_replica(&mut self, replica: Replica) -> Fallible {
+        let (broker, id) = replica;
+        let name = directory(replica);
+        let mut command = self.server("ringmq-broker", &name, self.released.contains(&broker));
+        command.args(BROKER_FLAGS.split_whitespace()).args([
+            format!("--broker={broker}"),
+            format!("--broker-id={id}"),
+            format!("--data-dir={name}"),
+            format!("--shards={}", self.setup.shards[usize::from(broker.0)]),
+            format!("--listen={}", self.address.ip()),
+            format!("--namesrv={}", self.address),
+        ]);
+        if self.setup.replica_set == Some(broker) {
+            command.arg(if id == 0 { "--role=sync_master" } else { "--role=slave" });
+        }
+        self.running.insert(replica, Process::spawn(&name, command)?);
+        Ok(())
+    }
+
+    pub(crate) fn stop(&mut self, broker: Broker, kill: bool) -> Fallible {
+        self.stopped.insert(broker);
+        for replica in self.replicas(broker).into_iter().rev() {
+            self.stop_replica(replica, kill)?;
+        }
+        self.await_registrations()
+    }
+
+    pub(crate) fn stop_replica(&mut self, replica: Replica, kill: bool) -> Fallible {
+        let process = self.running.remove(&replica).expect("it runs");
+        if kill {
+            process.kill();
+        } else if let code @ (None | Some(1..)) = process.terminate() {
+            return Err(format!("{} stops with {code:?}", directory(replica)).into());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn restore(&self, broker: Broker) -> Fallible {
+        let directory = self.path(&broker.to_string());
+        std::fs::remove_dir_all(&directory)?;
+        Ok(std::fs::rename(self.path(&format!("{broker}-backup")), directory)?)
+    }
+
+    pub(crate) fn online(&self) -> BTreeSet<Broker> {
+        self.running.keys().map(|(broker, _)| *broker).collect()
+    }
+
+    /// Fails if a server has ended by itself.
+    pub(crate) fn check_running(&mut self) -> Fallible {
+        let brokers = self.running.iter_mut().map(|(replica, it)| (directory(*replica), it));
+        for (name, process) in
+            brokers.chain(self.name_server.iter_mut().map(|it| ("names".into(), it)))
+        {
+            if process.has_left() {
+                let log = std::fs::read_to_string(self.folder.path().join(format!("{name}.log")))?;
+                let lines: Vec<&str> = log.lines().collect();
+                let last = lines[lines.len().saturating_sub(4)..].join(" ");
+                return Err(format!("{name} has ended: {last}").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until exactly the running brokers are registered, and a slave is in sync.
+    pub(crate) fn await_registrations(&mut self) -> Fallible {
+        let begun = Instant::now();
+        let online = self.online();
+        let replica_set = self.setup.replica_set.filter(|it| online.contains(it));
+        let is_ready = async |client: &Client| -> Fallible<bool> {
+            let names = masters(client).await?.into_iter().map(|master| master.broker);
+            let mut is_ready = names.eq(online.iter().map(Broker::to_string));
+            if let Some(broker) = replica_set.filter(|_| is_ready) {
+                let shards = client.admin().shards(&broker.to_string()).await?;
+                is_ready = shards.iter().all(|it| it.slaves.iter().any(|slave| slave.is_in_sync));
+            }
+            Ok(is_ready)
+        };
+        with_client(self.address, self.setup.access_control, async |client| {
+            loop {
+                match is_ready(client).await {
+                    Ok(true) => return Ok(()),
+                    last if begun.elapsed() > PATIENCE => {
+                        return Err(format!("the brokers do not register: {last:?}").into());
+                    }
+                    _ => self.check_running()?,
+                }
+                tokio::time::sleep(pause_after(begun)).await;
+            }
+        })
+    }
+
+    /// Does some work with a new client, whose routes are therefore current.
+    pub(crate) fn with_client<T>(
+        &self,
+        work: impl AsyncFnOnce(&Client) -> Fallible<T>,
+    ) -> Fallible<T> {
+        with_client(self.address, self.setup.access_control, work)
+    }
+
+    /// Ends the servers, and returns their logs.
+    pub(crate) fn into_logs(mut self) -> String {
+        self.running.clear();
+        self.name_server = None;
+        let paths = std::fs::read_dir(&self.folder).unwrap().map(|entry| entry.unwrap().path());
+        let logs: BTreeSet<PathBuf> =
+            paths.filter(|it| it.extension() == Some("log".as_ref())).collect();
+        let read = |path: &PathBuf| {
+            format!("\n== {}\n{}", path.display(), std::fs::read_to_string(path).unwrap())
+        };
+        logs.iter().map(read).collect()
+    }
+}
+
+/// What takes longer is checked less often.
+pub(crate) fn pause_after(begun: Instant) -> Duration {
+    (begun.elapsed() / 4).clamp(Duration::from_millis(25), Duration::from_millis(500))
+}
+
+pub(crate) async fn masters(client: &Client) -> Fallible<Vec<BrokerStatus>> {
+    let mut brokers = client.admin().brokers().await?;
+    brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
+    Ok(brokers)
+}
+
+fn with_client<T>(
+    address: SocketAddr,
+    authenticates: bool,
+    work: impl AsyncFnOnce(&Client) -> Fallible<T>,
+) -> Fallible<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let mut builder = Client::builder(address.to_string()).connect_timeout(PATIENCE / 4);
+        if authenticates {
+            builder = builder.credentials(ringmq_access::SERVER, CLUSTER_KEY);
+        }
+        let client = builder.connect().await?;
+        let result = Box::pin(work(&client)).await;
+        // Work that succeeded has closed what it used.
+        let _ = client.shutdown(Duration::from_secs(2)).await;
+        result
+    })
+}
