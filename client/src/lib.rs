@@ -124,6 +124,7 @@ mod client;
 mod clock;
 mod closing;
 mod compression;
+mod connect;
 mod connection;
 mod consumer;
 mod deadline;
@@ -138,13 +139,16 @@ mod name_servers;
 mod pacing;
 mod pool;
 mod producer;
+mod queues;
 mod race;
 mod record;
 mod registration;
+mod replies;
 mod request;
 mod resend;
 mod retry;
 mod route;
+mod rpc;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
 #[cfg(not(feature = "opentelemetry"))]
@@ -160,18 +164,19 @@ pub use admin::{
     Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,
     ConnectedClient, ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages,
     Function, FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings,
-    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageType, MovePlan, MoveStage,
-    Obstacle, OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, Permission,
+    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageTrace, MessageType, MovePlan,
+    MoveStage, Obstacle, OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, Permission,
     PlannedMove, QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats,
     ReplicaStatus, ResetTo, RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled,
     TopicDescription, TopicFigures, TopicSpec,
 };
-pub use client::{Client, ClientBuilder};
+pub use client::Client;
 pub use compression::Compression;
+pub use connect::ClientBuilder;
 pub use consumer::{
     Companions, ConsumeFrom, GroupAccess, Messages, Missed, MissedCause, PullConsumer,
-    PullConsumerBuilder, Pulled, PushConsumer, PushConsumerBuilder, ReceiptHandle, Received,
-    SeekTo, Sharers, SimpleConsumer, SimpleConsumerBuilder,
+    PullConsumerBuilder, PushConsumer, PushConsumerBuilder, ReceiptHandle, Received, Sharers,
+    SimpleConsumer, SimpleConsumerBuilder,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use filter::Filter;
@@ -179,13 +184,14 @@ pub use identity::MessageRef;
 pub use message::{Flush, Message};
 pub use name_servers::NameServers;
 pub use producer::{Delivery, Producer, ProducerBuilder};
+pub use queues::{Pulled, SeekTo};
 pub use record::{Origin, Record};
 pub use registration::{ClientInfo, RegisteredClient};
-pub use request::Reply;
+pub use replies::Reply;
 pub use ringmq_schema::error::Status;
 pub use route::{BrokerRoute, TopicRoute};
 #[cfg(feature = "tls")]
 pub use tls::Tls;
-pub use trace::{MessageTrace, TraceReport, TraceResult};
+pub use trace::{TraceReport, TraceResult};
 pub use transaction::{Resolution, Transaction};
 pub use types::{MessageId, Queue, RecallHandle, SendReceipt, SendStatus, StoredMessageId};

@@ -6,9 +6,9 @@
 //! - body and tag are ranges of `bytes`, so nothing is copied until the user asks for it.
 
 use crate::compression;
-use crate::consumer::Asker;
 use crate::error::Error;
 use crate::message::{Flush, Message};
+use crate::rpc::Asker;
 use crate::types::{
     ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, time_of, unix_ms,
 };

@@ -9,11 +9,9 @@
 //! - a change costs the same with any number of clients;
 //! - an older broker, which knows no such request, is asked no more on that connection.
 
-use crate::client::{Client, name_in_lists};
 use crate::connection::{Connection, Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::pool::Pool;
 use ringmq_schema::client as wire;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::limits::CLIENT_ID_BYTES_MAX;
@@ -22,7 +20,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 const REGISTER: &str = "register clients";
 /// Pause after a broker could not take a request.
@@ -167,22 +164,13 @@ impl Drop for RegisteredClient {
     }
 }
 
-impl Client {
-    /// Says that this client stands for another one, as a gateway does for its devices. Operators
-    /// see that client with `ringmq cluster clients` until the returned value is dropped. To change
-    /// what they see, register the same id again.
-    ///
-    /// Brokers are told soon after, while they have connections of this client.
-    ///
-    /// ```no_run
-    /// # use ringmq::{Client, ClientInfo, Filter};
-    /// # fn example(gateway: &Client) -> ringmq::Result<()> {
-    /// let info = ClientInfo::new("meter-17").language("mqtt").version("5");
-    /// let meter = gateway.register(info.subscribe("", "prices", &Filter::all()))?;
-    /// # drop(meter);
-    /// # Ok(()) }
-    /// ```
-    pub fn register(&self, client: ClientInfo) -> Result<RegisteredClient> {
+/// Name and process id of a client, as operators see it.
+pub(crate) fn name_in_lists(name: &str) -> String {
+    format!("{name}@{}", std::process::id())
+}
+
+impl Registrations {
+    pub(crate) fn register(self: &Arc<Self>, client: ClientInfo) -> Result<RegisteredClient> {
         let id: Arc<str> = client.id.as_str().into();
         if id.is_empty() || id.len() > CLIENT_ID_BYTES_MAX {
             let text = format!(
@@ -191,7 +179,7 @@ impl Client {
             );
             return Err(Error::invalid(REGISTER, text));
         }
-        let registrations = Arc::clone(&self.inner.pool().registrations);
+        let registrations = Arc::clone(self);
         let mut state = registrations.lock();
         let change = state.put(Arc::clone(&id), client);
         registrations.changed(state);
@@ -347,6 +335,40 @@ impl Registrations {
         self.changed(state);
     }
 
+    /// Keeps a broker informed until the connection closes.
+    pub(crate) async fn announce(&self, broker: &str, connection: &Connection, limit: Duration) {
+        let mut changes = self.changes.subscribe();
+        let listener = self.listen();
+        while !connection.is_closed() {
+            changes.borrow_and_update();
+            let pause = match listener.tell(connection, limit).await {
+                Ok(true) => continue,
+                Ok(false) => None,
+                Err(error) if error.is_retryable() => Some(error.retry_after().unwrap_or(PAUSE)),
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    drop(listener);
+                    connection.wait_closed().await;
+                    break;
+                }
+                Err(error) => {
+                    tracing::warn!(%error, %broker, "operators do not see all clients");
+                    Some(REFUSED_PAUSE)
+                }
+            };
+            let next = async {
+                match pause {
+                    Some(pause) => tokio::time::sleep(pause).await,
+                    // The sender lives as long as the pool.
+                    None => drop(changes.changed().await),
+                }
+            };
+            tokio::select! {
+                () = next => {}
+                () = connection.wait_closed() => {}
+            }
+        }
+    }
+
     /// Begins with a broker that knows nobody.
     fn listen(&self) -> Listener<'_> {
         let mut state = self.lock();
@@ -408,66 +430,6 @@ impl Listener<'_> {
         });
         let answer = asked.await;
         answer.map(|_| true).inspect_err(|_| self.put_back(news))
-    }
-}
-
-/// Tells each broker to which there are connections who this client is.
-pub(crate) async fn keep_registered(pool: Arc<Pool>, limit: Duration) {
-    let mut opened = pool.opened.subscribe();
-    let (mut known, mut tasks) = (HashSet::new(), JoinSet::new());
-    loop {
-        opened.borrow_and_update();
-        for broker in pool.connected_brokers() {
-            if known.insert(Arc::clone(&broker)) {
-                tasks.spawn(keep_registered_at(Arc::clone(&pool), broker, limit));
-            }
-        }
-        if opened.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn keep_registered_at(pool: Arc<Pool>, broker: Arc<str>, limit: Duration) {
-    let (mut opened, mut changes) =
-        (pool.opened.subscribe(), pool.registrations.changes.subscribe());
-    loop {
-        opened.borrow_and_update();
-        let Some(connection) = pool.any_ready(&broker) else {
-            if opened.changed().await.is_err() {
-                return;
-            }
-            continue;
-        };
-        let listener = pool.registrations.listen();
-        while !connection.is_closed() {
-            changes.borrow_and_update();
-            let pause = match listener.tell(&connection, limit).await {
-                Ok(true) => continue,
-                Ok(false) => None,
-                Err(error) if error.is_retryable() => Some(error.retry_after().unwrap_or(PAUSE)),
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    drop(listener);
-                    connection.wait_closed().await;
-                    break;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, %broker, "operators do not see all clients");
-                    Some(REFUSED_PAUSE)
-                }
-            };
-            let next = async {
-                match pause {
-                    Some(pause) => tokio::time::sleep(pause).await,
-                    // The sender lives as long as the pool.
-                    None => drop(changes.changed().await),
-                }
-            };
-            tokio::select! {
-                () = next => {}
-                () = connection.wait_closed() => {}
-            }
-        }
     }
 }
 

@@ -8,10 +8,9 @@ use super::types::{
 use super::{Admin, GroupSettings, GroupSpec};
 use crate::boxed::BoxFuture;
 use crate::connection::Request;
-use crate::consumer::following::is_closed;
-use crate::consumer::held::CLOSED_PAUSE;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
+use crate::queues::{CLOSED_PAUSE, is_closed};
 use crate::types::Queue;
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;

@@ -3,9 +3,9 @@
 use super::{Admin, QueueStats};
 use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
-use crate::consumer::following::Located;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Purpose};
+use crate::queues::Located;
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::types::Queue;

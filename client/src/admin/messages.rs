@@ -2,10 +2,10 @@
 
 use super::{Admin, BrokerStatus};
 use crate::connection::{Answer, Request};
-use crate::consumer::{Pull, Pulled, SeekTo};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::identity::MessageRef;
+use crate::queues::{Pull, Pulled, SeekTo};
 use crate::record::Record;
 use crate::route::TopicRoute;
 use crate::types::{Queue, StoredMessageId, unix_ms};

@@ -21,6 +21,7 @@ mod settings;
 mod timers;
 mod together;
 mod topics;
+mod trace;
 mod transactions;
 mod types;
 mod users;
@@ -39,6 +40,7 @@ pub use preview::QueueReset;
 pub use settings::{BrokerReport, BrokerSetting};
 pub use timers::{PendingMessage, PendingMessages};
 pub(crate) use topics::NewQueues;
+pub use trace::MessageTrace;
 pub use transactions::OpenTransaction;
 pub use types::{
     BrokerStatus, Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember,
@@ -49,9 +51,9 @@ pub use users::ChangedUsers;
 
 use crate::client::Client;
 use crate::connection::{Actor, Answer, Request, Tables};
-use crate::consumer::Asker;
 use crate::error::Result;
 use crate::route::Routes;
+use crate::rpc::Asker;
 use ringmq_schema::flatbuffers::WIPOffset;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,11 +64,14 @@ pub struct Admin {
     client: Client,
 }
 
-impl Admin {
-    pub(crate) fn new(client: Client) -> Admin {
-        Admin { client }
+impl Client {
+    /// Returns a handle for administration: topics, groups, offsets, messages and brokers.
+    pub fn admin(&self) -> Admin {
+        Admin { client: self.clone() }
     }
+}
 
+impl Admin {
     fn routes(&self) -> Arc<Routes> {
         self.client.inner.routes()
     }

@@ -1,8 +1,8 @@
 //! Types that administration takes and returns.
 
 use super::GroupSettings;
-use crate::consumer::SeekTo;
 use crate::message::Flush;
+use crate::queues::SeekTo;
 use crate::types::Queue;
 use std::fmt;
 use std::time::{Duration, SystemTime};

@@ -5,10 +5,6 @@
 //!   that (promise: one-owner);
 //! - a group's number on a broker is asked for again when the broker does not know it any more.
 
-use super::explicit::{Pull, Pulled};
-use super::feed::BrokerShard;
-use super::following::{Located, is_closed};
-use super::offsets::Asker;
 use super::retry::{Content, Returning, return_record};
 use super::simple::{ReceiptHandle, Receipts, Settle, check_time};
 use crate::boxed::BoxFuture;
@@ -16,8 +12,10 @@ use crate::client::Client;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
+use crate::queues::{BrokerShard, Located, Pull, Pulled, is_closed};
 use crate::record::Record;
 use crate::route::{BrokerRoute, TopicRoute};
+use crate::rpc::Asker;
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;

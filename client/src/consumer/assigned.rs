@@ -2,11 +2,11 @@
 
 use super::begin::MOMENT;
 use super::feed::Holding;
-use super::following::Located;
 use super::reader::Reader;
 use crate::boxed::BoxFuture;
 use crate::error::Result;
 use crate::filter::Filter;
+use crate::queues::Located;
 use crate::race::side_by_side;
 use crate::route::TopicRoute;
 use crate::types::Queue;

@@ -6,12 +6,13 @@
 //! - `held` of a heartbeat names every queue of this broker that was not given back yet;
 //! - one task for each session takes over queues and gives them back, so the two never overlap.
 
-use super::feed::{BrokerShard, HeldId, Holding};
+use super::feed::{HeldId, Holding};
 use super::lease::{Lease, RECONNECT_LIMIT};
 use super::reader::{Reader, Session};
 use crate::boxed::BoxFuture;
 use crate::connection::{Connection, Request};
 use crate::error::{ErrorKind, Result};
+use crate::queues::BrokerShard;
 use crate::race::{HEAD_START, side_by_side};
 use crate::route::BrokerRoute;
 use ringmq_schema::consume as wire;

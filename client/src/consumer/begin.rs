@@ -6,11 +6,11 @@
 //! topic later, learns how long ago the group began.
 
 use super::ConsumeFrom;
-use super::offsets::Asker;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::race::side_by_side;
 use crate::route::{BrokerRoute, Routes};
+use crate::rpc::Asker;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;

@@ -4,12 +4,13 @@
 //! records while a poll waits at the broker get a poll of their own. When that returns, they join
 //! the others.
 
-use super::feed::{BrokerShard, HeldId, Plan};
+use super::feed::{HeldId, Plan};
 use super::reader::Reader;
 use super::slaves::Found;
 use crate::connection::{Answer, Connection, Request};
 use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
+use crate::queues::BrokerShard;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;

@@ -4,7 +4,6 @@
 //! gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
 
 use super::access::GroupAccess;
-use super::explicit::{Pull, Pulled};
 use super::retry::{Content, Returning};
 use super::simple::ReceiptHandle;
 use crate::boxed::BoxFuture;
@@ -13,6 +12,7 @@ use crate::connection::{Request, Tables};
 use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
 use crate::message::Message;
+use crate::queues::{Pull, Pulled};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::types::Queue;

@@ -7,6 +7,7 @@ use super::feed::{HeldId, Holding};
 use super::lanes::{Buffered, Lane, Lanes};
 use super::missed::{Missed, MissedCause};
 use crate::filter::Filter;
+use crate::queues::CLOSED_PAUSE;
 use crate::record::Record;
 use crate::types::Queue;
 use bytes::Bytes;
@@ -21,8 +22,6 @@ use tokio::sync::Notify;
 
 /// Pause before a queue is fetched again that a broker refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
-/// The same for one that a move has closed.
-pub(crate) const CLOSED_PAUSE: Duration = Duration::from_millis(50);
 /// Consumed offsets behind an unfinished one are forgotten when there are this many.
 const CONSUMED_OFFSETS_MAX: usize = 16_384;
 

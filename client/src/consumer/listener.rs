@@ -12,7 +12,7 @@ use super::reader::Reader;
 use super::retry::Returned;
 use crate::pacing::Pacer;
 use crate::record::Record;
-use crate::request::REQUESTER_GONE;
+use crate::replies::REQUESTER_GONE;
 use crate::telemetry;
 use crate::trace::{self, Delivering, TraceResult};
 use futures_util::FutureExt;

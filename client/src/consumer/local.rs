@@ -21,8 +21,8 @@
 //!   name.
 
 use super::feed::Commit;
-use super::offsets::{AT_FIRST, AT_LAST};
 use crate::error::{Error, ErrorKind, Result};
+use crate::queues::{AT_FIRST, AT_LAST};
 use crate::types::{Queue, unix_ms};
 use std::collections::BTreeMap;
 use std::ffi::OsString;

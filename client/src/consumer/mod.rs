@@ -10,12 +10,10 @@ mod assignment;
 mod begin;
 mod budget;
 mod ending;
-mod explicit;
 mod feed;
 mod fetch;
-pub(crate) mod following;
 pub(crate) mod foreign;
-pub(crate) mod held;
+mod held;
 mod lanes;
 mod lease;
 mod listener;
@@ -26,6 +24,7 @@ mod polls;
 mod pull;
 mod push;
 mod reader;
+mod relocate;
 mod retry;
 mod running;
 mod runs;
@@ -35,19 +34,17 @@ mod slaves;
 mod start;
 
 pub use access::GroupAccess;
-pub(crate) use explicit::Pull;
-pub use explicit::Pulled;
 #[cfg(feature = "blocking")]
 pub(crate) use listener::in_this_call;
 pub use missed::{Missed, MissedCause};
-pub(crate) use offsets::Asker;
-use offsets::{AT_FIRST, AT_LAST};
 pub use pull::{PullConsumer, PullConsumerBuilder};
 pub use push::{PushConsumer, PushConsumerBuilder};
 pub use sharing::{Companions, Sharers};
 pub use simple::{Messages, ReceiptHandle, Received, SimpleConsumer, SimpleConsumerBuilder};
 
+use crate::client::Client;
 use crate::clock;
+use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 /// Where a group starts in a queue for which it never committed an offset.
@@ -71,33 +68,29 @@ impl ConsumeFrom {
     }
 }
 
-/// A position in a queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SeekTo {
-    /// The first message that is still stored.
-    First,
-    /// After the last message.
-    Last,
-    /// The first message stored at or after this time, by the clock of the queue's broker.
-    Time(SystemTime),
-    /// This offset.
-    Offset(u64),
-}
-
-impl SeekTo {
-    /// The first message stored since this moment, by the clock of each broker: a minute before
-    /// `Instant::now()` is a minute ago everywhere, even if the clocks differ.
-    pub fn since(moment: Instant) -> SeekTo {
-        SeekTo::Time(clock::time_of_moment(moment))
+impl Client {
+    /// Returns the builder of a consumer that calls a listener for each message, as a member of
+    /// this group.
+    pub fn push_consumer(&self, group: impl Into<String>) -> PushConsumerBuilder {
+        PushConsumerBuilder::new(self.clone(), group.into())
     }
 
-    /// The offset, or the `at_ms` to search for it.
-    pub(crate) fn known(self) -> Result<u64, i64> {
-        match self {
-            SeekTo::Offset(offset) => Ok(offset),
-            SeekTo::First => Err(AT_FIRST),
-            SeekTo::Last => Err(AT_LAST),
-            SeekTo::Time(at) => Err(clock::ms_or_moment(at)),
-        }
+    /// Returns the builder of a consumer that you ask for messages. It commits its position for
+    /// this group. With an empty name it reads without a group: you assign topics or queues, it
+    /// commits nothing, and it leaves nothing behind on the brokers.
+    pub fn pull_consumer(&self, group: impl Into<String>) -> PullConsumerBuilder {
+        PullConsumerBuilder::new(self.clone(), group.into())
+    }
+
+    /// Returns the builder of a consumer that receives messages one by one, each with its own
+    /// acknowledgement, as a member of this group.
+    pub fn simple_consumer(&self, group: impl Into<String>) -> SimpleConsumerBuilder {
+        SimpleConsumerBuilder::new(self.clone(), group.into())
+    }
+
+    /// Returns a handle that reads and commits for a group without being its member. Gateways need
+    /// this, whose own clients share the queues of a group among themselves.
+    pub fn group_access(&self, group: impl Into<Arc<str>>) -> GroupAccess {
+        GroupAccess::new(self.clone(), group.into())
     }
 }

@@ -1,21 +1,21 @@
 //! The pull consumer, which returns records when it is asked.
 
+use super::ConsumeFrom;
 use super::budget::{BUDGET_BYTES, BufferLimits};
 use super::ending::OnDrop;
-use super::explicit::{Pull, Pulled};
 use super::feed::Feed;
 use super::lease::SessionTimeout;
 use super::listener::Workers;
 use super::missed::{Missed, OnMissed};
 use super::push::check;
 use super::reader::{Reader, ReaderSettings};
-use super::{ConsumeFrom, SeekTo};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pacing::Pacer;
+use crate::queues::{Pull, Pulled, SeekTo};
 use crate::record::Record;
 use crate::trace::{self, TraceResult};
 use crate::types::Queue;

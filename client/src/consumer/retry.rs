@@ -6,17 +6,17 @@
 //!   here again (promise: at-least-once);
 //! - a message keeps its original queue and offset from the first time on.
 
-use super::feed::{BrokerShard, Holding};
-use super::following::Located;
+use super::feed::Holding;
 use super::held::{Ticket, Waiting};
-use super::offsets::Asker;
 use super::reader::Reader;
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
+use crate::queues::{BrokerShard, Located};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
+use crate::rpc::Asker;
 use crate::types::{MessageId, Queue, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::{MessageError, MessageSpec, Origin, RecordBuilder};

@@ -5,11 +5,12 @@
 //! Messages that were read beyond this end are lost. New messages get their offsets, so reading
 //! continues at the end.
 
-use super::feed::{BrokerShard, HeldId};
-use super::offsets::Asker;
+use super::feed::HeldId;
 use super::reader::Reader;
 use crate::connection::{Connection, Request};
 use crate::error::{Error, ErrorKind, Result};
+use crate::queues::BrokerShard;
+use crate::rpc::Asker;
 use ringmq_schema::consume as wire;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::opcode::Opcode;

@@ -1,5 +1,6 @@
 //! Settings of a producer.
 
+use super::checks::Check;
 use super::{Producer, create};
 use crate::admin::NewQueues;
 use crate::boxed::BoxFuture;
@@ -9,7 +10,6 @@ use crate::error::Result;
 use crate::message::Flush;
 use crate::record::Record;
 use crate::transaction::Resolution;
-use crate::transaction::checks::Check;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,6 +41,14 @@ pub(super) struct Settings {
     pub(super) avoid_slow_brokers: bool,
     pub(super) any_type: bool,
     pub(super) new_queues: NewQueues,
+}
+
+impl Client {
+    /// Returns the builder of a producer. The name appears in logs and errors. For transactions, it
+    /// is also the name of the producer group.
+    pub fn producer(&self, name: impl Into<String>) -> ProducerBuilder {
+        ProducerBuilder::new(self.clone(), name.into())
+    }
 }
 
 impl ProducerBuilder {

@@ -2,6 +2,7 @@
 
 mod admission;
 mod builder;
+mod checks;
 mod create;
 mod deadlines;
 mod driver;
@@ -27,9 +28,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::registration::Role;
 use crate::telemetry::Sending;
-use crate::transaction::checks::{Check, Checking};
 use crate::types::{Queue, RecallHandle, SendReceipt};
 use crate::{closing, deadline, pacing};
+use checks::{Check, Checking};
 use engine::{Engine, Mode, Offer, estimate};
 use ringmq_schema::limits;
 use std::pin::pin;

@@ -1,12 +1,11 @@
 //! Request and reply for gateways, whose clients carry the reply address themselves.
 
-use super::answer::{parse, reply_to};
-use super::inbox::Awaited;
-use super::{REQUEST, Reply};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
+use crate::replies::Reply;
+use crate::replies::{Awaited, REQUEST, parse, reply_to};
 use crate::types::{Queue, ReplyAddress};
 use std::fmt;
 use std::time::Duration;

@@ -7,16 +7,14 @@
 //! - reports are not traced themselves: the client that sends them has no trace.
 
 mod delivery;
-mod lookup;
 mod report;
-mod reporter;
 
 pub(crate) use delivery::{Delivering, begin};
-pub use lookup::MessageTrace;
 pub use report::{TraceReport, TraceResult};
 
-use crate::client::{Client, ClientBuilder, name_in_lists};
+use crate::boxed::BoxFuture;
 use crate::error::{Error, Result};
+use crate::registration::name_in_lists;
 use crate::types::MessageId;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::limits::LAST_ERROR_BYTES_MAX;
@@ -30,7 +28,7 @@ use tokio::task::JoinHandle;
 const WAITING_MAX: usize = 4096;
 
 /// A report and the message that it is about.
-type Reported = (MessageId, TraceReport);
+pub(crate) type Reported = (MessageId, TraceReport);
 
 /// Chooses messages, and passes the reports about them to the task that sends them.
 pub(crate) struct Trace {
@@ -45,10 +43,10 @@ pub(crate) struct Trace {
 
 /// Reports that are not stored.
 #[derive(Default)]
-struct Counts {
+pub(crate) struct Counts {
     /// Those that wait or are being sent.
-    waiting: AtomicU64,
-    dropped: AtomicU64,
+    pub(crate) waiting: AtomicU64,
+    pub(crate) dropped: AtomicU64,
 }
 
 struct Open {
@@ -57,8 +55,12 @@ struct Open {
 }
 
 impl Trace {
-    /// Begins the trace of a client with these settings. `share` is from 0 to 1.
-    pub(crate) fn start(share: f64, settings: &ClientBuilder) -> Result<Option<Arc<Trace>>> {
+    /// Begins the trace of a client with this name. `share` is from 0 to 1; `reporter` sends the reports.
+    pub(crate) fn start(
+        share: f64,
+        name: &str,
+        reporter: impl FnOnce(mpsc::Receiver<Reported>, Arc<Counts>) -> BoxFuture<'static, ()>,
+    ) -> Result<Option<Arc<Trace>>> {
         if !(0.0..=1.0).contains(&share) {
             let text = format!("the share of traced messages is {share}; 0 to 1 is allowed");
             return Err(Error::invalid("connect", text));
@@ -69,10 +71,14 @@ impl Trace {
         }
         let counts = Arc::<Counts>::default();
         let (reports, waiting) = mpsc::channel(WAITING_MAX);
-        let sending = reporter::run(settings.clone().trace(0.0), waiting, Arc::clone(&counts));
+        let sending = reporter(waiting, Arc::clone(&counts));
         let open = Mutex::new(Some(Open { reports, sending: tokio::spawn(sending) }));
-        let client = name_in_lists(&settings.name);
+        let client = name_in_lists(name);
         Ok(Some(Arc::new(Trace { below, client, counts, open })))
+    }
+
+    pub(crate) fn dropped(&self) -> u64 {
+        self.counts.dropped.load(Ordering::Relaxed)
     }
 
     /// Whether messages with this id are traced.
@@ -121,13 +127,5 @@ impl Trace {
             let left = self.counts.waiting.swap(0, Ordering::Relaxed);
             self.counts.dropped.fetch_add(left, Ordering::Relaxed);
         }
-    }
-}
-
-impl Client {
-    /// How many reports of the [message trace](ClientBuilder::trace) were dropped: more came than
-    /// the brokers took, or the brokers refused them.
-    pub fn dropped_trace_reports(&self) -> u64 {
-        self.inner.trace().map_or(0, |trace| trace.counts.dropped.load(Ordering::Relaxed))
     }
 }

@@ -86,7 +86,7 @@ impl TraceResult {
 
 impl TraceReport {
     /// The message that carries this report about the message `id`.
-    pub(super) fn message(&self, id: MessageId) -> Message {
+    pub(crate) fn message(&self, id: MessageId) -> Message {
         let micros = |time: Duration| time.as_micros().to_string();
         let begun = self.begun_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let texts = [
@@ -107,7 +107,7 @@ impl TraceReport {
 
     /// Reads a report. `None` if the message is none that this client understands: anybody may
     /// write to the topic.
-    pub(super) fn read(record: &Record) -> Option<TraceReport> {
+    pub(crate) fn read(record: &Record) -> Option<TraceReport> {
         let number = |key| record.property(key)?.parse::<u64>().ok();
         let result = RESULTS.iter().find(|(_, name)| record.tag() == Some(name))?.0;
         let error = String::from_utf8_lossy(record.body());

@@ -2,8 +2,8 @@
 
 use super::decided_otherwise;
 use crate::connection::Request;
-use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
+use crate::rpc::Asker;
 use crate::types::{MessageId, StoredMessageId};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::stored_id::StoredId;

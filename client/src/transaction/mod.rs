@@ -1,12 +1,11 @@
 //! Transactions: messages that nobody sees before their producer commits them.
 
-pub(crate) mod checks;
 mod end;
 
 pub(crate) use end::{Ended, TransactionLocation};
 
-use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
+use crate::rpc::Asker;
 use crate::types::{MessageId, Queue, SendReceipt, SendStatus, StoredMessageId};
 use ringmq_schema::transaction::Outcome;
 use std::fmt;

@@ -1,6 +1,5 @@
 //! The top-level modules of a server import each other in one direction, as ARCHITECTURE.md says. A
 //! folder counts as one module with all its files, so a circle inside it is a matter of that folder.
-//! In the client, this holds for the lower layers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -93,7 +92,7 @@ fn circle(imports: &Imports, start: &str) -> Option<String> {
 #[test]
 fn no_import_leads_in_a_circle_from_folder_to_folder() {
     let mut circles = Vec::new();
-    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src"] {
+    for crate_folder in ["broker/core/src", "broker/src", "namesrv/src", "client/src"] {
         let imports = imports(crate_folder);
         let count: usize = imports.values().map(BTreeMap::len).sum();
         assert!(count > 10, "{crate_folder} has {count} imports");
@@ -111,29 +110,5 @@ fn the_protocols_of_the_gateway_know_only_their_base() {
         let used: Vec<_> =
             manifest.lines().filter(|line| line.starts_with("ringmq-gateway")).collect();
         assert_eq!(used, ["ringmq-gateway-base.workspace = true"], "{protocol}");
-    }
-}
-
-#[test]
-fn the_lower_layers_of_the_client_import_nothing_above_them() {
-    // From the bottom up.
-    let layers = [
-        "types",
-        "boxed",
-        "clock",
-        "deadline",
-        "error",
-        "background",
-        "fence",
-        "race",
-        "message",
-        "connection",
-    ];
-    let imports = imports("client/src");
-    assert!(imports["connection"].contains_key("error"), "{imports:?}");
-    for (index, module) in layers.into_iter().enumerate() {
-        let is_above = |(other, _): &(&String, &String)| !layers[..index].contains(&&other[..]);
-        let above: Vec<_> = imports[module].iter().filter(is_above).collect();
-        assert!(above.is_empty(), "{module} imports {above:?}");
     }
 }

@@ -37,6 +37,7 @@ use super::missed::{Missed, MissedCause, OnMissed};
 use super::runs::ReadTo;
 use crate::error::Error;
 use crate::filter::Filter;
+use crate::queues::BrokerShard;
 use crate::types::Queue;
 use deliveries::Delayed;
 use std::cmp::Reverse;
@@ -50,13 +51,6 @@ pub(super) type HeldId = u64;
 
 /// A broker's name and a shard of it.
 pub(super) type ShardKey = (Arc<str>, u16);
-
-/// A shard of a broker.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct BrokerShard {
-    pub(crate) broker: Arc<str>,
-    pub(crate) shard: u16,
-}
 
 /// A queue to hold.
 #[derive(Debug, Clone)]

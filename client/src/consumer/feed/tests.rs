@@ -1,11 +1,12 @@
 //! Tests of the feed with answers and calls that come late.
 
-use super::{BrokerShard, Feed, Holding};
+use super::{Feed, Holding};
 use crate::connection::Answer;
 use crate::consumer::budget::BufferLimits;
 use crate::consumer::held::{Position, Taken, Waiting};
 use crate::consumer::missed::OnMissed;
 use crate::filter::Filter;
+use crate::queues::BrokerShard;
 use crate::record::Record;
 use crate::types::Queue;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};

@@ -3,9 +3,9 @@
 
 use super::received::bad_receipt;
 use crate::connection::{Answer, Request};
-use crate::consumer::following::Located;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Pool, Purpose};
+use crate::queues::Located;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::RECEIPTS_MAX;
 use ringmq_schema::opcode::Opcode;

@@ -25,13 +25,15 @@ use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::{Answer, Connection, Request};
 use crate::consumer::begin::{Beginnings, MOMENT};
-use crate::consumer::{Asker, ConsumeFrom, Missed, MissedCause};
+use crate::consumer::{ConsumeFrom, Missed, MissedCause};
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::Pool;
+use crate::queues::{AT_FIRST, AT_LAST};
 use crate::race::{HEAD_START, side_by_side};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::route::{Routes, TopicRoute};
+use crate::rpc::Asker;
 use crate::trace::Trace;
 use crate::types::Queue;
 use ringmq_schema::error::Status;
@@ -324,9 +326,9 @@ impl Engine {
         let request = Request::new(Opcode::Pop, "receive").shard(place.shard);
         let start = match self.settings.from {
             ConsumeFrom::Last if begun.has_begun => AT_BEGIN,
-            ConsumeFrom::Last => super::super::AT_LAST,
+            ConsumeFrom::Last => AT_LAST,
             // Queues that are added later have no earlier messages.
-            ConsumeFrom::First | ConsumeFrom::Time(_) => super::super::AT_FIRST,
+            ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
         };
         let own = place.priority.filter(|_| queues.is_empty()).map(|_| {
             place.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()

@@ -180,7 +180,7 @@ impl Inbox {
 }
 
 /// A request that waits for its reply. Dropping it ends the waiting.
-pub(super) struct Awaited {
+pub(crate) struct Awaited {
     inbox: Arc<Inbox>,
     correlation: String,
     reply: oneshot::Receiver<Reply>,
@@ -197,13 +197,13 @@ impl Awaited {
         }
     }
 
-    pub(super) fn address(&self) -> ReplyAddress {
+    pub(crate) fn address(&self) -> ReplyAddress {
         let Inbox { broker, shard, name, .. } = &*self.inbox;
         let inbox = format!("{broker}/{shard}/{name}").into();
         ReplyAddress { inbox, correlation: self.correlation.clone() }
     }
 
-    pub(super) async fn reply(&mut self) -> Result<Reply> {
+    pub(crate) async fn reply(&mut self) -> Result<Reply> {
         (&mut self.reply).await.map_err(|_| Error::closed(REQUEST))
     }
 }

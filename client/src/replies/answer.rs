@@ -2,12 +2,12 @@
 
 use crate::compression::Compression;
 use crate::connection::Request;
-use crate::consumer::Asker;
 use crate::error::{Error, Result};
 use crate::message::{Flush, Message};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
+use crate::rpc::Asker;
 use crate::types::{MessageId, ReplyAddress, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::RecordBuilder;
@@ -109,7 +109,7 @@ impl Record {
 }
 
 /// Sends the reply to a request of this topic.
-pub(super) async fn reply_to(
+pub(crate) async fn reply_to(
     asker: &Asker,
     (address, topic): (&ReplyAddress, &str),
     mut message: Message,
@@ -158,7 +158,7 @@ async fn send(asker: &Asker, key: &Key, inbox: &str, run: &Bytes) -> Result<()> 
 }
 
 /// Broker, shard and name of an inbox.
-pub(super) fn parse(inbox: &str) -> Option<(&str, u16, &str)> {
+pub(crate) fn parse(inbox: &str) -> Option<(&str, u16, &str)> {
     let (place, name) = inbox.rsplit_once('/')?;
     let (broker, shard) = place.rsplit_once('/')?;
     Some((broker, shard.parse().ok()?, name))

@@ -3,16 +3,23 @@
 //! A broker refuses a queue with `NotReady` while it is frozen and after it has left, and has then done
 //! nothing. Offsets and receipts stay valid at the new place.
 
-use super::feed::BrokerShard;
-use super::held::CLOSED_PAUSE;
-use super::offsets::Asker;
-use super::reader::Reader;
 use crate::error::{Error, Result};
 use crate::route::Routes;
+use crate::rpc::Asker;
 use crate::types::Queue;
 use ringmq_schema::error::Status;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Pause before a request is repeated for a queue that a move has closed.
+pub(crate) const CLOSED_PAUSE: Duration = Duration::from_millis(50);
+
+/// A shard of a broker.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct BrokerShard {
+    pub(crate) broker: Arc<str>,
+    pub(crate) shard: u16,
+}
 
 /// A queue at its present place.
 #[derive(Debug, Clone)]
@@ -21,7 +28,7 @@ pub(crate) struct Located {
     pub(crate) place: BrokerShard,
     pub(crate) topic_id: u32,
     /// Only the queues of fixed topics move.
-    pub(super) can_move: bool,
+    pub(crate) can_move: bool,
 }
 
 impl Located {
@@ -88,46 +95,5 @@ impl Asker {
             self.search_one(&at.place, at.topic_id, at.queue.number(), at_ms).await
         };
         self.following(routes, queue, search).await
-    }
-}
-
-impl Reader {
-    /// Takes held queues to their new places, with their positions. Runs as long as it is polled.
-    pub(super) async fn follow_moves(self: Arc<Self>) {
-        let (mut changes, mut epoch) = (self.routes.changes(), 0);
-        changes.mark_changed();
-        loop {
-            let is_due = tokio::select! {
-                _ = changes.changed() => {
-                    let before = std::mem::replace(&mut epoch, *changes.borrow_and_update());
-                    self.routes.changed_since(before).iter().any(|route| route.has_moves())
-                }
-                () = self.feed.refused_as_closed.notified() => true,
-            };
-            while is_due && let Err(error) = self.relocate().await {
-                tracing::debug!(%error, "cannot follow a queue to its new broker yet");
-                tokio::time::sleep(4 * CLOSED_PAUSE).await;
-            }
-        }
-    }
-
-    async fn relocate(self: &Arc<Self>) -> Result<()> {
-        let mut all = self.feed.holdings();
-        all.retain(|(_, holding)| self.routes.moved_on(&holding.queue).is_some());
-        let moving = all.into_iter().map(async |(id, holding)| {
-            if holding.generation > 0 {
-                // The new broker assigns it.
-                self.feed.shorten_lease(id, Instant::now());
-                self.feed.drop_held(id);
-                return Ok(());
-            }
-            let holding = self.locate(&holding.queue, &holding.filter).await?;
-            let connection = self.asker.control(&holding.place.broker).await?;
-            self.meet(&holding.place.broker, &connection).await?;
-            let fetcher = self.fetcher(&holding.place);
-            self.feed.relocate(id, holding, fetcher);
-            Ok(())
-        });
-        futures_util::future::join_all(moving.collect::<Vec<_>>()).await.into_iter().collect()
     }
 }

@@ -1,14 +1,13 @@
 //! Single fetches from a queue, at an offset that the user chooses.
 
-use super::feed::BrokerShard;
-use super::following::Located;
-use super::offsets::Asker;
+use super::{BrokerShard, Located};
 use crate::connection::{Answer, Request};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
 use crate::route::{BrokerRoute, Routes, no_master};
+use crate::rpc::Asker;
 use crate::types::Queue;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;
@@ -39,7 +38,7 @@ pub struct Pulled {
     /// Offset of the next message.
     pub max_offset: u64,
     /// The group was reset to `next_offset`. Only for a pull that has a holder.
-    pub(super) was_reset: bool,
+    pub(crate) was_reset: bool,
 }
 
 /// What to pull.
@@ -111,7 +110,7 @@ impl Asker {
         self.following(routes, pull.queue, |at| self.pull_at(at, pull)).await
     }
 
-    pub(super) async fn pull_at(&self, at: Located, pull: Pull<'_>) -> Result<Pulled> {
+    pub(crate) async fn pull_at(&self, at: Located, pull: Pull<'_>) -> Result<Pulled> {
         let Pull { filter, offset, max, group, wait, unowned, holder, .. } = pull;
         let Located { ref queue, place, topic_id, .. } = at;
         let key = Key::broker(&place.broker, place.shard, Purpose::Fetch);

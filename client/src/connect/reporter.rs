@@ -1,12 +1,13 @@
 //! Sends reports to the brokers, through a client of its own: its connections and its window have
 //! nothing to do with those of the user's messages.
 
-use super::{Counts, Reported, TraceReport};
+use super::ClientBuilder;
 use crate::admin::{MessageType, TopicSpec};
-use crate::client::{Client, ClientBuilder};
+use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::message::Flush;
 use crate::producer::Producer;
+use crate::trace::{Counts, Reported, TraceReport};
 use ringmq_schema::names::TRACE_TOPIC;
 use ringmq_schema::trace::{QUEUES, RETENTION_BYTES};
 use std::future::Future;

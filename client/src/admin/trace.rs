@@ -1,10 +1,10 @@
 //! Finding the reports about a message.
 
-use super::TraceReport;
-use crate::admin::{Admin, KeyQuery};
+use super::{Admin, KeyQuery};
 use crate::error::{Error, ErrorKind, Result};
 use crate::identity::MessageRef;
 use crate::record::Record;
+use crate::trace::TraceReport;
 use crate::types::MessageId;
 use ringmq_schema::names::{RETRY_PREFIX, TRACE_TOPIC};
 use std::collections::HashSet;

@@ -4,13 +4,13 @@
 //! questions at all brokers, also at those to which it sent nothing: another producer of the group
 //! may have done so, and stopped.
 
-use super::{Resolution, TransactionLocation};
 use crate::admin::Admin;
 use crate::connection::{Answer, Request};
-use crate::consumer::Asker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::{Key, Purpose};
 use crate::record::Record;
+use crate::rpc::Asker;
+use crate::transaction::{Resolution, TransactionLocation};
 use crate::types::Queue;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

@@ -1,0 +1,195 @@
+//! The settings of a client, and connecting: puts its parts together and starts their tasks.
+
+mod registering;
+mod reporter;
+
+use crate::access::{configured, credentials};
+use crate::boxed::BoxFuture;
+use crate::client::{Client, ClientInner};
+use crate::connection::PingInterval;
+use crate::deadline;
+use crate::error::Result;
+use crate::name_servers::{NameServers, Named, first_answer};
+use crate::pool::Pool;
+use crate::route::Routes;
+#[cfg(feature = "tls")]
+use crate::tls::Tls;
+use crate::trace::Trace;
+use registering::keep_registered;
+use ringmq_access::exchange::Credentials;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// Settings of a [`Client`].
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct ClientBuilder {
+    name_servers: String,
+    name: String,
+    connect_timeout: Duration,
+    request_timeout: Duration,
+    ping_interval: Duration,
+    name_server_poll: Option<Duration>,
+    trace: f64,
+    #[cfg(feature = "tls")]
+    tls: Option<Tls>,
+    credentials: Option<Credentials>,
+}
+
+impl Client {
+    /// Connects to the cluster of these name servers, given as `host:port;host:port`.
+    ///
+    /// An HTTP URL that returns such a list works too, as in `http://config.example/namesrv`. The
+    /// client asks again every 2 minutes and follows the changes. It does not follow redirects, and
+    /// asks without TLS.
+    pub async fn connect(name_servers: impl Into<String>) -> Result<Client> {
+        Client::builder(name_servers).connect().await
+    }
+
+    /// Like [`Client::connect`], with the name servers that this host names: in the environment
+    /// variable `NAMESRV_ADDR`, in a file, or by the URL in `RINGMQ_NAMESRV_URL`. See
+    /// [`NameServers::configured`]. Connections are encrypted if `RINGMQ_TLS_CA` says so: see
+    /// [`Tls::from_env`](crate::Tls::from_env).
+    pub async fn from_env() -> Result<Client> {
+        let builder = Client::builder(NameServers::required()?.addresses);
+        #[cfg(feature = "tls")]
+        let builder = builder.tls(Tls::from_env()?);
+        builder.connect().await
+    }
+
+    /// Returns a builder, to connect with other settings than the default ones.
+    pub fn builder(name_servers: impl Into<String>) -> ClientBuilder {
+        ClientBuilder {
+            name_servers: name_servers.into(),
+            name: format!("ringmq/{}", env!("CARGO_PKG_VERSION")),
+            connect_timeout: Duration::from_secs(3),
+            request_timeout: Duration::from_secs(5),
+            ping_interval: PingInterval::DEFAULT,
+            name_server_poll: None,
+            trace: 0.0,
+            #[cfg(feature = "tls")]
+            tls: None,
+            credentials: None,
+        }
+    }
+}
+
+impl ClientBuilder {
+    /// Name of the application. Brokers show it where they list the members of a group.
+    pub fn name(mut self, name: impl Into<String>) -> ClientBuilder {
+        self.name = name.into();
+        self
+    }
+
+    /// Name and password of the user as which this client connects. Servers get no password: each
+    /// side proves to the other that it knows the user. A password that begins with a byte order
+    /// mark, as a file may, is tried with and without it.
+    ///
+    /// Default: `RINGMQ_USER` in the environment, with the password in the file `RINGMQ_PASSWORD_FILE`
+    /// or in `RINGMQ_PASSWORD`.
+    pub fn credentials(
+        mut self,
+        user: impl Into<Arc<str>>,
+        password: impl Into<Arc<str>>,
+    ) -> ClientBuilder {
+        self.credentials = Some(credentials(user.into(), &password.into()));
+        self
+    }
+
+    /// Limit for opening a connection, and for [`ClientBuilder::connect`]. Default: 3 s.
+    pub fn connect_timeout(mut self, limit: Duration) -> ClientBuilder {
+        self.connect_timeout = deadline::capped(limit);
+        self
+    }
+
+    /// Limit for one request. Sends and long polls have their own limits. Default: 5 s.
+    pub fn request_timeout(mut self, limit: Duration) -> ClientBuilder {
+        self.request_timeout = deadline::capped(limit);
+        self
+    }
+
+    /// How often a connection is pinged while no response is due on it. If a firewall has forgotten
+    /// the connection, a new one is there after this time and 1.5 s, also if nothing was sent
+    /// meanwhile. Default: 3 s. From 100 ms to 20 s.
+    ///
+    /// A connection without any request for 5 minutes is pinged every 20 s.
+    pub fn ping_interval(mut self, interval: Duration) -> ClientBuilder {
+        self.ping_interval = interval;
+        self
+    }
+
+    /// How often a web server is asked for the name servers, if their URL was given. Brokers need
+    /// about the same interval (`namesrv_poll`). Default: `RINGMQ_NAMESRV_POLL` in the environment,
+    /// or 2 minutes.
+    pub fn name_server_poll(mut self, every: Duration) -> ClientBuilder {
+        self.name_server_poll = Some(every);
+        self
+    }
+
+    /// Traces this share of all messages, from 0 to 1: the client reports when it sent each of them,
+    /// to whom it was delivered, with which result, and how long that took. `ringmq message trace`
+    /// and [`Admin::message_trace`](crate::Admin::message_trace) show the reports. Clients with the same share report the same
+    /// messages. Default: 0, no trace.
+    ///
+    /// Reports are sent in the background, to the topic `RMQ_SYS_TRACE_TOPIC`, which the first one
+    /// creates. Reports that the brokers do not take are dropped
+    /// ([`Client::dropped_trace_reports`]).
+    pub fn trace(mut self, share: f64) -> ClientBuilder {
+        self.trace = share;
+        self
+    }
+
+    /// Encrypts all connections. All servers of the cluster need a certificate then. Default: no TLS.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: impl Into<Option<Tls>>) -> ClientBuilder {
+        self.tls = tls.into();
+        self
+    }
+
+    /// Connects to the name servers. Retries until one of them responds, or the limit is over.
+    pub async fn connect(self) -> Result<Client> {
+        self.open().await
+    }
+
+    fn open(self) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            let ping = PingInterval::new(self.ping_interval)?;
+            #[cfg(feature = "tls")]
+            let tls = self.tls.as_ref().map(Tls::connector).transpose()?;
+            #[cfg(not(feature = "tls"))]
+            let tls = None;
+            let mut limit = self.connect_timeout;
+            let named =
+                Named::read(&self.name_servers, self.connect_timeout, self.name_server_poll)?;
+            let (servers, endpoint) = match named {
+                Named::Addresses(servers) => (servers, None),
+                Named::Endpoint(mut endpoint) => {
+                    let begun = Instant::now();
+                    let servers = first_answer(&mut endpoint, limit).await?;
+                    limit = limit.saturating_sub(begun.elapsed());
+                    (servers, Some(endpoint))
+                }
+            };
+            let trace = Trace::start(self.trace, &self.name, |waiting, counts| {
+                reporter::run(self.clone().trace(0.0), waiting, counts)
+            })?;
+            let credentials = match &self.credentials {
+                Some(credentials) => Some(credentials.clone()),
+                None => configured()?,
+            };
+            let secured = (tls, credentials);
+            let pool = Arc::new(Pool::new(self.name.clone(), self.connect_timeout, ping, secured));
+            pool.close_with_runtime();
+            let routes = Arc::new(Routes::new(servers, Arc::clone(&pool), self.request_timeout));
+            let mut tasks = JoinSet::new();
+            tasks.spawn(Arc::clone(&routes).follow_all(endpoint));
+            tasks.spawn(Arc::clone(&routes).find_lost_brokers());
+            tasks.spawn(keep_registered(Arc::clone(&pool), self.request_timeout));
+            routes.connected(limit).await?;
+            let inner =
+                ClientInner::new(self.name, self.request_timeout, pool, routes, trace, tasks);
+            Ok(Client { inner: Arc::new(inner) })
+        })
+    }
+}
