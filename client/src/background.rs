@@ -5,6 +5,7 @@
 //! - a client has at most one such thread, shared with the clients that act for its users;
 //! - no application code runs on it, except `on_missed`, which must not block.
 
+use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::FutureExt as _;
 use std::panic::AssertUnwindSafe;
@@ -50,23 +51,7 @@ pub(crate) fn spawn_guarded(
     ended: impl FnOnce() + Send + 'static,
 ) {
     // Created outside the task, which may be dropped before its first poll.
-    let guard = Guard(Some(ended));
+    let guard = DropGuard::new(ended);
     // A task that panics may have poisoned the locks that `ended` needs.
     tokio::spawn(AssertUnwindSafe(task).catch_unwind().map(move |_| guard.disarm()));
-}
-
-struct Guard<F: FnOnce()>(Option<F>);
-
-impl<F: FnOnce()> Guard<F> {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl<F: FnOnce()> Drop for Guard<F> {
-    fn drop(&mut self) {
-        if let Some(ended) = self.0.take() {
-            ended();
-        }
-    }
 }

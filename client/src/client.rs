@@ -2,7 +2,7 @@
 //! method of [`Client`] that builds it.
 
 use crate::boxed::BoxFuture;
-use crate::closing::{self, Closing, Parts};
+use crate::closing::{self, Closing, Mode, Parts};
 use crate::connection::Actor;
 use crate::error::Result;
 use crate::failures::Failures;
@@ -111,8 +111,12 @@ impl Closing for ClientInner {
         Box::pin(async move {
             let closed = self.parts.close_within(limit).await;
             self.inboxes.close();
-            closed.and(self.failures.report("shut down"))
+            closed
         })
+    }
+
+    fn report(&self) -> Result<()> {
+        self.parts.report().and(self.failures.report("shut down"))
     }
 }
 
@@ -192,10 +196,14 @@ impl Client {
     /// Returns the first failure. That includes failed messages as for
     /// [`Producer::close`](crate::Producer::close), also those of producers that were dropped.
     pub async fn shutdown(&self, limit: Duration) -> Result<()> {
+        self.close(limit, Mode::Graceful).await
+    }
+
+    pub(crate) async fn close(&self, limit: Duration, mode: Mode) -> Result<()> {
         let begun = Instant::now();
         // A part that the application drops meanwhile must still report its result.
         let parts = self.inner.parts.open();
-        let closed = closing::close(Arc::<ClientInner>::clone(&self.inner), limit).await;
+        let closed = closing::close(Arc::<ClientInner>::clone(&self.inner), limit, mode).await;
         drop(parts);
         if self.inner.owner.is_some() {
             return closed;

@@ -4,7 +4,7 @@
 //! - a stage begins only when the one before has ended for all parts, or its time is over: so a
 //!   listener can still send, and its messages are flushed before its offset is committed;
 //! - a stage that hangs leaves time for the later ones;
-//! - the last stage returns `Ok` only if all work of the part was done.
+//! - [`Mode::Graceful`] returns `Ok` only if all work of the part was done.
 
 use crate::boxed::BoxFuture;
 use crate::deadline;
@@ -28,17 +28,33 @@ pub(crate) trait Closing: Send + Sync {
         Box::pin(async {})
     }
 
-    /// Commits, leaves groups, gives up what is unfinished after `limit`, and reports failures.
+    /// Commits, leaves groups, and fails if it has to give up work after `limit`.
     fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>>;
+
+    /// Reports sends that failed unnoticed, and messages that were neither acknowledged nor released.
+    fn report(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// What the application expects of the closing sequence.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Graceful,
+    /// Neither drains nor reports. A gateway's clients have their own results, and have disconnected.
+    Detached,
 }
 
 /// Runs the closing sequence, in the caller's task.
-pub(crate) async fn close(part: Arc<dyn Closing>, limit: Duration) -> Result<()> {
+pub(crate) async fn close(part: Arc<dyn Closing>, limit: Duration, mode: Mode) -> Result<()> {
     let until = deadline::after(limit);
-    part.drain(drain_until(limit)).await;
+    if mode == Mode::Graceful {
+        part.drain(drain_until(limit)).await;
+    }
     part.flush(until - reserve(limit)).await;
     let left = until.saturating_duration_since(Instant::now());
-    part.close_within(left.max(reserve(limit))).await
+    let closed = Arc::clone(&part).close_within(left.max(reserve(limit))).await;
+    if mode == Mode::Graceful { closed.and(part.report()) } else { closed }
 }
 
 /// The deadline for draining, if the closing sequence starts now.
@@ -81,6 +97,12 @@ impl Parts {
     pub(crate) async fn close_within(&self, limit: Duration) -> Result<()> {
         let closing = self.open().into_iter().map(|part| part.close_within(limit));
         join_all(closing).await.into_iter().collect()
+    }
+
+    /// Returns the first failure.
+    pub(crate) fn report(&self) -> Result<()> {
+        let reports: Vec<_> = self.open().iter().map(|part| part.report()).collect();
+        reports.into_iter().collect()
     }
 }
 

@@ -6,7 +6,7 @@
 //! - the memory does not grow with the number of failures.
 
 use crate::error::{Error, ErrorKind, Result};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The unreported failures of a producer or a client.
@@ -15,7 +15,6 @@ pub(crate) struct Failures {
     parent: Option<Arc<Failures>>,
     unreported: Mutex<Option<Unreported>>,
     errors_returned: AtomicU32,
-    is_disabled: AtomicBool,
 }
 
 struct Unreported {
@@ -26,17 +25,7 @@ struct Unreported {
 
 impl Failures {
     pub(crate) fn child(self: &Arc<Self>) -> Arc<Failures> {
-        let is_disabled = self.is_disabled().into();
-        Arc::new(Failures { parent: Some(Arc::clone(self)), is_disabled, ..Failures::default() })
-    }
-
-    /// Counts no failure from here on, nor do later children.
-    pub(crate) fn disable(&self) {
-        self.is_disabled.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_disabled(&self) -> bool {
-        self.is_disabled.load(Ordering::Relaxed)
+        Arc::new(Failures { parent: Some(Arc::clone(self)), ..Failures::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Unreported>> {
@@ -53,9 +42,6 @@ impl Failures {
     }
 
     pub(crate) fn add(&self, messages: u64, error: &Error) {
-        if self.is_disabled() {
-            return;
-        }
         let mut guard = self.lock();
         let known = guard.get_or_insert_with(|| Unreported { messages: 0, error: error.clone() });
         known.messages += messages;

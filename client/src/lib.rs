@@ -128,6 +128,7 @@ mod connect;
 mod connection;
 mod consumer;
 mod deadline;
+mod drop_guard;
 mod error;
 mod failures;
 mod fence;

@@ -44,13 +44,12 @@ async fn shutdown_reports_messages_that_time_out_while_it_waits() {
 #[tokio::test]
 async fn a_gateway_stops_cleanly_after_failures_whose_senders_have_gone() {
     let (fake, client, _) = start().await;
-    ringmq::gateway::ignore_unacknowledged_messages(&client);
     let producer = client.producer("gateway").timeout(LIMIT).build().await.unwrap();
     reject_all(&fake);
     assert!(producer.enqueue(message()).await.unwrap().await.is_err());
     producer.enqueue(message()).await.unwrap();
     producer.flush().await;
-    client.shutdown(LIMIT).await.unwrap();
+    ringmq::gateway::shutdown(&client, LIMIT).await.unwrap();
 }
 
 #[tokio::test]

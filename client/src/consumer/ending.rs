@@ -13,6 +13,7 @@ use super::reader::Reader;
 use crate::boxed::BoxFuture;
 use crate::closing::{Closing, drain_until};
 use crate::deadline;
+use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::error::Status;
 use std::collections::BTreeSet;
@@ -41,15 +42,6 @@ pub(super) enum Phase {
     Closed(Result<()>),
 }
 
-/// Runs a function when it is dropped.
-pub(super) struct OnDrop<F: FnMut()>(pub(super) F);
-
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
-
 impl Reader {
     /// Starts the tasks that last as long as the consumer, and the one that ends it.
     pub(super) fn supervise(self: &Arc<Self>, workers: Workers) {
@@ -59,14 +51,14 @@ impl Reader {
         }
         // Heartbeats must not keep the queues after the application's runtime has ended.
         let reader = Arc::clone(self);
-        let stopping = OnDrop(move || reader.stop());
+        let stopping = DropGuard::new(move || reader.stop());
         let reader = Arc::clone(self);
         self.spawn_on(&self.application, async move {
             let _stopping = stopping;
             reader.follow_moves().await;
         });
         let reader = Arc::clone(self);
-        let cancelled = OnDrop(move || {
+        let cancelled = DropGuard::new(move || {
             reader.abort_tasks();
             reader.publish(Err(Error::closed(CLOSE)));
         });
@@ -159,7 +151,8 @@ impl Reader {
     async fn wait_drained(&self, until: Instant) -> bool {
         let own = listener::records_of_caller(self);
         self.closing_records.fetch_add(own, Ordering::Relaxed);
-        let _counted = OnDrop(|| _ = self.closing_records.fetch_sub(own, Ordering::Relaxed));
+        let _counted =
+            DropGuard::new(|| _ = self.closing_records.fetch_sub(own, Ordering::Relaxed));
         let is_drained = || {
             let excused = if own > 0 { self.closing_records.load(Ordering::Relaxed) } else { 0 };
             self.feed.is_drained(None, excused, until)

@@ -2,7 +2,6 @@
 
 use super::ConsumeFrom;
 use super::budget::{BUDGET_BYTES, BufferLimits};
-use super::ending::OnDrop;
 use super::feed::Feed;
 use super::lease::SessionTimeout;
 use super::listener::Workers;
@@ -12,6 +11,7 @@ use super::reader::{Reader, ReaderSettings};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::deadline;
+use crate::drop_guard::DropGuard;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::pacing::Pacer;
@@ -305,7 +305,7 @@ impl PullConsumer {
         let deadline = deadline::after(timeout).into();
         self.reader.polls.begin();
         self.reader.feed.begin_poll();
-        let _polling = OnDrop(|| self.reader.polls.end());
+        let _polling = DropGuard::new(|| self.reader.polls.end());
         self.pacer.pace().await;
         loop {
             if let Some(error) = self.reader.feed.take_lost_replay() {

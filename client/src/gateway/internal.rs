@@ -26,10 +26,10 @@ pub fn unattended(message: Message, unattended: bool) -> Message {
     Message { unattended, ..message }
 }
 
-/// Keeps `shutdown` from reporting failed sends and unreleased messages of the producers and simple
-/// consumers that are built later. A gateway has promised its clients nothing about either.
-pub fn ignore_unacknowledged_messages(client: &Client) {
-    client.inner.failures.disable();
+/// As [`Client::shutdown`], but neither waits for unacknowledged messages, nor reports them or failed
+/// sends. A gateway has promised its clients nothing about either.
+pub fn shutdown(client: &Client, limit: std::time::Duration) -> BoxFuture<'_, Result<()>> {
+    Box::pin(client.close(limit, crate::closing::Mode::Detached))
 }
 
 /// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. `None`: it holds the messages back.

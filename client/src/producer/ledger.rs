@@ -125,7 +125,7 @@ impl Closing for Engine {
         Box::pin(async move {
             self.flush(crate::deadline::after(limit)).await;
             if self.lock().is_drained() {
-                return self.failures.report(CLOSE);
+                return Ok(());
             }
             let text = match self.window.in_use() {
                 (0, _) => "messages were still being sent at the deadline".to_owned(),
@@ -138,5 +138,9 @@ impl Closing for Engine {
                 Err(failures) => error.because(failures),
             })
         })
+    }
+
+    fn report(&self) -> Result<()> {
+        self.failures.report(CLOSE)
     }
 }

@@ -383,7 +383,8 @@ impl Producer {
         if let Some(checking) = &self.inner.checking {
             checking.stop();
         }
-        closing::close(Arc::<Engine>::clone(&self.inner.engine), limit).await
+        closing::close(Arc::<Engine>::clone(&self.inner.engine), limit, closing::Mode::Graceful)
+            .await
     }
 }
 

@@ -67,7 +67,6 @@ impl Base {
         let Secrets { tls, cluster_tls, connector, key, metrics_token } = Secrets::read(&config)?;
         let client = connect(&config.namesrv, cluster_tls, key.as_deref());
         let client = client.await.context("connecting to the cluster")?;
-        ringmq::gateway::ignore_unacknowledged_messages(&client);
         let own = Agent::new("", client.clone(), &config).await.context("making the producer")?;
         Ok(Arc::new(Base {
             admin: client.admin(),
@@ -118,7 +117,7 @@ impl Base {
 
     /// Finishes what clients sent.
     pub async fn close(&self, limit: Duration) -> Result<()> {
-        self.client.shutdown(limit).await
+        ringmq::gateway::shutdown(&self.client, limit).await
     }
 }
 

@@ -146,8 +146,7 @@ impl Engine {
                 released.into_iter().collect()
             };
             match tokio::time::timeout(limit, ending).await {
-                Ok(released) if self.reports_unfinished => released,
-                Ok(_) => Ok(()),
+                Ok(released) => released,
                 Err(cause) => {
                     self.disconnect();
                     let text =
@@ -158,35 +157,39 @@ impl Engine {
             }
         })
     }
+
+    /// Closes, and keeps the first result for [`Closing::report`].
+    async fn close_once(&self, limit: Duration) {
+        if self.lock().drained.is_none() {
+            let closed = self.close(limit).await;
+            self.lock().drained.get_or_insert(closed);
+        }
+    }
 }
 
 impl Closing for Engine {
     fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if !self.reports_unfinished {
-                return;
-            }
             // Prefetched messages are released first, so that they do not expire during the wait.
-            let closed = self.close(until.saturating_duration_since(Instant::now())).await;
-            self.lock().drained.get_or_insert(closed);
+            self.close_once(until.saturating_duration_since(Instant::now())).await;
             let _ = tokio::time::timeout_at(until.into(), self.in_process.closed()).await;
         })
     }
 
     fn close_within(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let drained = self.lock().drained.clone();
-            match drained {
-                Some(closed) => closed?,
-                None => self.close(limit).await?,
-            }
-            let count = self.in_process.receiver_count();
-            if count == 0 || !self.reports_unfinished {
-                return Ok(());
-            }
-            let text =
-                format!("{count} received messages were not acknowledged or dropped in time");
-            Err(Error::new(ErrorKind::Timeout, "close consumer", text).on(&*self.settings.group))
+            self.close_once(limit).await;
+            Ok(())
         })
+    }
+
+    fn report(&self) -> Result<()> {
+        self.lock().drained.clone().transpose()?;
+        let count = self.in_process.receiver_count();
+        if count == 0 {
+            return Ok(());
+        }
+        let text = format!("{count} received messages were not acknowledged or dropped in time");
+        Err(Error::new(ErrorKind::Timeout, "close consumer", text).on(&*self.settings.group))
     }
 }

@@ -71,8 +71,6 @@ pub(super) struct Engine {
     pub(super) trace: Option<Arc<Trace>>,
     /// Has a receiver for each message that the application holds.
     pub(super) in_process: watch::Sender<()>,
-    /// Whether closing waits for unacknowledged messages, and fails if they cannot be released.
-    reports_unfinished: bool,
     state: Mutex<State>,
     /// Notified when messages arrived, a request ended, or the consumer was closed.
     changed: Notify,
@@ -149,7 +147,6 @@ impl Engine {
             places: TopicShards::default(),
             trace: client.inner.trace().cloned(),
             in_process: watch::Sender::new(()),
-            reports_unfinished: !client.inner.failures.is_disabled(),
             state: Mutex::default(),
             changed: Notify::new(),
             runtime: Handle::current(),
