@@ -3,17 +3,24 @@
 
 use std::path::{Path, PathBuf};
 
-/// The sources below a folder; what is built or hidden is left out.
-pub(super) fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        if path.is_dir() && !name.starts_with('.') && !name.starts_with("target") {
-            sources(&path, found);
-        } else if name.ends_with(".rs") {
+/// All files with this extension below a folder, except hidden ones and what build tools wrote.
+pub(super) fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        // Cargo tags its target folder, whatever that is called.
+        let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
+        if name.starts_with('.') || name == "node_modules" || is_built {
+            continue;
+        }
+        if entry.file_type().unwrap().is_dir() {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|own| own == extension) {
             found.push(path);
         }
     }
+    found.sort();
+    found
 }
 
 fn lines(file: &Path) -> usize {
@@ -22,8 +29,7 @@ fn lines(file: &Path) -> usize {
 
 #[test]
 fn no_file_that_is_written_by_hand_has_more_than_800_lines() {
-    let mut files = Vec::new();
-    sources(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), &mut files);
+    let mut files = files(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), "rs");
     assert!(files.len() > 500, "{} files", files.len());
     files.retain(|file| !file.parent().unwrap().ends_with("generated") && lines(file) > 800);
     assert!(files.is_empty(), "split these by subject: {files:#?}");

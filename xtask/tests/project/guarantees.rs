@@ -1,7 +1,7 @@
 //! `docs/internals/guarantees.md` names the test of each rule: each of them exists.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use super::files::sources;
+use super::files::files;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -45,8 +45,7 @@ fn every_row_names_a_test_or_says_that_there_is_none_yet() {
 
 #[test]
 fn every_promise_that_a_comment_cites_is_on_the_page() {
-    let mut files = Vec::new();
-    sources(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), &mut files);
+    let files = files(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), "rs");
     let mut cited = BTreeSet::new();
     for file in files {
         let text = std::fs::read_to_string(&file).unwrap();

@@ -2,6 +2,7 @@
 //! exist. Links to other sites are not followed.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::files::files;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -71,26 +72,6 @@ fn root() -> PathBuf {
 
 fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
-}
-
-/// All files with this extension below a folder, except hidden ones and what build tools wrote.
-fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        // Cargo tags its target folder, whatever that is called.
-        let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
-        if name.starts_with('.') || name == "node_modules" || is_built {
-            continue;
-        }
-        if entry.file_type().unwrap().is_dir() {
-            found.extend(files(&path, extension));
-        } else if path.extension().is_some_and(|own| own == extension) {
-            found.push(path);
-        }
-    }
-    found.sort();
-    found
 }
 
 /// Says what is wrong with a target that stands in a line of `file` and is relative to `base`.
