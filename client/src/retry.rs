@@ -1,17 +1,14 @@
 //! Repeating requests that failed for a temporary reason.
 
 use crate::error::{Error, ErrorKind, Result};
+use ringmq_addresses::Backoff;
 use std::time::{Duration, Instant};
 
-/// First and longest pause before a request is repeated, if the server names none.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// Before a request is repeated, if the server names no pause.
+pub(crate) const BACKOFF: Backoff =
+    Backoff { first: Duration::from_millis(20), max: Duration::from_millis(500) };
 /// An attempt with less time than this can run out although the server is healthy.
 const SHORT_ATTEMPT: Duration = Duration::from_secs(1);
-
-/// Returns the pause after this many failed attempts, if the server named none.
-pub(crate) fn pause_after(tries: u32) -> Duration {
-    (PAUSE.0 * 2u32.saturating_pow(tries.saturating_sub(1).min(8))).min(PAUSE.1)
-}
 
 /// Repeats a request until a deadline, while the server cannot be reached or refuses it for a
 /// temporary reason. Neither attempt had an effect, so a retry is always safe.
@@ -54,7 +51,7 @@ impl RetryDeadline {
             return Err(self.earlier.take().unwrap_or(error));
         }
         self.tries += 1;
-        let pause = error.retry_after().unwrap_or_else(|| pause_after(self.tries));
+        let pause = error.retry_after().unwrap_or_else(|| BACKOFF.after(self.tries));
         let is_passing = match error.kind() {
             ErrorKind::Busy => error.status().is_some(),
             ErrorKind::Unreachable => true,
@@ -120,7 +117,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_attempt_begins_after_a_pause_that_outlasts_the_deadline() {
-        let limit = PAUSE.0 * 5;
+        let limit = BACKOFF.first * 5;
         let mut retry = RetryDeadline::new(limit);
         let busy_thread = async { std::thread::sleep(limit) };
         let (ended, ()) = tokio::join!(biased; retry.after(offline()), busy_thread);

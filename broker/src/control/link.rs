@@ -19,6 +19,7 @@ use super::topics::Topics;
 use super::{ControlConfig, Shared, moves, until_stopped};
 use anyhow::{Context, bail};
 use bytes::{Buf, BytesMut};
+use ringmq_addresses::Backoff;
 use ringmq_core::elect::{Candidate, Wish};
 use ringmq_schema::{frame, limits};
 use ringmq_tls::Stream;
@@ -38,8 +39,6 @@ const REPORT: Duration = Duration::from_millis(50);
 const WRITE: Duration = Duration::from_secs(5);
 /// Time for a name server to confirm that the broker leaves.
 const LEAVE: Duration = Duration::from_millis(500);
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(100);
-pub(super) const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// If a name has several addresses, a failure is reported only after this many attempts, and only
 /// while no other address works.
 const TRIES: u32 = 5;
@@ -247,7 +246,8 @@ pub(super) async fn keep(
 ) {
     let server = links.count.fetch_add(1, Ordering::Relaxed);
     let (shown, registered) = (&target.shown, &target.name.registered);
-    let (mut pause, mut tries, mut reported) = (PAUSE_MIN, 0, false);
+    let mut tries = 0;
+    let mut reported = false;
     while !*stopped.borrow() {
         let (mut accepted, mut is_second) = (false, false);
         let (taken, second) = (&mut accepted, &mut is_second);
@@ -260,7 +260,7 @@ pub(super) async fn keep(
                 links.shared.lease.revoke();
             }
             registered.fetch_sub(1, Ordering::Relaxed);
-            (pause, tries) = (PAUSE_MIN, 0);
+            tries = 0;
         }
         let Err(error) = ended else { break };
         tries += 1;
@@ -275,10 +275,9 @@ pub(super) async fn keep(
             target.name.failed.notify_one();
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(Backoff::NAME_SERVERS.after(tries)) => {}
             () = until_stopped(&mut stopped) => {}
         }
-        pause = (pause * 2).min(PAUSE_MAX);
     }
     links.view().peers.remove(&server);
 }

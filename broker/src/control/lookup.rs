@@ -9,9 +9,10 @@
 //!   by then.
 
 use super::exchange::Known;
-use super::link::{Links, Name, PAUSE_MAX, PAUSE_MIN, Target, keep};
+use super::link::{Links, Name, Target, keep};
 use super::shared::lock;
 use super::{ControlConfig, Shared, members, until_stopped};
+use ringmq_addresses::Backoff;
 use ringmq_addresses::Listed;
 use std::collections::BTreeMap;
 use std::io;
@@ -79,7 +80,9 @@ pub(super) async fn follow(
     let mut addresses = Listed::default();
     let mut leave: BTreeMap<SocketAddr, watch::Sender<bool>> = BTreeMap::new();
     let mut tasks = JoinSet::new();
-    let (mut pause, mut due, mut reported) = (PAUSE_MIN, Instant::now(), false);
+    let mut failures = 0;
+    let mut due = Instant::now();
+    let mut reported = false;
     loop {
         let is_due = Instant::now() >= due;
         let found = tokio::select! {
@@ -111,8 +114,12 @@ pub(super) async fn follow(
         }
         while tasks.try_join_next().is_some() {}
         if is_due {
-            let without = (pause * 2).min(PAUSE_MAX);
-            pause = if leave.is_empty() { without } else { links.config.namesrv_lookup };
+            failures = if leave.is_empty() { failures + 1 } else { 0 };
+            let pause = if failures > 0 {
+                Backoff::NAME_SERVERS.after(failures)
+            } else {
+                links.config.namesrv_lookup
+            };
             due = Instant::now() + pause;
         }
         tokio::select! {

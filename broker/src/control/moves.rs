@@ -5,6 +5,7 @@ use super::exchange::Known;
 use super::peer::Peer;
 use super::{ControlConfig, Shared, until_stopped};
 use anyhow::Context;
+use ringmq_addresses::Backoff;
 use ringmq_core::moves::{Link, Move, Mover};
 use ringmq_core::route::TopicChange;
 use ringmq_schema::moves::Stage;
@@ -17,9 +18,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pause after a failed attempt. It doubles with each freeze of the queue, up to [`DOUBLINGS_MAX`] times.
+/// Pause after a failed attempt. It doubles with each freeze of the queue.
 const PAUSE: Duration = Duration::from_millis(250);
-const DOUBLINGS_MAX: u32 = 8;
+const BACKOFF: Backoff = Backoff { first: PAUSE, max: Duration::from_secs(64) };
 /// How often moves that wait for their turn are looked at.
 const TURN: Duration = Duration::from_millis(50);
 /// A move that has waited this long for its next attempt counts as queued, not as failing.
@@ -96,8 +97,11 @@ async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoi
             all.iter().filter(|(_, it)| it.is_undecided() && running.contains(&it.id)).count();
         for (topic, entry) in all {
             let is_copying = entry.stage == Stage::Copying;
-            let pause =
-                if is_copying { PAUSE * (1 << entry.round.min(DOUBLINGS_MAX)) } else { PAUSE };
+            let pause = if is_copying {
+                BACKOFF.without_jitter(entry.round.saturating_add(1))
+            } else {
+                PAUSE
+            };
             let rests = failed.get(&entry.id).is_some_and(|(at, _)| at.elapsed() < pause);
             if rests || running.contains(&entry.id) {
                 continue;

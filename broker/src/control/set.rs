@@ -1,13 +1,13 @@
 //! Before a broker starts: who leads its set, and which log a new slave is to copy.
 
 use super::dial::connect;
-use super::link::PAUSE_MAX;
 use super::peer::Peer;
 use crate::advertise::advertised;
 use crate::config::{BrokerConfig, Role};
 use crate::data_dir::{DataDir, random_id};
 use anyhow::{Context, bail};
 use ringmq_access::exchange::ServerHello;
+use ringmq_addresses::Backoff;
 use ringmq_core::replicate::page::Page;
 use ringmq_schema::controller::{
     QueryController, QueryControllerAnswer, QueryControllerArgs, RegisterReplica,
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Within this time, a running broker has registered at a name server that has just started.
-const REGISTERED: Duration = PAUSE_MAX.saturating_add(Duration::from_secs(1));
+const REGISTERED: Duration = Backoff::NAME_SERVERS.max.saturating_add(Duration::from_secs(1));
 /// A master that a name server has not heard for longer is not there.
 const SILENT_MS: u64 = 3_000;
 

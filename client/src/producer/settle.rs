@@ -14,7 +14,7 @@ use super::receipt::Stored;
 use super::state::{InFlight, State};
 use crate::connection::Answer;
 use crate::error::{Error, ErrorKind, Result};
-use crate::retry::pause_after;
+use crate::retry::BACKOFF;
 use crate::types::{Queue, SendStatus};
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::produce::ProduceAnswer;
@@ -112,7 +112,7 @@ impl Engine {
             _ => {}
         }
         tracing::debug!(%queue, %error, tries = batch.tries, "sending again");
-        let pause = error.retry_after().unwrap_or_else(|| pause_after(batch.tries));
+        let pause = error.retry_after().unwrap_or_else(|| BACKOFF.after(batch.tries));
         batch.last_error = Some(error);
         // Between brokers with the same fault, the batch would only go back and forth.
         if is_free

@@ -5,7 +5,7 @@ use crate::connection::{Answer, Request};
 use crate::error::{Error, Result};
 use crate::pool::{Key, Pool, Purpose};
 use crate::record::Record;
-use crate::retry::pause_after;
+use crate::retry::BACKOFF;
 use crate::route::BrokerRoute;
 use crate::types::{Queue, ReplyAddress};
 use ringmq_schema::opcode::Opcode;
@@ -127,7 +127,7 @@ impl Inbox {
                     tracing::debug!(%error, broker = %self.broker, "no replies can be taken");
                     self.phase.send_replace(Phase::Failed(error));
                     tries += 1;
-                    tokio::time::sleep(pause_after(tries)).await;
+                    tokio::time::sleep(BACKOFF.after(tries)).await;
                 }
             }
         }

@@ -16,7 +16,7 @@ use crate::connection::{Actor, Answer, Build, Connection, Opening, Request, Tabl
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::Pool;
 use crate::race::HEAD_START;
-use crate::retry::pause_after;
+use crate::retry::BACKOFF;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::error::Status;
@@ -560,7 +560,7 @@ impl Routes {
                 gone = None;
             }
             tries += 1;
-            tokio::time::sleep(pause_after(tries)).await;
+            tokio::time::sleep(BACKOFF.after(tries)).await;
         }
     }
 

@@ -4,7 +4,7 @@
 use super::cache::Sender;
 use crate::connection::{Answer, Build, Connection, Opening, Request};
 use crate::error::{Error, ErrorKind, Result};
-use crate::retry::pause_after;
+use crate::retry::BACKOFF;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -164,7 +164,7 @@ impl NameServer {
                 ended => return ended,
             }
             tries += 1;
-            tokio::time::sleep(pause_after(tries)).await;
+            tokio::time::sleep(BACKOFF.after(tries)).await;
         }
     }
 }

@@ -3,12 +3,14 @@
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
-//! Clients and brokers both use this, so they read the same text alike.
+//! Clients and brokers both use this, so they read the same text alike, and retry with one [`Backoff`].
 
+mod backoff;
 mod endpoint;
 mod listed;
 mod poll;
 
+pub use backoff::Backoff;
 pub use endpoint::{ADDRESSES_MAX, ANSWER_BYTES_MAX, Endpoint};
 pub use listed::Listed;
 pub use poll::Poll;

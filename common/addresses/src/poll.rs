@@ -3,13 +3,10 @@
 //! Invariant: an answer without addresses changes nothing. It is logged once, until the endpoint
 //! answers again.
 
+use crate::Backoff;
 use crate::Endpoint;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Pauses while no answer is known yet. They grow from the first to the second.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// See the module.
 #[derive(Debug)]
@@ -17,8 +14,8 @@ pub struct Poll {
     endpoint: Endpoint,
     every: Duration,
     due: Instant,
-    /// Before the next attempt, while no answer is known yet.
-    pause: Option<Duration>,
+    /// Number of the next attempt, while no answer is known yet.
+    attempt: Option<u32>,
     failure: Option<String>,
 }
 
@@ -28,8 +25,7 @@ impl Poll {
 
     /// Asks at once, and then after each `every`.
     pub fn new(endpoint: Endpoint, every: Duration) -> Poll {
-        let (due, pause) = (Instant::now(), Some(PAUSE_MIN));
-        Poll { endpoint, every, due, pause, failure: None }
+        Poll { endpoint, every, due: Instant::now(), attempt: Some(1), failure: None }
     }
 
     /// Returns the addresses in the next answer that has some. Nothing is lost if this is
@@ -38,18 +34,18 @@ impl Poll {
         loop {
             tokio::time::sleep_until(self.due).await;
             let answer = self.endpoint.ask().await;
-            let wait = self.pause.unwrap_or(self.every);
+            let wait = self.attempt.map_or(self.every, |it| Backoff::NAME_SERVERS.after(it));
             match answer {
                 Ok(addresses) => {
                     if self.failure.take().is_some() {
                         tracing::info!("{} returns the name servers again", self.endpoint);
                     }
-                    (self.due, self.pause) = (Instant::now() + self.every, None);
+                    (self.due, self.attempt) = (Instant::now() + self.every, None);
                     return addresses;
                 }
                 Err(reason) => {
                     if self.failure.is_none() {
-                        let known = match self.pause {
+                        let known = match self.attempt {
                             Some(_) => "no name server is known yet",
                             None => "the known name servers stay in use",
                         };
@@ -60,7 +56,7 @@ impl Poll {
                     }
                     self.failure = Some(reason);
                     self.due = Instant::now() + wait;
-                    self.pause = self.pause.map(|pause| (pause * 2).min(PAUSE_MAX));
+                    self.attempt = self.attempt.map(|it| it.saturating_add(1));
                 }
             }
         }
