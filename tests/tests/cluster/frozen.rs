@@ -162,6 +162,17 @@ fn group_pop_does_not_take_a_slow_broker_for_an_empty_one() {
 }
 
 #[test]
+fn group_pop_waits_for_a_rate_limit_beside_an_offline_broker() {
+    let mut site = cluster();
+    let limited = ["group", "create", "g", "--max-consume-rate=20"];
+    assert!(command(&site, &limited).output().unwrap().status.success());
+    let child = blocked_pop(&site, &["--timeout=4s"]);
+    take_offline(&mut site, &[1]);
+    let (printed, warnings) = finish_pop(child);
+    assert!((160..240).contains(&printed), "{printed}: {warnings}");
+}
+
+#[test]
 fn group_pop_warns_of_a_broker_that_does_not_respond() {
     let site = cluster();
     let created = command(&site, &["group", "create", "g", "--max-attempts=1"]).output().unwrap();
