@@ -12,6 +12,7 @@
 
 #![forbid(unsafe_code)]
 
+mod attempts;
 mod calls;
 mod clients;
 mod clock;
@@ -61,6 +62,7 @@ mod transactions;
 mod upkeep;
 mod users;
 
+pub use attempts::AttemptCounts;
 pub use calls::runner::{FunctionUsage, LastFault};
 pub use config::{
     Figures, FlushMode, FunctionConfig, Host, LATENESS_BOUNDS_MS, Replication, ShardConfig,

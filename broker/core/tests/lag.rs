@@ -352,6 +352,27 @@ fn fetch(desk: &mut Desk, group: u32, (topic, offset, generation): (u32, u64, u3
 /// Popped messages are in flight until their time is over, and then wait to be redelivered. The
 /// count for a group uses the filter of its last pop.
 #[test]
+fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", 1);
+    send(&mut desk, topic, 0..1, 0);
+    desk.advance(500_000);
+    let sent_ms = desk.now.wall_ms;
+    fill(&mut desk, topic, 2000);
+    let (group, generation) =
+        pass_until(&mut desk, |desk| Some(join(desk)).filter(|(_, generation)| *generation > 0));
+    commit(&mut desk, group, topic, (1, generation));
+    desk = reopen(desk, true);
+    for _ in 0..10 {
+        desk.advance(500);
+    }
+    assert_eq!(desk.shard.lags()[0].oldest_ms, sent_ms);
+    let reads = desk.shard.figures().index_reads;
+    (0..10).for_each(|_| desk.advance(5000));
+    assert_eq!(desk.shard.figures().index_reads, reads);
+}
+
+#[test]
 fn popped_messages_are_in_flight_and_come_back() {
     let mut desk = Desk::open(config(), Files::default());
     let topic = desk.create_topic("orders", 1);

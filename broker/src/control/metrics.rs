@@ -47,6 +47,7 @@ pub(super) struct Behind {
     pub(super) messages: u64,
     pub(super) in_flight: u64,
     pub(super) oldest_ms: i64,
+    pub(super) attempts: ringmq_core::AttemptCounts,
 }
 
 #[derive(Clone, Copy)]
@@ -470,12 +471,24 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_consumer_lag_seconds",
         kind: Kind::Gauge,
-        help: "Age of the oldest unconsumed message. In a sealed segment it can be too high, \
-               by at most the time that the segment covers.",
+        help: "Age of the oldest unconsumed message.",
         source: Source::Lag(|behind, now_ms| match behind.oldest_ms {
             0 => 0.0,
             oldest_ms => (now_ms - oldest_ms).max(0) as f64 / 1e3,
         }),
+    },
+    Metric {
+        name: "ringmq_consumer_recent_attempts",
+        kind: Kind::Gauge,
+        help: "A group's delivery attempts of the last 20 to 40 s in which it was active, or its \
+               last 10 to 20. It is 0 after 10 idle minutes.",
+        source: Source::Lag(|behind, _| behind.attempts.all as f64),
+    },
+    Metric {
+        name: "ringmq_consumer_recent_failures",
+        kind: Kind::Gauge,
+        help: "Those of the recent attempts that failed.",
+        source: Source::Lag(|behind, _| behind.attempts.failed as f64),
     },
     Metric {
         name: "ringmq_timer_lateness_seconds",

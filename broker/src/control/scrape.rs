@@ -162,20 +162,22 @@ impl Collector for Figures {
 
 type ByGroup = BTreeMap<(Arc<str>, Arc<str>), Behind>;
 
-/// Returns the groups and topics with the most messages left, up to the limit of a scrape.
+/// Returns the groups and topics with the most messages left or failed, up to the limit of a scrape.
 fn most_behind(shards: &[Published]) -> ByGroup {
     let mut all = ByGroup::new();
     for lag in shards.iter().flat_map(|published| published.lags.iter()) {
         let behind = all.entry((Arc::clone(&lag.group), Arc::clone(&lag.topic))).or_default();
         behind.messages += lag.messages;
         behind.in_flight += lag.in_flight;
+        behind.attempts += lag.attempts;
         if lag.oldest_ms > 0 && (behind.oldest_ms == 0 || lag.oldest_ms < behind.oldest_ms) {
             behind.oldest_ms = lag.oldest_ms;
         }
     }
     if all.len() > LAGS_MAX {
         let mut sorted: Vec<_> = all.into_iter().collect();
-        sorted.sort_by_key(|(_, behind)| std::cmp::Reverse(behind.messages));
+        sorted
+            .sort_by_key(|(_, behind)| std::cmp::Reverse(behind.messages + behind.attempts.failed));
         sorted.truncate(LAGS_MAX);
         return sorted.into_iter().collect();
     }
@@ -240,7 +242,14 @@ mod tests {
         let shared = Arc::new(Shared::new(2));
         let lag = |messages, oldest_ms| {
             let (group, topic) = ("billing".into(), "orders".into());
-            Arc::from([ringmq_core::GroupLag { group, topic, messages, in_flight: 1, oldest_ms }])
+            Arc::from([ringmq_core::GroupLag {
+                group,
+                topic,
+                messages,
+                in_flight: 1,
+                oldest_ms,
+                attempts: Default::default(),
+            }])
         };
         shared.publish_lags(0, lag(3, 0));
         shared.publish_functions(0, vec![FunctionUsage::default()]);

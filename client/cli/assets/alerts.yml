@@ -88,6 +88,12 @@ groups:
         annotations:
           summary: The oldest message of group {{ $labels.consumer_group }} has waited for {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqgrouplate
+      - alert: RingmqGroupFailing
+        expr: (sum by (consumer_group) (ringmq_consumer_recent_failures) > sum by (consumer_group) (ringmq_consumer_recent_attempts) / 2) >= 10
+        labels: {severity: warning}
+        annotations:
+          summary: Most delivery attempts of group {{ $labels.consumer_group }} fail.
+          manual: docs/runbook.md#ringmqgroupfailing
       - alert: RingmqDeadLetters
         expr: sum(increase(ringmq_dead_letters_total[10m]) unless ringmq_dead_letters_unhandled == 0) > 0
         labels: {severity: warning}

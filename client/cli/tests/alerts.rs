@@ -2,7 +2,7 @@
 
 use ringmq_inspect::findings::Kind;
 use ringmq_inspect::thresholds::{
-    CERTIFICATE_LEFT, CLOCK_JUMP, GROUP_LAG, SLAVE_LAG, WATERMARKS_FREE,
+    CERTIFICATE_LEFT, CLOCK_JUMP, GROUP_FAILURES, GROUP_LAG, SLAVE_LAG, WATERMARKS_FREE,
 };
 
 const ALERTS: &str = include_str!("../assets/alerts.yml");
@@ -20,6 +20,7 @@ fn alerts_have_the_thresholds_of_the_findings() {
     for (kind, end) in [
         (Kind::DiskSpace, format!("< {WATERMARKS_FREE} * ringmq_disk_watermark_bytes")),
         (Kind::GroupLag, format!("(ringmq_consumer_lag_seconds) > {}", GROUP_LAG.as_secs())),
+        (Kind::GroupFailing, format!("/ 2) >= {GROUP_FAILURES}")),
         (Kind::SlaveBehind, format!("(ringmq_replica_lag_seconds) > {}", SLAVE_LAG.as_secs())),
         (Kind::ClockJump, format!("(ringmq_clock_ahead_seconds) > {}", CLOCK_JUMP.as_secs())),
         (Kind::Certificate, format!("- time() < {days} * 86400")),

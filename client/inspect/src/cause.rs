@@ -1,4 +1,4 @@
-//! Why a group is late, in one sentence. Dashboard and `ringmq group describe` say the same.
+//! Why a group is lagging or failing, in one sentence. Dashboard and `ringmq group describe` say the same.
 //!
 //! The causes are checked in the order of `find`, and the first that fits is the answer.
 
@@ -74,6 +74,7 @@ struct Member {
     queues: usize,
     /// The message that it has worked on for longest.
     running: Option<(Queue, u64, Duration)>,
+    blocked_bytes: u64,
 }
 
 impl Cause {
@@ -112,11 +113,18 @@ fn consumers_of(known: &Known<'_>) -> String {
 
 /// The first cause that fits.
 fn find(known: &Known<'_>) -> Cause {
+    if known.group.is_failing()
+        && known.group.oldest <= known.limit
+        && let Some(cause) = failing(known)
+    {
+        return cause;
+    }
     no_consumer(known)
         .or_else(|| switched_off(known))
         .or_else(|| broker_away(known))
         .or_else(|| function_missing(known))
         .or_else(|| throttled(known))
+        .or_else(|| buffer_full(known))
         .or_else(|| stuck(known))
         .or_else(|| failing(known))
         .or_else(|| function_slow(known))
@@ -218,6 +226,19 @@ fn function_slow(known: &Known<'_>) -> Option<Cause> {
     Some(Cause::new(title, "waits for filter functions", detail).look("See functions", "functions"))
 }
 
+fn buffer_full(known: &Known<'_>) -> Option<Cause> {
+    let member = known.members.as_ref()?.iter().find(|member| member.blocked_bytes > 0)?;
+    let title = format!("A stuck message group has filled the buffer of consumer {}", member.name);
+    let detail = format!(
+        "With {} behind it, the other message groups of its queue wait too. Fix its first \
+         message, or raise the consumer's max_waiting_bytes and memory_budget.",
+        ringmq_units::format_bytes(member.blocked_bytes)
+    );
+    let cause = Cause::new(title, "has reached a consumer's memory limit", detail);
+    let message = slowest(known).map(|row| (row.queue.clone(), row.committed));
+    Some(Cause { message, ..cause.look("See the consumer", consumers_of(known)) })
+}
+
 fn stuck(known: &Known<'_>) -> Option<Cause> {
     let slowest = slowest(known)?;
     // The queue's oldest message is the one that runs, unless it waited long before it was received.
@@ -235,8 +256,9 @@ fn stuck(known: &Known<'_>) -> Option<Cause> {
         format!("Consumer {} received it at {received} and has not finished.", member.name);
     let behind = slowest.waiting.saturating_sub(1);
     if behind > 0 {
-        let verb = if behind == 1 { "waits" } else { "wait" };
-        detail += &format!(" {} {verb} behind it.", text::counted(behind, "message"));
+        // Only the consumer knows whether it has processed them.
+        let later = text::counted(behind, "later message");
+        detail += &format!(" Until then, its offset cannot be committed past {later}.");
     }
     let summary = format!("is stuck on one message from {}", queue.topic);
     let cause = Cause::new(title, summary, detail).look("See the consumer", consumers_of(known));
@@ -244,8 +266,11 @@ fn stuck(known: &Known<'_>) -> Option<Cause> {
 }
 
 fn failing(known: &Known<'_>) -> Option<Cause> {
-    let GroupRow { failed, finished, .. } = *known.group;
-    // Each attempt ends as finished here, and a failed one comes back through the retry topic.
+    let (failed, finished) = match known.group.recent_attempts {
+        // For older brokers: each attempt ends as finished, and a failed one returns through the retry topic.
+        0 => (known.group.failed, known.group.finished),
+        attempts => (known.group.recent_failures as f64, attempts as f64),
+    };
     let share = if finished > 0.0 { (failed / finished).min(1.0) } else { 0.0 };
     if share <= FAILED_SHARE {
         return None;
@@ -253,11 +278,14 @@ fn failing(known: &Known<'_>) -> Option<Cause> {
     let title = format!("{:.0}% of attempts fail", share * 100.0);
     let detail = match &known.last_error {
         Some(error) => format!("Last error: “{error}”."),
-        None => "The consumers gave no error.".to_owned(),
+        None => "The consumers' logs have the errors.".to_owned(),
     };
     let retried = text::encoded(&format!("{RETRY_PREFIX}{}", known.group.name));
     let cause = Cause::new(title, "fails to process many messages", detail);
-    Some(cause.look("Open failed messages", format!("messages?q={retried}")))
+    Some(match known.group.last_failed {
+        Some(_) => cause.look("Open failed messages", format!("messages?q={retried}")),
+        None => cause.look("See consumers", consumers_of(known)),
+    })
 }
 
 fn moving(known: &Known<'_>) -> Option<Cause> {
@@ -349,7 +377,7 @@ pub async fn of(
     limit: Duration,
 ) -> Cause {
     let described = admin.describe_group(&group.name).await.ok();
-    let has_failures = group.failed > 0.0;
+    let has_failures = group.failed > 0.0 || group.recent_failures > 0;
     let last_error = match group.last_failed.as_ref().filter(|_| has_failures) {
         Some((queue, next)) => last_error(admin, queue, *next).await,
         None => None,
@@ -395,6 +423,7 @@ fn members(described: GroupDescription) -> Vec<Member> {
         Member {
             name: member.client,
             queues: member.queues.len(),
+            blocked_bytes: member.blocked_bytes,
             running: running.map(|running| (running.queue, running.offset, running.lasts + since)),
         }
     };
@@ -407,8 +436,8 @@ async fn last_error(admin: &Admin, queue: &Queue, next: u64) -> Option<String> {
     Some(error.chars().take(ERROR_CHARACTERS).collect())
 }
 
-/// Returns why a group is late, or `None` if it is not: if no message has waited for longer than
-/// `limit`. For a late group it takes a second, because rates need two looks.
+/// Returns why a group needs attention: it is failing, or a message has waited for longer than
+/// `limit`. For such a group it takes a second, because rates need two looks.
 pub async fn explain(admin: &Admin, group: &str, limit: Duration) -> ringmq::Result<Option<Cause>> {
     let mut rows = GroupRows::default();
     for is_last in [false, true] {
@@ -417,7 +446,9 @@ pub async fn explain(admin: &Admin, group: &str, limit: Duration) -> ringmq::Res
         if is_last {
             add_clients(&mut found, &admin.clients().await.unwrap_or_default());
         }
-        let Some(row) = found.pop().filter(|row| row.oldest > limit) else { return Ok(None) };
+        let Some(row) = found.pop().filter(|row| row.oldest > limit || row.is_failing()) else {
+            return Ok(None);
+        };
         if is_last {
             let away = admin.brokers_away().await?.into_iter();
             let away: Vec<_> = away.map(|b| (b.broker, SystemTime::now() - b.idle)).collect();

@@ -43,6 +43,7 @@ pub(super) struct Member {
     idle: Duration,
     /// Topic, queue, offset and time.
     running: Option<(String, u32, u64, Duration)>,
+    blocked_bytes: u64,
 }
 
 /// Names of brokers.
@@ -101,8 +102,10 @@ impl Admin {
                     queues: Vec::new(),
                     idle,
                     longest_running: None,
+                    blocked_bytes: 0,
                 });
                 known.queues.extend(queues);
+                known.blocked_bytes = known.blocked_bytes.saturating_add(member.blocked_bytes);
                 known.idle = known.idle.min(idle);
                 if let Some((topic, queue, offset, lasts)) = running
                     && known.longest_running.as_ref().is_none_or(|known| known.lasts < lasts)
@@ -459,6 +462,7 @@ fn read_member(member: &wire::GroupMember<'_>) -> Member {
         subscriptions: subscriptions.collect(),
         queues: queues.map(|queue| (queue.topic(), queue.queue(), queue.generation())).collect(),
         idle: Duration::from_millis(member.idle_ms()),
+        blocked_bytes: member.blocked_bytes(),
         running: member.running_topic().filter(|_| member.running_ms() > 0).map(|topic| {
             let lasts = Duration::from_millis(member.running_ms());
             (topic.to_owned(), member.running_queue(), member.running_offset(), lasts)

@@ -37,10 +37,15 @@ pub struct QueueProgress {
     /// How often the queue got another owner in the group.
     pub moves: u32,
     /// Age of the oldest of `messages`; `None` if there are none. It is never too low. For a
-    /// message in a sealed log segment it can be too high, by the time that the segment covers.
+    /// message in a sealed log segment it can be too high until the broker has looked it up.
     pub age: Option<Duration>,
     /// Time of the last commit.
     pub committed_at: Option<SystemTime>,
+    /// The group's latest delivery attempts, of about half a minute. A shard counts them for a whole
+    /// topic and reports them with its first queue, so use their sum.
+    pub recent_attempts: u64,
+    /// Those of them that failed.
+    pub recent_failures: u64,
 }
 
 /// What a topic holds on a broker.
@@ -124,10 +129,15 @@ impl Admin {
                     let topic: Arc<str> = part.topic().unwrap_or_default().into();
                     let queues = part.queues().into_iter().flatten();
                     let places = read_places(part.places(), &topic)?;
+                    let first = found.len();
                     found.extend(queues.filter_map(|queue| {
                         let place = Queue::at(&places, &topic, (&name, u32::MAX), queue.queue())?;
                         Some(read_progress(&group, place, queue))
                     }));
+                    if let Some(first) = found.get_mut(first) {
+                        first.recent_attempts = part.recent_attempts();
+                        first.recent_failures = part.recent_failures();
+                    }
                 }
                 after = table.next().copied();
                 if after.is_none() {
@@ -188,6 +198,8 @@ fn read_progress(group: &Arc<str>, queue: Queue, told: &wire::QueueProgress) -> 
         moves: told.generation(),
         age: (told.messages() > 0).then(|| Duration::from_millis(told.age_ms())),
         committed_at: (told.committed_ms() > 0).then(|| time_of(told.committed_ms())),
+        recent_attempts: 0,
+        recent_failures: 0,
     }
 }
 

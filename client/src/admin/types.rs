@@ -400,6 +400,9 @@ pub struct GroupMember {
     /// The message that its listeners have worked on for longest, as its last heartbeats said;
     /// `None` if none takes longer than a few seconds.
     pub longest_running: Option<RunningMessage>,
+    /// Bytes that wait behind stuck message groups, in queues that have stopped at a memory limit of
+    /// this orderly consumer.
+    pub blocked_bytes: u64,
 }
 
 /// A message that a listener has not finished.

@@ -136,6 +136,7 @@ impl Reader {
             let running_ms = lasts.as_millis() as u64;
             wire::RunningMessage::new(held.topic_id, held.queue.number(), offset, running_ms)
         });
+        let blocked_bytes = self.feed.blocked_bytes(&broker.broker);
         // A broadcasting member reads all queues, and gives none back.
         let given = if self.settings.local.is_some() { &[][..] } else { &held[..] };
         let listed: Vec<wire::OwnedQueue> = given
@@ -176,6 +177,7 @@ impl Reader {
                     wait_ms: wait.as_millis() as u32,
                     held: Some(fbb.create_vector(&listed)),
                     longest: longest.as_ref(),
+                    blocked_bytes,
                 };
                 wire::GroupHeartbeat::create(fbb, &args)
             })

@@ -4305,6 +4305,7 @@ impl<'a> GroupMember<'a> {
   pub const VT_RUNNING_TOPIC: ::flatbuffers::VOffsetT = 18;
   pub const VT_RUNNING_QUEUE: ::flatbuffers::VOffsetT = 20;
   pub const VT_RUNNING_OFFSET: ::flatbuffers::VOffsetT = 22;
+  pub const VT_BLOCKED_BYTES: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4316,6 +4317,7 @@ impl<'a> GroupMember<'a> {
     args: &'args GroupMemberArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupMember<'bldr>> {
     let mut builder = GroupMemberBuilder::new(_fbb);
+    builder.add_blocked_bytes(args.blocked_bytes);
     builder.add_running_offset(args.running_offset);
     builder.add_running_ms(args.running_ms);
     builder.add_idle_ms(args.idle_ms);
@@ -4403,6 +4405,14 @@ impl<'a> GroupMember<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupMember::VT_RUNNING_OFFSET, Some(0)).unwrap()}
   }
+  /// See `GroupHeartbeat.blocked_bytes`.
+  #[inline]
+  pub fn blocked_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupMember::VT_BLOCKED_BYTES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupMember<'_> {
@@ -4421,6 +4431,7 @@ impl ::flatbuffers::Verifiable for GroupMember<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("running_topic", Self::VT_RUNNING_TOPIC, false)?
      .visit_field::<u32>("running_queue", Self::VT_RUNNING_QUEUE, false)?
      .visit_field::<u64>("running_offset", Self::VT_RUNNING_OFFSET, false)?
+     .visit_field::<u64>("blocked_bytes", Self::VT_BLOCKED_BYTES, false)?
      .finish();
     Ok(())
   }
@@ -4436,6 +4447,7 @@ pub struct GroupMemberArgs<'a> {
     pub running_topic: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub running_queue: u32,
     pub running_offset: u64,
+    pub blocked_bytes: u64,
 }
 impl<'a> Default for GroupMemberArgs<'a> {
   #[inline]
@@ -4451,6 +4463,7 @@ impl<'a> Default for GroupMemberArgs<'a> {
       running_topic: None,
       running_queue: 0,
       running_offset: 0,
+      blocked_bytes: 0,
     }
   }
 }
@@ -4501,6 +4514,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupMemberBuilder<'a, 'b, A>
     self.fbb_.push_slot::<u64>(GroupMember::VT_RUNNING_OFFSET, running_offset, 0);
   }
   #[inline]
+  pub fn add_blocked_bytes(&mut self, blocked_bytes: u64) {
+    self.fbb_.push_slot::<u64>(GroupMember::VT_BLOCKED_BYTES, blocked_bytes, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupMemberBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupMemberBuilder {
@@ -4528,6 +4545,7 @@ impl ::core::fmt::Debug for GroupMember<'_> {
       ds.field("running_topic", &self.running_topic());
       ds.field("running_queue", &self.running_queue());
       ds.field("running_offset", &self.running_offset());
+      ds.field("blocked_bytes", &self.blocked_bytes());
       ds.finish()
   }
 }
@@ -6903,6 +6921,8 @@ impl<'a> GroupProgress<'a> {
   pub const VT_TOPIC: ::flatbuffers::VOffsetT = 6;
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 8;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_RECENT_ATTEMPTS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_RECENT_FAILURES: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6914,6 +6934,8 @@ impl<'a> GroupProgress<'a> {
     args: &'args GroupProgressArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupProgress<'bldr>> {
     let mut builder = GroupProgressBuilder::new(_fbb);
+    builder.add_recent_failures(args.recent_failures);
+    builder.add_recent_attempts(args.recent_attempts);
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
@@ -6951,6 +6973,21 @@ impl<'a> GroupProgress<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(GroupProgress::VT_PLACES, None)}
   }
+  /// The group's latest delivery attempts in the topic on this shard, and those of them that failed.
+  #[inline]
+  pub fn recent_attempts(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupProgress::VT_RECENT_ATTEMPTS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn recent_failures(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupProgress::VT_RECENT_FAILURES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupProgress<'_> {
@@ -6963,6 +7000,8 @@ impl ::flatbuffers::Verifiable for GroupProgress<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueProgress>>>("queues", Self::VT_QUEUES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
+     .visit_field::<u64>("recent_attempts", Self::VT_RECENT_ATTEMPTS, false)?
+     .visit_field::<u64>("recent_failures", Self::VT_RECENT_FAILURES, false)?
      .finish();
     Ok(())
   }
@@ -6972,6 +7011,8 @@ pub struct GroupProgressArgs<'a> {
     pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueProgress>>>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub recent_attempts: u64,
+    pub recent_failures: u64,
 }
 impl<'a> Default for GroupProgressArgs<'a> {
   #[inline]
@@ -6981,6 +7022,8 @@ impl<'a> Default for GroupProgressArgs<'a> {
       topic: None,
       queues: None,
       places: None,
+      recent_attempts: 0,
+      recent_failures: 0,
     }
   }
 }
@@ -7007,6 +7050,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupProgressBuilder<'a, 'b, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupProgress::VT_PLACES, places);
   }
   #[inline]
+  pub fn add_recent_attempts(&mut self, recent_attempts: u64) {
+    self.fbb_.push_slot::<u64>(GroupProgress::VT_RECENT_ATTEMPTS, recent_attempts, 0);
+  }
+  #[inline]
+  pub fn add_recent_failures(&mut self, recent_failures: u64) {
+    self.fbb_.push_slot::<u64>(GroupProgress::VT_RECENT_FAILURES, recent_failures, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupProgressBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupProgressBuilder {
@@ -7028,6 +7079,8 @@ impl ::core::fmt::Debug for GroupProgress<'_> {
       ds.field("topic", &self.topic());
       ds.field("queues", &self.queues());
       ds.field("places", &self.places());
+      ds.field("recent_attempts", &self.recent_attempts());
+      ds.field("recent_failures", &self.recent_failures());
       ds.finish()
   }
 }

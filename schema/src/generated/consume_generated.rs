@@ -6534,6 +6534,7 @@ impl<'a> GroupHeartbeat<'a> {
   pub const VT_WAIT_MS: ::flatbuffers::VOffsetT = 18;
   pub const VT_HELD: ::flatbuffers::VOffsetT = 20;
   pub const VT_LONGEST: ::flatbuffers::VOffsetT = 22;
+  pub const VT_BLOCKED_BYTES: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6545,6 +6546,7 @@ impl<'a> GroupHeartbeat<'a> {
     args: &'args GroupHeartbeatArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupHeartbeat<'bldr>> {
     let mut builder = GroupHeartbeatBuilder::new(_fbb);
+    builder.add_blocked_bytes(args.blocked_bytes);
     builder.add_known_version(args.known_version);
     if let Some(x) = args.longest { builder.add_longest(x); }
     if let Some(x) = args.held { builder.add_held(x); }
@@ -6634,6 +6636,14 @@ impl<'a> GroupHeartbeat<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<RunningMessage>(GroupHeartbeat::VT_LONGEST, None)}
   }
+  /// What it buffers of this broker's queues that have stopped, because stuck message groups fill their buffers.
+  #[inline]
+  pub fn blocked_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupHeartbeat::VT_BLOCKED_BYTES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupHeartbeat<'_> {
@@ -6652,6 +6662,7 @@ impl ::flatbuffers::Verifiable for GroupHeartbeat<'_> {
      .visit_field::<u32>("wait_ms", Self::VT_WAIT_MS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, OwnedQueue>>>("held", Self::VT_HELD, false)?
      .visit_field::<RunningMessage>("longest", Self::VT_LONGEST, false)?
+     .visit_field::<u64>("blocked_bytes", Self::VT_BLOCKED_BYTES, false)?
      .finish();
     Ok(())
   }
@@ -6667,6 +6678,7 @@ pub struct GroupHeartbeatArgs<'a> {
     pub wait_ms: u32,
     pub held: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, OwnedQueue>>>,
     pub longest: Option<&'a RunningMessage>,
+    pub blocked_bytes: u64,
 }
 impl<'a> Default for GroupHeartbeatArgs<'a> {
   #[inline]
@@ -6682,6 +6694,7 @@ impl<'a> Default for GroupHeartbeatArgs<'a> {
       wait_ms: 0,
       held: None,
       longest: None,
+      blocked_bytes: 0,
     }
   }
 }
@@ -6732,6 +6745,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupHeartbeatBuilder<'a, 'b,
     self.fbb_.push_slot_always::<&RunningMessage>(GroupHeartbeat::VT_LONGEST, longest);
   }
   #[inline]
+  pub fn add_blocked_bytes(&mut self, blocked_bytes: u64) {
+    self.fbb_.push_slot::<u64>(GroupHeartbeat::VT_BLOCKED_BYTES, blocked_bytes, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupHeartbeatBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupHeartbeatBuilder {
@@ -6760,6 +6777,7 @@ impl ::core::fmt::Debug for GroupHeartbeat<'_> {
       ds.field("wait_ms", &self.wait_ms());
       ds.field("held", &self.held());
       ds.field("longest", &self.longest());
+      ds.field("blocked_bytes", &self.blocked_bytes());
       ds.finish()
   }
 }

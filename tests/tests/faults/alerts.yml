@@ -22,6 +22,8 @@ tests:
       - {series: 'ringmq_flush_seconds_bucket{instance="a",le="1.0"}', values: '0+100x10 1000+100x20 3000+100x30'}
       - {series: 'ringmq_flush_seconds_bucket{instance="a",le="+Inf"}', values: '0+100x10 1000+100x20 3000+100x30'}
       - {series: 'ringmq_consumer_lag_seconds{instance="a",consumer_group="billing",topic="t"}', values: '0x10 660x15 0x10'}
+      - {series: 'ringmq_consumer_recent_attempts{instance="a",consumer_group="billing",topic="t"}', values: '100x10 100x10 9x10'}
+      - {series: 'ringmq_consumer_recent_failures{instance="a",consumer_group="billing",topic="t"}', values: '50x10 51x10 9x10'}
       - {series: 'ringmq_dead_letters_total{instance="a",shard="0"}', values: '5x10 6x40'}
       - {series: 'ringmq_transactions_given_up_total{instance="a",shard="0"}', values: '0x10 1x40'}
       - {series: 'ringmq_clock_ahead_seconds{instance="a",shard="0"}', values: '0x10 3600x10 0x10'}
@@ -135,6 +137,15 @@ tests:
               summary: "The oldest message of group billing has waited for 11m 0s."
               manual: docs/runbook.md#ringmqgrouplate
       - {eval_time: 15m, alertname: RingmqGroupLate}
+      - {eval_time: 5m, alertname: RingmqGroupFailing}
+      - eval_time: 6m
+        alertname: RingmqGroupFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer_group: billing}
+            exp_annotations:
+              summary: "Most delivery attempts of group billing fail."
+              manual: docs/runbook.md#ringmqgroupfailing
+      - {eval_time: 12m, alertname: RingmqGroupFailing}
       - {eval_time: 4m, alertname: RingmqDeadLetters}
       - eval_time: 8m
         alertname: RingmqDeadLetters

@@ -57,7 +57,7 @@ impl Operator {
     }
 
     /// Waits for a finding of `doctor`.
-    fn finding(&self, kind: &str, subject: &str) -> Value {
+    pub(super) fn finding(&self, kind: &str, subject: &str) -> Value {
         let mut found = None;
         eventually_ok(&format!("doctor finds {kind} of {subject}"), || {
             let all = self.findings()?;

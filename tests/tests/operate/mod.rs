@@ -7,6 +7,7 @@ pub(crate) mod dashboard_access;
 mod dashboard_changes;
 mod dashboard_messages;
 mod dashboard_sizes;
+mod failing_groups;
 mod forget;
 mod health;
 mod lag;

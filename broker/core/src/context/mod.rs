@@ -19,6 +19,7 @@ pub(crate) mod repairs;
 pub(crate) mod role;
 pub(crate) mod waiting;
 
+use crate::attempts::RecentAttempts;
 use crate::calls::line::Line;
 use crate::calls::runner::Runner;
 use crate::calls::share::Share;
@@ -33,7 +34,7 @@ use crate::format::Format;
 use crate::index::{Entry, PageCache};
 use crate::left::Departures;
 use crate::log::Log;
-use crate::peer::PeerMessage;
+use crate::peer::{PeerMessage, QueueId};
 use crate::position::LogPosition;
 use crate::queue::Waiter;
 use crate::reads::Reads;
@@ -100,6 +101,7 @@ pub(crate) struct Context<M: Memory> {
     /// user may see, and limits apply. `None`: it may see and do everything.
     pub(crate) reader: Option<Caller>,
     pub(crate) holdings: Holdings,
+    pub(crate) attempts: RecentAttempts,
     /// Who left groups last.
     pub(crate) departures: Departures,
 }
@@ -121,6 +123,13 @@ impl<M: Memory> Context<M> {
     pub(crate) fn awaits_repair(&mut self, position: u64) -> bool {
         self.reads.is_damaged(position);
         self.repairs.awaits(position, self.now)
+    }
+
+    /// Where a new owner of the queue would continue for the group.
+    pub(crate) fn resume_offset(&self, group: u32, id: QueueId) -> u64 {
+        let committed = self.state.offsets.get(group, id).committed;
+        let start = committed.or_else(|| self.state.beginnings.end(group, id));
+        start.max(self.state.queues.get(id).map(|queue| queue.min)).unwrap_or(0)
     }
 
     pub(crate) fn take_woken(&mut self) -> Vec<Waiter> {

@@ -372,6 +372,17 @@ pub(super) fn write_answer<M: Memory>(
         cx.figures.out_of_range += u64::from(found.status() == out_of_range);
         if parked.group != 0 && found.records() > 0 {
             let id = QueueId { topic: found.topic(), queue: found.queue() };
+            if !parked.filters.is_empty() {
+                let from = cx
+                    .state
+                    .offsets
+                    .get(parked.group, id)
+                    .fetched
+                    .unwrap_or(0)
+                    .max(cx.resume_offset(parked.group, id));
+                let examined = found.next_offset().saturating_sub(from);
+                cx.attempts.of(parked.group, id.topic).filtered(examined, found.records().into());
+            }
             cx.state.offsets.sent(parked.group, id, parked.member, found.next_offset());
         }
     }

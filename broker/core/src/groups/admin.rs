@@ -353,6 +353,7 @@ pub(crate) fn describe_group<M: Memory>(
                     running_topic: running_topic.map(|t| fbb.create_string(&t.settings.name)),
                     running_queue: running.queue(),
                     running_offset: running.offset(),
+                    blocked_bytes: state.blocked_bytes,
                 };
                 GroupMember::create(fbb, &args)
             })

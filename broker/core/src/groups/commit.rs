@@ -67,6 +67,9 @@ pub(crate) fn commit_offsets<M: Memory>(
         };
         let (offset, attempts) = (entry.offset(), entry.attempts());
         let commit = Committed { group, queue, offset, attempts };
+        if status == Status::Ok {
+            count_attempts(cx, commit);
+        }
         if status == Status::Ok && cx.state.offsets.commit(commit, now.wall_ms) {
             cx.state.beginnings.committed(group, queue);
             moved.push(commit);
@@ -83,6 +86,17 @@ pub(crate) fn commit_offsets<M: Memory>(
     cx.skip_committed(group, &moved, out);
     answer_commit(cx, &moved, &results, false, asker, out);
     Ok(())
+}
+
+/// Counts the attempts that a commit ends, before it is applied. An orderly consumer commits its failures.
+fn count_attempts<M: Memory>(cx: &mut Context<M>, commit: Committed) {
+    let Committed { group, queue, offset, attempts } = commit;
+    let from = cx.resume_offset(group, queue);
+    let Some(passed) = offset.checked_sub(from) else { return };
+    let counted = if passed == 0 { cx.state.offsets.get(group, queue).attempts } else { 0 };
+    let window = cx.attempts.of(group, queue.topic);
+    window.committed(passed, cx.now.mono_us);
+    window.failed(attempts.saturating_sub(counted).into(), cx.now.mono_us);
 }
 
 fn commit_status<M: Memory>(

@@ -612,6 +612,7 @@ fn read_heartbeat<M: Memory>(
         client: client.to_owned(),
         model: request.model().0,
         longest: request.longest().copied(),
+        blocked_bytes: request.blocked_bytes(),
         subscriptions: listed,
         session_timeout_us: timeout.clamp(SESSION_TIMEOUT_MS_MIN, longest) * 1000,
         known_version: request.known_version(),

@@ -8,6 +8,7 @@
 //! With a filter, the shard counts lag and sends the number (`lookup/count.rs`): by tag from the
 //! indexes, by expression from the records, in steps with pauses between them.
 
+use crate::attempts::AttemptCounts;
 use crate::context::Context;
 use crate::groups::standing::{AFTER_QUEUES, Spot, Standings, recorded_from};
 use crate::peer::{PeerMessage, QueueId, member_id};
@@ -27,7 +28,8 @@ const ROUND_US: u64 = 1_000_000;
 const OFFSETS_A_STEP: usize = 1000;
 /// This many messages whose time is over cost as much as one offset.
 const BACK_PER_OFFSET: usize = 16;
-/// This many groups and topics with the most messages are reported, and as many with the oldest.
+/// This many groups and topics with the most messages are reported, as many with the oldest, and as
+/// many with failed attempts.
 const REPORTED_MAX: usize = 200;
 /// Other shards hear again what groups consume after this many rounds: one may have started later.
 const ROUNDS_TO_REPEAT: u64 = 10;
@@ -50,6 +52,8 @@ pub struct GroupLag {
     /// When the oldest of them was stored, ms since epoch; if that is not in memory, an earlier
     /// time. 0: there is none.
     pub oldest_ms: i64,
+    /// Its latest delivery attempts.
+    pub attempts: AttemptCounts,
 }
 
 /// Result of a round for one group and topic.
@@ -140,7 +144,7 @@ impl Lags {
         for spot in spots {
             let pair = (spot.0, spot.1.topic);
             if spot.1.queue != AFTER_QUEUES {
-                seen += self.count(cx, spot) / BACK_PER_OFFSET;
+                seen += self.count(cx, spot, out) / BACK_PER_OFFSET;
             } else if self.is_news(cx, pair) {
                 news.push(pair);
             }
@@ -159,13 +163,18 @@ impl Lags {
     }
 
     /// Adds a group in a queue to the round. Returns how many of its messages have come back.
-    fn count<M: Memory>(&mut self, cx: &Context<M>, spot: Spot) -> usize {
+    fn count<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        spot: Spot,
+        out: &mut Outbox<M::Block>,
+    ) -> usize {
         let (group, queue) = spot;
         let standing = self.standings.of(cx, spot);
         let Some(found) = standing.filter(|_| cx.state.registry.group(group).is_some()) else {
             return 0;
         };
-        self.standings.remember(cx, spot, found);
+        let oldest_ms = self.standings.remember(cx, spot, found, out);
         if cx.state.registry.is_drained() {
             self.read.insert(queue);
         }
@@ -175,7 +184,7 @@ impl Lags {
                 (((flights.len() - back) as u64).min(found.messages), back)
             });
         let of = self.round.entry((group, queue.topic)).or_default();
-        of.add(found.messages, in_flight, found.oldest_ms);
+        of.add(found.messages, in_flight, oldest_ms);
         back
     }
 
@@ -236,11 +245,15 @@ impl Lags {
         self.not_consumed = not_consumed;
         let is_drained = cx.state.registry.is_drained();
         self.left = is_drained.then(|| not_consumed + messages_outside(cx, &read));
+        let registry = &cx.state.registry;
+        cx.attempts
+            .retain(|group, topic| registry.group(group).and(registry.topic(topic)).is_some());
         let named = round.into_iter().filter_map(|((group, topic), found)| {
+            let attempts = cx.attempts.latest(group, topic, cx.now.mono_us);
             let group = cx.state.registry.group(group)?.name.as_str().into();
             let topic = cx.state.registry.topic(topic)?.settings.name.as_str().into();
             let Found { messages, in_flight, oldest_ms } = found;
-            Some(GroupLag { group, topic, messages, in_flight, oldest_ms })
+            Some(GroupLag { group, topic, messages, in_flight, oldest_ms, attempts })
         });
         let mut reported: Vec<GroupLag> = named.collect();
         if reported.len() > REPORTED_MAX {
@@ -248,7 +261,10 @@ impl Lags {
             // A dead consumer of a quiet topic has few messages, but old ones.
             reported[REPORTED_MAX..].sort_by_key(|lag| (lag.messages == 0, lag.oldest_ms));
             let others = reported[REPORTED_MAX..].partition_point(|lag| lag.messages > 0);
-            reported.truncate(REPORTED_MAX + others.min(REPORTED_MAX));
+            let rest = reported.split_off(REPORTED_MAX + others.min(REPORTED_MAX));
+            // A failing group has no lag.
+            reported
+                .extend(rest.into_iter().filter(|lag| lag.attempts.failed > 0).take(REPORTED_MAX));
         }
         self.reported = reported.into();
     }

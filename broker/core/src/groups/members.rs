@@ -49,6 +49,7 @@ pub(crate) struct Heartbeat {
     pub(super) client: String,
     pub(crate) model: u8,
     pub(super) longest: Option<RunningMessage>,
+    pub(super) blocked_bytes: u64,
     /// Sorted by topic.
     pub(super) subscriptions: Vec<Subscription>,
     pub(super) session_timeout_us: u64,
@@ -74,6 +75,7 @@ pub(crate) struct MemberState {
     pub(crate) subscriptions: Vec<Subscription>,
     /// The message that its listeners have worked on for longest, as its last heartbeat said.
     pub(super) longest: Option<RunningMessage>,
+    pub(super) blocked_bytes: u64,
     pub(super) session_timeout_us: u64,
     pub(super) last_seen_us: u64,
     /// Connection of its last heartbeat, and when that closed.
@@ -213,6 +215,7 @@ impl GroupState {
                 model: 0,
                 subscriptions: Vec::new(),
                 longest: None,
+                blocked_bytes: 0,
                 session_timeout_us: 0,
                 last_seen_us: now_us,
                 connection: heartbeat.connection,
@@ -236,6 +239,7 @@ impl GroupState {
         state.client.clone_from(&heartbeat.client);
         state.model = heartbeat.model;
         state.longest = heartbeat.longest;
+        state.blocked_bytes = heartbeat.blocked_bytes;
         state.session_timeout_us = heartbeat.session_timeout_us;
         state.last_seen_us = now_us;
         (state.connection, state.closed_us) = (heartbeat.connection, None);

@@ -3,6 +3,7 @@
 //!
 //! Invariant: an answer examines a bounded number of queues, whatever the number of groups.
 
+use crate::attempts::AttemptCounts;
 use crate::context::Context;
 use crate::groups::admin::find_group;
 use crate::groups::lag::Lags;
@@ -29,6 +30,7 @@ struct Part {
     topic: u32,
     names: (String, String),
     queues: Vec<QueueProgress>,
+    attempts: AttemptCounts,
 }
 
 pub(crate) fn list_progress<M: Memory>(
@@ -81,7 +83,14 @@ pub(crate) fn list_progress<M: Memory>(
                     continue;
                 }
                 let names = (name.to_owned(), topic.settings.name.clone());
-                parts.push(Part { group, topic: queue.topic, names, queues: vec![found] });
+                let attempts = cx.attempts.latest(group, queue.topic, cx.now.mono_us);
+                parts.push(Part {
+                    group,
+                    topic: queue.topic,
+                    names,
+                    attempts,
+                    queues: vec![found],
+                });
             }
         }
     }
@@ -98,6 +107,8 @@ pub(crate) fn list_progress<M: Memory>(
                 topic: Some(fbb.create_string(&part.names.1)),
                 queues: Some(fbb.create_vector(&part.queues)),
                 places: names.write(fbb),
+                recent_attempts: part.attempts.all,
+                recent_failures: part.attempts.failed,
             };
             groups.push(GroupProgress::create(fbb, &args));
         }

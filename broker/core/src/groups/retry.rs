@@ -98,6 +98,7 @@ pub(crate) fn retry_later<M: Memory>(
     cx.answer_at(end, true, asker, |fbb| {
         RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered, deliver_ms })
     });
+    cx.attempts.of(request.group(), from.topic).sent_back(cx.now.mono_us);
     if dead_lettered {
         cx.figures.dead_letters += 1;
     } else {

@@ -4,15 +4,20 @@
 //! shard. All queues of the topic then count, also those that the group has never read.
 //!
 //! Invariants:
-//! - no disk read is needed;
-//! - an age is never too low. It is exact while the message's entry is in memory, and stays exact
-//!   until the group moves on. Otherwise the time of an earlier message is taken.
+//! - no request waits for a disk read;
+//! - an age is never too low. It is exact while the message's entry is in memory. Otherwise the time of
+//!   an earlier message is taken, until a round has read the entry from the index.
 
 use crate::context::Context;
+use crate::context::pages::prepare_pages;
 use crate::peer::QueueId;
+use crate::queue::locate::{Located, PageName, locate};
 use crate::queue::{Place, Queue};
-use crate::seam::Memory;
+use crate::seam::{Memory, Outbox};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A lower estimate of an age is not worth a read of the index.
+const LOOKUP_AGE_MS: i64 = 10_000;
 
 /// A group in a queue.
 pub(super) type Spot = (u32, QueueId);
@@ -38,8 +43,16 @@ pub(super) struct Standing {
 pub(super) struct Standings {
     /// Groups with the topics that they consume.
     consumed: BTreeSet<(u32, u32)>,
-    /// An offset, and a time before which no message from there on was stored.
-    times: BTreeMap<Spot, (u64, i64)>,
+    times: BTreeMap<Spot, StoreTime>,
+}
+
+/// A time before which no message from `offset` on was stored.
+#[derive(Debug, Default)]
+struct StoreTime {
+    offset: u64,
+    ms: i64,
+    /// It is the time of the message at `offset`.
+    is_exact: bool,
 }
 
 impl Standings {
@@ -89,8 +102,7 @@ impl Standings {
             (flights.done().max(queue.min), ahead + in_flight as u64, taken as u64)
         } else {
             let progress = cx.state.offsets.get(group, id);
-            let start = progress.committed.or_else(|| cx.state.beginnings.end(group, id));
-            let from = start.unwrap_or(0).max(queue.min);
+            let from = cx.resume_offset(group, id);
             let sent = progress.fetched.unwrap_or(from).clamp(from, queue.visible.max(from));
             (from, queue.visible.saturating_sub(from), sent - from)
         };
@@ -98,18 +110,50 @@ impl Standings {
         Some(Standing { committed, messages, taken, oldest_ms })
     }
 
-    /// Keeps the time of a group's next message for when its entry has left the memory.
-    pub(super) fn remember<M: Memory>(&mut self, cx: &Context<M>, spot: Spot, found: Standing) {
-        if found.oldest_ms > 0 {
-            self.times.insert(spot, (found.committed, found.oldest_ms));
-        } else if let Some(queue) = cx.state.queues.get(spot.1) {
-            self.times.insert(spot, (queue.next, cx.now.wall_ms));
+    /// Keeps the time of a group's next message for when its entry has left the memory, and looks it up
+    /// if only an old lower bound is known. Returns the time, as in [`Standing::oldest_ms`].
+    pub(super) fn remember<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        spot: Spot,
+        found: Standing,
+        out: &mut Outbox<M::Block>,
+    ) -> i64 {
+        let Some(slot) = cx.state.queues.slot(spot.1) else { return found.oldest_ms };
+        if found.oldest_ms <= 0 {
+            let offset = cx.state.queues.at(slot).next;
+            self.times.insert(spot, StoreTime { offset, ms: cx.now.wall_ms, is_exact: false });
+            return 0;
         }
+        let offset = found.committed;
+        let time = self.times.entry(spot).or_default();
+        *time = StoreTime {
+            offset,
+            ms: found.oldest_ms,
+            is_exact: time.is_exact && time.offset == offset,
+        };
+        if !time.is_exact && cx.now.wall_ms - time.ms > LOOKUP_AGE_MS {
+            match locate(
+                &cx.state.queues,
+                &cx.log,
+                &mut cx.index_pages,
+                &mut cx.scratch,
+                (slot, offset),
+                1,
+            ) {
+                Located::At(_, entries) => {
+                    *time = StoreTime { offset, ms: entries[0].latest_ms, is_exact: true }
+                }
+                Located::Need(pages) => prepare_pages(cx, PageName { count: 1, ..pages }, out),
+                Located::Lost(_) | Located::Unreadable | Located::Nowhere => {}
+            }
+        }
+        time.ms
     }
 
     /// No later than when the first readable message from this offset on was stored.
     fn stored_ms<M: Memory>(&self, cx: &Context<M>, spot: Spot, queue: &Queue, from: u64) -> i64 {
-        let known = self.times.get(&spot).filter(|(offset, _)| *offset <= from).map(|(_, ms)| *ms);
+        let known = self.times.get(&spot).filter(|time| time.offset <= from).map(|time| time.ms);
         let place = match queue.find(from) {
             Some(Place::Lost(next)) if known.is_none() => queue.find(next),
             place => place,

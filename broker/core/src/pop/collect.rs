@@ -323,7 +323,12 @@ impl<B: Block> Poppers<B> {
         let until_ms = taking.now_ms.saturating_add(taking.parked.invisible_ms);
         let (nonce, attempt) = (taking.nonce, flight.attempt.saturating_add(1));
         let flight = Flight { until_ms, nonce, attempt, lane: flight.lane };
-        cx.figures.popped_again += u64::from(attempt > 1);
+        if attempt > 1 {
+            cx.figures.popped_again += 1;
+            cx.attempts
+                .of(taking.parked.group, taking.wanted(at).id.topic)
+                .failed(1, cx.now.mono_us);
+        }
         note_pop(cx, at, Op::Out { offset, flight }, taking);
         self.note_available(until_ms);
         if flight.lane != 0 {

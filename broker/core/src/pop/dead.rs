@@ -50,6 +50,7 @@ pub(super) fn bury<M: Memory>(
             let to = cx.state.queues.slot_or_new(to);
             cx.append_messages(to, &letter, 1, true, out);
             cx.figures.dead_letters += 1;
+            cx.attempts.of(group, from.topic).failed(1, cx.now.mono_us);
             Op::Done { offset }
         }
         Err(pause_ms) => {

@@ -155,6 +155,7 @@ pub(crate) fn ack<M: Memory>(
     check_receipts(cx, group, receipts.len())?;
     let mut ops = OpWriter::new(group, cx.state.pops.now_ms(now));
     let mut statuses = Vec::with_capacity(receipts.len());
+    let acked_before = cx.figures.popped_acked;
     for receipt in receipts {
         let id = QueueId { topic: receipt.topic(), queue: receipt.queue() };
         let status = match in_flight(cx, group, id, receipt) {
@@ -169,6 +170,11 @@ pub(crate) fn ack<M: Memory>(
             }
         };
         statuses.push(status.code());
+    }
+    // The receipts of a request are nearly always of one topic.
+    if let Some(first) = statuses.iter().position(|status| *status == Status::Ok.code()) {
+        let acked = cx.figures.popped_acked - acked_before;
+        cx.attempts.of(group, receipts.get(first).topic()).succeeded(acked, now.mono_us);
     }
     answer_receipts(cx, ops, asker, out, |fbb| {
         let statuses = Some(fbb.create_vector(&statuses));

@@ -330,6 +330,7 @@ impl<M: Memory> Shard<M> {
                 role: Role::ALONE,
                 reader: None,
                 holdings: Default::default(),
+                attempts: Default::default(),
                 departures: Departures::default(),
                 config,
             },

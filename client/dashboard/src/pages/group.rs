@@ -31,7 +31,7 @@ struct Page {
     message: Option<String>,
     /// The text of a link, and where it leads.
     step: Option<(&'static str, String)>,
-    is_late: bool,
+    needs_attention: bool,
     figures: Figures,
     strip: Strip,
     has_queues: bool,
@@ -72,9 +72,10 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
     };
     let described = described.ok();
     let limit = context.app.config.late_after;
+    let needs_attention = group.is_late() || group.is_failing();
     // The snapshot has the causes of only a few groups.
     let cause = match group.cause.clone() {
-        None if group.is_late() => {
+        None if needs_attention => {
             Some(cause::of(&admin, &group, &context.cluster.away(), limit).await)
         }
         cause => cause,
@@ -97,7 +98,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
             .and_then(|cause| cause.message.as_ref())
             .map(|(queue, offset)| context.place(queue, *offset)),
         step: context.step(cause),
-        is_late: group.is_late(),
+        needs_attention,
         figures: Figures::of(&group),
         strip: Strip::large(&group.delays(), limit),
         has_queues: !group.queues.is_empty(),
@@ -285,7 +286,9 @@ fn consumers(
         let mut names: Vec<&String> = group.consumers.iter().collect();
         table.pager = Pager::cut_by(context, "consumers", ROWS, &mut names);
         for name in names {
-            let [address, client] = about(clients.iter().find(|client| client.name == *name));
+            let [address, client] = about(
+                clients.iter().find(|client| client.id.as_ref().unwrap_or(&client.name) == name),
+            );
             let mut row = vec![Cell::from(&**name), address, client];
             row.extend(std::iter::repeat_with(none).take(5));
             table.push(&**name, row);

@@ -34,7 +34,7 @@ fn late() -> GroupRow {
 }
 
 fn known(group: &GroupRow) -> Known<'_> {
-    let member = |name: &str| Member { name: name.to_owned(), queues: 2, running: None };
+    let member = |name: &str| Member { name: name.to_owned(), queues: 2, ..Member::default() };
     Known {
         group,
         limit: LIMIT,
@@ -91,7 +91,7 @@ fn one_message_holds_up_its_queue() {
     let cause = find(&known);
     assert_eq!(cause.title, "Queue broker-a/0 of orders is stuck on one message");
     assert!(cause.detail.starts_with("Consumer b@2 received it at"), "{}", cause.detail);
-    assert!(cause.detail.ends_with("10 messages wait behind it."), "{}", cause.detail);
+    assert!(cause.detail.ends_with("past 10 later messages."), "{}", cause.detail);
     assert_eq!(cause.message.map(|(queue, offset)| (queue.id, offset)), Some((0, 5)));
 }
 

@@ -3,6 +3,7 @@
 use super::rate::Rate;
 use crate::cause::Cause;
 use crate::late::Lateness;
+use crate::thresholds::GROUP_FAILURES;
 use ringmq::{ConnectedClient, Queue, QueueProgress};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -67,12 +68,16 @@ pub struct GroupRow {
     pub arrived: f64,
     /// See `arrived`.
     pub finished: f64,
-    /// Names of the clients that consume.
+    /// The clients that consume, by ID. Those of old releases have only a name.
     pub consumers: BTreeSet<String>,
     /// Failed messages that wait for another attempt.
     pub retrying: u64,
     /// Failed attempts a second.
     pub failed: f64,
+    /// Its latest delivery attempts, as brokers from 0.4.0 on count them.
+    pub recent_attempts: u64,
+    /// Those of them that failed.
+    pub recent_failures: u64,
     /// The retry topic's queue with the newest failed message, and the offset after it.
     pub last_failed: Option<(Queue, u64)>,
     /// Messages that used up their attempts.
@@ -119,6 +124,11 @@ impl GroupRow {
     /// Whether it is lagging.
     pub fn is_late(&self) -> bool {
         self.state == State::Late
+    }
+
+    /// Whether most of its attempts fail. It need not be lagging: failed messages wait in its retry topic.
+    pub fn is_failing(&self) -> bool {
+        self.recent_failures >= GROUP_FAILURES && self.recent_failures * 2 > self.recent_attempts
     }
 
     /// Age of the oldest waiting message of each queue.
@@ -175,6 +185,8 @@ impl GroupRows {
                 ..GroupRow::default()
             });
             row.last_commit = row.last_commit.max(told.committed_at);
+            row.recent_attempts += told.recent_attempts;
+            row.recent_failures += told.recent_failures;
             let rates =
                 self.queues.entry((Arc::clone(&told.group), told.queue.clone())).or_default();
             let arrived = rates.arrived.note(told.max_offset, now);
@@ -274,7 +286,7 @@ pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
     }
     for row in rows {
         for (client, topic, filter) in by_group.remove(&*row.name).unwrap_or_default() {
-            row.consumers.insert(client.name.clone());
+            row.consumers.insert(client.id.as_ref().unwrap_or(&client.name).clone());
             if topic.strip_prefix("%RETRY%") != Some(&*row.name) {
                 let filter = (filter != "*").then(|| filter.to_owned());
                 row.topics.insert(topic.to_owned(), filter);

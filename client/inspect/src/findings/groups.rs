@@ -1,4 +1,4 @@
-//! Findings on consumer groups: lag, messages that expire unread, and dead letters.
+//! Findings on consumer groups: lag, failures, messages that expire unread, and dead letters.
 
 use super::Urgency::{Critical, Note, Warning};
 use super::{Finding, Kind, age, count};
@@ -22,6 +22,14 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
                  oldest is {oldest} old"
             );
             found.push(Finding::new(Kind::UnreadExpire, urgency, &group.name, text, advice()));
+        }
+        if group.is_failing() {
+            let text = format!(
+                "this group is failing: {} of its last {} failed",
+                group.recent_failures,
+                count(group.recent_attempts, "attempt")
+            );
+            found.push(Finding::new(Kind::GroupFailing, Warning, &group.name, text, advice()));
         }
         if group.oldest > GROUP_LAG {
             let (messages, waits) = (count(group.waiting, "message"), age(group.oldest));

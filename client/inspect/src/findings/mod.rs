@@ -86,6 +86,8 @@ pub enum Kind {
     BusyShard,
     /// A group is lagging.
     GroupLag,
+    /// Most delivery attempts of a group fail.
+    GroupFailing,
     /// Messages expire before a group has read them.
     UnreadExpire,
     /// A group has dead letters.
@@ -117,6 +119,7 @@ impl Kind {
             Kind::ClockJump => "RingmqClock",
             Kind::Certificate => "RingmqCertificateExpires",
             Kind::GroupLag => "RingmqGroupLate",
+            Kind::GroupFailing => "RingmqGroupFailing",
             Kind::DeadLetters => "RingmqDeadLetters",
             Kind::FunctionFaults => "RingmqFunctionFaults",
             Kind::FunctionMissing => "RingmqFunctionMissing",

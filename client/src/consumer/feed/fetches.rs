@@ -70,7 +70,7 @@ impl Feed {
             if !held.may_fetch() {
                 continue;
             }
-            if self.orderly && !held.has_space(&self.limits) {
+            if self.orderly && (held.exceeds_budget || !held.has_space(&self.limits)) {
                 held.waiting.check_progress(now);
             }
             let has_space = held.has_space(&self.limits);
@@ -98,6 +98,17 @@ impl Feed {
             });
         }
         if asks.is_empty() { Err(later) } else { Ok(Plan { token, asks, max_records, checked }) }
+    }
+
+    /// The bytes of a broker's queues that fetch nothing, because stuck message groups fill the buffer.
+    pub(in crate::consumer) fn blocked_bytes(&self, broker: &str) -> u64 {
+        let state = self.lock();
+        let blocked = state.held.values().filter(|held| {
+            &*held.holding.place.broker == broker
+                && held.waiting.stuck_count() > 0
+                && (held.exceeds_budget || held.bytes > self.limits.queue_bytes / 2)
+        });
+        blocked.map(|held| held.bytes as u64).sum()
     }
 
     /// Handles a failed fetch. Its queues may be fetched again, and then the broker checks the

@@ -229,6 +229,7 @@ impl Words {
                 wait_ms: beat.wait_ms,
                 held,
                 longest: None,
+                blocked_bytes: 0,
             };
             consume::GroupHeartbeat::create(fbb, &args)
         });

@@ -69,6 +69,7 @@ impl World {
             client: String::new(),
             model: 0,
             longest: None,
+            blocked_bytes: 0,
             subscriptions: vec![Subscription { topic, kind: 0, expression: "*".to_owned() }],
             session_timeout_us: 10_000_000,
             known_version,

@@ -1,0 +1,167 @@
+//! How the latest delivery attempts of each consumer group ended. A group that fails every message has
+//! no lag, so this is what shows it.
+//!
+//! Invariants:
+//! - the counts are estimates for monitoring: they are not in the log, and no delivery depends on them;
+//! - a window ends only when it is old and full enough, so a backoff does not clear it;
+//! - counting costs a lookup for each request or failure, and nothing for each consumed message.
+
+use std::collections::BTreeMap;
+
+/// A window lasts at least this long, and has at least [`WINDOW_ATTEMPTS_MIN`].
+const WINDOW_US: u64 = 20_000_000;
+const WINDOW_ATTEMPTS_MIN: u64 = 10;
+/// Counts are dropped after this long without an attempt.
+const IDLE_US: u64 = 600_000_000;
+/// A filter's selectivity is measured over about this many messages.
+const FILTER_SAMPLE: u64 = 100_000;
+
+/// Delivery attempts that have ended.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct AttemptCounts {
+    /// With any result.
+    pub all: u64,
+    /// Those that failed, or whose invisible time ended.
+    pub failed: u64,
+}
+
+impl std::ops::AddAssign for AttemptCounts {
+    fn add_assign(&mut self, other: AttemptCounts) {
+        self.all += other.all;
+        self.failed += other.failed;
+    }
+}
+
+/// The attempts of one group in one topic.
+#[derive(Debug, Default)]
+pub(crate) struct AttemptWindow {
+    previous: AttemptCounts,
+    current: AttemptCounts,
+    begun_us: u64,
+    last_us: u64,
+    /// Failed messages that a commit has yet to pass. They are no successes then.
+    uncommitted_failures: u64,
+    /// Messages that the group's filter has examined, and selected. A commit passes the others too.
+    examined: u64,
+    selected: u64,
+}
+
+impl AttemptWindow {
+    pub(crate) fn succeeded(&mut self, count: u64, now_us: u64) {
+        self.add(AttemptCounts { all: count, failed: 0 }, now_us);
+    }
+
+    /// Attempts failed whose messages stay in their queue.
+    pub(crate) fn failed(&mut self, count: u64, now_us: u64) {
+        self.add(AttemptCounts { all: count, failed: count }, now_us);
+    }
+
+    /// A failed message went to the retry or dead-letter topic.
+    pub(crate) fn sent_back(&mut self, now_us: u64) {
+        self.failed(1, now_us);
+        self.uncommitted_failures += 1;
+    }
+
+    pub(crate) fn filtered(&mut self, examined: u64, selected: u64) {
+        let divisor = 1 + self.examined / FILTER_SAMPLE;
+        self.examined = self.examined / divisor + examined.max(selected);
+        self.selected = self.selected / divisor + selected;
+    }
+
+    /// A commit passed this many offsets.
+    pub(crate) fn committed(&mut self, offsets: u64, now_us: u64) {
+        let scaled = offsets.saturating_mul(self.selected).saturating_add(self.examined / 2);
+        let delivered = scaled.checked_div(self.examined).unwrap_or(offsets);
+        let failures = delivered.min(self.uncommitted_failures);
+        self.uncommitted_failures -= failures;
+        self.succeeded(delivered - failures, now_us);
+    }
+
+    fn add(&mut self, counts: AttemptCounts, now_us: u64) {
+        if counts.all == 0 {
+            return;
+        }
+        if self.current.all == 0 || self.is_complete(now_us) || self.is_idle(now_us) {
+            self.previous = self.latest(now_us);
+            self.current = AttemptCounts::default();
+            self.begun_us = now_us;
+        }
+        self.current += counts;
+        self.last_us = now_us;
+    }
+
+    fn is_complete(&self, now_us: u64) -> bool {
+        self.current.all >= WINDOW_ATTEMPTS_MIN && now_us >= self.begun_us + WINDOW_US
+    }
+
+    fn is_idle(&self, now_us: u64) -> bool {
+        now_us >= self.last_us + IDLE_US
+    }
+
+    fn latest(&self, now_us: u64) -> AttemptCounts {
+        let mut counts = self.current;
+        if !self.is_complete(now_us) {
+            counts += self.previous;
+        }
+        if self.is_idle(now_us) { AttemptCounts::default() } else { counts }
+    }
+}
+
+/// The windows of a shard, by group and topic.
+#[derive(Debug, Default)]
+pub(crate) struct RecentAttempts(BTreeMap<(u32, u32), AttemptWindow>);
+
+impl RecentAttempts {
+    pub(crate) fn of(&mut self, group: u32, topic: u32) -> &mut AttemptWindow {
+        self.0.entry((group, topic)).or_default()
+    }
+
+    pub(crate) fn latest(&self, group: u32, topic: u32, now_us: u64) -> AttemptCounts {
+        self.0.get(&(group, topic)).map(|window| window.latest(now_us)).unwrap_or_default()
+    }
+
+    /// Keeps the windows of the groups and topics that exist.
+    pub(crate) fn retain(&mut self, exists: impl Fn(u32, u32) -> bool) {
+        self.0.retain(|(group, topic), _| exists(*group, *topic));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+
+    #[test]
+    fn a_busy_group_that_begins_to_fail_shows_within_two_windows() {
+        for turn in 30..50 {
+            let mut window = AttemptWindow::default();
+            (0..turn).for_each(|second| window.committed(100_000, second * SECOND));
+            for second in turn..turn + 40 {
+                window.sent_back(second * SECOND);
+                window.committed(1, second * SECOND);
+            }
+            let counts = window.latest((turn + 40) * SECOND);
+            assert!(counts.failed == counts.all && counts.all >= WINDOW_ATTEMPTS_MIN, "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn failures_outlast_a_backoff_and_end_with_successes_or_idleness() {
+        let mut window = AttemptWindow::default();
+        window.failed(100, 0);
+        assert_eq!(window.latest(IDLE_US - 1).failed, 100);
+        assert_eq!(window.latest(IDLE_US).all, 0);
+        window.succeeded(10, 60 * SECOND);
+        assert_eq!(window.latest(60 * SECOND + WINDOW_US), AttemptCounts { all: 10, failed: 0 });
+    }
+
+    #[test]
+    fn messages_that_a_filter_skips_are_no_successes() {
+        let mut window = AttemptWindow::default();
+        (0..3).for_each(|_| window.filtered(FILTER_SAMPLE, FILTER_SAMPLE / 50));
+        (0..15).for_each(|_| window.sent_back(0));
+        window.committed(1000, 0);
+        assert_eq!(window.latest(0), AttemptCounts { all: 20, failed: 15 });
+    }
+}
