@@ -64,7 +64,11 @@ pub(super) fn bytes_of_answer<M: Memory>(
     let pairs = answer.records.into_iter().zip(answer.pieces);
     let found = pairs.filter_map(|(record, piece)| match piece {
         Piece::There(slice) => Some((record, slice)),
-        Piece::Later(position, bytes) => Some((record, cx.log.tail.slice(position, bytes)?)),
+        Piece::Later(position, bytes) => {
+            // promise: prefix
+            assert!(position < cx.log.ends().watermark().0, "no pop above the watermark");
+            Some((record, cx.log.tail.slice(position, bytes)?))
+        }
     });
     found.unzip()
 }

@@ -320,6 +320,7 @@ impl<B: Block> Poppers<B> {
         if taking.room() == 0 || !taking.fits(&piece) {
             return false;
         }
+        assert!(flight.until_ms <= taking.now_ms, "an invisible message is not handed out");
         let until_ms = taking.now_ms.saturating_add(taking.parked.invisible_ms);
         let (nonce, attempt) = (taking.nonce, flight.attempt.saturating_add(1));
         let flight = Flight { until_ms, nonce, attempt, lane: flight.lane };

@@ -120,6 +120,8 @@ fn append_due<M: Memory>(
     record: &[u8],
     out: &mut Outbox<M::Block>,
 ) -> Option<u64> {
+    assert!(key.due_ms <= cx.delays.day_ms, "no timer is delivered early");
+    assert!(!cx.state.marks.is_recalled(key), "no recalled timer is delivered");
     let now = cx.now;
     let (header, _) = RecordHeader::ref_from_prefix(record)
         .ok()

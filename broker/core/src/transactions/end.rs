@@ -197,6 +197,7 @@ pub(super) fn commit<M: Memory>(
     if cx.state.registry.topic(half.queue.topic).is_none() {
         return cx.refuse(asker, &unknown_topic(half.queue.topic), out);
     }
+    assert!(cx.state.transactions.ended(first).is_none(), "a transaction has one outcome");
     let slot = cx.state.queues.slot_or_new(half.queue);
     let queue = cx.state.queues.at_mut(slot);
     let offset = queue.next;
@@ -227,6 +228,7 @@ fn roll_back<M: Memory>(
     half: &Half,
     out: &mut Outbox<M::Block>,
 ) -> u64 {
+    assert!(cx.state.transactions.ended(first).is_none(), "a transaction has one outcome");
     let payload = records::write_transaction_end(first, false);
     let end = cx.log.append_state(Kind::TransactionEnd, &payload, true, cx.now, out);
     settle(cx, half, end);
