@@ -16,6 +16,8 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`Format`]).
 
+pub mod salvage;
+
 use crate::config::BrokerConfig;
 use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
 use crate::disk::file_check::{is_gone, leads_to};
@@ -167,9 +169,10 @@ impl DataDir {
         self.path.join(shard_folders::name(shard))
     }
 
-    /// From here on, a shard without files keeps the broker from starting.
+    /// From here on, a shard without files keeps the broker from starting, and the others can be salvaged.
     pub(crate) fn note_complete(&self) -> anyhow::Result<()> {
-        shard_folders::note_complete(&self.path, self.shards())
+        shard_folders::note_complete(&self.path, self.shards())?;
+        self.copy_identity()
     }
 
     /// Returns the system's number of each shard's disk.

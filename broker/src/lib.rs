@@ -38,6 +38,7 @@ mod visitor;
 
 pub use broker::{Broker, BrokerHandle};
 pub use config::BrokerConfig;
+pub use data_dir::salvage::Salvage;
 #[doc(hidden)]
 pub use executor::alone;
 pub use preflight::{RuntimeHere, runtime_here};

@@ -14,7 +14,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// This file says that every shard has had a log, so a folder without files has lost it.
-const COMPLETE: &str = "complete";
+pub(crate) const COMPLETE: &str = "complete";
+/// In a folder on a further disk: a copy of `ringmq.toml`, for the loss of the data directory.
+pub(crate) const IDENTITY_COPY: &str = "identity.toml";
 
 /// Creates that file if it is true, and nothing less could be found after a power loss.
 pub(crate) fn note_complete(home: &Path, shards: u16) -> anyhow::Result<()> {
@@ -70,8 +72,8 @@ impl<'a> Places<'a> {
         };
         bail!(
             "{} is a shard, but the data directory {} is new. If its disk is not mounted, mount it. \
-             Otherwise the shard is another broker's, or what is left of this one: choose other \
-             extra_data_dirs, or remove it",
+             If it is lost, `ringmq log salvage` keeps the shards of the other disks. If the shard is \
+             another broker's, choose other extra_data_dirs",
             found.display(),
             self.home.display()
         )
@@ -88,10 +90,10 @@ impl<'a> Places<'a> {
             if !has_files(&entry) && complete.exists() {
                 bail!(
                     "shard {shard} has lost its log: {} is missing or empty. Mount its disk, or restore a \
-                     backup. In a replica set, empty all directories of this broker. Otherwise, to start \
-                     without these messages, remove {}",
+                     backup. In a replica set, empty all directories of this broker. Otherwise \
+                     `ringmq log salvage {}` gives up its messages, and keeps the other shards",
                     entry.display(),
-                    complete.display()
+                    self.home.display()
                 );
             }
         }
@@ -114,7 +116,7 @@ impl<'a> Places<'a> {
         if let Ok(target) = fs::read_link(&entry) {
             bail!(
                 "shard {shard} is in {}, which cannot be read: {error}. Mount its disk. If the shard is \
-                 at another path, correct the link {}",
+                 at another path, correct the link {}. If it is lost, see `ringmq log salvage`",
                 target.display(),
                 entry.display()
             );
@@ -166,17 +168,19 @@ impl<'a> Places<'a> {
 }
 
 /// The folders with files that are named like a shard's, without links.
-fn folders_in(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(crate) fn folders_in(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"));
     named.map(|entry| entry.path()).filter(|path| !path.is_symlink() && has_files(path))
 }
 
-fn has_files(folder: &Path) -> bool {
-    fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some())
+pub(crate) fn has_files(folder: &Path) -> bool {
+    fs::read_dir(folder).is_ok_and(|mut entries| {
+        entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == IDENTITY_COPY))
+    })
 }
 
-fn lock(folder: &Path) -> anyhow::Result<File> {
+pub(crate) fn lock(folder: &Path) -> anyhow::Result<File> {
     let cannot = || format!("cannot lock {}", folder.display());
     let file = File::open(folder).with_context(cannot)?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {

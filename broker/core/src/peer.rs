@@ -319,6 +319,8 @@ pub enum PeerMessage {
     /// From the home shard to one that has something else: make durable what you lack, then confirm
     /// it with `RegistryDone`.
     RegistryWhole(Arc<WholeRegistry>),
+    /// From a home shard with an empty log: respond with `RegistryWhole`.
+    RegistryWanted,
     /// From a group's shard to all shards: the group begins in these topics.
     Begin {
         /// Number of the request.

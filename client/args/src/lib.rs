@@ -45,7 +45,7 @@ pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use function::{FunctionSource, FunctionTest, FunctionVerb, Language};
 pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
 #[cfg(target_os = "linux")]
-pub use log::{Copy, Dump, LogVerb, MoveShard, Truncated, TruncatedKind};
+pub use log::{Copy, Dump, LogVerb, MoveShard, SalvageShards, Truncated, TruncatedKind};
 pub use message::{Find, Get, MessageVerb, Print};
 #[cfg(target_os = "linux")]
 pub use mirror::{Mirror, MirrorStep, MirrorVerb};

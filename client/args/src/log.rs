@@ -23,6 +23,8 @@ pub enum LogVerb {
     Copy(Copy),
     /// Move a shard of a stopped broker to a directory on another disk
     Move(MoveShard),
+    /// Let a stopped broker without replicas start without a lost disk
+    Salvage(SalvageShards),
     /// Compare the logs of two brokers of a replica set; exits with 1 if they differ
     Diff {
         /// Data directory of one broker, or one shard's folder in it
@@ -92,6 +94,18 @@ pub struct MoveShard {
     /// Directory that gets the shard's folder: one of the broker's `extra_data_dirs`, or its data directory
     #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
+}
+
+/// `log salvage`.
+#[derive(Debug, Args)]
+pub struct SalvageShards {
+    /// The broker's data directory; a new one if that was on the lost disk
+    pub dir: PathBuf,
+    /// With a new data directory: all of the broker's `extra_data_dirs` that are left
+    pub extra_dirs: Vec<PathBuf>,
+    /// Give up the messages and offsets of the lost shards; without it, they are only named
+    #[arg(long)]
+    pub accept_loss: bool,
 }
 
 /// `log dump`.

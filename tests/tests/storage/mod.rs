@@ -7,5 +7,6 @@ mod kill_nine;
 mod lost_files;
 mod readable_offsets;
 mod retention;
+mod salvage;
 mod several_disks;
 mod stored;

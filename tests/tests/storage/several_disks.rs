@@ -69,6 +69,8 @@ fn a_lost_disk_stops_only_its_shards_and_is_not_taken_for_an_empty_one() {
     assert!(ran.err.contains("would lack its messages") && !backup.exists(), "{ran:?}");
     fs::create_dir(extra.join("shard-0001")).unwrap();
     assert!(refusal(&site.options[0]).contains("shard 1 has lost its log"));
+    let ran = ringmq(&site.namesrv(), &format!("log copy {} {}", data.display(), backup.display()));
+    assert!(ran.err.contains("would lack its messages"), "{ran:?}");
     fs::remove_dir_all(&extra).unwrap();
     fs::rename(&unmounted, &extra).unwrap();
     // The same with the first disk.

@@ -123,6 +123,7 @@ impl<M: Memory> Shard<M> {
             }
         }
         self.cx.figures.registry_restored += news.len() as u64;
+        self.changes.take_reports(&mut self.cx, out);
         let version = whole.version;
         self.cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }

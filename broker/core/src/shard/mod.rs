@@ -490,6 +490,10 @@ impl<M: Memory> Shard<M> {
             PeerMessage::RegistryHeld { version, digest } => {
                 self.changes.registry_held(&mut self.cx, from, version, digest, out);
             }
+            PeerMessage::RegistryWanted => {
+                let whole = self.cx.state.registry.whole().into();
+                self.cx.send(from, PeerMessage::RegistryWhole(whole), out);
+            }
             PeerMessage::RegistryWhole(whole) => registry_whole(&mut self.cx, whole, out),
             PeerMessage::Emptied { topic, version } => {
                 self.changes.queues_emptied(&mut self.cx, from, (topic, version), out);

@@ -7,7 +7,8 @@
 //! At start each shard reports what it has. If that differs from the home shard, because the shard
 //! missed changes or lost some to damage, it gets all topics and groups. It makes what it lacks
 //! durable, as slices of a snapshot, and only then the home shard serves requests for topics and
-//! groups. Nothing is deleted this way: what the home shard lacks may be lost there.
+//! groups. Nothing is deleted this way: what the home shard lacks may be lost there. A home
+//! shard with an empty log, as after a lost disk, first takes all from the shard with the newest.
 
 use crate::context::Context;
 use crate::context::checks::WRITE;
@@ -38,6 +39,8 @@ pub(crate) struct HomeState {
     /// Digest of all topics and groups at start.
     digest: u64,
     agreed: bool,
+    /// Version and digest of each other shard, until a home shard with an empty log has chosen one.
+    reports: Option<BTreeMap<u16, (u64, u64)>>,
     /// Groups that were requested before all shards agreed.
     wanted_groups: BTreeSet<String>,
     pending: BTreeMap<u64, Pending>,
@@ -76,6 +79,7 @@ impl HomeState {
             at_start: registry.version(),
             digest: registry.digest(),
             agreed: false,
+            reports: (registry.version() == 0).then(BTreeMap::new),
             wanted_groups: BTreeSet::new(),
             pending: BTreeMap::new(),
             emptied: Emptied::new(),
@@ -84,7 +88,7 @@ impl HomeState {
 
     /// For a slave: it changes nothing, and asks no other shard.
     pub(crate) fn of_copy(shards: u16) -> HomeState {
-        HomeState { agreed: true, ..HomeState::new(shards, &Registry::default()) }
+        HomeState { agreed: true, reports: None, ..HomeState::new(shards, &Registry::default()) }
     }
 
     /// Whether every shard has what this one had at start.
@@ -197,6 +201,16 @@ impl Changes {
         digest: u64,
         out: &mut Outbox<M::Block>,
     ) {
+        if let Some(reports) = self.home.as_mut().and_then(|home| home.reports.as_mut()) {
+            reports.insert(from, (version, digest));
+            if reports.len() + 1 == usize::from(cx.config.shards) {
+                match reports.iter().map(|(shard, (version, _))| (*version, *shard)).max() {
+                    Some((1.., newest)) => cx.send(newest, PeerMessage::RegistryWanted, out),
+                    _ => self.take_reports(cx, out),
+                }
+            }
+            return;
+        }
         // If another shard has a newer version, this home shard has lost those changes.
         if self.home.is_some() && version > cx.state.registry.version() {
             self.skip_lost_changes(cx, version, out);
@@ -207,6 +221,24 @@ impl Changes {
         }
         let whole = Arc::new(cx.state.registry.whole());
         out.actions.push(Action::Peer { to: from, message: PeerMessage::RegistryWhole(whole) });
+    }
+
+    /// A home shard that began with an empty log has the newest topics and groups of any shard.
+    pub(crate) fn take_reports<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(home) = &mut self.home else { return };
+        let Some(reports) = home.reports.take() else { return };
+        home.at_start = cx.state.registry.version();
+        home.digest = cx.state.registry.digest();
+        if let Some(settings) = cx.state.registry.settings() {
+            out.actions.push(Action::Settings(Arc::clone(settings)));
+        }
+        for (shard, (version, digest)) in reports {
+            self.registry_held(cx, shard, version, digest, out);
+        }
     }
 
     /// The home shard lost its last changes to damage. Their versions and ids are not used again:
@@ -433,7 +465,7 @@ pub(crate) fn registry_change<M: Memory>(
     }
 }
 
-/// The home shard sends all topics and groups: what this shard lacks is made durable.
+/// Another shard sends all topics and groups: what this shard lacks is made durable.
 pub(crate) fn registry_whole<M: Memory>(
     cx: &mut Context<M>,
     whole: Arc<WholeRegistry>,
@@ -460,6 +492,10 @@ pub(crate) fn registry_whole<M: Memory>(
         // This shard lacks nothing. It has more than the home shard, as it lost the record of a
         // deletion.
         return cx.send(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
+    }
+    if cx.config.shard == HOME_SHARD {
+        // The version comes last, so that a crash in between makes it ask again.
+        slices.rotate_left(1);
     }
     let mut end = 0;
     for slice in &slices {

@@ -32,9 +32,14 @@ pub(super) fn run(args: &Copy, global: &Global) -> Result<(), Failure> {
         return Err(Failure::usage(message, "name the whole data directory of a broker"));
     }
     if let Some(folder) = from.shards.iter().find(|folder| folder.missing) {
-        let message =
-            format!("{} is missing, so a copy would lack its messages", folder.path.display());
-        return Err(Failure::new(message, "mount its disk; `cp -aL` copies what is left"));
+        let message = format!(
+            "{} is missing or empty, so a copy would lack its messages",
+            folder.path.display()
+        );
+        return Err(Failure::new(
+            message,
+            "mount its disk, or give it up with `ringmq log salvage`",
+        ));
     }
     prepare(&args.from, &args.to)?;
     let begun = Instant::now();

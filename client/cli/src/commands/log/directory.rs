@@ -17,6 +17,8 @@ pub(super) const IDENTITY: &str = "ringmq.toml";
 pub(super) const LOCK: &str = "lock";
 /// What `ringmq config set` changed, if it did.
 pub(super) const CHANGES: &str = "config-set.toml";
+/// Exists when every shard has had a log.
+const COMPLETE: &str = "complete";
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 
@@ -40,7 +42,7 @@ pub(super) struct ShardFolder {
     pub(super) log: Option<Log>,
     /// Sorted by base.
     pub(super) segments: Vec<(SegmentFile, PathBuf)>,
-    /// The identity names this folder, but it does not exist.
+    /// The identity names this folder, but it does not exist, or has lost its log.
     pub(super) missing: bool,
 }
 
@@ -150,7 +152,8 @@ impl ShardFolder {
             }
         }
         segments.sort_by_key(|(file, _)| file.base);
-        Ok(ShardFolder { path, shard, log, segments, missing: false })
+        let missing = segments.is_empty() && path.with_file_name(COMPLETE).exists();
+        Ok(ShardFolder { path, shard, log, segments, missing })
     }
 }
 

@@ -1,6 +1,6 @@
 //! `log`: reads a broker's files without the broker.
 //!
-//! Invariant: only `repair` and `move` change a broker's files, and only while it is stopped.
+//! Invariant: only `repair`, `move` and `salvage` change a broker's files, and only while it is stopped.
 
 mod copy;
 mod diff;
@@ -9,6 +9,7 @@ mod dump;
 mod inspect;
 mod move_shard;
 mod repair;
+mod salvage;
 mod scan;
 mod shard_copy;
 mod truncated;
@@ -24,6 +25,7 @@ pub(super) fn run(verb: &LogVerb, global: &Global) -> Result<(), Failure> {
         LogVerb::Verify { dir } => verify::run(dir, global),
         LogVerb::Copy(args) => copy::run(args, global),
         LogVerb::Move(args) => move_shard::run(args, global),
+        LogVerb::Salvage(args) => salvage::run(args, global),
         LogVerb::Diff { first, second } => diff::run(first, second, global),
         LogVerb::Repair { dir, from } => with_client(repair::run(dir, from, global)),
         LogVerb::Dump(args) => dump::run(args, global),

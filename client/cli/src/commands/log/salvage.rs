@@ -1,0 +1,31 @@
+//! `log salvage`: gives up the shards of a lost disk, so that the broker starts with the others.
+
+use ringmq_args::{Global, SalvageShards};
+use ringmq_broker::Salvage;
+use ringmq_terminal::failure::Failure;
+
+const MANUAL: &str = "see docs/operating/operations.md#salvage-the-other-disks";
+
+pub(super) fn run(args: &SalvageShards, global: &Global) -> Result<(), Failure> {
+    let failure = |error| Failure::new(format!("{error:#}"), MANUAL);
+    let salvage = Salvage::plan(&args.dir, &args.extra_dirs).map_err(failure)?;
+    let mut lost: Vec<String> =
+        salvage.lost_shards.iter().map(|shard| format!("shard {shard}")).collect();
+    if salvage.is_directory_lost {
+        lost.push(
+            "the settings that `ringmq config set` changed, such as a longer retention".to_owned(),
+        );
+    }
+    let lost = lost.join(", ");
+    if !lost.is_empty() && !args.accept_loss {
+        let advice = "mount the disk, or use a replica or a backup; otherwise repeat this with --accept-loss";
+        return Err(Failure::new(format!("this would give up {lost}"), advice));
+    }
+    salvage.apply().map_err(failure)?;
+    match lost.is_empty() {
+        _ if global.quiet => {}
+        true => eprintln!("every shard has its log; the broker can start"),
+        false => eprintln!("gave up {lost}; the broker can start"),
+    }
+    Ok(())
+}
