@@ -23,7 +23,7 @@ fn lose_disk(lost: &str, shards: &str) {
     let [first, second] = ["first", "second"].map(|disk| folder.path().join(disk));
     let mut site = Site::empty(folder.path(), &["namesrv"]);
     let options = site.broker_options("a", &[&format!("--extra-data-dirs={}", second.display())]);
-    site.add_broker(BrokerOptions { data_dir: first.clone(), shards: Some(4), ..options });
+    site.add_broker(BrokerOptions { data_dir: first.clone(), shards: 4, ..options });
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(4)).await.unwrap()
     });
