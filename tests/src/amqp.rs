@@ -26,6 +26,8 @@ pub enum Value {
     Text(String),
     /// A name.
     Symbol(String),
+    /// An array of names. It is only sent.
+    Symbols(&'static [&'static str]),
     /// Bytes.
     Bytes(Vec<u8>),
     /// Values.
@@ -83,6 +85,14 @@ impl Value {
             }
             Text(text) => sized(out, 0xb1, text.as_bytes()),
             Symbol(text) => sized(out, 0xb3, text.as_bytes()),
+            Value::Symbols(names) => {
+                let mut inside = [&(names.len() as u32).to_be_bytes()[..], &[0xa3]].concat();
+                for name in *names {
+                    inside.push(name.len() as u8);
+                    inside.extend(name.as_bytes());
+                }
+                sized(out, 0xf0, &inside);
+            }
             Bytes(bytes) => sized(out, 0xb0, bytes),
             List(values) => many(out, 0xd0, values),
             Map(values) => many(out, 0xd1, values),
@@ -372,6 +382,22 @@ impl Amqp {
         let handle = self.attach(true, source, list(0x29, &[]))?;
         self.flow(handle, 0, credit, false);
         Ok(handle)
+    }
+
+    /// A consumer of the shared durable subscription `link-HANDLE`, without credit.
+    pub fn subscribe(&mut self, topic: &str, selector: &str) -> Result<u32, Value> {
+        let selector = Of(0x468c_0000_0004, Box::new(text(selector)));
+        let mut source = vec![Null; 11];
+        source[0] = text(topic);
+        source[2] = symbol("never");
+        source[7] = Map(vec![symbol("jms-selector"), selector]);
+        source[10] = Value::Symbols(&["topic", "shared"]);
+        self.attach(true, list(0x28, &source), list(0x29, &[]))
+    }
+
+    /// The first step of deleting that subscription.
+    pub fn begin_unsubscribe(&mut self) -> Result<u32, Value> {
+        self.attach(true, Null, list(0x29, &[]))
     }
 
     /// Takes more messages. `count`: those that came so far. With `drain`, it wants to know if there are none.

@@ -1,6 +1,7 @@
 //! Subscriptions that have a name. Each is a group, which keeps its messages while no consumer is there.
 //!
-//! The group's note says what the subscription is about, so that every gateway knows it.
+//! The group's note says what the subscription is about, so that every gateway knows it. A group with any other note
+//! was prepared or altered by an operator, and is adopted. No group is deleted under a consumer at any gateway.
 
 use super::Amqp;
 use super::links::Owner;
@@ -10,6 +11,11 @@ use super::value::{Value, ValueExt};
 use ringmq::{ConnectedClient, ErrorKind, GroupSpec};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+/// Brokers list a consumer for a moment after it has closed, so one counts only if this many checks find it.
+const IN_USE_CHECKS: u32 = 5;
+const IN_USE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The consumers of each subscription, as far as they are at this gateway.
 #[derive(Default)]
@@ -86,6 +92,12 @@ fn note(owner: &Owner, link: &str, source: &Terminus) -> String {
     note.to_string()
 }
 
+/// The topic in a note that a gateway wrote.
+fn topic_in(note: &str) -> Option<String> {
+    let note: serde_json::Value = serde_json::from_str(note).ok()?;
+    note.get("subscription").and(note["topic"].as_str()).map(str::to_owned)
+}
+
 /// Begins to consume a subscription. Creates it if it is new, or about something else than before.
 pub(super) async fn subscribe(
     amqp: &Amqp,
@@ -110,7 +122,12 @@ pub(super) async fn subscribe(
     let (group, note) = (&subscribed.group, note(owner, link, source));
     match stored_note(amqp, group).await? {
         Some(stored) if stored == note => return Ok(subscribed),
-        Some(_) if others > 0 => {
+        Some(stored) if topic_in(&stored).is_none() => {
+            let settings = amqp.admin.describe_group(group).await?.settings;
+            amqp.admin.alter_group(GroupSpec::new(&**group).settings(settings).note(note)).await?;
+            return Ok(subscribed);
+        }
+        Some(_) if others > 0 || stays_in_use_elsewhere(amqp, group).await? => {
             let text = "the subscription has consumers, with another topic or selector";
             return Err(Refusal::new(Condition::NotAllowed, text));
         }
@@ -153,17 +170,16 @@ pub(super) async fn find(
 ) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), Refusal> {
     let (group, _) = named(owner, link)?;
     may_consume(amqp, owner, &group).await?;
-    if amqp.consumers.count(&group) > 0 {
+    if amqp.consumers.count(&group) > 0 || stays_in_use_elsewhere(amqp, &group).await? {
         let text = "the subscription has a consumer: close it first";
         return Err(Refusal::new(Condition::NotAllowed, text));
     }
     let note = stored_note(amqp, &group).await?.ok_or_else(|| {
         Refusal::new(Condition::NotFound, format!("there is no subscription {link}"))
     })?;
-    let note: serde_json::Value = serde_json::from_str(&note).unwrap_or_default();
-    let topic = note["topic"].as_str().unwrap_or_default();
+    let topic = topic_in(&note).unwrap_or_default();
     let source = vec![
-        Value::string(topic),
+        Value::string(topic.as_str()),
         Value::Uint(2),
         Value::symbol("never"),
         Value::Null,
@@ -176,12 +192,27 @@ pub(super) async fn find(
 
 /// Ends a subscription without a consumer here, unless it has some at other gateways.
 pub(super) async fn end_volatile(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
+    if is_in_use_elsewhere(amqp, group).await? { Ok(()) } else { end(amqp, group).await }
+}
+
+async fn stays_in_use_elsewhere(amqp: &Amqp, group: &str) -> Result<bool, Refusal> {
+    for _ in 1..IN_USE_CHECKS {
+        if !is_in_use_elsewhere(amqp, group).await? {
+            return Ok(false);
+        }
+        tokio::time::sleep(IN_USE_PAUSE).await;
+    }
+    is_in_use_elsewhere(amqp, group).await
+}
+
+/// Whether the group has a consumer that is not at this gateway.
+async fn is_in_use_elsewhere(amqp: &Amqp, group: &str) -> Result<bool, Refusal> {
     let clients = amqp.admin.clients().await?;
     let is_elsewhere = |client: &ConnectedClient| {
         let own = Some(amqp.client.id());
         client.id.as_deref() != own && client.through.as_deref() != own && client.belongs_to(group)
     };
-    if clients.iter().any(is_elsewhere) { Ok(()) } else { end(amqp, group).await }
+    Ok(clients.iter().any(is_elsewhere))
 }
 
 /// Ends a subscription.

@@ -1,6 +1,7 @@
 //! RocketMQ, MQTT and AMQP at the gateway, with clients of our own.
 
 mod amqp;
+mod amqp_subscriptions;
 mod compacted_topics;
 mod faults;
 mod fixed_topics;

@@ -1,0 +1,78 @@
+//! A durable subscription of JMS keeps its backlog, unless its own client changes or deletes it.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::gateway_site;
+use ringmq::{GroupSpec, Message, TopicSpec};
+use ringmq_tests::amqp::{ACCEPTED, Amqp, text};
+use ringmq_tests::cli::ringmq;
+use ringmq_tests::site::{Site, send_all};
+
+const GROUP: &str = "JMS-shop-link-0";
+const SELECTOR: &str = "region = 'eu'";
+
+fn start() -> Site {
+    let site = gateway_site(&[]).with_gateway(&[]);
+    site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("news").queues(1)).await.unwrap();
+    });
+    site
+}
+
+fn connect(site: &Site, gateway: usize) -> Amqp {
+    Amqp::connect(site.gateways[gateway].value("amqp").parse().unwrap(), "shop")
+}
+
+fn subscribe(site: &Site, gateway: usize, selector: &str) -> Amqp {
+    let mut client = connect(site, gateway);
+    client.subscribe("news", selector).unwrap();
+    client
+}
+
+fn publish(site: &Site, body: &'static str) {
+    site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        send_all(&producer, [Message::new("news", body).property("region", "eu")]).await;
+    });
+}
+
+fn expect_and_close(mut client: Amqp, body: &str) {
+    client.flow(0, 0, 1, false);
+    let message = client.receive().unwrap();
+    assert_eq!(message.body, text(body));
+    client.settle(message.delivery, ACCEPTED, None);
+    client.close();
+}
+
+#[test]
+fn a_subscription_is_not_deleted_under_a_consumer_at_another_gateway() {
+    let site = start();
+    let first = subscribe(&site, 0, SELECTOR);
+    publish(&site, "kept");
+    publish(&site, "given up");
+    let changed = connect(&site, 1).subscribe("news", "region <> 'us'").unwrap_err();
+    assert!(format!("{changed:?}").contains("has consumers"), "{changed:?}");
+    let deleted = connect(&site, 1).begin_unsubscribe().unwrap_err();
+    assert!(format!("{deleted:?}").contains("has a consumer"), "{deleted:?}");
+    expect_and_close(first, "kept");
+    let second = subscribe(&site, 1, "region <> 'us'");
+    publish(&site, "new");
+    expect_and_close(second, "new");
+    site.end();
+}
+
+#[test]
+fn a_group_that_an_operator_prepared_or_altered_is_adopted() {
+    let site = start();
+    publish(&site, "first");
+    for line in ["group create GROUP", "group reset GROUP --topic news --to first -y"] {
+        assert_eq!(ringmq(&site.namesrv(), &line.replace("GROUP", GROUP)).code, Some(0), "{line}");
+    }
+    expect_and_close(subscribe(&site, 0, SELECTOR), "first");
+    publish(&site, "second");
+    let spec = GroupSpec::new(GROUP).max_attempts(5);
+    site.run(async |client| client.admin().alter_group(spec).await.unwrap());
+    expect_and_close(subscribe(&site, 1, SELECTOR), "second");
+    let group = site.run(async |client| client.admin().describe_group(GROUP).await.unwrap());
+    assert_eq!(group.settings.max_attempts, 5);
+    site.end();
+}
