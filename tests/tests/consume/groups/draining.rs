@@ -188,3 +188,18 @@ fn the_longest_duration_means_no_limit() {
         push.close(most).await.unwrap();
     });
 }
+
+#[test]
+fn a_gateway_stops_without_waiting_for_received_messages() {
+    with_site(async |site, observer| {
+        fill(observer, 1, 1).await;
+        let client = site.client().await;
+        let builder = client.simple_consumer("g").subscribe("t", Filter::all());
+        let builder = builder.from(ConsumeFrom::First).invisible_for(PATIENCE);
+        let consumer = builder.build().await.unwrap();
+        let _held = consumer.receive(1, PATIENCE).await.unwrap().remove(0);
+        let stopping = ringmq::gateway::shutdown(&client, Duration::MAX);
+        tokio::time::timeout(PATIENCE, stopping).await.unwrap().unwrap();
+        assert_eq!(committed(observer, "g").await, 0);
+    });
+}
