@@ -16,7 +16,7 @@
 //!   before;
 //! - only its format changes, upwards and when the log needs it ([`Format`]).
 
-pub mod salvage;
+pub(crate) mod salvage;
 
 use crate::config::BrokerConfig;
 use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};

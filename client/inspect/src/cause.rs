@@ -232,7 +232,7 @@ fn buffer_full(known: &Known<'_>) -> Option<Cause> {
     let detail = format!(
         "With {} behind it, the other message groups of its queue wait too. Fix its first \
          message, or raise the consumer's max_waiting_bytes and memory_budget.",
-        ringmq_units::format_bytes(member.blocked_bytes)
+        text::bytes(member.blocked_bytes)
     );
     let cause = Cause::new(title, "has reached a consumer's memory limit", detail);
     let message = slowest(known).map(|row| (row.queue.clone(), row.committed));

@@ -21,7 +21,7 @@ fn a_group_that_fails_most_attempts_is_reported_without_any_lag() {
         let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
         for number in 0..100 {
             let tag = if number % 5 == 0 { "bad" } else { "good" };
-            producer.send(Message::new("t", "x").tag(tag)).await.unwrap();
+            let _ = producer.send(Message::new("t", "x").tag(tag)).await.unwrap();
         }
         for (group, tags) in [("failing", "bad"), ("working", "*")] {
             let consumer = client.push_consumer(group).subscribe("t", Filter::tags(tags));
@@ -75,7 +75,8 @@ fn a_queue_that_stops_at_the_memory_limit_of_its_consumer_says_so() {
         client.admin().create_topic(topic).await.unwrap();
         let producer = client.producer("p").timeout(PATIENCE).build().await.unwrap();
         for _ in 0..20 {
-            producer.send(Message::new("t", vec![0; 64 << 10]).group("stuck")).await.unwrap();
+            let _ =
+                producer.send(Message::new("t", vec![0; 64 << 10]).group("stuck")).await.unwrap();
         }
         let consumer = client.push_consumer("g").subscribe("t", Filter::all());
         let consumer = consumer.from(ConsumeFrom::First).max_waiting_bytes(1 << 20);
