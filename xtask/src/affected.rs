@@ -12,10 +12,10 @@ const EVERYTHING: &str = "clippy tests portable faults interop compare";
 /// What links the client, or runs the program `ringmq`. That leaves out the simulations, and the
 /// tests of the core and of single servers.
 const CLIENT: &str = "clippy unit test:client test:memory test:bench test:cli test:live \
-                      test:elections test:applications faults interop compare";
+                      test:elections test:applications test:operators faults interop compare";
 const GATEWAY: &str = "clippy unit test:cli test:live faults interop compare";
 const TOOLS: &str = "clippy unit test:cli test:live test:elections test:applications:manual:: \
-                     faults interop";
+                     test:operators faults interop";
 
 /// The first rule whose prefix a path has names its steps. Tests run the commands of some pages of
 /// the manual.
@@ -48,6 +48,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/applications/", "clippy test:applications"),
     ("tests/interop/", "faults interop compare"),
     ("tests/kubernetes/", "faults"),
+    ("tests/operators/", "clippy test:operators test:sim"),
     ("tests/sim/tests/", "clippy test:sim"),
     ("tests/tests/elections.rs", "clippy test:elections"),
     ("tests/tests/faults/", "clippy faults"),

@@ -31,9 +31,10 @@ enum Kind {
     Simulation,
     Chaos,
     Applications,
+    Histories,
 }
 
-const SUITES: [Suite; 7] = [
+const SUITES: [Suite; 8] = [
     Suite {
         title: "simulated brokers",
         program: "sim",
@@ -90,6 +91,14 @@ const SUITES: [Suite; 7] = [
         batch: 200,
         kind: Kind::Applications,
     },
+    Suite {
+        title: "generated histories",
+        program: "operators",
+        test: "generated_histories_are_clean",
+        prefix: "histories: ",
+        batch: 40,
+        kind: Kind::Histories,
+    },
 ];
 
 #[derive(Debug, PartialEq, Eq)]
@@ -117,7 +126,16 @@ struct Tally {
 pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let options = parse(args)?;
     let mut build = cargo(&["test", "--workspace", "--no-run"]);
-    build.args(["--test", "sim", "--test", "live", "--test", "applications"]);
+    build.args([
+        "--test",
+        "sim",
+        "--test",
+        "live",
+        "--test",
+        "applications",
+        "--test",
+        "operators",
+    ]);
     crate::run(build)?;
     crate::run(cargo(&["build", "--workspace", "--bins", "--examples"]))?;
     // No run uses a seed in each microsecond, so no later run repeats one.
@@ -160,6 +178,7 @@ fn run_batch(suite: &Suite, first: u64, tally: &mut Tally) -> anyhow::Result<()>
     // These would replace the batch with one seed, or change its seeds.
     command.env_remove("RINGMQ_SIM_SEED").env_remove("RINGMQ_SIM_STEP");
     command.env_remove("RINGMQ_APP_SEED").env_remove("RINGMQ_APP_PLAN");
+    command.env_remove("RINGMQ_OPS_SEED").env_remove("RINGMQ_OPS_STEPS");
     let begun = Instant::now();
     let output = command.envs(suite.variables(first)).output().context("starting cargo")?;
     tally.spent += begun.elapsed();
@@ -191,6 +210,7 @@ impl Suite {
             Kind::Simulation => [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch)],
             Kind::Chaos => [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch)],
             Kind::Applications => [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.batch)],
+            Kind::Histories => [("RINGMQ_OPS_FIRST", first), ("RINGMQ_OPS_SEEDS", self.batch)],
         };
         variables.map(|(name, number)| (name, number.to_string()))
     }
@@ -204,6 +224,7 @@ impl Suite {
         match self.kind {
             Kind::Simulation => format!("RINGMQ_SIM_SEED={seed} cargo {}", self.args().join(" ")),
             Kind::Chaos => self.replay_batch(seed),
+            Kind::Histories => format!("RINGMQ_OPS_SEED={seed} cargo {}", self.args().join(" ")),
             Kind::Applications => format!("RINGMQ_APP_SEED={seed} cargo {}", self.args().join(" ")),
         }
     }
@@ -302,6 +323,7 @@ mod tests {
         add(2, 1, true, "[names-1] WARN\nchaos: 3 rounds, 500 acknowledged, 0 lost; Pairs");
         add(2, 2, false, "chaos: seed 2: round 1\nchaos: 1 rounds, 90 acknowledged, 4 lost; Pairs");
         add(6, 1, false, "applications: seed 9: Lost\napplications: 199 clean, 1 failed");
+        add(7, 1, false, "histories: seed 3: Lost\nhistories: 39 clean, 1 failed, 4 mixed");
         let expected = "\
 simulated brokers: 400 seeds; failures: 1
   seed 207 and 2 like it: lost
@@ -318,6 +340,9 @@ simulated moves: 0 seeds; failures: 0
 generated applications: 200 seeds, 199 clean, 1 failed; failures: 1
   seed 9: Lost
     replay: RINGMQ_APP_SEED=9 cargo test --workspace --test applications generated_applications_are_clean -- --nocapture
+generated histories: 40 seeds, 39 clean, 1 failed, 4 mixed; failures: 1
+  seed 3: Lost
+    replay: RINGMQ_OPS_SEED=3 cargo test --workspace --test operators generated_histories_are_clean -- --nocapture
 ";
         assert_eq!(report(&tallies), expected);
     }

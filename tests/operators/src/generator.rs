@@ -14,12 +14,13 @@ use crate::topology::{Brokers, Topology};
 const STEPS_MIN: u64 = 14;
 const STEPS_MAX: u64 = 26;
 const DAY_S: u64 = 86_400;
+const LARGE_BODY_BYTES: u32 = 16 << 10;
 const ACLS: u8 = 4;
 
 type Action = fn(&mut Generator);
 
 /// Each action, the percentage of histories that have it, and its weight in those.
-const ACTIONS: [(Action, u64, usize); 16] = [
+const ACTIONS: [(Action, u64, usize); 17] = [
     (Generator::send, 100, 5),
     (Generator::take_turns, 70, 5),
     (Generator::stop_or_start, 60, 2),
@@ -31,6 +32,7 @@ const ACTIONS: [(Action, u64, usize); 16] = [
     (Generator::move_queues, 40, 3),
     (Generator::retire, 40, 2),
     (Generator::back_up_or_restore, 25, 4),
+    (Generator::lose_disk, 12, 2),
     (Generator::handle_messages, 35, 2),
     (Generator::handle_dead_letters, 10, 3),
     (Generator::change_function, 10, 4),
@@ -111,6 +113,9 @@ impl Generator {
         for topic in self.topics.clone() {
             self.create_topic(topic);
         }
+        if self.random.percent(25) {
+            self.consume();
+        }
         if setup.access_control {
             self.push(Step::Create { object: Object::User, fields: Vec::new() });
             actions.extend([Generator::change_user as Action; 10]);
@@ -157,7 +162,7 @@ impl Generator {
             Field::Queues => self.random.between(1, 3),
             Field::Retention if self.random.percent(30) => SHORT_RETENTION_S,
             Field::Retention => self.random.between(4, 60) * DAY_S,
-            Field::RetentionBytes => *self.random.pick(&[400_000, 700_000, 700_000, 1_800_000]),
+            Field::RetentionBytes => *self.random.pick(&[600_000, 700_000, 1_400_000]),
             Field::Flush => self.random.between(1, 2),
             Field::MaxAttempts | Field::Module => self.random.between(20, 99),
             Field::Acl(_) | Field::AccessKey(_) => u64::from(self.random.percent(60)),
@@ -244,6 +249,14 @@ impl Generator {
         self.start(broker);
     }
 
+    fn lose_disk(&mut self) {
+        let broker = self.online_broker();
+        let lost_shard = self.random.below(2) as u16;
+        self.stop(broker);
+        self.push(Step::Salvage { broker, lost_shard });
+        self.start(broker);
+    }
+
     fn wait(&mut self) {
         let ms = *self.random.pick(&[300, 1200, 2500]);
         self.push(Step::Wait { ms });
@@ -303,15 +316,38 @@ impl Generator {
         self.push(Step::Alter { object, fields, only_on });
     }
 
+    /// What fills a topic to nine tenths of its size limit, if it has one.
+    fn bytes_below_limit(&self, topic: Topic) -> Option<u64> {
+        let mut limit = None;
+        let mut sent = 0;
+        for step in self.steps.iter().filter(|step| step.objects() == [Object::Topic(topic)]) {
+            match step {
+                Step::Send(batch) => {
+                    sent += batch.numbers.len() as u64 * u64::from(batch.body_bytes)
+                }
+                Step::Create { fields, .. } | Step::Alter { fields, .. } => {
+                    limit = fields.iter().find(|it| it.0 == Field::RetentionBytes).or(limit);
+                }
+                _ => {}
+            }
+        }
+        limit.map(|(_, bytes)| (bytes * 9 / 10).saturating_sub(sent))
+    }
+
     fn send(&mut self) {
         let topic = self.topic();
         let pending = matches!(topic, Topic::Delay | Topic::Transaction) && self.random.percent(35);
         // Large batches fill segments, without which nothing expires.
-        let is_large = !pending && self.random.percent(35);
-        let count = if is_large { self.random.between(10, 40) } else { self.random.between(4, 12) };
+        let large = match self.bytes_below_limit(topic) {
+            _ if pending => 0,
+            Some(bytes) if self.random.percent(80) => bytes / u64::from(LARGE_BODY_BYTES),
+            _ if self.random.percent(30) => self.random.between(10, 30),
+            _ => 0,
+        };
+        let count = if large > 0 { large } else { self.random.between(4, 12) };
         let numbers = self.next_number..self.next_number + count as u32;
         self.next_number = numbers.end;
-        let body_bytes = if is_large { 16 << 10 } else { 32 };
+        let body_bytes = if large > 0 { LARGE_BODY_BYTES } else { 32 };
         let keys = *self.random.pick(&[1, 7, 7, 1000]);
         self.push(Step::Send(Batch { topic, numbers, body_bytes, keys, pending }));
     }

@@ -16,6 +16,8 @@ use std::fmt::Write as _;
 const SETTLE_MS: u64 = 1500;
 /// The pauses between observations. Together they outlast the longest backoff of a move.
 const PAUSES_MS: [u64; 8] = [1000, 2000, 3000, 6000, 12_000, 16_000, 20_000, 20_000];
+/// The longest pause while no move is under way.
+const PAUSE_IDLE_MS_MAX: u64 = 12_000;
 /// Above the numbers of any history.
 const PROBE_NUMBERS: MessageNumber = 100_000;
 /// How often an application tries a step in the healed cluster.
@@ -101,10 +103,13 @@ impl Runner<'_> {
             if violations.is_empty() {
                 return Ok(());
             }
-            let may_pass = violations.iter().all(|it| it.rule != Rule::Repeated);
-            let Some(ms) = pauses.next().filter(|_| may_pass) else { return Err(violations) };
+            let breaks = |rule| violations.iter().any(|it| it.rule == rule);
+            let may_move = breaks(Rule::Stuck) || breaks(Rule::Unavailable);
+            let may_help =
+                |ms: &u64| !breaks(Rule::Repeated) && (may_move || *ms <= PAUSE_IDLE_MS_MAX);
+            let Some(ms) = pauses.next().filter(may_help) else { return Err(violations) };
             self.perform(Step::Wait { ms })?;
-            if violations.iter().any(|it| it.rule == Rule::Skipped) {
+            if breaks(Rule::Skipped) {
                 self.consume_all()?;
             }
         }
@@ -185,6 +190,9 @@ impl Verdict {
                 Step::Decommission(broker) => write!(text, "# stop {broker} permanently"),
                 Step::Restore(broker) => {
                     write!(text, "rm -r {broker}; mv {broker}-backup {broker}")
+                }
+                Step::Salvage { broker, lost_shard } => {
+                    write!(text, "rm -r {broker}/shard-{lost_shard:04}; ringmq {}", commands[0])
                 }
                 Step::Wait { ms } => write!(text, "sleep {}", *ms as f64 / 1000.0),
                 _ if commands.is_empty() => write!(text, "# {step:?}"),

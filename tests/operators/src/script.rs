@@ -11,7 +11,6 @@ impl Step {
     /// The arguments of each run of `ringmq`. Hosts and applications have none.
     pub fn commands(&self, setup: &Setup) -> Vec<String> {
         let flag = |is_set: bool, flag: &'static str| if is_set { flag } else { "" };
-
         let moves = |wait: bool| format!("{} $FORCE", flag(!wait, " --no-wait"));
         let line = match self {
             Step::Start { .. }
@@ -24,6 +23,7 @@ impl Step {
             | Step::Consume { .. } => return Vec::new(),
             Step::Backup(broker) => format!("log copy {broker} {broker}-backup"),
             Step::MoveShard(broker) => format!("log move {broker} --shard 0 --to $DISK"),
+            Step::Salvage { broker, .. } => format!("log salvage {broker} --accept-loss"),
             Step::Create { object, fields } => create(*object) + &flags(fields),
             Step::Alter { object: Object::User, fields, .. } => {
                 return fields.iter().map(|(field, value)| alter_user(*field, *value)).collect();

@@ -112,6 +112,9 @@ pub enum Step {
     Restore(Broker),
     /// Moves a shard of a stopped broker to another disk.
     MoveShard(Broker),
+    /// Destroys one of a stopped broker's two shards, and salvages the other. Reports the messages
+    /// whose bodies were in the destroyed files.
+    Salvage { broker: Broker, lost_shard: u16 },
     /// Restarts all name servers, and waits until the online brokers are registered.
     RestartNameServers,
     /// Lets retention, moves and the exchange of metadata run.

@@ -60,6 +60,11 @@ impl Topology {
                 self.stopped.contains(broker) && self.backed_up.contains(broker)
             }
             Step::MoveShard(broker) => self.stopped.contains(broker),
+            Step::Salvage { broker, .. } => {
+                self.stopped.contains(broker)
+                    && self.setup.shards[usize::from(broker.0)] > 1
+                    && !is_replicated(broker)
+            }
             Step::Forget(broker) => {
                 self.stopped.contains(broker) && !is_replicated(broker)
                     || self.decommissioned.contains(broker)
@@ -95,7 +100,7 @@ impl Topology {
             Step::Alter { fields, only_on, .. } => {
                 fields.len() == 1 && only_on.is_none() && !expires(fields)
             }
-            Step::Backup(_) | Step::Restore(_) => false,
+            Step::Backup(_) | Step::Restore(_) | Step::Salvage { .. } => false,
             _ => true,
         }
     }

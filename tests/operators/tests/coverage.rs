@@ -27,7 +27,7 @@ const NOT_GENERATED: [&str; 4] = [
 /// The command lines of the seeds of a whole run.
 fn generated() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for history in (1..=500).map(History::draw) {
+    for history in (1..=crate::WHOLE_SEEDS).map(History::draw) {
         lines.extend(history.steps.iter().flat_map(|step| step.commands(&history.setup)));
     }
     lines
@@ -46,15 +46,20 @@ fn commands() -> Vec<&'static str> {
     names.iter().copied().filter(is_leaf).collect()
 }
 
-#[test]
-fn every_command_that_changes_a_cluster_is_generated() {
-    let lines = generated();
+/// The commands that change a cluster, and that none of these lines runs.
+pub(crate) fn missing_from(lines: &BTreeSet<String>) -> Vec<&'static str> {
     let mut missing = commands();
     assert!(missing.contains(&"topic rm"), "the reference has another form");
     missing.retain(|command| !lines.iter().any(|line| begins_with(line, command)));
     for name in NOT_GENERATED.iter().flat_map(|names| names.split(", ")) {
         missing.retain(|command| !begins_with(command, name));
     }
+    missing
+}
+
+#[test]
+fn every_command_that_changes_a_cluster_is_generated() {
+    let missing = missing_from(&generated());
     assert!(missing.is_empty(), "add {missing:?} to `Step` and the generator, or to NOT_GENERATED");
 }
 

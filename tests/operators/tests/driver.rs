@@ -3,7 +3,7 @@
 use crate::command_line::RunningCommand;
 use crate::observer;
 use crate::servers::{Fallible, Servers, directory, masters};
-use crate::traffic::{Application, number_of};
+use crate::traffic::{Application, number_of, numbers_in};
 use ringmq::{Client, MessageId};
 use ringmq_operators::{
     Broker, Driver, Field, Group, MessageNumber, Object, Observation, Outcome, Setup, Status, Step,
@@ -92,6 +92,7 @@ impl ProcessDriver {
                 self.servers.stopped.remove(&broker);
             }
             Step::Restore(broker) => self.servers.restore(broker)?,
+            Step::Salvage { broker, lost_shard } => self.salvage(step, broker, lost_shard)?,
             Step::RestartNameServers => {
                 self.servers.start_name_server(false)?;
                 self.servers.await_registrations()?;
@@ -110,6 +111,19 @@ impl ProcessDriver {
 
     fn run(&self, line: &str) -> Fallible<String> {
         RunningCommand::start(&self.servers, line, false).finish()
+    }
+
+    fn salvage(&mut self, step: &Step, broker: Broker, lost_shard: u16) -> Fallible {
+        let folder =
+            self.servers.path(&format!("{broker}/shard-{lost_shard:04}")).canonicalize()?;
+        for entry in std::fs::read_dir(&folder)? {
+            let path = entry?.path();
+            if path.extension() == Some("log".as_ref()) {
+                self.reported.extend(numbers_in(&std::fs::read(path)?).map(|it| (it, None)));
+            }
+        }
+        std::fs::remove_dir_all(folder)?;
+        self.run_commands(step).map(drop)
     }
 
     fn run_application(&mut self, step: &Step) -> Fallible<Status> {

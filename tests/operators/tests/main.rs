@@ -19,12 +19,14 @@ mod servers;
 mod traffic;
 
 use driver::ProcessDriver;
-use ringmq_operators::{History, Rule, Verdict, run, shrink};
+use ringmq_operators::{History, Rule, Status, Verdict, run, shrink};
 use ringmq_tests::{rounds, say};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
 const TEST: &str = "generated_histories_are_clean";
+const WHOLE_SEEDS: u64 = 500;
 /// A cluster mostly waits.
 const CLUSTERS_PER_CPU: u64 = 6;
 /// The seed does not fix the scheduling, so a history can pass by chance.
@@ -37,7 +39,10 @@ fn generated_histories_are_clean() {
     let seeds = seeds();
     let histories: Vec<History> = seeds.iter().map(|seed| history(*seed)).collect();
     let mut failures = Vec::new();
+    let mut succeeded = BTreeSet::new();
     run_all(&histories, |index, verdict, logs| {
+        let done = verdict.journal.iter().filter(|(_, outcome)| outcome.status == Status::Done);
+        succeeded.extend(done.flat_map(|(step, _)| step.commands(&histories[index].setup)));
         report(seeds[index], verdict, logs);
         failures.extend(verdict.violations.first().map(|violation| (index, violation.rule)));
     });
@@ -48,6 +53,10 @@ fn generated_histories_are_clean() {
         report_shrunk(seeds[index], &histories[index], rule);
     }
     assert_eq!(failed, 0, "histories have failed");
+    // The oracle expects little of a command that fails, so a misspelt one would test nothing.
+    if (1..=WHOLE_SEEDS).all(|seed| seeds.contains(&seed)) {
+        assert_eq!(coverage::missing_from(&succeeded), [""; 0], "commands that never succeeded");
+    }
 }
 
 fn list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
@@ -58,7 +67,7 @@ fn list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
 
 fn seeds() -> Vec<u64> {
     let first = rounds("RINGMQ_OPS_FIRST", 1, 1);
-    list("RINGMQ_OPS_SEED").unwrap_or_else(|| match rounds("RINGMQ_OPS_SEEDS", 0, 500) {
+    list("RINGMQ_OPS_SEED").unwrap_or_else(|| match rounds("RINGMQ_OPS_SEEDS", 0, WHOLE_SEEDS) {
         0 => REGRESSIONS.to_vec(),
         count => (first..first + count).collect(),
     })

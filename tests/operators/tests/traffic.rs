@@ -27,6 +27,12 @@ pub(crate) fn number_of(body: &[u8]) -> MessageNumber {
     std::str::from_utf8(&body[..NUMBER_DIGITS]).unwrap().parse().unwrap()
 }
 
+/// The numbers of the bodies in a file.
+pub(crate) fn numbers_in(file: &[u8]) -> impl Iterator<Item = MessageNumber> {
+    let heads = file.windows(NUMBER_DIGITS + 4).filter(|it| it[0] == b'0' && it.ends_with(b"...."));
+    heads.filter(|it| it[..NUMBER_DIGITS].iter().all(u8::is_ascii_digit)).map(number_of)
+}
+
 pub(crate) fn broker_named(name: &str) -> Broker {
     Broker(name.as_bytes()[0] - b'a')
 }

@@ -87,6 +87,11 @@ impl Groups {
                 }
             }
             Step::DiscardDeadLetters => self.dead_letters.clear(),
+            Step::Salvage { .. } => {
+                for number in event.numbers() {
+                    self.dead_letters.remove(&number);
+                }
+            }
             // The last release leaves the groups of empty topics behind.
             Step::Retire { .. } if knowledge.topology.is_mixed() => {
                 self.subscriptions.values_mut().for_each(|it| it.begun = None);

@@ -116,6 +116,7 @@ impl Messages {
             Step::Discard(_) => {
                 self.reported(event).for_each(|it| it.weaken(removed_if(event.is_certain)))
             }
+            Step::Salvage { .. } => self.reported(event).for_each(|it| it.weaken(Fate::Unknown)),
             Step::Commit => self.reported(event).for_each(|it| it.is_pending &= !event.is_certain),
             Step::Consume { reject: true, .. } => {
                 self.reported(event).for_each(|it| it.may_be_dead_letter = true)
