@@ -3,6 +3,8 @@
 //! ```text
 //! DIR/ringmq.toml             format, identity, number of shards, identity of each log
 //! DIR/config-set.toml         settings that were changed while the broker ran; see `config/live.rs`
+//! DIR/format-max              the newest format of the release that made the directory
+//! DIR/peers                   names of the other brokers; see `control/roster.rs`
 //! DIR/lock                    held locked for the life of the process
 //! DIR/complete                empty; every shard has had a log
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
@@ -34,6 +36,8 @@ use std::sync::{Mutex, PoisonError};
 
 const IDENTITY: &str = "ringmq.toml";
 const LOCK: &str = "lock";
+/// A file of its own, because earlier releases refuse unknown keys in [`IDENTITY`].
+const FORMAT_MAX: &str = "format-max";
 
 /// The content of `ringmq.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +63,7 @@ pub(crate) struct DataDir {
     identity: Identity,
     /// Locked while it is raised.
     format: Mutex<Format>,
+    format_max: Format,
     log_ids: Vec<u64>,
     lock: File,
     _shard_locks: Vec<File>,
@@ -70,6 +75,15 @@ pub(crate) struct Owner<'a> {
     pub(crate) cluster: &'a str,
     pub(crate) broker: &'a str,
     pub(crate) broker_id: u32,
+}
+
+/// What a new directory is made for.
+#[derive(Debug)]
+pub(crate) struct NewLogs {
+    /// One for each shard.
+    pub(crate) ids: Vec<u64>,
+    /// False for the slave of a master whose upgrade can still be rolled back.
+    pub(crate) is_finalized: bool,
 }
 
 impl DataDir {
@@ -90,7 +104,7 @@ impl DataDir {
         path: &Path,
         extra: &[PathBuf],
         owner: Owner<'_>,
-        logs: Vec<u64>,
+        logs: NewLogs,
         wanted: Option<u16>,
     ) -> anyhow::Result<DataDir> {
         make_private(path)?;
@@ -113,8 +127,19 @@ impl DataDir {
         check(&identity, owner, wanted, path)?;
         let log_ids = log_ids(&identity, &file)?;
         let format = Mutex::new(Format(identity.format).max(Format::FIRST));
+        // Without a readable file the upgrade is to be finalized, which loses nothing.
+        let text = fs::read_to_string(path.join(FORMAT_MAX)).unwrap_or_default();
+        let format_max = text.trim().parse().map_or(Format::FIRST, Format);
         let _shard_locks = places.open(identity.shards)?;
-        Ok(DataDir { path: path.to_owned(), identity, format, log_ids, lock, _shard_locks })
+        Ok(DataDir {
+            path: path.to_owned(),
+            identity,
+            format,
+            format_max,
+            log_ids,
+            lock,
+            _shard_locks,
+        })
     }
 
     /// Whether a broker has made its directory here.
@@ -130,6 +155,11 @@ impl DataDir {
     /// Returns the format that the directory names.
     pub(crate) fn format(&self) -> Format {
         *self.format.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the newest format that the directory may get before an operator finalizes an upgrade.
+    pub(crate) fn format_max(&self) -> Format {
+        self.format_max.max(self.format()).clamp(Format::UNFINALIZED_MAX, Format::NEWEST)
     }
 
     /// Records durably that the directory has at least this format.
@@ -251,7 +281,7 @@ fn parse(text: &str, file: &Path) -> anyhow::Result<Identity> {
     toml::from_str(text).with_context(|| format!("{} is corrupt", file.display()))
 }
 
-fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity> {
+fn make(path: &Path, owner: Owner<'_>, logs: &NewLogs) -> anyhow::Result<Identity> {
     if let Some(found) = first_shard_folder(path)? {
         bail!(
             "{} holds {found} but no {IDENTITY}: it belongs to a broker whose identity is lost. \
@@ -261,14 +291,16 @@ fn make(path: &Path, owner: Owner<'_>, logs: &[u64]) -> anyhow::Result<Identity>
     }
     // Otherwise a power loss could take the whole directory with its name.
     sync_names_above(path)?;
-    let log_ids = logs.iter().map(|id| format!("{id:016x}")).collect();
+    let format_max = if logs.is_finalized { Format::NEWEST } else { Format::UNFINALIZED_MAX };
+    replace_file(&path.join(FORMAT_MAX), &format!("{}\n", format_max.0))?;
+    let log_ids = logs.ids.iter().map(|id| format!("{id:016x}")).collect();
     let identity = Identity {
         format: Format::FIRST.0,
         oldest_release: None,
         cluster: owner.cluster.to_owned(),
         broker: owner.broker.to_owned(),
         broker_id: owner.broker_id,
-        shards: logs.len() as u16,
+        shards: logs.ids.len() as u16,
         log_ids,
     };
     store(path, &identity)?;
@@ -348,8 +380,8 @@ fn log_ids(identity: &Identity, file: &Path) -> anyhow::Result<Vec<u64>> {
 }
 
 /// Identities for the logs of a new broker.
-pub(crate) fn new_logs(shards: u16) -> Vec<u64> {
-    (0..shards).map(|_| random_id()).collect()
+pub(crate) fn new_logs(shards: u16) -> NewLogs {
+    NewLogs { ids: (0..shards).map(|_| random_id()).collect(), is_finalized: true }
 }
 
 /// 64 random bits.

@@ -301,6 +301,13 @@ opcodes! {
     QueryController = 103, List, NameServer, true;
     /// `ForgetReplica` → `SetEntry`: a replica that is away does not come back.
     ForgetReplica = 104, Delete, NameServer, true;
+    // admin.fbs
+    /// `FinalizeFormat` → empty: ends the way back to the previous release.
+    FinalizeFormat = 118, Update, Home, true;
+    /// `PeerName` → `ForgetPeerAnswer`: the broker no longer waits for that one.
+    ForgetPeer = 119, Delete, Connection, true;
+    /// `PeerName` → empty: a broker introduces itself to another.
+    AddPeer = 120, Peer, Connection, true;
 }
 
 impl Opcode {

@@ -523,11 +523,22 @@ pub struct Host {
     pub busy_us: u64,
 }
 
+impl Host {
+    /// A disk is under pressure below this multiple of its minimum free space.
+    const PRESSURE_RESERVES: u64 = 2;
+
+    pub(crate) fn is_under_pressure(&self) -> bool {
+        self.disk_free < self.disk_reserve.saturating_mul(Host::PRESSURE_RESERVES)
+    }
+}
+
 /// Figures of one shard since it was opened; the runtime publishes them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Figures {
     /// The broker is being drained.
     pub drained: bool,
+    /// Retention runs although other brokers may have newer settings.
+    pub ignores_peers: bool,
     /// Messages that are left to consume: those that groups have not consumed in the topics
     /// that they consume, over all groups, and delayed messages that wait. While the broker is
     /// drained, messages that no group reads count too.

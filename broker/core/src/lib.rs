@@ -19,6 +19,7 @@ mod clock;
 pub mod config;
 mod context;
 pub mod elect;
+pub mod exchange;
 mod fetch;
 mod filter;
 mod follow;

@@ -395,6 +395,8 @@ pub enum PeerMessage {
     },
     /// From a queue's shard to the group's shard at start: the last owner of a queue.
     Owned(Ownership),
+    /// To all shards: the upgrade is finalized.
+    Finalized,
     /// To all shards: these groups consume these topics, so their lag counts on every shard.
     Consumed(Arc<[(u32, u32)]>),
     /// To all shards: what the topics of a user with limits hold on the sender.

@@ -131,6 +131,17 @@ pub struct SpareMemory {
     pub keep_us: u64,
 }
 
+/// Whether a master has the definitions of all other brokers: see [`exchange`](crate::exchange).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CatchUp {
+    /// The first exchange has not ended, so sends and delayed messages wait.
+    pub is_starting: bool,
+    /// For how much longer it is caught up, unless this is renewed. 0: it is not.
+    pub lease_us: u64,
+    /// The version of the registry that has what the other brokers had.
+    pub version: u64,
+}
+
 /// Number of a connection, given by the runtime and never used again.
 pub type ConnectionId = u64;
 
@@ -294,6 +305,8 @@ pub enum Input<'a, B> {
     SpareMemory(SpareMemory),
     /// For a master: whether it has missed no deploy of a function. Until then, it calls none.
     FunctionsConfirmed(bool),
+    /// For a master, each second and after a change. Until the first, it is caught up.
+    CatchUp(CatchUp),
     /// New settings. Those that `ShardConfig::take_over` names count from here on.
     Settings(Box<ShardConfig>),
     /// For the home shard of a master: change the settings of the replica set.

@@ -152,7 +152,7 @@ fn no_request_and_no_drain_changes_the_queues_of_a_fixed_topic() {
     assert_eq!(shape(&mut a), (2, 2, Some(layout)));
     let (fixed, plain) = (describe(&mut a, |topic| topic.id()), a.create_topic("plain", 1));
     a.call(Opcode::DrainBroker, &[], |fbb| {
-        DrainBroker::create(fbb, &DrainBrokerArgs { drained: true })
+        DrainBroker::create(fbb, &DrainBrokerArgs { drained: true, retired: false })
     });
     assert_eq!([send(&mut a, fixed, 1), send(&mut a, plain, 1)], [Status::Ok, Status::NotWritable]);
 }

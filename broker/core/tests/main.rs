@@ -23,6 +23,7 @@ mod live;
 mod locks;
 mod lookups;
 mod offline;
+mod offline_peers;
 mod pop;
 mod readers;
 mod repairs;

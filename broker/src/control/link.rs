@@ -21,6 +21,7 @@ use anyhow::{Context, bail};
 use bytes::{Buf, BytesMut};
 use ringmq_addresses::Backoff;
 use ringmq_core::elect::{Candidate, Wish};
+use ringmq_core::exchange::{BrokerListing, Peers};
 use ringmq_schema::{frame, limits};
 use ringmq_tls::Stream;
 use std::collections::{BTreeMap, BTreeSet};
@@ -183,8 +184,9 @@ impl Links {
         let view = self.view();
         let ready = (is_listed && self.shared.is_to_be_found(), self.is_dispensable(&view.topics));
         session.update(&self.config, ready, (&view.topics, &view.routes), out);
-        // The target of a move may be new, or get another master.
-        if !self.shared.moves.borrow().is_empty() {
+        // An awaited peer or the target of a move may be new, or get another master.
+        let is_caught_up = self.shared.roster.with(|peers, now_us| peers.is_caught_up(now_us));
+        if !is_caught_up || !self.shared.moves.borrow().is_empty() {
             session.watch_brokers();
         }
         // A user may have been deleted while this broker was away.
@@ -206,17 +208,26 @@ impl Links {
         self.shared.set_rival(leads && master.is_some_and(is_rival));
         peers.retain(|peer| peer.broker != self.config.broker);
         let mut view = self.view();
-        // A name server that has not restarted drops a broker only when it is retired or forgotten.
-        if !view.listing.insert(server) {
-            let earlier = view.peers.get(&server).into_iter().flatten().map(|it| &it.broker);
-            let gone = earlier.filter(|name| peers.iter().all(|peer| peer.broker != **name));
-            lock(&self.shared.forgotten).extend(gone.cloned());
-        }
-        view.peers.insert(server, peers);
+        let is_first_list = view.listing.insert(server);
+        let earlier = view.peers.insert(server, peers).filter(|_| !is_first_list);
         let mut all: Vec<_> = view.peers.values().flatten().collect();
         all.sort_by_key(|peer| peer.is_master);
         let all: BTreeMap<_, _> = all.into_iter().map(|peer| (&peer.broker, peer)).collect();
         let all: Vec<Known> = all.into_values().cloned().collect();
+        let in_cluster =
+            |peer: &&Known| peer.cluster.is_empty() || peer.cluster == self.config.cluster;
+        let entry = |peer: &Known| (peer.broker.clone(), peer.is_master.then_some(peer.instance));
+        let listing: BrokerListing = all.iter().filter(in_cluster).map(entry).collect();
+        self.shared.roster.with(|peers, now_us| {
+            // A name server that has not restarted drops a broker only when it is retired or forgotten.
+            // The file of an earlier release can have brokers of other clusters.
+            for known in earlier.iter().flatten().chain(&all) {
+                if !listing.contains_key(&known.broker) {
+                    peers.forget(&known.broker);
+                }
+            }
+            peers.list(&listing, now_us);
+        });
         self.peers.send_if_modified(|known| {
             let is_news = known.as_ref() != Some(&all);
             *known = Some(all);
@@ -257,7 +268,8 @@ pub(super) async fn keep(
         if accepted {
             links.shared.linked(-1);
             if links.shared.link_count() == 0 {
-                links.shared.lease.revoke();
+                links.shared.roster.with(Peers::unregistered);
+                links.shared.roster.doubted.notify_one();
             }
             registered.fetch_sub(1, Ordering::Relaxed);
             tries = 0;
@@ -367,9 +379,12 @@ impl Link<'_> {
                     }
                 }
                 Received::Accepted => {
-                    self.links.shared.lease.hear();
+                    self.links.shared.roster.with(Peers::hear);
                     if !std::mem::replace(self.accepted, true) {
-                        self.links.shared.lease.doubted.notify_one();
+                        if self.links.shared.link_count() == 0 {
+                            self.links.shared.roster.with(Peers::registered);
+                        }
+                        self.links.shared.roster.doubted.notify_one();
                         self.links.shared.linked(1);
                         self.target.name.registered.fetch_add(1, Ordering::Relaxed);
                         tracing::info!("registered at name server {}", self.target.shown);
@@ -377,7 +392,7 @@ impl Link<'_> {
                 }
                 Received::Routes(routes) => self.links.routes(self.server, routes),
                 Received::Brokers(brokers) => {
-                    self.links.shared.lease.hear();
+                    self.links.shared.roster.with(Peers::hear);
                     self.links.peers(self.server, brokers);
                 }
             }

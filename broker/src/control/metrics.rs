@@ -62,6 +62,7 @@ pub(super) enum Source {
     Flags(fn(&Shared) -> Vec<bool>),
     Broker(fn(&Shared) -> i64),
     Total(fn(&Shared) -> &AtomicU64),
+    AwaitedPeers,
     Certificate,
     Build,
 }
@@ -524,6 +525,12 @@ pub const METRICS: &[Metric] = &[
         "Files in which this replica saved messages before it truncated its log.",
         |s| s.truncated_files.load(Ordering::Relaxed),
     ),
+    Metric {
+        name: "ringmq_peer_wait_seconds",
+        kind: Kind::Gauge,
+        help: "How long this master has waited to catch up, for each `peer` that it has yet to read.",
+        source: Source::AwaitedPeers,
+    },
     total("ringmq_transfer_bytes_total", "Bytes sent from file to socket.", |s| &s.transferred),
     total(
         "ringmq_segments_recycled_total",

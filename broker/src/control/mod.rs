@@ -10,7 +10,6 @@ mod elected;
 mod elections;
 mod exchange;
 mod http;
-mod lease;
 mod link;
 mod lookup;
 mod members;
@@ -39,7 +38,6 @@ use ringmq_core::config::Elected;
 use ringmq_core::elect::Me;
 use ringmq_service::MetricsToken;
 use ringmq_service::tls::Dial;
-use roster::Roster;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -77,7 +75,7 @@ pub struct ControlConfig {
     /// Where this broker reaches itself. `None`: topics and groups are not compared with other
     /// brokers.
     pub own: Option<SocketAddr>,
-    /// Where a broker with functions keeps the names of the others.
+    /// Where the broker keeps the names of the others.
     pub peers_file: Option<PathBuf>,
     /// host:port of each name server. Without any, and without an endpoint, the broker is alone.
     pub namesrv: Vec<String>,
@@ -144,7 +142,8 @@ pub struct Control {
 impl Control {
     /// Binds the port of metrics and health, then works on its own thread.
     pub fn start(config: ControlConfig, shared: Arc<Shared>) -> anyhow::Result<Control> {
-        let roster = Roster::open(config.peers_file.clone())?;
+        let waits = config.own.is_some() && !config.is_alone();
+        shared.roster.open(config.peers_file.clone(), waits)?;
         let (listener, http_port) = config.http_listen.map(http::bind).transpose()?.unzip();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -157,7 +156,7 @@ impl Control {
         let thread = std::thread::Builder::new()
             .name("ringmq-control".to_owned())
             .spawn(move || {
-                runtime.block_on(run(config, shared, roster, listener, stopped));
+                runtime.block_on(run(config, shared, listener, stopped));
                 // A name look-up may hang for longer than this.
                 runtime.shutdown_timeout(Duration::from_millis(100));
                 // Nothing may be waiting any more.
@@ -190,14 +189,13 @@ impl Control {
 async fn run(
     config: ControlConfig,
     shared: Arc<Shared>,
-    roster: Roster,
     listener: Option<std::net::TcpListener>,
     stopped: watch::Receiver<bool>,
 ) {
     let (peers, news) = watch::channel(None);
     let links = lookup::run(config.clone(), shared.clone(), peers, stopped.clone());
     let moves = moves::run(config.clone(), shared.clone(), news.clone(), stopped.clone());
-    let exchange = exchange::run(config.clone(), shared.clone(), roster, news, stopped.clone());
+    let exchange = exchange::run(config.clone(), shared.clone(), news, stopped.clone());
     let (dial, mut ends) = (config.dial.clone(), stopped.clone());
     let certificates = async move {
         tokio::select! {

@@ -83,16 +83,6 @@ impl Peer {
         .await
     }
 
-    /// Sends a table that was built elsewhere. Returns the table of the answer.
-    pub(super) async fn forward(
-        &mut self,
-        opcode: Opcode,
-        table: &[u8],
-    ) -> anyhow::Result<Vec<u8>> {
-        self.call(opcode, |out, correlation| FrameBuilder::forward(out, opcode, correlation, table))
-            .await
-    }
-
     async fn call(
         &mut self,
         opcode: Opcode,

@@ -1,105 +1,86 @@
-//! The names of the other brokers, which may have a deploy that this one has missed.
+//! The broker's [`Peers`], shared between threads, and the file with their names, one on each line.
 //!
-//! A name server that has just started does not know who is offline. So a broker with functions keeps
-//! the names in a file, one on each line.
+//! Invariant: the lock of the peers is never held while the file is written.
 
+use super::shared::lock;
+use crate::clock::Clock;
 use crate::directory::replace_file;
 use anyhow::Context;
+use ringmq_core::exchange::Peers;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 
-/// A name is dropped when the name servers have not listed it in this many updates in a row. After
-/// their restart, brokers take some seconds to register.
-const UNLISTED_MAX: u32 = 10;
-
-/// What the name servers list, and what they have listed earlier.
-#[derive(Debug, Default)]
-pub(super) struct Roster {
-    file: Option<PathBuf>,
-    names: BTreeSet<String>,
-    /// What the file has, if it exists.
-    stored: Option<BTreeSet<String>>,
-    unlisted: u32,
-    has_warned: bool,
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Roster {
+    clock: Clock,
+    peers: Mutex<Peers>,
+    /// Locked while it is written.
+    file: Mutex<Option<PathBuf>>,
+    stored: Mutex<BTreeSet<String>>,
+    /// A name server has begun or ceased to list the broker, so a command may not know of it.
+    pub(super) doubted: Notify,
+    /// The operator lets functions be called although a deploy may be missing.
+    pub(crate) calls_unconfirmed: AtomicBool,
 }
 
 impl Roster {
-    pub(super) fn open(file: Option<PathBuf>) -> anyhow::Result<Roster> {
-        let Some(path) = &file else { return Ok(Roster::default()) };
-        let stored: Option<BTreeSet<String>> = match std::fs::read_to_string(path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            read => {
-                let text = read.with_context(|| format!("cannot read {}", path.display()))?;
-                Some(text.split_whitespace().map(str::to_owned).collect())
+    pub(super) fn new() -> Roster {
+        Roster {
+            clock: Clock::start(),
+            peers: Mutex::default(),
+            file: Mutex::default(),
+            stored: Mutex::default(),
+            doubted: Notify::new(),
+            calls_unconfirmed: AtomicBool::new(false),
+        }
+    }
+
+    /// Reads the file. See [`Peers::new`] for `waits`.
+    pub(super) fn open(&self, file: Option<PathBuf>, waits: bool) -> anyhow::Result<()> {
+        let text = match file.as_ref().map(|path| (path, std::fs::read_to_string(path))) {
+            None => String::new(),
+            Some((_, Err(error))) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            Some((path, read)) => {
+                read.with_context(|| format!("cannot read {}", path.display()))?
             }
         };
-        Ok(Roster { file, names: stored.clone().unwrap_or_default(), stored, ..Roster::default() })
+        let names = text.split_whitespace().map(str::to_owned).collect();
+        *self.peers() = Peers::new(&names, waits, self.now_us());
+        *lock(&self.stored) = names;
+        *lock(&self.file) = file;
+        Ok(())
     }
 
-    pub(super) fn names(&self) -> &BTreeSet<String> {
-        &self.names
+    pub(super) fn now_us(&self) -> u64 {
+        self.clock.us()
     }
 
-    /// These brokers do not return, unless another name server still lists them.
-    pub(super) fn forget(&mut self, names: &BTreeSet<String>) {
-        self.names.retain(|name| !names.contains(name));
+    pub(crate) fn peers(&self) -> MutexGuard<'_, Peers> {
+        lock(&self.peers)
     }
 
-    /// Takes the list of the name servers. Others are dropped only if the broker needs nothing of them.
-    pub(super) async fn update(&mut self, listed: BTreeSet<String>, has: Has) {
-        let keeps = has.functions || self.stored.is_some();
-        let is_shorter = !self.names.is_subset(&listed);
-        self.unlisted = if is_shorter && has.all_deploys { self.unlisted + 1 } else { 0 };
-        if !keeps || self.unlisted > UNLISTED_MAX {
-            self.names.clear();
+    /// Calls a function with the peers and the time.
+    pub(crate) fn with<T>(&self, work: impl FnOnce(&mut Peers, u64) -> T) -> T {
+        work(&mut self.peers(), self.now_us())
+    }
+
+    /// The names that a restart would find.
+    pub(crate) fn stored(&self) -> BTreeSet<String> {
+        lock(&self.stored).clone()
+    }
+
+    /// Writes the file if it is outdated. This blocks the thread.
+    pub(crate) fn store(&self) -> anyhow::Result<()> {
+        let file = lock(&self.file);
+        let names = self.peers().names();
+        if let Some(path) = file.as_ref().filter(|_| names != self.stored()) {
+            replace_file(path, &names.iter().flat_map(|name| [name, "\n"]).collect::<String>())?;
         }
-        self.names.extend(listed);
-        if keeps && self.stored.as_ref() != Some(&self.names) {
-            self.store().await;
-        }
-    }
-
-    async fn store(&mut self) {
-        let Some(file) = self.file.clone() else { return };
-        let text: String = self.names.iter().flat_map(|name| [name, "\n"]).collect();
-        let written = tokio::task::spawn_blocking(move || replace_file(&file, &text)).await;
-        match written.map_err(anyhow::Error::from).flatten() {
-            Ok(()) => (self.stored, self.has_warned) = (Some(self.names.clone()), false),
-            Err(_) if std::mem::replace(&mut self.has_warned, true) => {}
-            Err(error) => {
-                tracing::warn!("the names of the other brokers are not stored: {error:#}")
-            }
-        }
-    }
-}
-
-/// What this broker has.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Has {
-    pub(super) functions: bool,
-    pub(super) all_deploys: bool,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn names_outlast_a_restart_and_are_dropped_only_after_a_confirmation() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = || Roster::open(Some(folder.path().join("peers"))).unwrap();
-        let names = |text: &str| text.chars().map(String::from).collect::<BTreeSet<_>>();
-        let mut roster = open();
-        roster.update(names("abc"), Has { functions: false, all_deploys: true }).await;
-        assert!(open().names().is_empty());
-        roster.update(names("ab"), Has { functions: true, all_deploys: true }).await;
-        assert_eq!(*roster.names(), names("abc"));
-        for (all_deploys, expected) in [(false, "abc"), (true, "a")] {
-            roster = open();
-            for _ in 0..=UNLISTED_MAX {
-                roster.update(names("a"), Has { functions: false, all_deploys }).await;
-            }
-            assert_eq!(*open().names(), names(expected));
-        }
+        *lock(&self.stored) = names;
+        Ok(())
     }
 }

@@ -98,6 +98,7 @@ impl Collector for Figures {
                     let value = value(&self.shared).load(Ordering::Relaxed);
                     out.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
                 }
+                Source::AwaitedPeers => awaited_peers(&mut out, &self.shared)?,
                 Source::Certificate => {
                     out.encode_gauge(&self.dial.tls().map_or(0, |tls| tls.expiry()))?;
                 }
@@ -188,6 +189,17 @@ fn most_behind(shards: &[Published]) -> ByGroup {
 fn functions(shards: &[Published]) -> impl Iterator<Item = (String, &FunctionUsage)> {
     let shards = shards.iter().enumerate();
     shards.flat_map(|(shard, it)| it.functions.iter().map(move |usage| (shard.to_string(), usage)))
+}
+
+fn awaited_peers(out: &mut MetricEncoder<'_>, shared: &Shared) -> Result<(), fmt::Error> {
+    let now_us = shared.roster.now_us();
+    let awaited = shared.roster.peers().awaited(now_us);
+    let seconds = shared.roster.peers().waited_us(now_us) as f64 / 1e6;
+    for peer in awaited {
+        let peer = peer.replace('\\', "\\\\").replace('"', "\\\"");
+        out.encode_family(&[("peer", &*peer)])?.encode_gauge(&seconds)?;
+    }
+    Ok(())
 }
 
 fn faults(out: &mut MetricEncoder<'_>, shards: &[Published]) -> Result<(), fmt::Error> {

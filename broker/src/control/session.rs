@@ -238,6 +238,7 @@ impl Session {
                 let all =
                     connected.chain(answer.away().into_iter().flatten().map(|it| (it, false)));
                 let known = all.map(|(broker, is_connected)| Known {
+                    cluster: broker.cluster().unwrap_or_default().to_owned(),
                     broker: broker.broker().to_owned(),
                     address: broker.address().to_owned(),
                     instance: broker.instance(),

@@ -4,11 +4,12 @@ use super::dial::connect;
 use super::peer::Peer;
 use crate::advertise::advertised;
 use crate::config::{BrokerConfig, Role};
-use crate::data_dir::{DataDir, random_id};
+use crate::data_dir::{DataDir, NewLogs, random_id};
 use anyhow::{Context, bail};
 use ringmq_access::exchange::ServerHello;
 use ringmq_addresses::Backoff;
 use ringmq_core::replicate::page::Page;
+use ringmq_schema::admin::{QueryBroker, QueryBrokerAnswer, QueryBrokerArgs};
 use ringmq_schema::controller::{
     QueryController, QueryControllerAnswer, QueryControllerArgs, RegisterReplica,
     RegisterReplicaArgs, ShardLog,
@@ -150,7 +151,7 @@ pub(crate) fn leading(set: Role, page: Option<&Page>) -> Role {
 }
 
 /// Returns the log ids of the master, for a slave without a data directory. Waits for the master.
-pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Vec<u64>> {
+pub(crate) fn logs(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<NewLogs> {
     let disk = random_id();
     run(async {
         let begun = Instant::now();
@@ -320,11 +321,7 @@ async fn known_at(config: &BrokerConfig, dial: &Dial, server: &str) -> anyhow::R
 }
 
 /// Returns the log ids of a master, and whether its log was copied before.
-async fn ids(
-    config: &BrokerConfig,
-    dial: &Dial,
-    address: &str,
-) -> anyhow::Result<(Vec<u64>, bool)> {
+async fn ids(config: &BrokerConfig, dial: &Dial, address: &str) -> anyhow::Result<(NewLogs, bool)> {
     let mut peer = Peer::connect(dial, address, &config.broker).await?;
     let ServerHello { cluster, broker, broker_id: id, shards, .. } = peer.server().clone();
     if (broker.as_str(), id) != (config.broker.as_str(), 0) {
@@ -353,5 +350,9 @@ async fn ids(
         ids.push(answer.log_id());
         is_set |= answer.in_set();
     }
-    Ok((ids, is_set))
+    let args = QueryBrokerArgs::default();
+    let report = peer.ask(Opcode::QueryBroker, |fbb| QueryBroker::create(fbb, &args)).await?;
+    let is_finalized =
+        frame::read_table::<QueryBrokerAnswer<'_>>(&report)?.finalized() == Some(true);
+    Ok((NewLogs { ids, is_finalized }, is_set))
 }

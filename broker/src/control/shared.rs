@@ -6,13 +6,13 @@
 //! `elected` has what concerns a controller.
 
 use super::elected::Elections;
-use super::lease::Lease;
+use super::roster::Roster;
 use super::users::Users;
 use hdrhistogram::Histogram;
 use ringmq_core::moves::Move;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
 use ringmq_core::{Figures, FunctionUsage, GroupLag};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -102,9 +102,7 @@ pub struct Shared {
     /// A name server has another master under this broker's name.
     rival: AtomicBool,
     pub(super) elections: Elections,
-    pub(crate) lease: Lease,
-    /// Brokers that a name server has dropped for good, until the exchange takes them.
-    pub(super) forgotten: Mutex<BTreeSet<String>>,
+    pub(crate) roster: Roster,
 }
 
 impl Shared {
@@ -129,8 +127,7 @@ impl Shared {
             master: Mutex::default(),
             rival: AtomicBool::new(false),
             elections: Elections::new(shards),
-            lease: Lease::default(),
-            forgotten: Mutex::default(),
+            roster: Roster::new(),
         }
     }
 

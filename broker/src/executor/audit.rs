@@ -132,6 +132,8 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             | Opcode::AlterGroup
             | Opcode::DeleteGroup
             | Opcode::DrainBroker
+            | Opcode::FinalizeFormat
+            | Opcode::ForgetPeer
             | Opcode::BeginMoves
             | Opcode::CancelMoves
             | Opcode::ChangeRole
@@ -174,9 +176,15 @@ fn details(
             let topic = frame::read_table::<CancelMoves<'_>>(table).ok()?.topic();
             format!("cancel the moves of topic {topic} from broker {broker}")
         }
+        Opcode::FinalizeFormat => format!("finalize the upgrade of broker {broker}"),
+        Opcode::ForgetPeer => {
+            let peer = frame::read_table::<ringmq_schema::admin::PeerName<'_>>(table).ok()?;
+            format!("forget broker {:.260}", peer.broker())
+        }
         Opcode::DrainBroker => {
-            let is_drained = frame::read_table::<DrainBroker<'_>>(table).ok()?.drained();
-            format!("{} broker {broker}", if is_drained { "drain" } else { "undrain" })
+            let request = frame::read_table::<DrainBroker<'_>>(table).ok()?;
+            let verb = if request.drained() { "drain" } else { "undrain" };
+            format!("{} broker {broker}", if request.retired() { "retire" } else { verb })
         }
         Opcode::ChangeFunction => {
             let wasm = frame::read_table::<ChangeFunction<'_>>(table).ok()?.wasm()?.bytes();

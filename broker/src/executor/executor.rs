@@ -67,6 +67,8 @@ pub(crate) struct Slot {
     pub(crate) has_stopped: Cell<bool>,
     /// Why the directory does not name the format that the log needs. Then nothing is written.
     pub(super) format_failure: OnceCell<DiskError>,
+    /// The log says that retention no longer waits for other brokers.
+    pub(super) ignores_peers: Cell<bool>,
     /// [`Replica::news`] when the control plane was shown the shard last.
     news: Cell<u64>,
 }
@@ -94,6 +96,7 @@ impl Slot {
             lacks_holes: Cell::new(false),
             has_stopped: Cell::new(false),
             format_failure: OnceCell::new(),
+            ignores_peers: Cell::new(false),
             news: Cell::new(0),
         }
     }
@@ -153,6 +156,12 @@ impl Executor {
         let (changes, config) = (state.live.changes(), state.live.config());
         for slot in slots.iter().filter(|_| changes > 0) {
             let input = state.settings_input(&config, slot.number);
+            slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
+        }
+        // Nor before the shard knows whether it is caught up.
+        let catch_up = state.control.roster.with(|peers, now_us| peers.catch_up(now_us));
+        for slot in &slots {
+            let input = Input::CatchUp(catch_up);
             slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
         }
         let slot_of = |shard| slots.iter().position(|slot| slot.number == shard);

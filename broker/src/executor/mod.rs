@@ -144,6 +144,7 @@ fn open_shards(
         config.rates = Arc::clone(&state.rates);
         state.live.complete(&mut config);
         config.format = state.data.format();
+        config.format_max = state.data.format_max();
         config.replication.epoch_id = random_id();
         config.replication.replica_id = state.term.replica_id;
         config.replication.elected = state.term.elected.clone();

@@ -1,4 +1,5 @@
-//! What operators ask a broker itself: its version, settings and figures, and changes of settings.
+//! What operators ask a broker itself: its version, settings and figures, and changes of settings and
+//! of its peers.
 //!
 //! Invariant: an executor never waits for it. Figures take long to write as text, and a change waits
 //! for the disk, so a thread does both.
@@ -11,11 +12,12 @@ use crate::config::overrides::LIVE;
 use crate::control::{Scraper, wall_ms};
 use crate::disk::recovery::last_page;
 use crate::net::connection::Connection;
-use ringmq_core::ConnectionId;
 use ringmq_core::settings::SettingsChange;
+use ringmq_core::{ConnectionId, Format};
 use ringmq_schema::admin::{
-    ChangeConfig, ChangeConfigAnswer, ChangeConfigAnswerArgs, QueryBroker, QueryBrokerAnswer,
-    QueryBrokerAnswerArgs, SeenNameServer, SeenNameServerArgs, Setting, SettingArgs,
+    ChangeConfig, ChangeConfigAnswer, ChangeConfigAnswerArgs, ForgetPeerAnswer,
+    ForgetPeerAnswerArgs, PeerName, QueryBroker, QueryBrokerAnswer, QueryBrokerAnswerArgs,
+    SeenNameServer, SeenNameServerArgs, Setting, SettingArgs,
 };
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -29,11 +31,16 @@ use std::time::{Duration, Instant};
 
 /// Whether these requests are for this module.
 pub(super) fn answers(opcode: Opcode) -> bool {
-    matches!(opcode, Opcode::QueryBroker | Opcode::ChangeConfig)
+    matches!(
+        opcode,
+        Opcode::QueryBroker | Opcode::ChangeConfig | Opcode::ForgetPeer | Opcode::AddPeer
+    )
 }
 
 /// A slave waits this long for a change that its master has just made.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(2);
+/// Name servers accept no longer name of a broker.
+const PEER_NAME_BYTES_MAX: usize = 260;
 
 /// What follows from a request.
 enum Outcome {
@@ -53,9 +60,11 @@ pub(super) fn begin(executor: &Rc<Executor>, connection: &Rc<Connection>, frame:
     executor.clone().tasks.spawn(async move {
         let (name, id) = (runtime.name(), connection.id);
         let outcome = runtime.blocking(move || {
-            let outcome = match opcode == Opcode::ChangeConfig.code() {
-                true => change(&state, (id, correlation), &table),
-                false => query(&state, name, correlation, &table).map(Outcome::Answer),
+            let outcome = match Opcode::from_code(opcode) {
+                Some(Opcode::AddPeer) => add_peer(&state, correlation, &table),
+                Some(Opcode::ForgetPeer) => forget_peer(&state, correlation, &table),
+                Some(Opcode::ChangeConfig) => change(&state, (id, correlation), &table),
+                _ => query(&state, name, correlation, &table).map(Outcome::Answer),
             };
             outcome.unwrap_or_else(|reason| {
                 let mut out = Vec::new();
@@ -105,6 +114,8 @@ fn query(
             SeenNameServer::create(fbb, &SeenNameServerArgs { name, features })
         });
         let seen: Vec<_> = seen.collect();
+        let peers = state.control.roster.stored();
+        let peers: Vec<_> = peers.iter().map(|name| fbb.create_string(name)).collect();
         let args = QueryBrokerAnswerArgs {
             version: Some(fbb.create_string(env!("CARGO_PKG_VERSION"))),
             runtime: Some(fbb.create_string(runtime)),
@@ -113,10 +124,39 @@ fn query(
             metrics: figures.map(|figures| fbb.create_string(&figures)),
             room_bytes: Some(state.rooms.usable_bytes()),
             name_servers: Some(fbb.create_vector(&seen)),
+            finalized: Some(state.data.format_max() >= Format::NEWEST),
+            peers: Some(fbb.create_vector(&peers)),
         };
         QueryBrokerAnswer::create(fbb, &args)
     });
     Ok(out)
+}
+
+fn add_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<Outcome, String> {
+    let name = read::<PeerName<'_>>(table)?.broker();
+    let is_valid = (1..=PEER_NAME_BYTES_MAX).contains(&name.len())
+        && !name.contains(|it: char| it.is_control() || it.is_whitespace());
+    if !is_valid || name == state.config.broker {
+        return Err("this is not the name of another broker".to_owned());
+    }
+    if !state.control.roster.with(|peers, now_us| peers.add(name, now_us)) {
+        return Err(format!("broker {} has too many peers", state.config.broker));
+    }
+    state.control.roster.store().map_err(|error| format!("{error:#}"))?;
+    let mut out = Vec::new();
+    FrameBuilder::new().done(&mut out, Opcode::AddPeer.code(), correlation);
+    Ok(Outcome::Answer(out))
+}
+
+fn forget_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<Outcome, String> {
+    let name = read::<PeerName<'_>>(table)?.broker();
+    let was_known = state.control.roster.peers().forget(name);
+    state.control.roster.store().map_err(|error| format!("{error:#}"))?;
+    let mut out = Vec::new();
+    FrameBuilder::new().answer(&mut out, Opcode::ForgetPeer.code(), correlation, 0, |fbb| {
+        ForgetPeerAnswer::create(fbb, &ForgetPeerAnswerArgs { was_known })
+    });
+    Ok(Outcome::Answer(out))
 }
 
 fn read<

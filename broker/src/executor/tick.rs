@@ -22,17 +22,22 @@ const SECOND_US: u64 = 1_000_000;
 pub(crate) async fn run(executor: Rc<Executor>) {
     let (mut next_second, mut next_minute) = (0, 0);
     let mut stop_seen = None;
-    let (mut had_room, mut was_confirmed) = (vec![true; executor.slots.len()], false);
+    let mut had_room = vec![true; executor.slots.len()];
+    let mut told = None;
     let mut faults_logged_us = None;
     while !executor.has_finished() {
         let now = executor.state.now();
         let is_second = now.mono_us >= next_second;
         // Functions are called only in ticks, so a broker that was frozen learns of it in time.
-        let is_confirmed = executor.state.control.lease.is_valid();
-        let is_news = std::mem::replace(&mut was_confirmed, is_confirmed) != is_confirmed;
+        let roster = &executor.state.control.roster;
+        let (is_confirmed, catch_up) =
+            roster.with(|peers, now_us| (peers.has_all_functions(now_us), peers.catch_up(now_us)));
+        let state = (is_confirmed, catch_up.is_starting, catch_up.lease_us > 0);
+        let is_news = told.replace(state) != Some(state);
         for (at, slot) in executor.slots.iter().enumerate() {
             if is_news || is_second {
                 executor.drive(at, now, Input::FunctionsConfirmed(is_confirmed));
+                executor.drive(at, now, Input::CatchUp(catch_up));
             }
             let due = slot.shard.borrow().next_wake();
             if is_second || due.is_some_and(|due| due <= now.mono_us) {
@@ -89,7 +94,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         let has_begun =
             |slot: &Slot| slot.was_ready.get() || slot.shard.borrow().failure().is_some();
         let has_begun = executor.slots.iter().all(has_begun);
-        let pause = if has_begun { LOOK } else { LOOK_AT_START };
+        let pause = if has_begun && !catch_up.is_starting { LOOK } else { LOOK_AT_START };
         let look_at = now.mono_us + pause.as_micros() as u64;
         executor.wake.set(wanted.map_or(look_at, |at| at.clamp(now.mono_us + 1, look_at)));
         let now_us = || executor.state.now().mono_us;
@@ -133,7 +138,7 @@ fn look(executor: &Rc<Executor>) {
 fn each_second(executor: &Rc<Executor>) {
     executor.state.turns(executor.id);
     let is_waived = !executor.settings().function_config().needs_confirmation;
-    executor.state.control.lease.is_waived.store(is_waived, Ordering::Relaxed);
+    executor.state.control.roster.calls_unconfirmed.store(is_waived, Ordering::Relaxed);
     let available = executor.state.available_memory.load(Ordering::Relaxed);
     let spare = executor.state.config.spare_memory(available, executor.state.shards());
     for at in 0..executor.slots.len() {
@@ -157,6 +162,7 @@ fn each_second(executor: &Rc<Executor>) {
         let figures = shard.figures();
         report_clock(executor, slot, figures.clock_ahead_ms);
         report_set_back(slot, figures.queues_set_back);
+        report_ignored_peers(slot, figures.ignores_peers);
         executor.state.control.publish(slot.number, figures, &latency);
         executor.state.control.publish_lags(slot.number, shard.lags());
         executor.state.control.publish_functions(slot.number, shard.function_usage());
@@ -228,6 +234,16 @@ fn report_set_back(slot: &Slot, queues: u64) {
             "consumers had read more messages of these queues than the log had at startup. The \
              data directory is an older backup, and everything stored after it was taken is lost. \
              Consumers continue where the backup ends"
+        );
+    }
+}
+
+fn report_ignored_peers(slot: &Slot, ignores_peers: bool) {
+    if !slot.ignores_peers.replace(ignores_peers) && ignores_peers {
+        tracing::warn!(
+            shard = slot.number,
+            "retention resumes although other brokers may have newer settings: deletion_grace is \
+             over, disk space is low, or a user is near its limit of stored bytes"
         );
     }
 }

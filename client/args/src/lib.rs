@@ -294,6 +294,8 @@ pub enum ClusterVerb {
         /// Name of the broker
         broker: String,
     },
+    /// Finalize an upgrade: brokers use the newest data format, and cannot be rolled back
+    Finalize,
     /// Return a drained broker to service
     Undrain {
         /// Name of the broker

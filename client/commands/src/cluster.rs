@@ -44,6 +44,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
         ClusterVerb::Moves { topic, cancel } => {
             moves::list(topic.as_deref(), *cancel, &admin, global).await
         }
+        ClusterVerb::Finalize => finalize(&admin, global).await,
         ClusterVerb::Undrain { broker } => {
             admin.undrain(broker).await.map_err(no_broker)?;
             if !global.quiet {
@@ -91,6 +92,16 @@ pub(super) async fn run(verb: &ClusterVerb, global: &Global) -> Result<(), Failu
             forget::set(broker, (*force, *delete_topics), &admin, global).await
         }
     }
+}
+
+async fn finalize(admin: &Admin, global: &Global) -> Result<(), Failure> {
+    let effect = "makes the data directories of all brokers unreadable for 0.3.0";
+    ringmq_terminal::confirm::destructive(effect, global.yes)?;
+    admin.finalize_upgrade().await?;
+    if !global.quiet {
+        eprintln!("the upgrade is finalized");
+    }
+    Ok(())
 }
 
 /// What to try when a broker has another name.

@@ -32,3 +32,5 @@ pub const ELECTION: Duration = Duration::from_secs(5);
 pub const REPLICA_SILENCE: Duration = Duration::from_secs(3);
 /// A function is failing if its last fault is younger than this.
 pub const FUNCTION_FAULT_NEW: Duration = Duration::from_secs(600);
+/// A broker reads the definitions of an online peer within this time.
+pub const PEER_WAIT: Duration = Duration::from_secs(30);

@@ -195,12 +195,6 @@ impl Admin {
         self.set_drained("undrain broker", broker, false).await
     }
 
-    /// Makes the name servers forget a broker that is offline and will not return, so that clients
-    /// no longer wait for its queues. If it does return, it registers again with all its topics.
-    pub async fn forget_broker(&self, broker: &str) -> Result<()> {
-        self.forget(broker, -1, 0).await
-    }
-
     pub(super) async fn forget_route(&self, broker: &str, broker_id: u32) -> Result<()> {
         let request = Request::new(Opcode::ForgetBroker, "forget broker");
         let (routes, acts_for) = (self.routes(), self.acts_for());
@@ -236,7 +230,7 @@ impl Admin {
         };
         let request = Request::new(Opcode::DrainBroker, operation);
         let answer = self.ask(&found.broker, request, |fbb| {
-            wire::DrainBroker::create(fbb, &wire::DrainBrokerArgs { drained })
+            wire::DrainBroker::create(fbb, &wire::DrainBrokerArgs { drained, retired: false })
         });
         answer.await.map_err(|error| error.on(broker))?;
         Ok(())

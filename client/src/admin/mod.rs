@@ -14,6 +14,7 @@ mod letters;
 mod messages;
 mod moves;
 mod overview;
+mod peers;
 mod positions;
 mod preview;
 mod roles;
@@ -24,6 +25,7 @@ mod topics;
 mod trace;
 mod transactions;
 mod types;
+mod upgrade;
 mod users;
 
 pub use clients::{ClientSubscription, ConnectedClient, Membership};

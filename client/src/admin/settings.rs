@@ -25,6 +25,11 @@ pub struct BrokerReport {
     pub settings: Vec<BrokerSetting>,
     /// All metrics, in the Prometheus text format.
     pub metrics: String,
+    /// False until [`Admin::finalize_upgrade`] if an earlier release made its data directory. `None`: it
+    /// runs a release before 0.4.0.
+    pub is_finalized: Option<bool>,
+    /// The brokers that it would wait for after a restart.
+    pub(super) peers: Vec<String>,
     /// What it can still store. Older brokers do not say.
     pub(super) room_bytes: Option<u64>,
     /// Its name servers, with the features of those that it has reached.
@@ -71,6 +76,8 @@ impl Admin {
             took_ms: u64::try_from(ended_ms - begun_ms).unwrap_or(0),
             settings: table.settings().into_iter().flatten().map(|s| read(&s)).collect(),
             metrics: table.metrics().unwrap_or_default().to_owned(),
+            is_finalized: table.finalized(),
+            peers: table.peers().into_iter().flatten().map(str::to_owned).collect(),
             room_bytes: table.room_bytes(),
             name_servers: name_servers.map(|it| (it.name().to_owned(), it.features())).collect(),
         })

@@ -32,6 +32,8 @@ waiting! { Admin {
     ) -> Result<Vec<BrokerSetting>>;
     fn drain(self: &Self, broker: &str) -> Result<()>;
     fn undrain(self: &Self, broker: &str) -> Result<()>;
+    fn finish_retirement(self: &Self, broker: &str) -> Result<()>;
+    fn finalize_upgrade(self: &Self) -> Result<()>;
     fn plan_rebalance(self: &Self, topics: &[&str]) -> Result<MovePlan>;
     fn plan_retirement(self: &Self, broker: &str, to: &[&str]) -> Result<MovePlan>;
     fn plan_moves(self: &Self, queues: &[Queue], to: &str) -> Result<MovePlan>;

@@ -430,6 +430,8 @@ pub fn touched(
         }
         Opcode::BeginMoves | Opcode::CancelMoves => check(Need::Of(Alter, Cluster)),
         Opcode::ListMoves => check(Need::Of(Get, Cluster)),
+        Opcode::FinalizeFormat => check(Need::Of(Alter, Cluster)),
+        Opcode::ForgetPeer => check(Need::Of(Delete, Cluster)),
         Opcode::ForgetBroker | Opcode::ForgetReplica => check(Need::Of(Delete, Cluster)),
         // With `own_keys`, nothing else of the request counts.
         Opcode::ChangeAccess => match read::<access::ChangeAccess<'_>>(opcode, table)?.own_keys() {
@@ -645,6 +647,7 @@ pub fn touched(
         | Opcode::ShareGroup
         | Opcode::QueryDefinitions
         | Opcode::TakeDefinitions
+        | Opcode::AddPeer
         | Opcode::RegisterBroker
         | Opcode::BrokerHeartbeat
         | Opcode::BrokerChanges

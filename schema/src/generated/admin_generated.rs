@@ -3886,6 +3886,7 @@ impl<'a> Definitions<'a> {
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 6;
   pub const VT_MORE: ::flatbuffers::VOffsetT = 8;
   pub const VT_FUNCTIONS_CONFIRMED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_RETIRED: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3899,6 +3900,7 @@ impl<'a> Definitions<'a> {
     let mut builder = DefinitionsBuilder::new(_fbb);
     builder.add_version(args.version);
     if let Some(x) = args.definitions { builder.add_definitions(x); }
+    builder.add_retired(args.retired);
     builder.add_functions_confirmed(args.functions_confirmed);
     builder.add_more(args.more);
     builder.finish()
@@ -3936,6 +3938,14 @@ impl<'a> Definitions<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Definitions::VT_FUNCTIONS_CONFIRMED, Some(false)).unwrap()}
   }
+  /// It is retired: other brokers do not wait for it when it is offline.
+  #[inline]
+  pub fn retired(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Definitions::VT_RETIRED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definitions<'_> {
@@ -3948,6 +3958,7 @@ impl ::flatbuffers::Verifiable for Definitions<'_> {
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<bool>("more", Self::VT_MORE, false)?
      .visit_field::<bool>("functions_confirmed", Self::VT_FUNCTIONS_CONFIRMED, false)?
+     .visit_field::<bool>("retired", Self::VT_RETIRED, false)?
      .finish();
     Ok(())
   }
@@ -3957,6 +3968,7 @@ pub struct DefinitionsArgs<'a> {
     pub version: u64,
     pub more: bool,
     pub functions_confirmed: bool,
+    pub retired: bool,
 }
 impl<'a> Default for DefinitionsArgs<'a> {
   #[inline]
@@ -3966,6 +3978,7 @@ impl<'a> Default for DefinitionsArgs<'a> {
       version: 0,
       more: false,
       functions_confirmed: false,
+      retired: false,
     }
   }
 }
@@ -3992,6 +4005,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionsBuilder<'a, 'b, A>
     self.fbb_.push_slot::<bool>(Definitions::VT_FUNCTIONS_CONFIRMED, functions_confirmed, false);
   }
   #[inline]
+  pub fn add_retired(&mut self, retired: bool) {
+    self.fbb_.push_slot::<bool>(Definitions::VT_RETIRED, retired, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionsBuilder {
@@ -4013,6 +4030,7 @@ impl ::core::fmt::Debug for Definitions<'_> {
       ds.field("version", &self.version());
       ds.field("more", &self.more());
       ds.field("functions_confirmed", &self.functions_confirmed());
+      ds.field("retired", &self.retired());
       ds.finish()
   }
 }
@@ -4035,6 +4053,8 @@ impl<'a> TakeDefinitionsAnswer<'a> {
   pub const VT_CHANGED: ::flatbuffers::VOffsetT = 4;
   pub const VT_LEFT: ::flatbuffers::VOffsetT = 6;
   pub const VT_FUNCTIONS_LEFT: ::flatbuffers::VOffsetT = 8;
+  pub const VT_DECLINED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_VERSION: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4046,6 +4066,8 @@ impl<'a> TakeDefinitionsAnswer<'a> {
     args: &'args TakeDefinitionsAnswerArgs
   ) -> ::flatbuffers::WIPOffset<TakeDefinitionsAnswer<'bldr>> {
     let mut builder = TakeDefinitionsAnswerBuilder::new(_fbb);
+    builder.add_version(args.version);
+    builder.add_declined(args.declined);
     builder.add_left(args.left);
     builder.add_changed(args.changed);
     builder.add_functions_left(args.functions_left);
@@ -4077,6 +4099,22 @@ impl<'a> TakeDefinitionsAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(TakeDefinitionsAnswer::VT_FUNCTIONS_LEFT, Some(false)).unwrap()}
   }
+  /// Topics and groups that this broker cannot create, because it is drained or at a limit. Not in `left`.
+  #[inline]
+  pub fn declined(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(TakeDefinitionsAnswer::VT_DECLINED, Some(0)).unwrap()}
+  }
+  /// The version of the broker's definitions that has these changes.
+  #[inline]
+  pub fn version(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TakeDefinitionsAnswer::VT_VERSION, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TakeDefinitionsAnswer<'_> {
@@ -4088,6 +4126,8 @@ impl ::flatbuffers::Verifiable for TakeDefinitionsAnswer<'_> {
      .visit_field::<u32>("changed", Self::VT_CHANGED, false)?
      .visit_field::<u32>("left", Self::VT_LEFT, false)?
      .visit_field::<bool>("functions_left", Self::VT_FUNCTIONS_LEFT, false)?
+     .visit_field::<u32>("declined", Self::VT_DECLINED, false)?
+     .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .finish();
     Ok(())
   }
@@ -4096,6 +4136,8 @@ pub struct TakeDefinitionsAnswerArgs {
     pub changed: u32,
     pub left: u32,
     pub functions_left: bool,
+    pub declined: u32,
+    pub version: u64,
 }
 impl<'a> Default for TakeDefinitionsAnswerArgs {
   #[inline]
@@ -4104,6 +4146,8 @@ impl<'a> Default for TakeDefinitionsAnswerArgs {
       changed: 0,
       left: 0,
       functions_left: false,
+      declined: 0,
+      version: 0,
     }
   }
 }
@@ -4126,6 +4170,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TakeDefinitionsAnswerBuilder<
     self.fbb_.push_slot::<bool>(TakeDefinitionsAnswer::VT_FUNCTIONS_LEFT, functions_left, false);
   }
   #[inline]
+  pub fn add_declined(&mut self, declined: u32) {
+    self.fbb_.push_slot::<u32>(TakeDefinitionsAnswer::VT_DECLINED, declined, 0);
+  }
+  #[inline]
+  pub fn add_version(&mut self, version: u64) {
+    self.fbb_.push_slot::<u64>(TakeDefinitionsAnswer::VT_VERSION, version, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TakeDefinitionsAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TakeDefinitionsAnswerBuilder {
@@ -4146,6 +4198,8 @@ impl ::core::fmt::Debug for TakeDefinitionsAnswer<'_> {
       ds.field("changed", &self.changed());
       ds.field("left", &self.left());
       ds.field("functions_left", &self.functions_left());
+      ds.field("declined", &self.declined());
+      ds.field("version", &self.version());
       ds.finish()
   }
 }
@@ -4866,6 +4920,7 @@ impl<'a> ::flatbuffers::Follow<'a> for DrainBroker<'a> {
 
 impl<'a> DrainBroker<'a> {
   pub const VT_DRAINED: ::flatbuffers::VOffsetT = 4;
+  pub const VT_RETIRED: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4877,6 +4932,7 @@ impl<'a> DrainBroker<'a> {
     args: &'args DrainBrokerArgs
   ) -> ::flatbuffers::WIPOffset<DrainBroker<'bldr>> {
     let mut builder = DrainBrokerBuilder::new(_fbb);
+    builder.add_retired(args.retired);
     builder.add_drained(args.drained);
     builder.finish()
   }
@@ -4889,6 +4945,14 @@ impl<'a> DrainBroker<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(DrainBroker::VT_DRAINED, Some(false)).unwrap()}
   }
+  /// Its retirement is complete. This lasts until it restarts.
+  #[inline]
+  pub fn retired(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(DrainBroker::VT_RETIRED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for DrainBroker<'_> {
@@ -4898,18 +4962,21 @@ impl ::flatbuffers::Verifiable for DrainBroker<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<bool>("drained", Self::VT_DRAINED, false)?
+     .visit_field::<bool>("retired", Self::VT_RETIRED, false)?
      .finish();
     Ok(())
   }
 }
 pub struct DrainBrokerArgs {
     pub drained: bool,
+    pub retired: bool,
 }
 impl<'a> Default for DrainBrokerArgs {
   #[inline]
   fn default() -> Self {
     DrainBrokerArgs {
       drained: false,
+      retired: false,
     }
   }
 }
@@ -4922,6 +4989,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DrainBrokerBuilder<'a, 'b, A>
   #[inline]
   pub fn add_drained(&mut self, drained: bool) {
     self.fbb_.push_slot::<bool>(DrainBroker::VT_DRAINED, drained, false);
+  }
+  #[inline]
+  pub fn add_retired(&mut self, retired: bool) {
+    self.fbb_.push_slot::<bool>(DrainBroker::VT_RETIRED, retired, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DrainBrokerBuilder<'a, 'b, A> {
@@ -4942,6 +5013,280 @@ impl ::core::fmt::Debug for DrainBroker<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("DrainBroker");
       ds.field("drained", &self.drained());
+      ds.field("retired", &self.retired());
+      ds.finish()
+  }
+}
+pub enum FinalizeFormatOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Raises the data directories of a replica set to the newest format.
+pub struct FinalizeFormat<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for FinalizeFormat<'a> {
+  type Inner = FinalizeFormat<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> FinalizeFormat<'a> {
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    FinalizeFormat { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    _args: &'args FinalizeFormatArgs
+  ) -> ::flatbuffers::WIPOffset<FinalizeFormat<'bldr>> {
+    let mut builder = FinalizeFormatBuilder::new(_fbb);
+    builder.finish()
+  }
+
+}
+
+impl ::flatbuffers::Verifiable for FinalizeFormat<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct FinalizeFormatArgs {
+}
+impl<'a> Default for FinalizeFormatArgs {
+  #[inline]
+  fn default() -> Self {
+    FinalizeFormatArgs {
+    }
+  }
+}
+
+pub struct FinalizeFormatBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FinalizeFormatBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FinalizeFormatBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    FinalizeFormatBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<FinalizeFormat<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for FinalizeFormat<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("FinalizeFormat");
+      ds.finish()
+  }
+}
+pub enum PeerNameOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Another broker of the cluster, which may have newer definitions.
+pub struct PeerName<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for PeerName<'a> {
+  type Inner = PeerName<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> PeerName<'a> {
+  pub const VT_BROKER: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    PeerName { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args PeerNameArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<PeerName<'bldr>> {
+    let mut builder = PeerNameBuilder::new(_fbb);
+    if let Some(x) = args.broker { builder.add_broker(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn broker(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(PeerName::VT_BROKER, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for PeerName<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct PeerNameArgs<'a> {
+    pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
+}
+impl<'a> Default for PeerNameArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    PeerNameArgs {
+      broker: None, // required field
+    }
+  }
+}
+
+pub struct PeerNameBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PeerNameBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(PeerName::VT_BROKER, broker);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PeerNameBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    PeerNameBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<PeerName<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, PeerName::VT_BROKER,"broker");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for PeerName<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("PeerName");
+      ds.field("broker", &self.broker());
+      ds.finish()
+  }
+}
+pub enum ForgetPeerAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct ForgetPeerAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ForgetPeerAnswer<'a> {
+  type Inner = ForgetPeerAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ForgetPeerAnswer<'a> {
+  pub const VT_WAS_KNOWN: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ForgetPeerAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ForgetPeerAnswerArgs
+  ) -> ::flatbuffers::WIPOffset<ForgetPeerAnswer<'bldr>> {
+    let mut builder = ForgetPeerAnswerBuilder::new(_fbb);
+    builder.add_was_known(args.was_known);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn was_known(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ForgetPeerAnswer::VT_WAS_KNOWN, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ForgetPeerAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<bool>("was_known", Self::VT_WAS_KNOWN, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ForgetPeerAnswerArgs {
+    pub was_known: bool,
+}
+impl<'a> Default for ForgetPeerAnswerArgs {
+  #[inline]
+  fn default() -> Self {
+    ForgetPeerAnswerArgs {
+      was_known: false,
+    }
+  }
+}
+
+pub struct ForgetPeerAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ForgetPeerAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_was_known(&mut self, was_known: bool) {
+    self.fbb_.push_slot::<bool>(ForgetPeerAnswer::VT_WAS_KNOWN, was_known, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ForgetPeerAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ForgetPeerAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ForgetPeerAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ForgetPeerAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ForgetPeerAnswer");
+      ds.field("was_known", &self.was_known());
       ds.finish()
   }
 }
@@ -6468,6 +6813,8 @@ impl<'a> QueryBrokerAnswer<'a> {
   pub const VT_METRICS: ::flatbuffers::VOffsetT = 12;
   pub const VT_ROOM_BYTES: ::flatbuffers::VOffsetT = 14;
   pub const VT_NAME_SERVERS: ::flatbuffers::VOffsetT = 16;
+  pub const VT_FINALIZED: ::flatbuffers::VOffsetT = 18;
+  pub const VT_PEERS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6481,11 +6828,13 @@ impl<'a> QueryBrokerAnswer<'a> {
     let mut builder = QueryBrokerAnswerBuilder::new(_fbb);
     if let Some(x) = args.room_bytes { builder.add_room_bytes(x); }
     builder.add_server_ms(args.server_ms);
+    if let Some(x) = args.peers { builder.add_peers(x); }
     if let Some(x) = args.name_servers { builder.add_name_servers(x); }
     if let Some(x) = args.metrics { builder.add_metrics(x); }
     if let Some(x) = args.settings { builder.add_settings(x); }
     if let Some(x) = args.runtime { builder.add_runtime(x); }
     if let Some(x) = args.version { builder.add_version(x); }
+    if let Some(x) = args.finalized { builder.add_finalized(x); }
     builder.finish()
   }
 
@@ -6544,6 +6893,22 @@ impl<'a> QueryBrokerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer>>>>(QueryBrokerAnswer::VT_NAME_SERVERS, None)}
   }
+  /// Whether its data directory may get the newest format. Absent before 0.4.0.
+  #[inline]
+  pub fn finalized(&self) -> Option<bool> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(QueryBrokerAnswer::VT_FINALIZED, None)}
+  }
+  /// The brokers that it would wait for after a restart.
+  #[inline]
+  pub fn peers(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryBrokerAnswer::VT_PEERS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryBrokerAnswer<'_> {
@@ -6559,6 +6924,8 @@ impl ::flatbuffers::Verifiable for QueryBrokerAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("metrics", Self::VT_METRICS, false)?
      .visit_field::<u64>("room_bytes", Self::VT_ROOM_BYTES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<SeenNameServer>>>>("name_servers", Self::VT_NAME_SERVERS, false)?
+     .visit_field::<bool>("finalized", Self::VT_FINALIZED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("peers", Self::VT_PEERS, false)?
      .finish();
     Ok(())
   }
@@ -6571,6 +6938,8 @@ pub struct QueryBrokerAnswerArgs<'a> {
     pub metrics: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub room_bytes: Option<u64>,
     pub name_servers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer<'a>>>>>,
+    pub finalized: Option<bool>,
+    pub peers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
 }
 impl<'a> Default for QueryBrokerAnswerArgs<'a> {
   #[inline]
@@ -6583,6 +6952,8 @@ impl<'a> Default for QueryBrokerAnswerArgs<'a> {
       metrics: None,
       room_bytes: None,
       name_servers: None,
+      finalized: None,
+      peers: None,
     }
   }
 }
@@ -6621,6 +6992,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryBrokerAnswerBuilder<'a, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryBrokerAnswer::VT_NAME_SERVERS, name_servers);
   }
   #[inline]
+  pub fn add_finalized(&mut self, finalized: bool) {
+    self.fbb_.push_slot_always::<bool>(QueryBrokerAnswer::VT_FINALIZED, finalized);
+  }
+  #[inline]
+  pub fn add_peers(&mut self, peers: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryBrokerAnswer::VT_PEERS, peers);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryBrokerAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryBrokerAnswerBuilder {
@@ -6646,6 +7025,8 @@ impl ::core::fmt::Debug for QueryBrokerAnswer<'_> {
       ds.field("metrics", &self.metrics());
       ds.field("room_bytes", &self.room_bytes());
       ds.field("name_servers", &self.name_servers());
+      ds.field("finalized", &self.finalized());
+      ds.field("peers", &self.peers());
       ds.finish()
   }
 }

@@ -827,6 +827,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ReplicateFetch<'a> {
 impl<'a> ReplicateFetch<'a> {
   pub const VT_FLUSHED: ::flatbuffers::VOffsetT = 4;
   pub const VT_SENT_US: ::flatbuffers::VOffsetT = 6;
+  pub const VT_UNDER_PRESSURE: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -840,6 +841,7 @@ impl<'a> ReplicateFetch<'a> {
     let mut builder = ReplicateFetchBuilder::new(_fbb);
     builder.add_sent_us(args.sent_us);
     builder.add_flushed(args.flushed);
+    builder.add_under_pressure(args.under_pressure);
     builder.finish()
   }
 
@@ -860,6 +862,14 @@ impl<'a> ReplicateFetch<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(ReplicateFetch::VT_SENT_US, Some(0)).unwrap()}
   }
+  /// Its disk is nearly full, so the master keeps nothing as a precaution.
+  #[inline]
+  pub fn under_pressure(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReplicateFetch::VT_UNDER_PRESSURE, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetch<'_> {
@@ -870,6 +880,7 @@ impl ::flatbuffers::Verifiable for ReplicateFetch<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("flushed", Self::VT_FLUSHED, false)?
      .visit_field::<u64>("sent_us", Self::VT_SENT_US, false)?
+     .visit_field::<bool>("under_pressure", Self::VT_UNDER_PRESSURE, false)?
      .finish();
     Ok(())
   }
@@ -877,6 +888,7 @@ impl ::flatbuffers::Verifiable for ReplicateFetch<'_> {
 pub struct ReplicateFetchArgs {
     pub flushed: u64,
     pub sent_us: u64,
+    pub under_pressure: bool,
 }
 impl<'a> Default for ReplicateFetchArgs {
   #[inline]
@@ -884,6 +896,7 @@ impl<'a> Default for ReplicateFetchArgs {
     ReplicateFetchArgs {
       flushed: 0,
       sent_us: 0,
+      under_pressure: false,
     }
   }
 }
@@ -900,6 +913,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchBuilder<'a, 'b,
   #[inline]
   pub fn add_sent_us(&mut self, sent_us: u64) {
     self.fbb_.push_slot::<u64>(ReplicateFetch::VT_SENT_US, sent_us, 0);
+  }
+  #[inline]
+  pub fn add_under_pressure(&mut self, under_pressure: bool) {
+    self.fbb_.push_slot::<bool>(ReplicateFetch::VT_UNDER_PRESSURE, under_pressure, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchBuilder<'a, 'b, A> {
@@ -921,6 +938,7 @@ impl ::core::fmt::Debug for ReplicateFetch<'_> {
     let mut ds = f.debug_struct("ReplicateFetch");
       ds.field("flushed", &self.flushed());
       ds.field("sent_us", &self.sent_us());
+      ds.field("under_pressure", &self.under_pressure());
       ds.finish()
   }
 }

@@ -11,4 +11,5 @@ mod name_servers;
 mod offline;
 mod offline_topics;
 mod outages;
+mod peers;
 mod queue_moves;

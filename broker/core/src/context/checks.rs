@@ -14,8 +14,6 @@ use ringmq_schema::placement::{shard_of_group, shard_of_queue};
 pub(crate) const READ: u8 = 4;
 /// See [`READ`].
 pub(crate) const WRITE: u8 = 2;
-/// A disk is under pressure below this multiple of its minimum free space.
-const PRESSURE_RESERVES: u64 = 2;
 
 impl<M: Memory> Context<M> {
     /// Whether the shard can append records of its own state.
@@ -76,10 +74,10 @@ impl<M: Memory> Context<M> {
         Err(refuse(Status::Unsupported, text))
     }
 
-    /// Whether the shard's disk is so full that nothing is kept as a precaution any more.
+    /// Whether the disk of a replica is so full that nothing is kept as a precaution any more.
     pub(crate) fn is_under_pressure(&self) -> bool {
-        let host = &self.figures.host;
-        host.disk_free < host.disk_reserve.saturating_mul(PRESSURE_RESERVES)
+        self.figures.host.is_under_pressure()
+            || self.has_slave_under_pressure
             || !self.disk_has_room
             || self.log.lacks_segments().is_some()
     }

@@ -9,6 +9,7 @@
 
 mod answers;
 pub(crate) mod append;
+pub(crate) mod catch_up;
 pub(crate) mod checks;
 mod functions;
 pub(crate) mod indexes;
@@ -72,6 +73,7 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) share: Share,
     /// From here on, the log lacks no deploy. The greatest position while that is not known.
     pub(crate) functions_from: LogPosition,
+    pub(crate) catch_up: catch_up::CatchUpState,
     pub(crate) delays: DelayClock,
     /// Steps that wait for the log to reach a position.
     pub(crate) waiting: Waiting,
@@ -94,6 +96,7 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) format: Format,
     /// The connected slave that reads the fewest formats: the newest of them, and its number.
     pub(crate) oldest_slave: Option<(Format, u32)>,
+    pub(crate) has_slave_under_pressure: bool,
     /// Base of the segment that gets a hole as soon as all members have the hole's record.
     pub(crate) next_hole: Option<u64>,
     pub(crate) role: Role,

@@ -217,6 +217,7 @@ impl<M: Memory> Follower<M> {
             | Input::ChangeSettings(_)
             | Input::InSync(_)
             | Input::FunctionsConfirmed(_)
+            | Input::CatchUp(_)
             | Input::TurnEnd => {}
             Input::Tick => {
                 self.step(out);

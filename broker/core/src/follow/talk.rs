@@ -78,9 +78,9 @@ impl<M: Memory> Follower<M> {
             let flushed = self.writes.flushed();
             assert!(flushed <= self.next, "a slave reports only what is durable");
             self.acknowledged_us = self.now.mono_us;
-            self.request(Opcode::ReplicateFetch, out, |fbb| {
-                ReplicateFetch::create(fbb, &ReplicateFetchArgs { flushed: flushed.0, sent_us })
-            });
+            let under_pressure = self.figures.host.is_under_pressure();
+            let args = ReplicateFetchArgs { flushed: flushed.0, sent_us, under_pressure };
+            self.request(Opcode::ReplicateFetch, out, |fbb| ReplicateFetch::create(fbb, &args));
         }
     }
 

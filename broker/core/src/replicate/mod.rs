@@ -481,6 +481,7 @@ impl Replicas {
             return Err(refuse(Status::EpochMismatch, text));
         }
         slave.acknowledged(has, request.sent_us(), cx.now);
+        slave.is_under_pressure = request.under_pressure();
         slave.credits.push_back(asker);
         self.judge(cx);
         Ok(())

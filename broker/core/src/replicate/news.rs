@@ -17,6 +17,10 @@ impl Replicas {
         self.slaves.iter().map(|(replica, slave)| (slave.reads, *replica)).min()
     }
 
+    pub(crate) fn has_slave_under_pressure(&self) -> bool {
+        self.slaves.values().any(|slave| slave.is_under_pressure)
+    }
+
     /// Of each slave that tells them: its number, its own retention, and the checksum of its overrides.
     pub(crate) fn slaves_settings(&self) -> impl Iterator<Item = (u32, Retention, u32)> {
         self.slaves.iter().filter_map(|(replica, slave)| {

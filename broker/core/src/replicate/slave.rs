@@ -28,6 +28,8 @@ pub(super) struct Slave {
     pub(super) address: String,
     /// The newest format that it reads.
     pub(super) reads: Format,
+    /// Its disk is nearly full.
+    pub(super) is_under_pressure: bool,
     /// The format that it was told.
     pub(super) told_format: Format,
     /// What its own configuration retains, and the checksum of its overrides. Unknown before 0.3.0.
@@ -67,6 +69,7 @@ impl Slave {
             id: 0,
             address: String::new(),
             reads: Format::FIRST,
+            is_under_pressure: false,
             told_format: Format::FIRST,
             settings: None,
             told_settings: 0,

@@ -52,6 +52,7 @@ impl<M: Memory> Shard<M> {
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
             drained: self.cx.state.registry.is_drained(),
+            ignores_peers: self.cx.ignores_peers(None),
             behind: self.left_to_consume(),
             dead_letters_unhandled: self.lags.letters(),
             epoch: self.cx.log.epoch(),

@@ -11,6 +11,7 @@ mod changes;
 mod client_list;
 mod figures;
 mod late;
+mod lifecycle;
 pub(crate) mod open;
 mod reading;
 mod settings;
@@ -154,6 +155,7 @@ impl<M: Memory> Shard<M> {
             Input::DiskHasRoom(room) => self.cx.disk_has_room = room,
             Input::SpareMemory(spare) => self.cx.log.fit_tail(spare, now),
             Input::FunctionsConfirmed(is_confirmed) => self.cx.confirm_functions(is_confirmed),
+            Input::CatchUp(news) => self.catch_up(news, out),
             Input::CanTransfer(can) => self.cx.can_transfer = can,
             Input::Settings(new) => {
                 self.cx.config.take_over(&new);
@@ -339,10 +341,8 @@ impl<M: Memory> Shard<M> {
             }
             _ => {}
         }
-        if self.cx.stopping || !self.cx.epoch_is_durable && self.cx.log.failed().is_none() {
-            let what = if self.cx.stopping { "stopping" } else { "starting" };
-            let text = format!("shard {} is {what}", self.cx.config.shard);
-            return Err(Refuse { retry_after_ms: 100, ..refuse(Status::NotReady, text) });
+        if self.cx.stopping || !self.cx.catch_up.is_serving {
+            self.check_started(opcode)?;
         }
         if !is_read_only(opcode)
             && !self.replicas.has_lease(&self.cx.config.replication, self.cx.now)
@@ -448,6 +448,7 @@ impl<M: Memory> Shard<M> {
             Opcode::TakeDefinitions => {
                 self.changes.take_definitions(&mut self.cx, asker, frame.table, out)
             }
+            Opcode::FinalizeFormat => self.finalize(asker, frame.table, out),
             Opcode::DrainBroker => self.changes.drain_broker(&mut self.cx, asker, frame.table, out),
             Opcode::ChangeAccess => {
                 self.changes.change_access(&mut self.cx, asker, frame.table, out)
@@ -537,6 +538,7 @@ impl<M: Memory> Shard<M> {
             PeerMessage::Held { user, bytes, delayed } => {
                 self.cx.holdings.learn(user, from, Held { bytes, delayed });
             }
+            PeerMessage::Finalized => self.cx.config.format_max = crate::format::Format::NEWEST,
             PeerMessage::Owned(ownership) => self.groups.owned(&mut self.cx, &ownership),
         }
     }
@@ -585,6 +587,7 @@ impl<M: Memory> Shard<M> {
         self.cx.log.mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers, out);
         self.cx.step_holdings(out);
+        self.cx.has_slave_under_pressure = self.replicas.has_slave_under_pressure();
         if self.cx.repairs.has_waits(now) {
             self.note_slaves();
         }

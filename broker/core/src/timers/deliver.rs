@@ -107,6 +107,7 @@ impl Timers {
 /// Whether there is room for more. Without it timers wait, because memory and disk have limits.
 fn may_deliver<M: Memory>(cx: &Context<M>) -> bool {
     cx.disk_has_room
+        && !cx.catch_up.is_starting
         && cx.log.lacks_room(0).is_none()
         && cx.log.unindexed_segments() < cx.config.unindexed_segments
         && cx.log.backlog_bytes() <= cx.config.backlog_bytes

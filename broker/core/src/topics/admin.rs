@@ -377,7 +377,9 @@ impl Changes {
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> Handled {
-        let drained = read::<DrainBroker<'_>>(table)?.drained();
+        let request = read::<DrainBroker<'_>>(table)?;
+        let drained = request.drained();
+        cx.catch_up.is_retired = drained && request.retired();
         self.check_home_for_relief(cx)?;
         if drained == cx.state.registry.is_drained() {
             cx.done(asker, out);

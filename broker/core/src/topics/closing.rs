@@ -22,7 +22,9 @@ impl<M: Memory> Context<M> {
             .state
             .registry
             .closing()
-            .filter(|topic| is_emptied(self, topic.id, &topic.settings))
+            .filter(|topic| {
+                self.may_expire(topic.id) && is_emptied(self, topic.id, &topic.settings)
+            })
             .map(|topic| (topic.id, topic.version))
             .collect();
         for (topic, version) in empty {

@@ -55,6 +55,8 @@ pub(super) enum Taken {
     Changed,
     /// Nothing yet: it cannot be taken over now.
     Left,
+    /// Nothing: this broker lacks it, and is drained or at a limit.
+    Declined,
 }
 
 impl<M: Memory> Context<M> {
@@ -101,12 +103,13 @@ impl Changes {
         let more = news.len() == PAGE || news.len() < found;
         let version = news.last().filter(|_| more).map_or(last, |change| change.version);
         let functions_confirmed = cx.has_confirmed_functions();
+        let retired = cx.catch_up.is_retired;
         cx.answer(asker, out, |fbb| {
             let list: Vec<_> = news.iter().map(|change| write(fbb, change)).collect();
             let definitions = Some(fbb.create_vector(&list));
             Definitions::create(
                 fbb,
-                &DefinitionsArgs { definitions, version, more, functions_confirmed },
+                &DefinitionsArgs { definitions, version, more, functions_confirmed, retired },
             )
         });
         Ok(())
@@ -122,6 +125,7 @@ impl Changes {
         let request = read::<Definitions<'_>>(table)?;
         self.check_home_for_relief(cx)?;
         let (mut changed, mut left, mut functions_left) = (0, 0, false);
+        let mut declined = 0;
         for definition in request.definitions().into_iter().flatten() {
             let taken = self.take_definition(cx, &definition, out);
             let function = definition.function_name().or(definition.deleted_function());
@@ -130,12 +134,14 @@ impl Changes {
                 Taken::Nothing => {}
                 Taken::Changed => changed += 1,
                 Taken::Left => left += 1,
+                Taken::Declined => declined += 1,
             }
         }
+        let version = cx.state.registry.staged_version();
         cx.answer(asker, out, |fbb| {
             TakeDefinitionsAnswer::create(
                 fbb,
-                &TakeDefinitionsAnswerArgs { changed, left, functions_left },
+                &TakeDefinitionsAnswerArgs { changed, left, functions_left, declined, version },
             )
         });
         Ok(())
@@ -223,10 +229,10 @@ impl Changes {
                 let empty = TopicSettings { read_queues: 0, closes_from: 0, ..settings };
                 settings = with_places(cx, empty.fixed(layout, &cx.config.broker), places);
             }
-            if cx.state.registry.is_drained()
-                || self.check_home(cx).is_err()
-                || cx.check_topic_fits(&settings).is_err()
-            {
+            if cx.state.registry.is_drained() || cx.check_topic_fits(&settings).is_err() {
+                return Taken::Declined;
+            }
+            if self.check_home(cx).is_err() {
                 return Taken::Left;
             }
             let id = cx.state.registry.next_topic_id();
@@ -375,6 +381,9 @@ impl Changes {
         else {
             if !theirs.everywhere {
                 return Taken::Nothing;
+            }
+            if cx.check_group_fits(&name).is_err() {
+                return Taken::Declined;
             }
             let is_added = self.add_group(cx, name, settings, theirs, out);
             return if is_added { Taken::Changed } else { Taken::Left };

@@ -224,6 +224,9 @@ impl Retention {
         if cx.state.removals.was_purged(topic) {
             cx.expire_purged(topic);
         }
+        if !cx.may_expire(topic) {
+            return;
+        }
         let Context { log, state: State { contents, leaps, .. }, .. } = cx;
         let base_of = |segment| log.segment_numbered(segment).map_or(0, |found| found.base);
         let (watermark, segments) = (log.watermark(), &*log);
@@ -239,7 +242,7 @@ impl Retention {
     /// Expires messages of a topic that keeps the newest of each key. Where such messages lie, they are
     /// appended again first, which `wants_renewal` asks for.
     fn expire_latest<M: Memory>(&mut self, cx: &mut Context<M>, topic: u32, keep: Keep) {
-        if cx.pauses_compaction(topic) {
+        if cx.pauses_compaction(topic) || !cx.may_expire(topic) {
             return;
         }
         let keep = cx.keep_of_latest(topic, keep);

@@ -21,6 +21,8 @@ use std::sync::Arc;
 const ROUND_US: u64 = 1_000_000;
 /// A step ends after a user with which it examined this many topics.
 const TOPICS_A_STEP: usize = 2_000;
+/// A user is near its limit of stored bytes from this share of it on.
+const NEAR_LIMIT_PERCENT: u64 = 75;
 
 /// Whether something of this user counts against its limits. Networks of rules do not matter here.
 fn is_own(user: &User, actions: &[Action], resource: Resource<'_>) -> bool {
@@ -31,6 +33,11 @@ fn is_own(user: &User, actions: &[Action], resource: Resource<'_>) -> bool {
             && !rules.clone().any(|rule| rule.denies && rule.sources.is_empty())
     };
     user.is_administrator || actions.iter().any(has)
+}
+
+/// Whether the messages of a topic count against this user's limits.
+fn stores_in(user: &User, topic: &str) -> bool {
+    !names::is_reserved(topic) && is_own(user, &[Action::Publish], Resource::Topic(topic))
 }
 
 fn over(user: &User, what: &str, option: &str, broker: &str) -> String {
@@ -114,6 +121,19 @@ impl<M: Memory> Context<M> {
         Err(Refuse { retry_after_ms: 1000, ..refuse(Status::Busy, text) })
     }
 
+    /// Whether a user is near its limit of stored bytes: one whom this topic counts against, or any.
+    pub(crate) fn is_near_stored_limit(&self, topic: Option<u32>) -> bool {
+        let registry = &self.state.registry;
+        let topic = topic.and_then(|id| registry.topic(id)).map(|it| it.settings.name.as_str());
+        self.holdings.held.iter().any(|(name, shards)| {
+            let user = registry.accounts().get(name).and_then(|it| it.user.as_deref());
+            let Some(user) = user.filter(|user| user.limits.stored_bytes > 0) else { return false };
+            let bytes: u64 = shards.values().map(|held| held.bytes).sum();
+            bytes >= user.limits.stored_bytes / 100 * NEAR_LIMIT_PERCENT
+                && topic.is_none_or(|topic| stores_in(user, topic))
+        })
+    }
+
     /// Continues the round over the users that have limits.
     pub(crate) fn step_holdings(&mut self, out: &mut Outbox<M::Block>) {
         let accounts = self.state.registry.accounts();
@@ -152,9 +172,7 @@ impl<M: Memory> Context<M> {
         };
         let (mut held, topics) = (Held::default(), self.topics_named_by(user));
         for topic in topics.values() {
-            let name = &topic.settings.name;
-            if names::is_reserved(name) || !is_own(user, &[Action::Publish], Resource::Topic(name))
-            {
+            if !stores_in(user, &topic.settings.name) {
                 continue;
             }
             let (queues, first) = (&self.state.queues, QueueId { topic: topic.id, queue: 0 });

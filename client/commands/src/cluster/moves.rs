@@ -148,6 +148,10 @@ pub(super) async fn retire(
         patiently(global, async || admin.begin_moves(&plan).await).await?;
         tokio::time::sleep(POLL).await;
     }
+    // The messages have moved, so a third broker that is full or frozen does not fail the command.
+    if let Err(error) = admin.finish_retirement(broker).await {
+        eprintln!("warning: {error}. Repeat the command, or other brokers may wait for {broker}");
+    }
     say(global, &format!("{broker} holds nothing any more, and can be shut down"));
     Ok(())
 }

@@ -4,12 +4,18 @@ use crate::figures::Figures;
 use ringmq::BrokerReport;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+const PEER_WAIT: &str = "ringmq_peer_wait_seconds";
+
 /// The part of a report that is kept. The whole grows with the number of topics and groups.
 #[derive(Debug, Clone, Default)]
 pub struct Upkeep {
     /// Its data directory, on its own host.
     pub data_dir: String,
     pub(crate) release: String,
+    pub(crate) is_finalized: Option<bool>,
+    /// The brokers that keep it from being caught up, and for how long it has not been.
+    pub(crate) awaited: Vec<String>,
+    pub(crate) waited: Duration,
     /// How far its clock is ahead of the one here; negative: behind.
     pub(crate) clock_ahead_ms: i64,
     /// The largest error of `clock_ahead_ms`.
@@ -52,6 +58,9 @@ impl Upkeep {
         Upkeep {
             data_dir: setting("data_dir").to_owned(),
             release: release_of(report).to_owned(),
+            is_finalized: report.is_finalized,
+            awaited: figures.all(PEER_WAIT).map(|it| it.label("peer").to_owned()).collect(),
+            waited: seconds(PEER_WAIT),
             clock_ahead_ms: report.clock_ahead_ms,
             clock_error_ms: report.took_ms / 2,
             clock_jump: seconds("ringmq_clock_ahead_seconds"),

@@ -9,6 +9,7 @@
 mod brokers;
 mod functions;
 mod groups;
+mod peers;
 mod sets;
 
 use crate::cluster::{Health, Snapshot};
@@ -82,6 +83,12 @@ pub enum Kind {
     Certificate,
     /// Brokers are of different or old releases.
     Versions,
+    /// An upgrade is not finalized.
+    NotFinalized,
+    /// A broker waits for the definitions of another.
+    NotCaughtUp,
+    /// Brokers of several clusters share name servers.
+    SeveralClusters,
     /// One shard is much busier than the others.
     BusyShard,
     /// A group is lagging.
@@ -164,6 +171,7 @@ pub fn of_brokers(health: &Health) -> Vec<Finding> {
     let mut found = Vec::new();
     sets::check(&health.roster, &mut found);
     brokers::check(health, &mut found);
+    peers::check(health, &mut found);
     found.sort_by_key(|finding| finding.urgency);
     found
 }

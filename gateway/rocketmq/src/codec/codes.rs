@@ -92,7 +92,8 @@ pub mod request {
     pub(crate) const DELETE_USER: i32 = 3003;
     pub(crate) const GET_USER: i32 = 3004;
     pub const LIST_USERS: i32 = 3005;
-    /// The requests that create and update an ACL are between these two.
+    pub(crate) const CREATE_ACL: i32 = 3006;
+    pub(crate) const UPDATE_ACL: i32 = 3007;
     pub(crate) const DELETE_ACL: i32 = 3008;
     pub(crate) const GET_ACL: i32 = 3009;
     pub(crate) const LIST_ACLS: i32 = 3010;

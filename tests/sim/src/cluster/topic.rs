@@ -61,7 +61,7 @@ pub(super) fn fix(broker: &mut Broker, layout: &Layout) -> Verdict {
 }
 
 pub(super) fn drain(broker: &mut Broker, drained: bool) -> Verdict {
-    let args = admin::DrainBrokerArgs { drained };
+    let args = admin::DrainBrokerArgs { drained, retired: false };
     ask(broker, Opcode::DrainBroker, |fbb| admin::DrainBroker::create(fbb, &args)).map(drop)
 }
 

@@ -446,7 +446,10 @@ impl World {
         let (correlation, mut spoilt) = (frame.header.correlation.get(), Vec::new());
         let frames = &mut self.planted.frames;
         frames.request(&mut spoilt, Opcode::ReplicateFetch, 0, correlation, &[], |fbb| {
-            ReplicateFetch::create(fbb, &ReplicateFetchArgs { flushed, sent_us })
+            ReplicateFetch::create(
+                fbb,
+                &ReplicateFetchArgs { flushed, sent_us, under_pressure: false },
+            )
         });
         *bytes = spoilt;
         false

@@ -20,7 +20,7 @@ use std::time::Instant;
 use ringmq_args::{Copy, Global};
 use ringmq_terminal::failure::Failure;
 
-use super::directory::{CHANGES, Directory, IDENTITY, failure};
+use super::directory::{Directory, IDENTITY, OPTIONAL_FILES, failure};
 use super::scan::{self, Scanned};
 use super::shard_copy::ShardCopy;
 use super::verify;
@@ -92,8 +92,8 @@ fn copy(from: &Directory, args: &Copy, global: &Global) -> Result<Vec<Scanned>, 
     }
     copied.reverse();
     bar.finish_and_clear();
-    if args.from.join(CHANGES).is_file() {
-        copy_file(CHANGES, &args.from, &args.to)?;
+    for name in OPTIONAL_FILES.into_iter().filter(|name| args.from.join(name).is_file()) {
+        copy_file(name, &args.from, &args.to)?;
     }
     copy_file(IDENTITY, &args.from, &args.to)?;
     Ok(copied)

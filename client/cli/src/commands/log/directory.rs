@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u32 = ringmq_core::Format::NEWEST.0;
 pub(super) const IDENTITY: &str = "ringmq.toml";
 pub(super) const LOCK: &str = "lock";
-/// What `ringmq config set` changed, if it did.
-pub(super) const CHANGES: &str = "config-set.toml";
 /// Exists when every shard has had a log.
 const COMPLETE: &str = "complete";
+/// Small files that belong in a backup, if they exist.
+pub(super) const OPTIONAL_FILES: [&str; 3] = ["config-set.toml", "format-max", "peers"];
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 

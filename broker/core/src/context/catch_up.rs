@@ -1,0 +1,56 @@
+//! Whether a shard may rely on its definitions to delete messages.
+//!
+//! Invariants:
+//! - a shard that may have missed a longer retention expires, compacts and closes nothing;
+//! - waiting never makes a broker reject messages for long: it ends after `deletion_grace`, and when
+//!   the disk or a user's limit is nearly exhausted.
+
+use crate::context::Context;
+use crate::seam::{CatchUp, Memory};
+
+/// Even a shard without space waits this long, so that it hears the brokers that are online.
+const WAIT_US_MIN: u64 = 3_000_000;
+
+/// What a shard knows of the exchange with other brokers.
+#[derive(Debug, Default)]
+pub(crate) struct CatchUpState {
+    pub(crate) is_starting: bool,
+    /// The start has ended, and the epoch is durable. Requests check only this.
+    pub(crate) is_serving: bool,
+    /// Other brokers need not wait for this one. Only on the home shard.
+    pub(crate) is_retired: bool,
+    /// When the lease ends or has ended, in `Now::mono_us`. `None`: it needs none.
+    until_us: Option<u64>,
+    version: u64,
+}
+
+impl<M: Memory> Context<M> {
+    pub(crate) fn note_catch_up(&mut self, news: CatchUp) {
+        let now_us = self.now.mono_us;
+        let state = &mut self.catch_up;
+        state.until_us = Some(match news.lease_us {
+            0 => state.until_us.map_or(now_us, |until_us| until_us.min(now_us)),
+            lease_us => now_us.saturating_add(lease_us),
+        });
+        state.version = news.version;
+        state.is_starting = news.is_starting;
+        state.is_serving &= !news.is_starting;
+    }
+
+    /// Whether retention may delete messages of this topic, or close its queues.
+    pub(crate) fn may_expire(&self, topic: u32) -> bool {
+        let CatchUpState { until_us, version, .. } = self.catch_up;
+        let has_lease = until_us.is_none_or(|until_us| self.now.mono_us < until_us);
+        has_lease && self.state.registry.version() >= version || self.ignores_peers(Some(topic))
+    }
+
+    /// Whether the shard is not caught up and has ceased to wait, for this topic or for any.
+    pub(crate) fn ignores_peers(&self, topic: Option<u32>) -> bool {
+        let waited_us = self.now.mono_us.saturating_sub(self.catch_up.until_us.unwrap_or(u64::MAX));
+        waited_us >= WAIT_US_MIN
+            && !self.catch_up.is_starting
+            && (waited_us / 1000 >= self.config.deletion_grace_ms
+                || self.is_under_pressure()
+                || self.is_near_stored_limit(topic))
+    }
+}

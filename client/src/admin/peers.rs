@@ -1,0 +1,85 @@
+//! Removes a broker from the cluster, so that the other brokers no longer wait for it.
+//!
+//! Invariant: only a broker that is offline is forgotten. One that is online says itself that it is
+//! retired, so each peer has read all its definitions when it drops the name.
+
+use super::Admin;
+use super::types::BrokerStatus;
+use crate::connection::Request;
+use crate::error::{Error, ErrorKind, Result};
+use futures_util::future::join_all;
+use ringmq_schema::admin as wire;
+use ringmq_schema::opcode::Opcode;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const POLL: Duration = Duration::from_millis(200);
+/// A master reads one peer each second, and learns of a new master within five. So it drops a retired
+/// broker within this time for each broker of the cluster.
+const RETIREMENT_PER_BROKER: Duration = Duration::from_secs(5);
+
+impl Admin {
+    /// Makes the name servers and the online brokers forget a broker that is offline and will not return,
+    /// so that neither clients nor brokers wait for it. If it does return, it registers again with all its
+    /// topics.
+    pub async fn forget_broker(&self, broker: &str) -> Result<()> {
+        let mut result = self.forget(broker, -1, 0).await;
+        // Restarted name servers do not know it, while brokers still do.
+        if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+            return result;
+        }
+        let mut others = self.brokers().await?;
+        others.retain(|other| other.broker != broker);
+        for was_known in join_all(others.iter().map(|it| self.forget_peer(it, broker))).await {
+            match was_known {
+                Ok(true) => result = Ok(()),
+                Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
+                _ => {}
+            }
+        }
+        result
+    }
+
+    async fn forget_peer(&self, at: &BrokerStatus, peer: &str) -> Result<bool> {
+        let operation = "forget broker";
+        let request = Request::new(Opcode::ForgetPeer, operation);
+        let connection = self.connect(at).await?;
+        let response = connection.call(request, self.limit(), |fbb| {
+            let broker = Some(fbb.create_string(peer));
+            wire::PeerName::create(fbb, &wire::PeerNameArgs { broker })
+        });
+        let response = response.await.map_err(|error| error.on(&*at.broker));
+        connection.close(Error::closed(operation));
+        Ok(response?.read::<wire::ForgetPeerAnswer<'_>>(operation)?.was_known())
+    }
+
+    /// The last step of a retirement, when the moves of [`Admin::plan_retirement`] have ended. Returns
+    /// when the online masters have read the broker's definitions, and will not wait for it once it is
+    /// shut down. [`Admin::undrain`] or a restart of the broker undoes it.
+    pub async fn finish_retirement(&self, broker: &str) -> Result<()> {
+        let operation = "finish retirement";
+        let masters = self.masters(operation).await?;
+        let Some(retired) = masters.iter().find(|master| master.broker == broker) else {
+            let text = "no broker with this name is connected to the name servers";
+            return Err(Error::new(ErrorKind::Unreachable, operation, text).on(broker));
+        };
+        // An older broker cannot say that it is retired. Its peers drop it when it unregisters.
+        if self.broker_report(retired).await?.is_finalized.is_none() {
+            return Ok(());
+        }
+        let args = wire::DrainBrokerArgs { drained: true, retired: true };
+        let request = Request::new(Opcode::DrainBroker, operation);
+        self.ask(broker, request, |fbb| wire::DrainBroker::create(fbb, &args)).await?;
+        let deadline = Instant::now() + RETIREMENT_PER_BROKER * masters.len() as u32;
+        for master in masters.iter().filter(|master| master.broker != broker) {
+            while self.broker_report(master).await?.peers.iter().any(|peer| peer == broker) {
+                if Instant::now() >= deadline {
+                    let text = format!("{} has not read its definitions yet", master.broker);
+                    return Err(Error::new(ErrorKind::Timeout, operation, text).on(broker));
+                }
+                sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+}
