@@ -97,6 +97,12 @@ impl Layout {
         &self.0
     }
 
+    /// The layout with `factor` times as many queues on each broker.
+    pub fn multiplied(&self, factor: u32) -> Result<Layout, LayoutError> {
+        let grown = self.0.iter().map(|(name, n)| (Arc::clone(name), n.saturating_mul(factor)));
+        Layout::new(grown.collect())
+    }
+
     /// Number of queues on a broker; 0 outside the layout.
     pub fn queues_of(&self, broker: &str) -> u32 {
         self.0.iter().find(|(name, _)| **name == *broker).map_or(0, |(_, queues)| *queues)

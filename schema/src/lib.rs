@@ -28,6 +28,7 @@ pub mod frame;
 pub mod latest;
 pub mod layout;
 pub mod limits;
+pub mod move_terms;
 pub mod names;
 pub mod opcode;
 pub mod placement;

@@ -282,6 +282,10 @@ opcodes! {
     ExportTimers = 91, Peer, Shard, true;
     /// `ImportRun` + run → `ImportRunAnswer`.
     ImportRun = 92, Peer, Shard, true;
+    /// `QueryProfile` → `QueryProfileAnswer`: how a shard stores some topics.
+    QueryProfile = 121, Get, Shard, true;
+    /// `GrowTopic` → `TopicAnswer`: adds queues to a fixed topic.
+    GrowTopic = 122, Update, Home, true;
     // controller.fbs
     /// `RegisterReplica` → `SetEntry`: a broker joins its set.
     RegisterReplica = 96, Peer, NameServer, true;

@@ -7,7 +7,9 @@
 //! - only the host of a queue gives it another place, with a higher generation. So copies of the
 //!   table are merged in any order, and the highest generation counts;
 //! - a broker never gives a number to two queues of a topic. So a stale route reaches the right queue
-//!   or a closed one.
+//!   or a closed one;
+//! - when a topic grows, a broker's count of created queues passes only names that have a place. So
+//!   a number that another queue has, or had, is never taken for one of them.
 
 use crate::frame::read_table;
 use crate::limits::{MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
@@ -112,6 +114,11 @@ impl Places {
         self.changed(|table| table.put(name, place))
     }
 
+    /// The same for several queues.
+    pub fn with_places(&self, all: impl Iterator<Item = (QueueName, Place)>) -> Places {
+        self.changed(|table| all.for_each(|(name, place)| table.put(&name, &place)))
+    }
+
     /// Only what names these queues of a broker.
     pub fn naming(&self, host: &str, numbers: impl Iterator<Item = u32>) -> Places {
         let Some(all) = &self.0 else { return Places::default() };
@@ -141,6 +148,13 @@ impl Places {
     fn changed(&self, change: impl FnOnce(&mut Table)) -> Places {
         let mut table = self.0.as_deref().cloned().unwrap_or_default();
         change(&mut table);
+        for (broker, (count, _)) in &mut table.own {
+            while *count < QUEUES_PER_TOPIC_MAX
+                && table.places.contains_key(&(Arc::clone(broker), *count))
+            {
+                *count += 1;
+            }
+        }
         let at = |place: &Place| (Arc::clone(&place.host), place.number);
         table.names = table.places.iter().map(|(name, place)| (at(place), name.clone())).collect();
         if self.0.as_deref() == Some(&table) { self.clone() } else { Places(Some(Arc::new(table))) }

@@ -656,6 +656,8 @@ pub struct Figures {
     pub snapshots: u64,
     /// Delayed messages that wait for their time.
     pub timers_pending: u64,
+    /// The same, with those of deleted topics and moved queues that the log still holds.
+    pub timers_stored: u64,
     /// Delayed messages delivered, recalled, copied before their segment was deleted, and lost to
     /// damage.
     pub timers_fired: u64,

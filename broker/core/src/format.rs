@@ -29,7 +29,7 @@ impl Format {
     pub const FLOW_CONTROL: Format = Format(6);
     /// Also queues that move between brokers.
     pub const MOVES: Format = Format(7);
-    /// Also definitions that merge per field, the trash, and fixed topics that have grown.
+    /// Also definitions that merge per field, the trash, and the terms of moves.
     pub const METADATA: Format = Format(8);
     /// The newest that this version reads.
     pub const NEWEST: Format = Format::METADATA;

@@ -31,6 +31,17 @@ pub struct QueueId {
     pub queue: u32,
 }
 
+/// What consumers can read of a topic in the sealed segments of one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TopicSize {
+    /// Topic id.
+    pub topic: u32,
+    /// Version of the topic's last change when it was measured.
+    pub version: u64,
+    /// Bytes of records.
+    pub bytes: u64,
+}
+
 /// Which member may consume a queue for a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ownership {
@@ -256,6 +267,9 @@ impl Change {
             Change::Settings(_) => Format::OF_0_3,
             Change::Function { .. } => Format::FUNCTIONS,
             Change::User { user: Some(user), .. } if user.needs_0_3() => Format::USER_LIMITS,
+            Change::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
+                Format::METADATA
+            }
             Change::Topic { settings, .. } if settings.moves.is_some() => Format::MOVES,
             Change::Topic { settings, .. } if settings.has_flow_control() => Format::FLOW_CONTROL,
             Change::Group { settings, .. } if settings.consume_rate > 0 => Format::FLOW_CONTROL,
@@ -399,6 +413,8 @@ pub enum PeerMessage {
     Finalized,
     /// To all shards: these groups consume these topics, so their lag counts on every shard.
     Consumed(Arc<[(u32, u32)]>),
+    /// To the other shards of topics with a `retention_bytes`: what these hold on the sender.
+    TopicSizes(Vec<TopicSize>),
     /// To all shards: what the topics of a user with limits hold on the sender.
     Held {
         /// Name of the user.

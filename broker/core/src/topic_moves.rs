@@ -9,7 +9,7 @@
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::read_large_table;
 use ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
-use ringmq_schema::moves::{self as wire, Stage};
+use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
 use ringmq_schema::places::{Place, Places, QueueName};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ pub struct Move {
     pub end: u64,
     pub cutoff_ms: i64,
     pub bytes: u64,
+    pub terms: Option<MoveTerms>,
 }
 
 /// The places of a topic's queues, and the moves in which this broker takes part.
@@ -67,6 +68,7 @@ impl Move {
             end: table.end(),
             cutoff_ms: table.cutoff_ms(),
             bytes: table.bytes(),
+            terms: table.terms().copied(),
         })
     }
 
@@ -83,6 +85,7 @@ impl Move {
             end: self.end,
             cutoff_ms: self.cutoff_ms,
             bytes: self.bytes,
+            terms: self.terms.as_ref(),
         };
         wire::Move::create(fbb, &args)
     }

@@ -8,7 +8,9 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::latest::write_permission;
 use ringmq_schema::layout::{Layout, LayoutError, PERMISSION_FIXED};
-use ringmq_schema::limits::{LAYOUT_BYTES_MAX, QUEUES_PER_TOPIC_MAX};
+use ringmq_schema::limits::{LAYOUT_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
+use ringmq_schema::move_terms::{BrokerProfile, PROFILE_TOPICS_MAX};
+use ringmq_schema::moves;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
@@ -174,4 +176,90 @@ fn a_malformed_layout_is_refused() {
     let named = |bytes: usize| layout(&[(&"a".repeat(bytes - 6), 1)]).map(drop);
     assert_eq!(named(LAYOUT_BYTES_MAX), Ok(()));
     assert_eq!(named(LAYOUT_BYTES_MAX + 1), Err(LayoutError::TooLong(LAYOUT_BYTES_MAX + 1)));
+}
+
+fn fixed_on_a(args: &TopicArgs<'_>) -> Desk {
+    let mut a = broker("a");
+    assert_eq!(ask(&mut a, CREATE, args, None), Status::Ok);
+    assert_eq!(fix(&mut a, &layout(&[("a", 2)]).unwrap()), Status::Ok);
+    a
+}
+
+/// Multiplies the two queues of [`fixed_on_a`].
+fn grow(desk: &mut Desk, factor: u32, opens: bool) -> Status {
+    let response = desk.call(Opcode::GrowTopic, &[], |fbb| {
+        let topic = Some(fbb.create_string("t"));
+        let layout = Some(fbb.create_vector(&layout(&[("a", 2)]).unwrap().to_bytes()));
+        moves::GrowTopic::create(fbb, &moves::GrowTopicArgs { topic, layout, factor, opens })
+    });
+    response.status
+}
+
+/// Begins or cancels a move. `CancelMoves` has the first field of this table.
+fn move_first_queue(desk: &mut Desk, opcode: Opcode) {
+    let response = desk.call(opcode, &[], |fbb| {
+        let [topic, broker, peer] = ["t", "a", "b"].map(|name| Some(fbb.create_string(name)));
+        let entry =
+            moves::Move::create(fbb, &moves::MoveArgs { broker, peer, ..Default::default() });
+        let moves = Some(fbb.create_vector(&[entry]));
+        moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms: None })
+    });
+    assert_eq!(response.status, Status::Ok);
+}
+
+#[test]
+fn an_interrupted_growth_is_completed_by_repeating_it() {
+    for has_places in [false, true] {
+        let mut a = fixed_on_a(&queues(2));
+        let mut other = broker("other");
+        if has_places {
+            move_first_queue(&mut a, Opcode::BeginMoves);
+            move_first_queue(&mut a, Opcode::CancelMoves);
+        }
+        tell(&mut a, &mut other);
+        assert_eq!(grow(&mut a, 3, false), Status::Ok);
+        let mut a = a.reopened();
+        tell(&mut other, &mut a);
+        assert_eq!(shape(&mut a), (6, 2, layout(&[("a", 2)]).ok()));
+        for opens in [false, true, false, true] {
+            assert_eq!(grow(&mut a, 3, opens), Status::Ok);
+        }
+        assert_eq!(grow(&mut a, 2, true), Status::BadRequest);
+        let mut a = a.reopened();
+        tell(&mut other, &mut a);
+        tell(&mut a, &mut other);
+        assert_eq!(shape(&mut a), (6, 6, layout(&[("a", 6)]).ok()));
+        assert_eq!(shape(&mut other), (0, 0, layout(&[("a", 6)]).ok()));
+    }
+}
+
+#[test]
+fn growth_is_refused_where_keys_or_limits_forbid_it() {
+    for args in [
+        TopicArgs { latest_per_key: true, permission: write_permission(6, true), ..queues(2) },
+        TopicArgs { message_type: MessageType::Fifo, ..queues(2) },
+        TopicArgs { message_type: MessageType::Priority, ..queues(2) },
+    ] {
+        assert_eq!(grow(&mut fixed_on_a(&args), 2, true), Status::BadRequest);
+    }
+    let mut a = fixed_on_a(&queues(2));
+    for factor in [0, QUEUES_PER_TOPIC_MAX, u32::MAX] {
+        assert_eq!(grow(&mut a, factor, true), Status::BadRequest);
+    }
+    move_first_queue(&mut a, Opcode::BeginMoves);
+    assert_eq!(grow(&mut a, 2, true), Status::BadRequest);
+    move_first_queue(&mut a, Opcode::CancelMoves);
+    let factor_max = MOVED_QUEUES_MAX as u32 / 2;
+    assert_eq!(grow(&mut a, factor_max + 1, true), Status::TooMany);
+    assert_eq!(shape(&mut a), (2, 2, layout(&[("a", 2)]).ok()));
+    assert_eq!(grow(&mut a, factor_max, true), Status::Ok);
+}
+
+#[test]
+fn a_profile_has_a_limited_number_of_topics() {
+    let mut a = fixed_on_a(&queues(2));
+    let statuses = [PROFILE_TOPICS_MAX, PROFILE_TOPICS_MAX + 1].map(|count| {
+        a.call(Opcode::QueryProfile, &[], |fbb| BrokerProfile::query(fbb, &vec!["t"; count])).status
+    });
+    assert_eq!(statuses, [Status::Ok, Status::TooMany]);
 }

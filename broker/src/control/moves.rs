@@ -85,6 +85,9 @@ async fn finish_all(mover: Rc<Mover<Brokers>>, outgoing: &watch::Receiver<Outgoi
     let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
     let mut failed: BTreeMap<u64, (Instant, String)> = BTreeMap::new();
     loop {
+        for loss in mover.take_losses() {
+            tracing::error!("{loss}; the move skips them (--accept-loss)");
+        }
         let all = outgoing.borrow().clone();
         if all.is_empty() && tasks.is_empty() {
             return;

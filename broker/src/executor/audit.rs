@@ -22,7 +22,8 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
 use ringmq_schema::function::ChangeFunction;
-use ringmq_schema::moves::{BeginMoves, CancelMoves};
+use ringmq_schema::move_terms::MoveRisk;
+use ringmq_schema::moves::{BeginMoves, CancelMoves, GrowTopic};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::retry::{DiscardLetters, PurgeQueue};
 use std::fs::OpenOptions;
@@ -136,6 +137,7 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             | Opcode::ForgetPeer
             | Opcode::BeginMoves
             | Opcode::CancelMoves
+            | Opcode::GrowTopic
             | Opcode::ChangeRole
             | Opcode::ChangeConfig
     );
@@ -166,11 +168,19 @@ fn details(
     let text = match opcode {
         Opcode::BeginMoves => {
             let request = frame::read_table::<BeginMoves<'_>>(table).ok()?;
+            let mut terms = request.terms().into_iter().flatten();
+            let is_lossy = terms.any(|it| it.terms().accept(MoveRisk::Loss));
+            let loss = if is_lossy { ", and skip corrupt messages" } else { "" };
             format!(
-                "move {} queues of topic {} from broker {broker}",
+                "move {} queues of topic {} from broker {broker}{loss}",
                 request.moves()?.len(),
                 request.topic()
             )
+        }
+        Opcode::GrowTopic => {
+            let request = frame::read_table::<GrowTopic<'_>>(table).ok()?;
+            let verb = if request.opens() { "open" } else { "create" };
+            format!("{verb} {} times as many queues", request.factor())
         }
         Opcode::CancelMoves => {
             let topic = frame::read_table::<CancelMoves<'_>>(table).ok()?.topic();

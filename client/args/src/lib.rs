@@ -455,9 +455,12 @@ pub struct MoveOptions {
     /// Return when the brokers have recorded the moves
     #[arg(long)]
     pub no_wait: bool,
-    /// Accept older clients, fewer replicas or less retention
+    /// Accept older clients, fewer replicas, weaker flush or less retention
     #[arg(long)]
     pub force: bool,
+    /// Leave corrupt messages behind
+    #[arg(long)]
+    pub accept_loss: bool,
 }
 
 #[cfg(test)]

@@ -34,14 +34,25 @@ pub enum TopicVerb {
     /// For a group's dead-letter topic (%DLQ%GROUP), only the retention can change.
     ///
     /// When the number of queues changes, the next messages of a message group may go to another
-    /// queue and be consumed before earlier ones. The number of queues of a fixed topic cannot
-    /// change.
+    /// queue and be consumed before earlier ones. A fixed topic gets more queues with
+    /// `topic grow`.
     #[command(
         mut_args(super::without_default),
         // An existing topic cannot get it.
         mut_arg("latest_per_key", |arg| arg.hide(true))
     )]
     Alter(Create),
+    /// Multiply the queues of a fixed topic
+    ///
+    /// Message groups change their queues, so a FIFO topic must be read-only and fully consumed.
+    /// Compacted and priority topics cannot grow.
+    Grow {
+        /// The topic
+        topic: String,
+        /// Multiply the number of queues by this
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..))]
+        factor: u32,
+    },
     /// Show which broker has which queues
     Route {
         /// The topic

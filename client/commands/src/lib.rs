@@ -27,6 +27,7 @@ mod failover;
 mod fixed;
 mod function;
 mod group;
+mod grow;
 pub mod host_check;
 mod left;
 mod lines;

@@ -22,6 +22,9 @@ pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure
     match verb {
         TopicVerb::Create(args) => create(args, &admin(global).await?, global).await,
         TopicVerb::Alter(args) => alter(args, &admin(global).await?, global).await,
+        TopicVerb::Grow { topic, factor } => {
+            super::grow::run(topic, *factor, &admin(global).await?, global).await
+        }
         TopicVerb::Ls { prefix, all } => ls(prefix, *all, &admin(global).await?, global).await,
         TopicVerb::Describe { topic } => with_queues(topic, &admin(global).await?, global).await,
         TopicVerb::Route { topic } => route(topic, &admin(global).await?, global).await,

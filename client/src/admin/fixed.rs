@@ -16,6 +16,7 @@ use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
 use ringmq_schema::layout::{Layout, PERMISSION_FIXED};
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 const FIX: &str = "fix topic";
@@ -26,7 +27,7 @@ impl Admin {
     /// message group and key stays in its queue whichever brokers are added, drained or offline. No
     /// message group changes its queue by this call. Succeeds if the topic is already fixed.
     ///
-    /// This cannot be undone, and the number of queues can no longer change. A drained broker still
+    /// This cannot be undone, and only [`Admin::grow_topic`] adds queues. A drained broker still
     /// accepts the topic's messages, and a new broker gets no queues of it. The topic's brokers must
     /// be online, and all servers must be of 0.3.0 or later.
     pub async fn fix_topic(&self, topic: &str) -> Result<()> {
@@ -82,6 +83,21 @@ impl Admin {
         }
     }
 
+    /// Replaces the brokers that a creation names by those to which their queues have moved.
+    pub(super) async fn follow_moves(&self, mut spec: TopicSpec) -> TopicSpec {
+        if !spec.brokers.is_empty()
+            && let Ok(Some(route)) =
+                self.routes().ask_route_once(self.acts_for().as_ref(), &spec.name).await
+        {
+            let follow = |named: String| match hosts_of(&route, Some(&named)) {
+                hosts if hosts.is_empty() => BTreeSet::from([named]),
+                hosts => hosts,
+            };
+            spec.brokers = spec.brokers.into_iter().flat_map(follow).collect();
+        }
+        spec
+    }
+
     async fn send_layout(
         &self,
         (opcode, operation): (Opcode, &'static str),
@@ -128,6 +144,14 @@ fn present_layout(route: &TopicRoute, to_move: bool) -> Result<Layout> {
     Layout::new(writable).map_err(|error| Error::invalid(FIX, error).on(topic))
 }
 
+/// The brokers that have the queues of a layout: all of them, or those that were created on one broker.
+pub(super) fn hosts_of(route: &TopicRoute, created_on: Option<&str>) -> BTreeSet<String> {
+    let names = route.layout().into_iter().flatten();
+    let names = names.filter(|(name, _)| created_on.is_none_or(|it| *it == **name));
+    let places = names.flat_map(|(name, count)| (0..*count).map(|id| route.places.place(name, id)));
+    places.map(|place| place.host.to_string()).collect()
+}
+
 /// Removes the brokers on which creating an existing fixed topic would add queues.
 pub(super) fn keep_to_layout(
     route: &TopicRoute,
@@ -135,8 +159,9 @@ pub(super) fn keep_to_layout(
     brokers: &mut Vec<&str>,
 ) -> Result<()> {
     let Some(layout) = &route.layout else { return Ok(()) };
-    brokers.retain(|broker| layout.queues_of(broker) > 0);
-    let (kind, text) = match spec.brokers.iter().find(|named| layout.queues_of(named) == 0) {
+    let hosts = hosts_of(route, None);
+    brokers.retain(|broker| hosts.contains(*broker));
+    let (kind, text) = match spec.brokers.iter().find(|named| !hosts.contains(*named)) {
         Some(named) => (ErrorKind::Exists, format!("it cannot get queues on {named}")),
         None if brokers.is_empty() => {
             (ErrorKind::Unreachable, "its brokers are offline".to_owned())

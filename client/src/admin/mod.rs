@@ -9,6 +9,7 @@ mod functions;
 mod gone;
 mod group_spec;
 mod groups;
+mod growth;
 mod lag;
 mod letters;
 mod messages;

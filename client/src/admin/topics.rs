@@ -1,6 +1,6 @@
 //! Topics.
 
-use super::fixed::keep_to_layout;
+use super::fixed::{hosts_of, keep_to_layout};
 use super::together::{Change, new_change};
 use super::types::{MessageType, Permission, QueueStats, TopicDescription, TopicSpec};
 use super::{Admin, BrokerStatus};
@@ -60,6 +60,7 @@ impl Admin {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let operation = "create topic";
+            let spec = self.follow_moves(spec).await;
             let name = spec.name.as_str();
             names::check_new_topic(name)
                 .map_err(|error| Error::invalid(operation, error).on(name))?;
@@ -402,7 +403,11 @@ impl Admin {
                 if !masters.iter().any(|master| master.broker == *named) {
                     let acts_for = self.acts_for();
                     let route = self.routes().ask_route_once(acts_for.as_ref(), &spec.name).await;
-                    if route.ok().flatten().is_some_and(|route| route.fixed_queues_of(named) > 0) {
+                    if route
+                        .ok()
+                        .flatten()
+                        .is_some_and(|route| hosts_of(&route, None).contains(named))
+                    {
                         let text = format!("the topic exists, and its broker {named} is offline");
                         let error = Error::new(ErrorKind::Unreachable, operation, text);
                         return Err(error.on(spec.name.as_str()));

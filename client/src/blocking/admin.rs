@@ -64,6 +64,7 @@ waiting! { Admin {
     fn create_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn alter_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn fix_topic(self: &Self, topic: &str) -> Result<()>;
+    fn grow_topic(self: &Self, topic: &str, factor: u32) -> Result<()>;
     fn delete_topic(self: &Self, topic: &str) -> Result<()>;
     fn topics(self: &Self, prefix: &str) -> Result<Vec<String>>;
     fn brokers_want_topics(self: &Self) -> Result<bool>;

@@ -429,6 +429,12 @@ pub fn touched(
             check(Need::Of(Alter, Cluster))
         }
         Opcode::BeginMoves | Opcode::CancelMoves => check(Need::Of(Alter, Cluster)),
+        // The response names users with their limits.
+        Opcode::QueryProfile => check(Need::Of(Alter, Cluster)),
+        Opcode::GrowTopic => {
+            let request = read::<ringmq_schema::moves::GrowTopic<'_>>(opcode, table)?;
+            named(check, Alter, request.topic())
+        }
         Opcode::ListMoves => check(Need::Of(Get, Cluster)),
         Opcode::FinalizeFormat => check(Need::Of(Alter, Cluster)),
         Opcode::ForgetPeer => check(Need::Of(Delete, Cluster)),

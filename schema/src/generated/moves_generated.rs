@@ -450,6 +450,136 @@ impl<'a> PlacedQueue {
 
 }
 
+/// What a move requires of its target, and what the operator has accepted.
+// struct MoveTerms, aligned to 4
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct MoveTerms(pub [u8; 8]);
+impl Default for MoveTerms { 
+  fn default() -> Self { 
+    Self([0; 8])
+  }
+}
+impl ::core::fmt::Debug for MoveTerms {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("MoveTerms")
+      .field("replicas", &self.replicas())
+      .field("accepted", &self.accepted())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for MoveTerms {}
+impl<'a> ::flatbuffers::Follow<'a> for MoveTerms {
+  type Inner = &'a MoveTerms;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a MoveTerms>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a MoveTerms {
+  type Inner = &'a MoveTerms;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<MoveTerms>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for MoveTerms {
+    type Output = MoveTerms;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const MoveTerms as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(4)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for MoveTerms {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> MoveTerms {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    replicas: u32,
+    accepted: u32,
+  ) -> Self {
+    let mut s = Self([0; 8]);
+    s.set_replicas(replicas);
+    s.set_accepted(accepted);
+    s
+  }
+
+  /// In-sync replicas, with the master. 4294967295: not chosen.
+  pub fn replicas(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_replicas(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  /// A bit for each accepted risk: see `src/move_terms.rs`.
+  pub fn accepted(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[4..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_accepted(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[4..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 /// Where a page of `ExportState` begins.
 // struct StateKey, aligned to 8
 #[repr(transparent)]
@@ -1047,6 +1177,7 @@ impl<'a> Move<'a> {
   pub const VT_END: ::flatbuffers::VOffsetT = 20;
   pub const VT_CUTOFF_MS: ::flatbuffers::VOffsetT = 22;
   pub const VT_BYTES: ::flatbuffers::VOffsetT = 24;
+  pub const VT_TERMS: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1062,6 +1193,7 @@ impl<'a> Move<'a> {
     builder.add_cutoff_ms(args.cutoff_ms);
     builder.add_end(args.end);
     builder.add_id(args.id);
+    if let Some(x) = args.terms { builder.add_terms(x); }
     builder.add_round(args.round);
     if let Some(x) = args.peer { builder.add_peer(x); }
     builder.add_number(args.number);
@@ -1158,6 +1290,14 @@ impl<'a> Move<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Move::VT_BYTES, Some(0)).unwrap()}
   }
+  /// Missing if an older client began the move. A log has them from format 8 on.
+  #[inline]
+  pub fn terms(&self) -> Option<&'a MoveTerms> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<MoveTerms>(Move::VT_TERMS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Move<'_> {
@@ -1177,6 +1317,7 @@ impl ::flatbuffers::Verifiable for Move<'_> {
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<i64>("cutoff_ms", Self::VT_CUTOFF_MS, false)?
      .visit_field::<u64>("bytes", Self::VT_BYTES, false)?
+     .visit_field::<MoveTerms>("terms", Self::VT_TERMS, false)?
      .finish();
     Ok(())
   }
@@ -1193,6 +1334,7 @@ pub struct MoveArgs<'a> {
     pub end: u64,
     pub cutoff_ms: i64,
     pub bytes: u64,
+    pub terms: Option<&'a MoveTerms>,
 }
 impl<'a> Default for MoveArgs<'a> {
   #[inline]
@@ -1209,6 +1351,7 @@ impl<'a> Default for MoveArgs<'a> {
       end: 0,
       cutoff_ms: 0,
       bytes: 0,
+      terms: None,
     }
   }
 }
@@ -1263,6 +1406,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MoveBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u64>(Move::VT_BYTES, bytes, 0);
   }
   #[inline]
+  pub fn add_terms(&mut self, terms: &MoveTerms) {
+    self.fbb_.push_slot_always::<&MoveTerms>(Move::VT_TERMS, terms);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MoveBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     MoveBuilder {
@@ -1293,6 +1440,7 @@ impl ::core::fmt::Debug for Move<'_> {
       ds.field("end", &self.end());
       ds.field("cutoff_ms", &self.cutoff_ms());
       ds.field("bytes", &self.bytes());
+      ds.field("terms", &self.terms());
       ds.finish()
   }
 }
@@ -1445,6 +1593,121 @@ impl ::core::fmt::Debug for TopicMoves<'_> {
       ds.finish()
   }
 }
+pub enum TargetTermsOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct TargetTerms<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for TargetTerms<'a> {
+  type Inner = TargetTerms<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> TargetTerms<'a> {
+  pub const VT_TARGET: ::flatbuffers::VOffsetT = 4;
+  pub const VT_TERMS: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    TargetTerms { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args TargetTermsArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<TargetTerms<'bldr>> {
+    let mut builder = TargetTermsBuilder::new(_fbb);
+    if let Some(x) = args.terms { builder.add_terms(x); }
+    if let Some(x) = args.target { builder.add_target(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn target(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(TargetTerms::VT_TARGET, None).unwrap()}
+  }
+  #[inline]
+  pub fn terms(&self) -> &'a MoveTerms {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<MoveTerms>(TargetTerms::VT_TERMS, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for TargetTerms<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("target", Self::VT_TARGET, true)?
+     .visit_field::<MoveTerms>("terms", Self::VT_TERMS, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct TargetTermsArgs<'a> {
+    pub target: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub terms: Option<&'a MoveTerms>,
+}
+impl<'a> Default for TargetTermsArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    TargetTermsArgs {
+      target: None, // required field
+      terms: None, // required field
+    }
+  }
+}
+
+pub struct TargetTermsBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TargetTermsBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_target(&mut self, target: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TargetTerms::VT_TARGET, target);
+  }
+  #[inline]
+  pub fn add_terms(&mut self, terms: &MoveTerms) {
+    self.fbb_.push_slot_always::<&MoveTerms>(TargetTerms::VT_TERMS, terms);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TargetTermsBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    TargetTermsBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TargetTerms<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, TargetTerms::VT_TARGET,"target");
+    self.fbb_.required(o, TargetTerms::VT_TERMS,"terms");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for TargetTerms<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("TargetTerms");
+      ds.field("target", &self.target());
+      ds.field("terms", &self.terms());
+      ds.finish()
+  }
+}
 pub enum BeginMovesOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -1464,6 +1727,7 @@ impl<'a> ::flatbuffers::Follow<'a> for BeginMoves<'a> {
 impl<'a> BeginMoves<'a> {
   pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
   pub const VT_MOVES: ::flatbuffers::VOffsetT = 6;
+  pub const VT_TERMS: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1475,6 +1739,7 @@ impl<'a> BeginMoves<'a> {
     args: &'args BeginMovesArgs<'args>
   ) -> ::flatbuffers::WIPOffset<BeginMoves<'bldr>> {
     let mut builder = BeginMovesBuilder::new(_fbb);
+    if let Some(x) = args.terms { builder.add_terms(x); }
     if let Some(x) = args.moves { builder.add_moves(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
     builder.finish()
@@ -1495,6 +1760,14 @@ impl<'a> BeginMoves<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move>>>>(BeginMoves::VT_MOVES, None)}
   }
+  /// For the topic's moves to these brokers. They only relax the terms of moves that have begun.
+  #[inline]
+  pub fn terms(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TargetTerms<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TargetTerms>>>>(BeginMoves::VT_TERMS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BeginMoves<'_> {
@@ -1505,6 +1778,7 @@ impl ::flatbuffers::Verifiable for BeginMoves<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, true)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Move>>>>("moves", Self::VT_MOVES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<TargetTerms>>>>("terms", Self::VT_TERMS, false)?
      .finish();
     Ok(())
   }
@@ -1512,6 +1786,7 @@ impl ::flatbuffers::Verifiable for BeginMoves<'_> {
 pub struct BeginMovesArgs<'a> {
     pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub moves: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>>>,
+    pub terms: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TargetTerms<'a>>>>>,
 }
 impl<'a> Default for BeginMovesArgs<'a> {
   #[inline]
@@ -1519,6 +1794,7 @@ impl<'a> Default for BeginMovesArgs<'a> {
     BeginMovesArgs {
       topic: None, // required field
       moves: None,
+      terms: None,
     }
   }
 }
@@ -1535,6 +1811,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BeginMovesBuilder<'a, 'b, A> 
   #[inline]
   pub fn add_moves(&mut self, moves: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Move<'b >>>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(BeginMoves::VT_MOVES, moves);
+  }
+  #[inline]
+  pub fn add_terms(&mut self, terms: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<TargetTerms<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(BeginMoves::VT_TERMS, terms);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BeginMovesBuilder<'a, 'b, A> {
@@ -1557,6 +1837,7 @@ impl ::core::fmt::Debug for BeginMoves<'_> {
     let mut ds = f.debug_struct("BeginMoves");
       ds.field("topic", &self.topic());
       ds.field("moves", &self.moves());
+      ds.field("terms", &self.terms());
       ds.finish()
   }
 }
@@ -1679,6 +1960,8 @@ impl<'a> ReportMove<'a> {
   pub const VT_LEFT_BYTES: ::flatbuffers::VOffsetT = 6;
   pub const VT_WAITS_FOR: ::flatbuffers::VOffsetT = 8;
   pub const VT_HAS_FAILED: ::flatbuffers::VOffsetT = 10;
+  pub const VT_NEEDS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_LOST: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1690,8 +1973,10 @@ impl<'a> ReportMove<'a> {
     args: &'args ReportMoveArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ReportMove<'bldr>> {
     let mut builder = ReportMoveBuilder::new(_fbb);
+    builder.add_lost(args.lost);
     builder.add_left_bytes(args.left_bytes);
     builder.add_id(args.id);
+    if let Some(x) = args.needs { builder.add_needs(x); }
     if let Some(x) = args.waits_for { builder.add_waits_for(x); }
     builder.add_has_failed(args.has_failed);
     builder.finish()
@@ -1726,6 +2011,22 @@ impl<'a> ReportMove<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReportMove::VT_HAS_FAILED, Some(false)).unwrap()}
   }
+  /// The terms under which the last attempt would have continued.
+  #[inline]
+  pub fn needs(&self) -> Option<&'a MoveTerms> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<MoveTerms>(ReportMove::VT_NEEDS, None)}
+  }
+  /// Corrupt messages that were skipped.
+  #[inline]
+  pub fn lost(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ReportMove::VT_LOST, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReportMove<'_> {
@@ -1738,6 +2039,8 @@ impl ::flatbuffers::Verifiable for ReportMove<'_> {
      .visit_field::<u64>("left_bytes", Self::VT_LEFT_BYTES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("waits_for", Self::VT_WAITS_FOR, false)?
      .visit_field::<bool>("has_failed", Self::VT_HAS_FAILED, false)?
+     .visit_field::<MoveTerms>("needs", Self::VT_NEEDS, false)?
+     .visit_field::<u64>("lost", Self::VT_LOST, false)?
      .finish();
     Ok(())
   }
@@ -1747,6 +2050,8 @@ pub struct ReportMoveArgs<'a> {
     pub left_bytes: u64,
     pub waits_for: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub has_failed: bool,
+    pub needs: Option<&'a MoveTerms>,
+    pub lost: u64,
 }
 impl<'a> Default for ReportMoveArgs<'a> {
   #[inline]
@@ -1756,6 +2061,8 @@ impl<'a> Default for ReportMoveArgs<'a> {
       left_bytes: 0,
       waits_for: None,
       has_failed: false,
+      needs: None,
+      lost: 0,
     }
   }
 }
@@ -1782,6 +2089,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReportMoveBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<bool>(ReportMove::VT_HAS_FAILED, has_failed, false);
   }
   #[inline]
+  pub fn add_needs(&mut self, needs: &MoveTerms) {
+    self.fbb_.push_slot_always::<&MoveTerms>(ReportMove::VT_NEEDS, needs);
+  }
+  #[inline]
+  pub fn add_lost(&mut self, lost: u64) {
+    self.fbb_.push_slot::<u64>(ReportMove::VT_LOST, lost, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReportMoveBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReportMoveBuilder {
@@ -1803,6 +2118,8 @@ impl ::core::fmt::Debug for ReportMove<'_> {
       ds.field("left_bytes", &self.left_bytes());
       ds.field("waits_for", &self.waits_for());
       ds.field("has_failed", &self.has_failed());
+      ds.field("needs", &self.needs());
+      ds.field("lost", &self.lost());
       ds.finish()
   }
 }
@@ -4089,6 +4406,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ImportRunAnswer<'a> {
 
 impl<'a> ImportRunAnswer<'a> {
   pub const VT_CURSOR: ::flatbuffers::VOffsetT = 4;
+  pub const VT_MIN: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4100,6 +4418,7 @@ impl<'a> ImportRunAnswer<'a> {
     args: &'args ImportRunAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<ImportRunAnswer<'bldr>> {
     let mut builder = ImportRunAnswerBuilder::new(_fbb);
+    builder.add_min(args.min);
     if let Some(x) = args.cursor { builder.add_cursor(x); }
     builder.finish()
   }
@@ -4112,6 +4431,14 @@ impl<'a> ImportRunAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<Cursor>(ImportRunAnswer::VT_CURSOR, None)}
   }
+  /// The first offset that the target has.
+  #[inline]
+  pub fn min(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ImportRunAnswer::VT_MIN, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ImportRunAnswer<'_> {
@@ -4121,18 +4448,21 @@ impl ::flatbuffers::Verifiable for ImportRunAnswer<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<Cursor>("cursor", Self::VT_CURSOR, false)?
+     .visit_field::<u64>("min", Self::VT_MIN, false)?
      .finish();
     Ok(())
   }
 }
 pub struct ImportRunAnswerArgs<'a> {
     pub cursor: Option<&'a Cursor>,
+    pub min: u64,
 }
 impl<'a> Default for ImportRunAnswerArgs<'a> {
   #[inline]
   fn default() -> Self {
     ImportRunAnswerArgs {
       cursor: None,
+      min: 0,
     }
   }
 }
@@ -4145,6 +4475,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ImportRunAnswerBuilder<'a, 'b
   #[inline]
   pub fn add_cursor(&mut self, cursor: &Cursor) {
     self.fbb_.push_slot_always::<&Cursor>(ImportRunAnswer::VT_CURSOR, cursor);
+  }
+  #[inline]
+  pub fn add_min(&mut self, min: u64) {
+    self.fbb_.push_slot::<u64>(ImportRunAnswer::VT_MIN, min, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ImportRunAnswerBuilder<'a, 'b, A> {
@@ -4165,6 +4499,841 @@ impl ::core::fmt::Debug for ImportRunAnswer<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("ImportRunAnswer");
       ds.field("cursor", &self.cursor());
+      ds.field("min", &self.min());
+      ds.finish()
+  }
+}
+pub enum QueryProfileOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// How a shard stores these topics; at most 256.
+pub struct QueryProfile<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for QueryProfile<'a> {
+  type Inner = QueryProfile<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> QueryProfile<'a> {
+  pub const VT_TOPICS: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    QueryProfile { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args QueryProfileArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<QueryProfile<'bldr>> {
+    let mut builder = QueryProfileBuilder::new(_fbb);
+    if let Some(x) = args.topics { builder.add_topics(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topics(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryProfile::VT_TOPICS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for QueryProfile<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("topics", Self::VT_TOPICS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct QueryProfileArgs<'a> {
+    pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+}
+impl<'a> Default for QueryProfileArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    QueryProfileArgs {
+      topics: None,
+    }
+  }
+}
+
+pub struct QueryProfileBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryProfileBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topics(&mut self, topics: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryProfile::VT_TOPICS, topics);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryProfileBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    QueryProfileBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<QueryProfile<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for QueryProfile<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("QueryProfile");
+      ds.field("topics", &self.topics());
+      ds.finish()
+  }
+}
+pub enum ProfiledTopicOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct ProfiledTopic<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ProfiledTopic<'a> {
+  type Inner = ProfiledTopic<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ProfiledTopic<'a> {
+  pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_EXISTS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_RETENTION_MS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_RETENTION_BYTES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_FLUSH: ::flatbuffers::VOffsetT = 12;
+  pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 14;
+  pub const VT_BYTES: ::flatbuffers::VOffsetT = 16;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ProfiledTopic { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ProfiledTopicArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<ProfiledTopic<'bldr>> {
+    let mut builder = ProfiledTopicBuilder::new(_fbb);
+    builder.add_bytes(args.bytes);
+    builder.add_retention_bytes(args.retention_bytes);
+    builder.add_retention_ms(args.retention_ms);
+    if let Some(x) = args.name { builder.add_name(x); }
+    builder.add_latest_per_key(args.latest_per_key);
+    builder.add_flush(args.flush);
+    builder.add_exists(args.exists);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn name(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ProfiledTopic::VT_NAME, None).unwrap()}
+  }
+  #[inline]
+  pub fn exists(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ProfiledTopic::VT_EXISTS, Some(false)).unwrap()}
+  }
+  /// As in `admin.Topic`: 0 is the broker's default.
+  #[inline]
+  pub fn retention_ms(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledTopic::VT_RETENTION_MS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn retention_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledTopic::VT_RETENTION_BYTES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn flush(&self) -> u8 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u8>(ProfiledTopic::VT_FLUSH, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn latest_per_key(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ProfiledTopic::VT_LATEST_PER_KEY, Some(false)).unwrap()}
+  }
+  /// On this shard, with incoming copies.
+  #[inline]
+  pub fn bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledTopic::VT_BYTES, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ProfiledTopic<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
+     .visit_field::<bool>("exists", Self::VT_EXISTS, false)?
+     .visit_field::<u64>("retention_ms", Self::VT_RETENTION_MS, false)?
+     .visit_field::<u64>("retention_bytes", Self::VT_RETENTION_BYTES, false)?
+     .visit_field::<u8>("flush", Self::VT_FLUSH, false)?
+     .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
+     .visit_field::<u64>("bytes", Self::VT_BYTES, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ProfiledTopicArgs<'a> {
+    pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub exists: bool,
+    pub retention_ms: u64,
+    pub retention_bytes: u64,
+    pub flush: u8,
+    pub latest_per_key: bool,
+    pub bytes: u64,
+}
+impl<'a> Default for ProfiledTopicArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    ProfiledTopicArgs {
+      name: None, // required field
+      exists: false,
+      retention_ms: 0,
+      retention_bytes: 0,
+      flush: 0,
+      latest_per_key: false,
+      bytes: 0,
+    }
+  }
+}
+
+pub struct ProfiledTopicBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ProfiledTopicBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ProfiledTopic::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_exists(&mut self, exists: bool) {
+    self.fbb_.push_slot::<bool>(ProfiledTopic::VT_EXISTS, exists, false);
+  }
+  #[inline]
+  pub fn add_retention_ms(&mut self, retention_ms: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledTopic::VT_RETENTION_MS, retention_ms, 0);
+  }
+  #[inline]
+  pub fn add_retention_bytes(&mut self, retention_bytes: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledTopic::VT_RETENTION_BYTES, retention_bytes, 0);
+  }
+  #[inline]
+  pub fn add_flush(&mut self, flush: u8) {
+    self.fbb_.push_slot::<u8>(ProfiledTopic::VT_FLUSH, flush, 0);
+  }
+  #[inline]
+  pub fn add_latest_per_key(&mut self, latest_per_key: bool) {
+    self.fbb_.push_slot::<bool>(ProfiledTopic::VT_LATEST_PER_KEY, latest_per_key, false);
+  }
+  #[inline]
+  pub fn add_bytes(&mut self, bytes: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledTopic::VT_BYTES, bytes, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ProfiledTopicBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ProfiledTopicBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ProfiledTopic<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, ProfiledTopic::VT_NAME,"name");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ProfiledTopic<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ProfiledTopic");
+      ds.field("name", &self.name());
+      ds.field("exists", &self.exists());
+      ds.field("retention_ms", &self.retention_ms());
+      ds.field("retention_bytes", &self.retention_bytes());
+      ds.field("flush", &self.flush());
+      ds.field("latest_per_key", &self.latest_per_key());
+      ds.field("bytes", &self.bytes());
+      ds.finish()
+  }
+}
+pub enum ProfiledUserOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// A user with limits, and what all its topics hold on this shard.
+pub struct ProfiledUser<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ProfiledUser<'a> {
+  type Inner = ProfiledUser<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ProfiledUser<'a> {
+  pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_TOPICS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_BYTES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_BYTES_MAX: ::flatbuffers::VOffsetT = 10;
+  pub const VT_DELAYED: ::flatbuffers::VOffsetT = 12;
+  pub const VT_DELAYED_MAX: ::flatbuffers::VOffsetT = 14;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ProfiledUser { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ProfiledUserArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<ProfiledUser<'bldr>> {
+    let mut builder = ProfiledUserBuilder::new(_fbb);
+    builder.add_delayed_max(args.delayed_max);
+    builder.add_delayed(args.delayed);
+    builder.add_bytes_max(args.bytes_max);
+    builder.add_bytes(args.bytes);
+    if let Some(x) = args.topics { builder.add_topics(x); }
+    if let Some(x) = args.name { builder.add_name(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn name(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ProfiledUser::VT_NAME, None).unwrap()}
+  }
+  /// Indexes of its topics in the response.
+  #[inline]
+  pub fn topics(&self) -> Option<::flatbuffers::Vector<'a, u16>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u16>>>(ProfiledUser::VT_TOPICS, None)}
+  }
+  #[inline]
+  pub fn bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledUser::VT_BYTES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn bytes_max(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledUser::VT_BYTES_MAX, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn delayed(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledUser::VT_DELAYED, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn delayed_max(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ProfiledUser::VT_DELAYED_MAX, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ProfiledUser<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u16>>>("topics", Self::VT_TOPICS, false)?
+     .visit_field::<u64>("bytes", Self::VT_BYTES, false)?
+     .visit_field::<u64>("bytes_max", Self::VT_BYTES_MAX, false)?
+     .visit_field::<u64>("delayed", Self::VT_DELAYED, false)?
+     .visit_field::<u64>("delayed_max", Self::VT_DELAYED_MAX, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ProfiledUserArgs<'a> {
+    pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u16>>>,
+    pub bytes: u64,
+    pub bytes_max: u64,
+    pub delayed: u64,
+    pub delayed_max: u64,
+}
+impl<'a> Default for ProfiledUserArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    ProfiledUserArgs {
+      name: None, // required field
+      topics: None,
+      bytes: 0,
+      bytes_max: 0,
+      delayed: 0,
+      delayed_max: 0,
+    }
+  }
+}
+
+pub struct ProfiledUserBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ProfiledUserBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ProfiledUser::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_topics(&mut self, topics: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u16>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ProfiledUser::VT_TOPICS, topics);
+  }
+  #[inline]
+  pub fn add_bytes(&mut self, bytes: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledUser::VT_BYTES, bytes, 0);
+  }
+  #[inline]
+  pub fn add_bytes_max(&mut self, bytes_max: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledUser::VT_BYTES_MAX, bytes_max, 0);
+  }
+  #[inline]
+  pub fn add_delayed(&mut self, delayed: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledUser::VT_DELAYED, delayed, 0);
+  }
+  #[inline]
+  pub fn add_delayed_max(&mut self, delayed_max: u64) {
+    self.fbb_.push_slot::<u64>(ProfiledUser::VT_DELAYED_MAX, delayed_max, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ProfiledUserBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ProfiledUserBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ProfiledUser<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, ProfiledUser::VT_NAME,"name");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ProfiledUser<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ProfiledUser");
+      ds.field("name", &self.name());
+      ds.field("topics", &self.topics());
+      ds.field("bytes", &self.bytes());
+      ds.field("bytes_max", &self.bytes_max());
+      ds.field("delayed", &self.delayed());
+      ds.field("delayed_max", &self.delayed_max());
+      ds.finish()
+  }
+}
+pub enum QueryProfileAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct QueryProfileAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for QueryProfileAnswer<'a> {
+  type Inner = QueryProfileAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> QueryProfileAnswer<'a> {
+  pub const VT_IN_SYNC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_MIN_IN_SYNC: ::flatbuffers::VOffsetT = 6;
+  pub const VT_RETENTION_MS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_RETENTION_BYTES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_IS_SYNC_FLUSH: ::flatbuffers::VOffsetT = 12;
+  pub const VT_TOPICS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_USERS: ::flatbuffers::VOffsetT = 16;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    QueryProfileAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args QueryProfileAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<QueryProfileAnswer<'bldr>> {
+    let mut builder = QueryProfileAnswerBuilder::new(_fbb);
+    builder.add_retention_bytes(args.retention_bytes);
+    builder.add_retention_ms(args.retention_ms);
+    if let Some(x) = args.users { builder.add_users(x); }
+    if let Some(x) = args.topics { builder.add_topics(x); }
+    builder.add_min_in_sync(args.min_in_sync);
+    builder.add_in_sync(args.in_sync);
+    builder.add_is_sync_flush(args.is_sync_flush);
+    builder.finish()
+  }
+
+
+  /// Replicas, with the master: those in sync, and those that an acknowledgement stands for.
+  #[inline]
+  pub fn in_sync(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(QueryProfileAnswer::VT_IN_SYNC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn min_in_sync(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(QueryProfileAnswer::VT_MIN_IN_SYNC, Some(0)).unwrap()}
+  }
+  /// The broker's defaults; 0: no limit.
+  #[inline]
+  pub fn retention_ms(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryProfileAnswer::VT_RETENTION_MS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn retention_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryProfileAnswer::VT_RETENTION_BYTES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn is_sync_flush(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(QueryProfileAnswer::VT_IS_SYNC_FLUSH, Some(false)).unwrap()}
+  }
+  #[inline]
+  pub fn topics(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledTopic<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledTopic>>>>(QueryProfileAnswer::VT_TOPICS, None)}
+  }
+  #[inline]
+  pub fn users(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledUser<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledUser>>>>(QueryProfileAnswer::VT_USERS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for QueryProfileAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("in_sync", Self::VT_IN_SYNC, false)?
+     .visit_field::<u32>("min_in_sync", Self::VT_MIN_IN_SYNC, false)?
+     .visit_field::<u64>("retention_ms", Self::VT_RETENTION_MS, false)?
+     .visit_field::<u64>("retention_bytes", Self::VT_RETENTION_BYTES, false)?
+     .visit_field::<bool>("is_sync_flush", Self::VT_IS_SYNC_FLUSH, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<ProfiledTopic>>>>("topics", Self::VT_TOPICS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<ProfiledUser>>>>("users", Self::VT_USERS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct QueryProfileAnswerArgs<'a> {
+    pub in_sync: u32,
+    pub min_in_sync: u32,
+    pub retention_ms: u64,
+    pub retention_bytes: u64,
+    pub is_sync_flush: bool,
+    pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledTopic<'a>>>>>,
+    pub users: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<ProfiledUser<'a>>>>>,
+}
+impl<'a> Default for QueryProfileAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    QueryProfileAnswerArgs {
+      in_sync: 0,
+      min_in_sync: 0,
+      retention_ms: 0,
+      retention_bytes: 0,
+      is_sync_flush: false,
+      topics: None,
+      users: None,
+    }
+  }
+}
+
+pub struct QueryProfileAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryProfileAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_in_sync(&mut self, in_sync: u32) {
+    self.fbb_.push_slot::<u32>(QueryProfileAnswer::VT_IN_SYNC, in_sync, 0);
+  }
+  #[inline]
+  pub fn add_min_in_sync(&mut self, min_in_sync: u32) {
+    self.fbb_.push_slot::<u32>(QueryProfileAnswer::VT_MIN_IN_SYNC, min_in_sync, 0);
+  }
+  #[inline]
+  pub fn add_retention_ms(&mut self, retention_ms: u64) {
+    self.fbb_.push_slot::<u64>(QueryProfileAnswer::VT_RETENTION_MS, retention_ms, 0);
+  }
+  #[inline]
+  pub fn add_retention_bytes(&mut self, retention_bytes: u64) {
+    self.fbb_.push_slot::<u64>(QueryProfileAnswer::VT_RETENTION_BYTES, retention_bytes, 0);
+  }
+  #[inline]
+  pub fn add_is_sync_flush(&mut self, is_sync_flush: bool) {
+    self.fbb_.push_slot::<bool>(QueryProfileAnswer::VT_IS_SYNC_FLUSH, is_sync_flush, false);
+  }
+  #[inline]
+  pub fn add_topics(&mut self, topics: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<ProfiledTopic<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryProfileAnswer::VT_TOPICS, topics);
+  }
+  #[inline]
+  pub fn add_users(&mut self, users: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<ProfiledUser<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryProfileAnswer::VT_USERS, users);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryProfileAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    QueryProfileAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<QueryProfileAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for QueryProfileAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("QueryProfileAnswer");
+      ds.field("in_sync", &self.in_sync());
+      ds.field("min_in_sync", &self.min_in_sync());
+      ds.field("retention_ms", &self.retention_ms());
+      ds.field("retention_bytes", &self.retention_bytes());
+      ds.field("is_sync_flush", &self.is_sync_flush());
+      ds.field("topics", &self.topics());
+      ds.field("users", &self.users());
+      ds.finish()
+  }
+}
+pub enum GrowTopicOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// To each broker with queues of a fixed topic: creates `factor` - 1 further queues for each.
+pub struct GrowTopic<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for GrowTopic<'a> {
+  type Inner = GrowTopic<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> GrowTopic<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 6;
+  pub const VT_FACTOR: ::flatbuffers::VOffsetT = 8;
+  pub const VT_OPENS: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    GrowTopic { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args GrowTopicArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<GrowTopic<'bldr>> {
+    let mut builder = GrowTopicBuilder::new(_fbb);
+    builder.add_factor(args.factor);
+    if let Some(x) = args.layout { builder.add_layout(x); }
+    if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.add_opens(args.opens);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(GrowTopic::VT_TOPIC, None).unwrap()}
+  }
+  /// The layout before it grows.
+  #[inline]
+  pub fn layout(&self) -> ::flatbuffers::Vector<'a, u8> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(GrowTopic::VT_LAYOUT, None).unwrap()}
+  }
+  #[inline]
+  pub fn factor(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(GrowTopic::VT_FACTOR, Some(0)).unwrap()}
+  }
+  /// All of them have created their queues: the layout grows, so that the queues accept messages.
+  #[inline]
+  pub fn opens(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GrowTopic::VT_OPENS, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for GrowTopic<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, true)?
+     .visit_field::<u32>("factor", Self::VT_FACTOR, false)?
+     .visit_field::<bool>("opens", Self::VT_OPENS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct GrowTopicArgs<'a> {
+    pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub factor: u32,
+    pub opens: bool,
+}
+impl<'a> Default for GrowTopicArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    GrowTopicArgs {
+      topic: None, // required field
+      layout: None, // required field
+      factor: 0,
+      opens: false,
+    }
+  }
+}
+
+pub struct GrowTopicBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GrowTopicBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GrowTopic::VT_TOPIC, topic);
+  }
+  #[inline]
+  pub fn add_layout(&mut self, layout: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GrowTopic::VT_LAYOUT, layout);
+  }
+  #[inline]
+  pub fn add_factor(&mut self, factor: u32) {
+    self.fbb_.push_slot::<u32>(GrowTopic::VT_FACTOR, factor, 0);
+  }
+  #[inline]
+  pub fn add_opens(&mut self, opens: bool) {
+    self.fbb_.push_slot::<bool>(GrowTopic::VT_OPENS, opens, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GrowTopicBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    GrowTopicBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<GrowTopic<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, GrowTopic::VT_TOPIC,"topic");
+    self.fbb_.required(o, GrowTopic::VT_LAYOUT,"layout");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for GrowTopic<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("GrowTopic");
+      ds.field("topic", &self.topic());
+      ds.field("layout", &self.layout());
+      ds.field("factor", &self.factor());
+      ds.field("opens", &self.opens());
       ds.finish()
   }
 }

@@ -126,3 +126,23 @@ fn pending_delayed_messages_are_limited_and_others_are_not() {
         until("a recalled one does not count", async || takes(&delayed).await).await;
     });
 }
+
+#[test]
+fn a_move_that_would_take_a_user_to_its_limit_is_refused() {
+    let (_brokers, cluster) = start(&["a", "b"]);
+    cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=30KiB"]);
+    cluster.site.runtime().block_on(async {
+        let root = connect(&cluster, "root").await;
+        let producer = root.producer("p").build().await.unwrap();
+        for broker in ["a", "b"] {
+            let queue = Queue::new("alpha-orders", broker, 0);
+            let message = Message::new("alpha-orders", vec![7; 1000]).queue(queue);
+            ringmq_tests::site::send_all(&producer, vec![message; 20]).await;
+        }
+        let obstacles = root.admin().plan_retirement("a", &[]).await.unwrap().obstacles;
+        let reason = "user alpha: raise its --max-stored-bytes";
+        assert!(matches!(&obstacles[..], [one] if one.reason.contains(reason)), "{obstacles:?}");
+    });
+    cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=60KiB"]);
+    cluster.ok(&["cluster", "retire", "a"]);
+}

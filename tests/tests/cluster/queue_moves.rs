@@ -23,7 +23,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const MOMENT: Duration = Duration::from_millis(100);
 
 /// `orders` has two queues on `a`, and `b` has another number of shards.
-fn site(of_b: &[&str]) -> Site {
+pub(super) fn site(of_b: &[&str]) -> Site {
     let folder = tempfile::tempdir().unwrap();
     let mut site = Site::of(folder.path(), &["a"], &["--busy-poll-us=0"]).owning(folder);
     let mut options = site.broker_options("b", &[of_b, &["--busy-poll-us=0"]].concat());
@@ -45,29 +45,29 @@ fn body(record: &Record) -> String {
     String::from_utf8_lossy(record.body()).trim().to_owned()
 }
 
-async fn send(client: &Client, numbers: std::ops::Range<u32>) {
+pub(super) async fn send(client: &Client, numbers: std::ops::Range<u32>) {
     let producer = client.producer("shop").build().await.unwrap();
     let message = |n: u32| Message::new("orders", format!("{n:1000}")).group((n % 7).to_string());
     send_all(&producer, numbers.map(message)).await;
 }
 
-async fn begin(client: &Client, to: &str) {
+pub(super) async fn begin(client: &Client, to: &str) {
     let admin = client.admin();
     admin.begin_moves(&admin.plan_moves(&queues(), to).await.unwrap()).await.unwrap();
 }
 
-async fn ended(client: &Client) {
+pub(super) async fn ended(client: &Client) {
     until("the moves end", async || client.admin().moves().await.is_ok_and(|all| all.is_empty()))
         .await;
 }
 
-async fn move_to(client: &Client, to: &str) {
+pub(super) async fn move_to(client: &Client, to: &str) {
     begin(client, to).await;
     ended(client).await;
     assert_eq!(hosts(client).await, [to, to]);
 }
 
-async fn hosts(client: &Client) -> Vec<String> {
+pub(super) async fn hosts(client: &Client) -> Vec<String> {
     client
         .admin()
         .route("orders")
@@ -79,7 +79,7 @@ async fn hosts(client: &Client) -> Vec<String> {
         .collect()
 }
 
-async fn stored(client: &Client, topic: &str) -> Vec<Record> {
+pub(super) async fn stored(client: &Client, topic: &str) -> Vec<Record> {
     let mut all = Vec::new();
     for stats in client.admin().topic_stats(topic).await.unwrap() {
         all.extend(
@@ -180,7 +180,9 @@ fn receipts_handles_and_transactions_from_before_a_move_count_after_it() {
         let handle = held.pop().unwrap().handle().to_string().parse().unwrap();
         client.group_access("pops").ack(&handle).await.unwrap();
         assert!(popper.ack_batch(held).await[0].is_ok());
-        assert_eq!(client.admin().pending_messages(None, 9).await.unwrap().messages.len(), 1);
+        // The logs of both brokers still hold its earlier copies.
+        let pending = client.admin().pending_messages(None, 9).await.unwrap();
+        assert_eq!((pending.messages.len(), pending.total), (1, 1));
         let handle = later.recall_handle().unwrap();
         producer.recall(&handle).await.unwrap();
         assert_eq!(producer.recall(&handle).await.unwrap_err().kind(), ErrorKind::NotFound);

@@ -78,7 +78,7 @@ pub(crate) fn gather<M: Memory>(
     parked.passed.clear();
     let here = source.range(cx.log.tail.start());
     let changes = cx.indexes.changes() as u32;
-    let payloads = cx.repairs.has_replicas;
+    let payloads = cx.repairs.has_replicas | parked.moving;
     for index in (rotation..parked.queues.len()).chain(0..rotation) {
         let Parked { queues: all, filters, work, passed, .. } = &mut *parked;
         let wanted = &mut all[index];

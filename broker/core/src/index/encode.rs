@@ -65,6 +65,7 @@ impl SegmentRows {
     pub fn indexed(&self) -> Indexed {
         let directory = self.directory();
         let stretches = directory.iter().zip(0..).map(|((stretch, queue), number)| StretchRow {
+            bytes: u32::try_from(stretch.bytes).unwrap_or(u32::MAX),
             slot: queue.slot,
             first_offset: stretch.first_offset,
             count: stretch.count,

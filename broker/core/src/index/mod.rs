@@ -119,6 +119,8 @@ pub struct StretchRow {
     pub first_entry: u32,
     /// Number of its first record in log order.
     pub first_row: u32,
+    /// Bytes of its records.
+    pub bytes: u32,
 }
 
 /// What the shard keeps in memory of an index that is on disk.

@@ -79,7 +79,12 @@ pub(crate) fn import_run<M: Memory>(
         let sent = Sent { batches: (0..).zip(words).map(word).collect(), floor: 0, last_ms };
         store(cx, 0, id, vec![Item::Sent(id, request.id(), sent)], out);
     }
-    let args = wire::ImportRunAnswerArgs { cursor: Some(&cursor) };
+    let (min, next) = cx.state.queues.get(id).map_or((0, 0), |it| (it.min, it.next));
+    if matches!(request.kind(), Import::Copy | Import::Bounds) {
+        assert!(cx.state.registry.is_closed(id), "no client reaches a copy");
+        assert_eq!(next, cursor.next(), "a copy has the offsets of its source");
+    }
+    let args = wire::ImportRunAnswerArgs { cursor: Some(&cursor), min };
     cx.answer_when_durable(asker, |fbb| wire::ImportRunAnswer::create(fbb, &args));
     Ok(())
 }
@@ -176,12 +181,13 @@ fn skip(cursor: &mut Cursor, offset: u64) {
     cursor.set_next(offset);
 }
 
-fn continue_at(queue: &mut Queue, offset: u64) {
+fn continue_at(queue: &mut Queue, offset: QueueOffset) {
+    assert!(offset >= queue.next_offset(), "an import uses no offset twice");
     if queue.next == 0 {
-        queue.begin_at(QueueOffset(offset));
-        queue.visible = offset;
+        queue.begin_at(offset);
+        queue.visible = offset.0;
     }
-    queue.skip_to(QueueOffset(offset));
+    queue.skip_to(offset);
 }
 
 /// With `is_copy`, messages keep their offsets and store times.
@@ -197,7 +203,7 @@ fn append<M: Memory>(
         let RecordHeader { offset, store_ms, .. } = *found.header;
         let (queue, mut begun, mut stored) = (cx.state.queues.at_mut(slot), None, now);
         if is_copy {
-            continue_at(queue, offset.get());
+            continue_at(queue, QueueOffset(offset.get()));
             stored = Now { wall_ms: store_ms.get(), ..now };
         }
         let touched = Some((slot, queue.next + 1));
@@ -222,7 +228,7 @@ fn set_bounds<M: Memory>(
     skip(cursor, end);
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
-    continue_at(queue, end);
+    continue_at(queue, QueueOffset(end));
     // No consumer sees the queue before this is durable.
     queue.visible = end;
     queue.drop_before(min);

@@ -1,12 +1,15 @@
 //! Lists the moves away from a broker, with what its mover last reported. Reports are not in the log.
+//! Nor are the terms of moves while the data directory has an older format.
 
 use crate::context::Context;
+use crate::format::Format;
+use crate::peer::QueueId;
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::registry::{Registry, Topic};
 use crate::topic_moves::Move;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::moves as wire;
+use ringmq_schema::moves::{self as wire, MoveTerms};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A page ends with the topic that reaches this many moves.
@@ -16,15 +19,22 @@ const SPEED_MS: u64 = 1_500;
 /// Longest reason that is kept.
 const REASON_CHARS_MAX: usize = 400;
 
-/// By the id of the move.
+/// What the home shard knows of moves beside its log.
 #[derive(Debug, Default)]
-pub(crate) struct Reports(BTreeMap<u64, Report>);
+pub(crate) struct Reports {
+    /// By the id of the move.
+    by_id: BTreeMap<u64, Report>,
+    /// By queue, because a copy that begins again has another id.
+    terms: BTreeMap<QueueId, MoveTerms>,
+}
 
 #[derive(Debug)]
 struct Report {
     left_bytes: u64,
     waits_for: String,
     has_failed: bool,
+    needs: Option<MoveTerms>,
+    lost: u64,
     speed: u64,
     /// When the speed was last measured, and the bytes that were left then.
     measured: (u64, u64),
@@ -35,6 +45,29 @@ fn outgoing(registry: &Registry) -> impl Iterator<Item = &Move> {
 }
 
 impl Reports {
+    fn terms_of(&self, topic: u32, entry: &Move) -> Option<MoveTerms> {
+        self.terms.get(&QueueId { topic, queue: entry.number }).copied().or(entry.terms)
+    }
+
+    /// A new move does not inherit what was accepted for a cancelled one.
+    pub(super) fn forget_terms(&mut self, topic: u32, entry: &Move) {
+        self.terms.remove(&QueueId { topic, queue: entry.number });
+    }
+
+    pub(super) fn relax_terms<M: Memory>(
+        &mut self,
+        cx: &Context<M>,
+        topic: u32,
+        entry: &mut Move,
+        given: MoveTerms,
+    ) {
+        let terms = self.terms_of(topic, entry).map_or(given, |known| known.relaxed(given));
+        self.terms.insert(QueueId { topic, queue: entry.number }, terms);
+        if cx.may_write(Format::METADATA) {
+            entry.terms = Some(terms);
+        }
+    }
+
     pub(crate) fn report<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -45,26 +78,28 @@ impl Reports {
         let request = read::<wire::ReportMove<'_>>(table)?;
         cx.done(asker, out);
         let Some(waits_for) = request.waits_for() else {
-            self.0.remove(&request.id());
+            self.by_id.remove(&request.id());
             return Ok(());
         };
         let waits_for = waits_for.chars().take(REASON_CHARS_MAX).collect();
         let (left_bytes, has_failed) = (request.left_bytes(), request.has_failed());
-        let (now_us, known) =
-            (cx.now.mono_us, self.0.get(&request.id()).filter(|_| !has_failed && left_bytes > 0));
+        let (now_us, known) = (
+            cx.now.mono_us,
+            self.by_id.get(&request.id()).filter(|_| !has_failed && left_bytes > 0),
+        );
         let (mut speed, mut measured) =
             known.map_or((0, (now_us, left_bytes)), |it| (it.speed, it.measured));
         if let ms @ SPEED_MS.. = (now_us - measured.0) / 1000 {
             speed = measured.1.saturating_sub(left_bytes).saturating_mul(1000) / ms;
             measured = (now_us, left_bytes);
         }
-        if self
-            .0
-            .insert(request.id(), Report { left_bytes, waits_for, has_failed, speed, measured })
-            .is_none()
-        {
+        let needs = request.needs().copied();
+        let lost = request.lost();
+        let report = Report { left_bytes, waits_for, has_failed, needs, lost, speed, measured };
+        if self.by_id.insert(request.id(), report).is_none() {
+            self.terms.retain(|queue, _| cx.state.registry.topic(queue.topic).is_some());
             let known: BTreeSet<u64> = outgoing(&cx.state.registry).map(|it| it.id).collect();
-            self.0.retain(|id, _| known.contains(id));
+            self.by_id.retain(|id, _| known.contains(id));
         }
         Ok(())
     }
@@ -72,7 +107,7 @@ impl Reports {
     /// The number of moves, of those whose last attempt failed, and the bytes that are left to copy.
     pub(crate) fn totals(&self, registry: &Registry) -> (u64, u64, u64) {
         outgoing(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
-            let report = self.0.get(&entry.id);
+            let report = self.by_id.get(&entry.id);
             let left =
                 report.map_or(entry.bytes, |it| it.left_bytes) * u64::from(entry.is_undecided());
             (
@@ -131,20 +166,24 @@ impl Reports {
         for entry in
             topic.settings.moves().filter(|it| it.is_outgoing() && (id == 0 || it.id == id))
         {
-            let report = self.0.get(&entry.id).map(
-                |Report { left_bytes, waits_for, has_failed, .. }| {
+            let terms = self.terms_of(topic.id, entry);
+            let report = self.by_id.get(&entry.id).map(
+                |Report { left_bytes, waits_for, has_failed, needs, lost, .. }| {
+                    let needs = needs.filter(|needs| terms.is_none_or(|it| !it.cover(*needs)));
                     let waits_for = Some(fbb.create_string(waits_for));
                     let args = wire::ReportMoveArgs {
                         id,
                         left_bytes: *left_bytes,
                         waits_for,
                         has_failed: *has_failed,
+                        needs: needs.as_ref(),
+                        lost: *lost,
                     };
                     wire::ReportMove::create(fbb, &args)
                 },
             );
-            let speed = self.0.get(&entry.id).map_or(0, |it| it.speed);
-            let entry = Some(Move { id, ..entry.clone() }.write(fbb));
+            let speed = self.by_id.get(&entry.id).map_or(0, |it| it.speed);
+            let entry = Some(Move { id, terms, ..entry.clone() }.write(fbb));
             moves.push(wire::ListedMove::create(
                 fbb,
                 &wire::ListedMoveArgs { entry, report, speed },

@@ -6,12 +6,16 @@
 //! Invariants:
 //! - promise: one-place. Only the source decides, and only while the queue is frozen and the target
 //!   has all of it durably;
+//! - the source gives the queue away, and later drops its messages, only while the target meets the
+//!   terms of the move;
 //! - every request names the state that it expects, so a late or repeated one changes nothing.
 
 pub(crate) mod export;
+mod growth;
 pub(crate) mod import;
 pub(crate) mod list;
 mod mover;
+pub(crate) mod profile;
 mod requests;
 mod steps;
 

@@ -6,7 +6,8 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
-use ringmq_schema::moves::{self as wire, Cursor, Import, Stage, StateKey};
+use ringmq_schema::move_terms::{BrokerProfile, Objection};
+use ringmq_schema::moves::{self as wire, Cursor, Import, MoveTerms, Stage, StateKey};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_queue};
 use ringmq_schema::places::Places;
@@ -43,12 +44,33 @@ pub struct Failure {
     pub(super) status: Status,
     /// For the operator.
     pub reason: String,
+    /// The terms under which the attempt would have continued.
+    pub(super) needs: Option<MoveTerms>,
 }
 
 pub(super) type Attempt<T> = Result<T, Failure>;
 
 pub(super) fn failure(status: Status, reason: impl ToString) -> Failure {
-    Failure { status, reason: reason.to_string() }
+    Failure { status, reason: reason.to_string(), needs: None }
+}
+
+/// Fails with all of these objections, if there are any.
+pub(super) fn refuse_on(objections: impl IntoIterator<Item = Objection>) -> Attempt<()> {
+    let (reasons, needs): (Vec<_>, Vec<_>) =
+        objections.into_iter().map(|it| (it.reason, it.needs)).unzip();
+    match needs.into_iter().reduce(MoveTerms::relaxed) {
+        None => Ok(()),
+        needs => Err(Failure { status: Status::Denied, reason: reasons.join("; "), needs }),
+    }
+}
+
+/// Records that were read on the source.
+pub(super) struct ExportedRun<Next> {
+    pub(super) run: Vec<u8>,
+    /// Where to continue.
+    pub(super) next: Next,
+    /// Corrupt records that were passed.
+    pub(super) lost: u64,
 }
 
 pub(super) struct Response {
@@ -82,16 +104,21 @@ pub(super) struct Listed {
     pub(super) release_ms: u64,
     pub(super) freeze_ms: u64,
     pub(super) left_bytes: u64,
+    /// The last attempt ended with an objection.
+    pub(super) is_refused: bool,
 }
 
 /// The queue on the target.
 pub(super) struct Target {
-    broker: Arc<str>,
+    pub(super) broker: Arc<str>,
+    pub(super) shards: u16,
     topic: u32,
     pub(super) number: u32,
     shard: u16,
     pub(super) run_bytes: u32,
     pub(super) cursor: Cursor,
+    /// The first offset of the copy.
+    pub(super) min: u64,
 }
 
 /// Growing pauses between the attempts of a request, and its time limit.
@@ -177,6 +204,7 @@ impl<L: Link> Caller<'_, L> {
                 release_ms: all.release_ms(),
                 freeze_ms: all.freeze_ms(),
                 left_bytes: listed.report().map_or(listed.entry().bytes(), |it| it.left_bytes()),
+                is_refused: listed.report().is_some_and(|it| it.needs().is_some()),
             })
         };
         Ok(read())
@@ -184,17 +212,52 @@ impl<L: Link> Caller<'_, L> {
 
     pub(super) async fn report(
         &self,
-        id: u64,
-        left_bytes: u64,
         waits_for: Option<&str>,
-        has_failed: bool,
+        args: wire::ReportMoveArgs<'_>,
     ) -> Attempt<()> {
         let sent = self.ask((self.source, HOME_SHARD), Opcode::ReportMove, &[], |fbb| {
             let waits_for = waits_for.map(|it| fbb.create_string(it));
-            wire::ReportMove::create(
-                fbb,
-                &wire::ReportMoveArgs { id, left_bytes, waits_for, has_failed },
-            )
+            wire::ReportMove::create(fbb, &wire::ReportMoveArgs { waits_for, ..args })
+        });
+        sent.await.map(drop)
+    }
+
+    /// Asks the first `shards` shards of a broker. The profile of an older broker stays empty.
+    pub(super) async fn profile(
+        &self,
+        broker: &str,
+        shards: u16,
+        topic: &str,
+    ) -> Attempt<BrokerProfile> {
+        let mut profile = BrokerProfile::new(broker);
+        for shard in 0..shards {
+            let asked = self.ask((broker, shard), Opcode::QueryProfile, &[], |fbb| {
+                BrokerProfile::query(fbb, &[topic])
+            });
+            match asked.await {
+                Err(failed) if failed.status == Status::UnknownOpcode => break,
+                response => profile.add(shard, &response?.read::<wire::QueryProfileAnswer<'_>>()?),
+            }
+        }
+        Ok(profile)
+    }
+
+    pub(super) async fn relax_terms(
+        &self,
+        topic: &str,
+        entry: &Move,
+        terms: MoveTerms,
+    ) -> Attempt<()> {
+        let sent = self.ask((self.source, HOME_SHARD), Opcode::BeginMoves, &[], |fbb| {
+            let target = Some(fbb.create_string(&entry.peer));
+            let args = wire::TargetTermsArgs { target, terms: Some(&terms) };
+            let terms = wire::TargetTerms::create(fbb, &args);
+            let args = wire::BeginMovesArgs {
+                topic: Some(fbb.create_string(topic)),
+                moves: Some(fbb.create_vector::<WIPOffset<wire::Move<'_>>>(&[])),
+                terms: Some(fbb.create_vector(&[terms])),
+            };
+            wire::BeginMoves::create(fbb, &args)
         });
         sent.await.map(drop)
     }
@@ -234,10 +297,19 @@ impl<L: Link> Caller<'_, L> {
         let response = response.await?;
         let accepted = response.read::<wire::AcceptMoveAnswer<'_>>()?;
         let (topic, number) = (accepted.topic(), accepted.number());
-        let shard = shard_of_queue(topic, number, accepted.shards().max(1));
+        let shards = accepted.shards().max(1);
+        let shard = shard_of_queue(topic, number, shards);
         let run_bytes = RUN_BYTES.min(accepted.run_bytes_max() / 4);
-        let mut target =
-            Target { broker, topic, number, shard, run_bytes, cursor: Cursor::default() };
+        let mut target = Target {
+            broker,
+            shards,
+            topic,
+            number,
+            shard,
+            run_bytes,
+            cursor: Cursor::default(),
+            min: 0,
+        };
         self.import(of, &mut target, Import::Probe, &[], (0, 0)).await?;
         Ok(target)
     }
@@ -269,11 +341,11 @@ impl<L: Link> Caller<'_, L> {
             wire::ImportRun::create(fbb, &args)
         });
         let response = response.await?;
-        let cursor =
-            response.read::<wire::ImportRunAnswer<'_>>()?.cursor().copied().unwrap_or_default();
+        let imported = response.read::<wire::ImportRunAnswer<'_>>()?;
+        to.min = imported.min();
         // A later probe must not hide that the target has lost imports, or has those of another mover.
         if kind != Import::Probe || bytes.is_empty() {
-            to.cursor = cursor;
+            to.cursor = imported.cursor().copied().unwrap_or_default();
         }
         Ok(())
     }
@@ -302,14 +374,14 @@ impl<L: Link> Caller<'_, L> {
         })
     }
 
-    /// Returns the first messages of `from..to`, and the offset at which to go on. It passes what has
-    /// expired or is lost, as consumers do.
+    /// Returns the first messages of `from..to`. It passes what has expired or is corrupt, as
+    /// consumers do.
     pub(super) async fn fetch(
         &self,
         of: &Listed,
         (from, to): (u64, u64),
         max_bytes: u32,
-    ) -> Attempt<(Vec<u8>, u64)> {
+    ) -> Attempt<ExportedRun<u64>> {
         let response = self.ask((self.source, of.shard()), Opcode::Fetch, &[], |fbb| {
             let queue = FetchQueue::new(of.topic, of.entry.number, from, 0, 0, 0);
             let args = FetchArgs {
@@ -326,10 +398,14 @@ impl<L: Link> Caller<'_, L> {
         let queue = response.read::<FetchAnswer<'_>>()?.queues().and_then(|all| all.iter().next());
         let next = queue.map_or(from, |it| it.next_offset().max(it.min_offset()));
         if next <= from {
-            let text = format!("offset {from} cannot be read, and may wait for its repair");
+            let text = format!(
+                "broker {}: offset {from} cannot be read, and may wait for its repair",
+                self.source
+            );
             return Err(failure(Status::ReadFailed, text));
         }
-        Ok((response.run, next))
+        let is_corrupt = queue.is_some_and(|it| it.status() == Status::Corrupt.code());
+        Ok(ExportedRun { run: response.run, next, lost: if is_corrupt { next - from } else { 0 } })
     }
 
     pub(super) async fn export_state(
@@ -352,7 +428,7 @@ impl<L: Link> Caller<'_, L> {
         of: &Listed,
         (after_due_ms, after_position): (i64, u64),
         max_bytes: u32,
-    ) -> Attempt<(Vec<u8>, Option<(i64, u64)>)> {
+    ) -> Attempt<ExportedRun<Option<(i64, u64)>>> {
         let (topic, number) = (of.topic, of.entry.number);
         let args =
             wire::ExportTimersArgs { topic, number, after_due_ms, after_position, max_bytes };
@@ -362,7 +438,8 @@ impl<L: Link> Caller<'_, L> {
         let response = response.await?;
         let page = response.read::<ListTimersAnswer<'_>>()?;
         let next = page.more().then(|| (page.next_due_ms(), page.next_position()));
-        Ok((response.run, next))
+        let lost = page.unreadable().into();
+        Ok(ExportedRun { run: response.run, next, lost })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The steps of a move on the home shard. Each is a change of its topic.
 
+use super::list::Reports;
 use crate::context::Context;
 use crate::format::Format;
 use crate::peer::{Change, Origin, TopicSettings};
@@ -21,6 +22,7 @@ impl Changes {
     pub(crate) fn begin_moves<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
+        reports: &mut Reports,
         asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
@@ -28,7 +30,9 @@ impl Changes {
         let request = read::<wire::BeginMoves<'_>>(table)?;
         let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
         let (wanted, count) = (request.moves().ok_or_else(nothing)?, topic.settings.read_queues);
-        if names::is_per_shard(request.topic()) {
+        if wanted.is_empty() {
+            // Only the terms change.
+        } else if names::is_per_shard(request.topic()) {
             check_mergeable(cx, &topic.settings)?;
         } else {
             check_fixed(cx, &topic.settings)?;
@@ -66,14 +70,23 @@ impl Changes {
                 end: 0,
                 cutoff_ms: 0,
                 bytes,
+                terms: None,
             };
+            reports.forget_terms(topic.id, &entry);
             moves.list.push(Arc::new(entry));
         }
-        if names::is_per_shard(request.topic()) && moves.list.len() != count as usize {
+        if names::is_per_shard(request.topic()) && ![0, count as usize].contains(&moves.list.len())
+        {
             let text = format!("the {count} queues of {} only move together", request.topic());
             return Err(refuse(Status::BadRequest, text));
         }
-        check_size(&moves, request.topic())?;
+        check_size(&moves, 0, request.topic())?;
+        for given in request.terms().into_iter().flatten() {
+            let is_meant = |it: &&mut Arc<Move>| it.is_outgoing() && *it.peer == *given.target();
+            for entry in moves.list.iter_mut().filter(is_meant) {
+                reports.relax_terms(cx, topic.id, Arc::make_mut(entry), *given.terms());
+            }
+        }
         self.record(cx, topic, moves, asker, out);
         Ok(())
     }
@@ -121,6 +134,11 @@ impl Changes {
             }
             (Stage::Releasing, Stage::Frozen) => entry.round += 1,
             (Stage::Frozen, Stage::Given) if request.peer_number() < QUEUES_PER_TOPIC_MAX => {
+                // promise: one-place
+                assert!(
+                    topic.settings.is_closed(entry.number),
+                    "a queue switches only while frozen"
+                );
                 let lead_ms = cx.config.moves.timer_lead_ms;
                 entry.cutoff_ms = cx.delays_go_by().wall_ms.saturating_add_unsigned(lead_ms);
                 entry.end = request.end();
@@ -140,7 +158,9 @@ impl Changes {
                 return Err(refuse(Status::BadRequest, text));
             }
         }
+        let has_decided = !entry.is_undecided();
         entry.stage = request.next();
+        assert!(!has_decided || !entry.is_undecided(), "a queue that was given stays given");
         moves.list.retain(|it| it.id != request.id());
         if is_merged || entry.stage != Stage::Done {
             moves.list.push(Arc::new(entry));
@@ -199,7 +219,7 @@ impl Changes {
     }
 
     /// A topic that can be changed at this moment. Moving queues away also works on a full disk.
-    fn moving_topic<M: Memory>(
+    pub(super) fn moving_topic<M: Memory>(
         &self,
         cx: &Context<M>,
         name: &str,
@@ -260,9 +280,11 @@ fn accept<M: Memory>(
         return Err(refuse(Status::TooMany, text));
     }
     check_queues(cx, &TopicSettings { read_queues: number + 1, ..settings.clone() })?;
+    assert!(moves.places.name(&moves.broker, 0, number).is_none(), "a number is given once");
     moves.next_number += 1;
-    moves.list.push(Arc::new(Move { number, peer: place.host, stage: Stage::Incoming, ..entry }));
-    check_size(moves, &settings.name)?;
+    let incoming = Move { number, peer: place.host, stage: Stage::Incoming, terms: None, ..entry };
+    moves.list.push(Arc::new(incoming));
+    check_size(moves, 0, &settings.name)?;
     Ok(number)
 }
 
@@ -308,14 +330,16 @@ fn check_mergeable<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Hand
     Err(refuse(Status::BadRequest, text))
 }
 
-fn check_size(moves: &TopicMoves, topic: &str) -> Handled {
+/// Checks that the places have space for the moves, and for this many new queues.
+pub(super) fn check_size(moves: &TopicMoves, added: usize, topic: &str) -> Handled {
     let is_first = |it: &&Arc<Move>| moves.places.place(&it.name.0, it.name.1).generation == 0;
-    let moved = moves.places.moved().count() + moves.list.iter().filter(is_first).count();
+    let moved = moves.places.moved().count() + moves.list.iter().filter(is_first).count() + added;
     if moved <= MOVED_QUEUES_MAX {
         return Ok(());
     }
     let text = format!(
-        "{moved} queues of topic {topic} would have moved; the limit is {MOVED_QUEUES_MAX}"
+        "{moved} queues of topic {topic} would have moved, or been added after a move; the \
+         limit is {MOVED_QUEUES_MAX}"
     );
     Err(refuse(Status::TooMany, text))
 }

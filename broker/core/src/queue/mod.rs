@@ -46,6 +46,8 @@ pub(crate) struct Stretch {
     pub(crate) first_entry: u32,
     /// Row of its first record in the order of the log.
     pub(crate) first_row: u32,
+    /// Bytes of its records.
+    pub(crate) bytes: u32,
 }
 
 impl Stretch {
@@ -58,6 +60,7 @@ impl Stretch {
             number: row.number,
             first_entry: row.first_entry,
             first_row: row.first_row,
+            bytes: row.bytes,
         }
     }
 
@@ -495,6 +498,7 @@ mod tests {
         (0..1500u32).for_each(|n| _ = queue.push(n / 500, entry(n)));
         queue.visible = 1500;
         let stretch = Stretch {
+            bytes: 0,
             first_offset: 0,
             count: 500,
             segment: 0,
@@ -522,9 +526,16 @@ mod tests {
         assert_eq!(queue.find(12), Some(Place::Lost(15)));
         let Some(Place::Memory(0, entries)) = queue.find(15) else { panic!("15 is there") };
         assert_eq!((entries[0].row, entries.len()), (10, 10));
-        let stretches = [(0, 10, 0), (15, 10, 10)].map(|(first_offset, count, first_entry)| {
-            Stretch { first_offset, count, segment: 0, number: 0, first_entry, first_row: 0 }
-        });
+        let stretches =
+            [(0, 10, 0), (15, 10, 10)].map(|(first_offset, count, first_entry)| Stretch {
+                first_offset,
+                count,
+                segment: 0,
+                number: 0,
+                first_entry,
+                first_row: 0,
+                bytes: 0,
+            });
         queue.indexed(0, stretches.into_iter());
         assert_eq!(queue.find(14), Some(Place::Lost(15)));
         assert_eq!(queue.find(24), Some(Place::Disk(stretches[1], 9)));

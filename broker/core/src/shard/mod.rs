@@ -22,6 +22,7 @@ use crate::groups::letters::{discard_letters, list_handled, retry_letter};
 use crate::moves::export::{export_state, inspect_move};
 use crate::moves::import::import_run;
 use crate::moves::list::Reports;
+use crate::moves::profile::query_profile;
 use crate::topics::purge::purge_queue;
 pub use open::check_segment;
 
@@ -459,12 +460,18 @@ impl<M: Memory> Shard<M> {
             Opcode::ListFunctions => list_functions(&mut self.cx, asker, frame.table, out),
             Opcode::ListUsers => list_users(&mut self.cx, asker, frame.table, out),
             Opcode::FindAccessKey => find_access_key(&mut self.cx, asker, frame.table, out),
-            Opcode::BeginMoves => self.changes.begin_moves(&mut self.cx, asker, frame.table, out),
+            Opcode::BeginMoves => {
+                self.changes.begin_moves(&mut self.cx, &mut self.moves, asker, frame.table, out)
+            }
             Opcode::CancelMoves => self.changes.cancel_moves(&mut self.cx, asker, frame.table, out),
             Opcode::StepMove => self.changes.step_move(&mut self.cx, asker, frame.table, out),
             Opcode::AcceptMove => self.changes.accept_move(&mut self.cx, asker, frame.table, out),
             Opcode::ListMoves => self.moves.list(&mut self.cx, asker, frame.table, out),
             Opcode::ReportMove => self.moves.report(&mut self.cx, asker, frame.table, out),
+            Opcode::GrowTopic => self.changes.grow_topic(&mut self.cx, asker, frame.table, out),
+            Opcode::QueryProfile => {
+                query_profile(&mut self.cx, &self.replicas, asker, frame.table, out)
+            }
             Opcode::InspectMove => inspect_move(&mut self.cx, asker, frame.table, out),
             Opcode::ExportState => export_state(&mut self.cx, asker, frame.table, out),
             Opcode::ExportTimers => {
@@ -535,6 +542,7 @@ impl<M: Memory> Shard<M> {
                 self.groups.began(from, (number, group), &consumed);
             }
             PeerMessage::Consumed(pairs) => self.lags.learn(&pairs),
+            PeerMessage::TopicSizes(sizes) => self.upkeep.learn_sizes(from, &sizes),
             PeerMessage::Held { user, bytes, delayed } => {
                 self.cx.holdings.learn(user, from, Held { bytes, delayed });
             }

@@ -208,6 +208,11 @@ impl SegmentTopics {
         (is_old || is_much).then_some(front.segment)
     }
 
+    /// Bytes of a topic's messages.
+    pub(crate) fn bytes_of(&self, topic: u32) -> u64 {
+        self.topics.get(&topic).map_or(0, |parts| parts.bytes)
+    }
+
     /// The oldest segment with messages of a topic.
     pub(crate) fn first_of(&self, topic: u32) -> Option<u32> {
         self.topics.get(&topic)?.parts.front().map(|part| part.segment)

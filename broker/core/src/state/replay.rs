@@ -449,6 +449,7 @@ impl Tables {
             let slot = self.state.queues.slot_or_new(stretch.id);
             let queue = self.state.queues.at_mut(slot);
             queue.add_stretch(Stretch {
+                bytes: u32::try_from(stretch.bytes).unwrap_or(u32::MAX),
                 first_offset: stretch.first_offset,
                 count: stretch.count,
                 segment: segment.number,

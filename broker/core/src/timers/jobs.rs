@@ -333,7 +333,7 @@ impl Timers {
         let own = cx.config.broker.clone();
         let run = list.export.as_ref().map_or(&[][..], |export| &export.run);
         let pending = match &list.reader {
-            None => self.reported(cx),
+            None => cx.state.delayed.all(),
             Some(reader) => {
                 let all = cx.state.delayed.from(QueueId { topic: 0, queue: 0 });
                 all.filter(|(queue, _)| cx.shows_topic(Some(reader), queue.topic))

@@ -104,9 +104,9 @@ impl Timers {
         all.saturating_sub(marks.recalled_len()) as u64
     }
 
-    /// The number to report. [`Timers::pending`] subtracts a recalled timer twice once its time has
+    /// How many the log holds. [`Timers::pending`] subtracts a recalled timer twice once its time has
     /// passed, and the counts of the queues leave out deleted topics.
-    pub(crate) fn reported<M: Memory>(&self, cx: &Context<M>) -> u64 {
+    pub(crate) fn stored<M: Memory>(&self, cx: &Context<M>) -> u64 {
         self.pending(&cx.state.marks).max(cx.state.delayed.all())
     }
 
@@ -226,7 +226,13 @@ impl Timers {
             && !cx.state.marks.behind(None).any(|(key, _)| range.contains(&key.position))
     }
 
-    /// A segment was deleted.
+    /// A master deletes a segment.
+    pub(crate) fn retire<M: Memory>(&mut self, cx: &mut Context<M>, segment: &Segment) {
+        assert!(self.are_clear_of(cx, segment), "no segment with a pending timer is deleted");
+        self.forget(cx, segment);
+    }
+
+    /// A segment was deleted. A slave follows its master in that, whatever its own timers say.
     pub(crate) fn forget<M: Memory>(&mut self, cx: &mut Context<M>, segment: &Segment) {
         cx.state.marks.forget(segment.base, segment.end());
         self.sources.forget(segment.base);

@@ -1,7 +1,7 @@
 //! Fixed topics: their queues are those of their layout, whichever brokers come and go.
 //!
 //! Invariants:
-//! - a topic that has a layout never loses it. Only a greater layout of another broker replaces it;
+//! - a topic that has a layout never loses it. Only a greater layout replaces it;
 //! - until a queue moves, `write_queues` is this broker's number in the layout, and 0 outside it. Such a broker still
 //!   has the topic, so that name servers know the layout while all its brokers are offline;
 //! - a layout never lowers `read_queues`: stored messages stay readable.
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 impl TopicSettings {
     /// These settings with a layout, on this broker.
-    pub(super) fn fixed(self, layout: Layout, broker: &str) -> TopicSettings {
+    pub(crate) fn fixed(self, layout: Layout, broker: &str) -> TopicSettings {
         let write_queues = layout.queues_of(broker);
         TopicSettings {
             write_queues,
@@ -79,8 +79,8 @@ pub(super) fn keep_queues(
         return Ok(wanted.with_queues_of(present));
     }
     let text = format!(
-        "topic {} is fixed, and its number of queues cannot change: {layout}. Create another \
-         topic instead",
+        "topic {} is fixed, and its number of queues cannot change: {layout}. Only `ringmq topic \
+         grow` multiplies it",
         present.name
     );
     Err(refuse(status, text))

@@ -246,6 +246,11 @@ fn renew<M: Memory>(
     }
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
+    // The source of a move expired this message after it was copied. The source kept the newest
+    // message of each key, so the key was deleted, and its tombstone has expired too.
+    if header.flags.get() & record::FLAG_MOVED != 0 && header.offset.get() < queue.min {
+        return cx.state.latest.forget(topic, position);
+    }
     let touched = Some((slot, queue.next + 1));
     let mut begun = None;
     let mut enter = enter(queue, &mut begun, cx.now);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `seal` | writes the index of a segment that is full, from the rows in `state/sealing.rs` |
 //! | `retention` | hides expired messages, and deletes segments that nobody needs |
+//! | `size_limit` | divides a topic's `retention_bytes` between the shards |
 //! | `compaction` | appends the newest messages of keys again before they expire |
 //! | `early_roll` | begins snapshots and segments early, so that expired segments can be deleted |
 //! | `punching` | frees the space of expired messages in segments that others still need |
@@ -32,6 +33,7 @@ pub(crate) mod punching;
 pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod seal;
+mod size_limit;
 pub(crate) mod snapshots;
 
 /// See the module.

@@ -2,8 +2,8 @@
 //!
 //! A topic's messages expire by whole segments, the oldest first: when the newest message that a
 //! segment holds of it is older than the topic's time, or when the later segments alone hold as
-//! much as the topic's bytes, or when all of them were purged. A segment in which every topic has
-//! expired is deleted.
+//! much as the shard's share of the topic's bytes, or when all of them were purged. A segment in
+//! which every topic has expired is deleted.
 //!
 //! Invariants:
 //! - a message younger than its topic's time is kept, whatever the wall clock shows: its age is the
@@ -12,6 +12,7 @@
 //!   shard is open;
 //! - only the first segment of the log is deleted, and only below the second-newest snapshot that
 //!   units name: recovery always finds a whole one, even if the newest is damaged;
+//! - the copy of an incoming queue does not expire, unless the disk is short of space;
 //! - a step is bounded, whatever the number of topics.
 
 use crate::clock::Clock;
@@ -19,7 +20,7 @@ use crate::config::Figures;
 use crate::context::Context;
 use crate::index::TopicRows;
 use crate::log::Segment;
-use crate::peer::QueueId;
+use crate::peer::{QueueId, TopicSize};
 use crate::queue::Place;
 use crate::seam::{Action, Memory, Now, Outbox};
 use crate::state::State;
@@ -28,6 +29,8 @@ use crate::timers::Timers;
 use crate::upkeep::Upkeep;
 use crate::upkeep::compaction::Task;
 use crate::upkeep::early_roll::relief_bytes;
+use crate::upkeep::size_limit::TopicSizes;
+use ringmq_schema::moves::Stage;
 use ringmq_schema::record::Kind;
 use std::collections::BTreeMap;
 
@@ -42,6 +45,7 @@ const ROUND_FULL_US: u64 = 100_000;
 #[derive(Debug)]
 pub(crate) struct Retention {
     clock: Clock,
+    sizes: TopicSizes,
     /// The active segment, and when its first record came; `None`: before the shard was opened.
     active: (u32, Option<u64>),
     /// When the first record came, for sealed segments that are not indexed yet.
@@ -74,6 +78,7 @@ impl Retention {
         contents.end_spans(now);
         Retention {
             clock: Clock::since(last_ms, now, hold_ms),
+            sizes: TopicSizes::default(),
             active: (active, None),
             begun_us: BTreeMap::new(),
             opened_us: now.mono_us,
@@ -130,17 +135,13 @@ impl<M: Memory> Context<M> {
         messages_in + timers_fired + retries + dead_letters > 0
     }
 
-    /// How long and how much of a topic is kept; `None`: the topic does not exist.
+    /// How long and how much of a topic the broker keeps; `None`: the topic does not exist.
     pub(super) fn keep_of(&self, topic: u32, day_ms: i64) -> Option<Keep> {
         let now = self.now;
         let settings = &self.state.registry.topic(topic)?.settings;
         let or_default = |own: u64, default: u64| if own > 0 { own } else { default };
         let keep_ms = or_default(settings.retention_ms, self.config.retention_ms);
-        let keep_bytes = or_default(settings.retention_bytes, self.config.retention_bytes);
-        let queues = settings.read_queues.max(settings.write_queues);
-        // Each shard keeps its share of what the topic may hold on this broker.
-        let shards = u64::from(self.config.shards).min(u64::from(queues)).max(1);
-        let bytes = keep_bytes.div_ceil(shards);
+        let bytes = or_default(settings.retention_bytes, self.config.retention_bytes);
         Some(Keep { ms: keep_ms, bytes, day_ms, now_us: now.mono_us })
     }
 
@@ -173,6 +174,16 @@ impl<M: Memory> Context<M> {
         moves.list.iter().any(|it| moves.is_closed(it.number) && is_here(it.number))
     }
 
+    /// The first segment with messages of a queue that is moving here.
+    fn first_of_copies(&self, topic: u32) -> Option<u32> {
+        let moves = self.state.registry.moves(topic)?;
+        let incoming = moves.list.iter().filter(|it| it.stage == Stage::Incoming);
+        let copies =
+            incoming.filter_map(|it| self.state.queues.get(QueueId { topic, queue: it.number }));
+        let firsts = copies.filter_map(|copy| copy.parts().find(|(_, _, end)| *end > copy.min));
+        firsts.map(|(segment, ..)| segment).min()
+    }
+
     /// Consumers see no more messages of a topic that lie in this segment or before it.
     fn hide_through(&mut self, topic: u32, segment: u32) {
         for slot in self.state.queues.slots_of(topic).to_vec() {
@@ -181,6 +192,8 @@ impl<M: Memory> Context<M> {
             if queue.expire(segment + 1) {
                 self.figures.expired_messages += queue.min - min;
             }
+            assert!(queue.min >= min, "the first offset never moves back");
+            assert!(queue.min <= queue.visible.max(min), "only visible messages expire");
         }
     }
 
@@ -219,21 +232,26 @@ impl Retention {
     fn expire_topic<M: Memory>(&mut self, cx: &mut Context<M>, topic: u32, day_ms: i64) {
         let Some(keep) = cx.keep_of(topic, day_ms) else { return };
         if cx.keeps_latest(topic) {
+            let keep = Keep { bytes: self.sizes.shard_limit(cx, topic, keep.bytes), ..keep };
             return self.expire_latest(cx, topic, keep);
         }
         if cx.state.removals.was_purged(topic) {
             cx.expire_purged(topic);
         }
+        let keep = Keep { bytes: self.sizes.shard_limit(cx, topic, keep.bytes), ..keep };
         if !cx.may_expire(topic) {
             return;
         }
+        // A source that stays offline must not fill this disk. Its mover copies the queue again.
+        let kept_from = cx.first_of_copies(topic).filter(|_| !cx.is_under_pressure());
         let Context { log, state: State { contents, leaps, .. }, .. } = cx;
         let base_of = |segment| log.segment_numbered(segment).map_or(0, |found| found.base);
         let (watermark, segments) = (log.watermark(), &*log);
         let is_visible =
             |number| segments.segment_numbered(number).is_none_or(|s| s.end() <= watermark);
         let present_ms = |segment, ms| leaps.present_ms(base_of(segment), ms);
-        let expired = contents.expire(topic, keep, is_visible, present_ms);
+        let may_expire = |number| is_visible(number) && kept_from.is_none_or(|kept| number < kept);
+        let expired = contents.expire(topic, keep, may_expire, present_ms);
         if let Some(last) = expired {
             cx.hide_through(topic, last);
         }
@@ -297,6 +315,11 @@ pub(super) fn empty<M: Memory>(cx: &mut Context<M>, timers: &mut Timers, segment
 }
 
 impl Upkeep {
+    /// Another shard reports what it holds of topics with a size limit.
+    pub(crate) fn learn_sizes(&mut self, shard: u16, sizes: &[TopicSize]) {
+        self.retention.sizes.learn(shard, sizes);
+    }
+
     /// Notes the topics of a segment, unless they are known.
     pub(super) fn note_topics<M: Memory>(
         &mut self,
@@ -351,6 +374,7 @@ impl Upkeep {
         for topic in &topics {
             self.retention.expire_topic(cx, *topic, day_ms);
         }
+        self.retention.sizes.report(cx, out);
         self.retention.after = topics.last().copied().filter(|_| topics.len() == TOPICS_A_STEP);
         if self.retention.after.is_some() {
             return;
@@ -389,7 +413,8 @@ impl Upkeep {
             if !cx.sealing.may_delete(first.number) {
                 break;
             }
-            timers.forget(cx, &first);
+            assert_eq!(cx.state.contents.live_bytes(first.number), 0, "no topic needs the segment");
+            timers.retire(cx, &first);
             cx.log.retire_first();
             cx.state.transactions.forget_segment(first.base);
             cx.state.leaps.retire_below(first.end());

@@ -164,6 +164,22 @@ impl<M: Memory> Context<M> {
         }
     }
 
+    /// The users with limits that any of these topics count for, with the indexes of those topics and
+    /// what the user holds on this shard.
+    pub(crate) fn limited_owners(&mut self, topics: &[&str]) -> Vec<(Arc<User>, Vec<u16>, Held)> {
+        let accounts = self.state.registry.accounts();
+        let mut owners = Vec::new();
+        for user in accounts.users().filter(|it| accounts.is_limited(&it.name)) {
+            let own = (0..).zip(topics).filter(|(_, name)| stores_in(user, name));
+            owners.push((Arc::clone(user), Vec::from_iter(own.map(|(at, _)| at)), Held::default()));
+        }
+        owners.retain(|(_, own, _)| !own.is_empty());
+        for (user, _, held) in &mut owners {
+            *held = self.measure(&user.name.as_str().into()).0;
+        }
+        owners
+    }
+
     /// Notes what a user holds on this shard. Returns it with the number of topics that were examined.
     fn measure(&mut self, name: &Arc<str>) -> (Held, usize) {
         let account = self.state.registry.accounts().get(name);

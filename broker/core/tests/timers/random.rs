@@ -188,7 +188,7 @@ impl World {
         pass(&mut self.desk, 80_000);
         self.fetch();
         assert!(self.pending.is_empty(), "lost: {:?}", self.pending);
-        assert_eq!((self.desk.shard.figures().timers_pending, self.waiting()), (0, 0));
+        assert_eq!((self.desk.shard.figures().timers_stored, self.waiting()), (0, 0));
         assert_eq!(self.desk.shard.figures().timers_lost, 0);
     }
 }

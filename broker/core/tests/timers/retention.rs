@@ -35,7 +35,7 @@ fn pending_messages_are_copied_before_their_segment_is_deleted() {
     let figures = desk.shard.figures();
     assert!(desk.files.0.borrow().len() < 30, "{} {figures:?}", desk.files.0.borrow().len());
     assert!(*desk.files.0.borrow().keys().next().unwrap() > handles[3].2, "segments were deleted");
-    assert_eq!(figures.timers_pending, pending.len() as u64);
+    assert_eq!(figures.timers_stored, pending.len() as u64);
     let (number, due, position) = handles[0];
     let listed = list(&mut desk, topic, 1000);
     let ids: BTreeSet<u64> = listed.iter().map(|timer| timer.id_low() - 1).collect();
@@ -93,7 +93,7 @@ fn a_copied_message_is_found_among_many_that_are_due_at_its_time() {
         assert_eq!(recall(&mut desk, topic, *number, *due, *position), Status::Ok, "{number}");
         assert_eq!(recall(&mut desk, topic, *number, *due, *position), Status::NotFound);
     }
-    let pending = desk.shard.figures().timers_pending;
+    let pending = desk.shard.figures().timers_stored;
     assert_eq!(pending, handles.len() as u64 - moved.iter().step_by(37).count() as u64);
 }
 
@@ -145,7 +145,7 @@ fn a_message_recalled_below_the_mark_stays_recalled_whenever_a_snapshot_is_writt
         pass(&mut desk, 20_000);
         let arrived = fetch(&mut desk, topic, &mut next);
         assert_eq!(arrived, [], "after {slices} slices");
-        assert_eq!(desk.shard.figures().timers_pending, 0, "after {slices} slices");
+        assert_eq!(desk.shard.figures().timers_stored, 0, "after {slices} slices");
     }
 }
 
@@ -175,7 +175,7 @@ fn a_message_that_is_nearly_due_when_its_segment_is_emptied_survives_a_crash() {
         if crashes {
             desk = reopen(desk, config(), false);
         }
-        assert_eq!(desk.shard.figures().timers_pending, 2, "{ahead_ms} ms before it is due");
+        assert_eq!(desk.shard.figures().timers_stored, 2, "{ahead_ms} ms before it is due");
         pass(&mut desk, 1_000);
         let arrived = fetch(&mut desk, topic, &mut 0);
         assert!(arrived.contains(&(1, due, due)), "{ahead_ms} ms before it was due: {arrived:?}");
@@ -219,12 +219,12 @@ fn a_few_delayed_messages_do_not_hold_what_expired_around_them() {
     }
     (0..60).for_each(|_| pass(&mut desk, 1_000));
     let figures = desk.shard.figures();
-    assert_eq!((figures.segments_retired, figures.timers_pending), (0, 100));
+    assert_eq!((figures.segments_retired, figures.timers_stored), (0, 100));
     let share = figures.punched_bytes as f64 / figures.appended as f64;
     assert!(share > 0.7, "{share}");
     for clean in [true, false] {
         desk = reopen(desk, config(), clean);
-        assert_eq!(desk.shard.figures().timers_pending, 100);
+        assert_eq!(desk.shard.figures().timers_stored, 100);
         assert_eq!(list(&mut desk, kept, 30).len(), 100);
     }
     let left = due + 2_000 - desk.now.wall_ms;
@@ -256,7 +256,7 @@ fn a_deleted_topic_takes_its_delayed_messages_with_it() {
     assert!(punched > 600_000, "{punched}");
     for clean in [false, true] {
         assert_eq!(list(&mut desk, kept, 1000).len(), 4_000);
-        assert!(desk.shard.figures().timers_pending < 4_200, "those around are few");
+        assert!(desk.shard.figures().timers_stored < 4_200, "those around are few");
         desk = reopen(desk, config(), clean);
     }
     let left = due + 5_000 - desk.now.wall_ms;

@@ -1,6 +1,6 @@
 //! `cluster rebalance`, `cluster retire` and `cluster moves`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ringmq::{Admin, MovePlan, PlannedMove, Queue, QueueMove};
@@ -38,6 +38,7 @@ struct MoveRow {
     time_left_ms: Option<u64>,
     waits_for: Option<String>,
     failing: bool,
+    lost: u64,
 }
 
 const PLAN_COLUMNS: &[Column<PlanRow>] = &[
@@ -176,6 +177,7 @@ pub(super) async fn list(
         time_left_ms: it.time_left.map(milliseconds),
         waits_for: it.waits_for.clone(),
         failing: it.has_failed,
+        lost: it.lost,
     };
     let rows: Vec<MoveRow> = moves.iter().map(row).collect();
     match global.output {
@@ -235,17 +237,28 @@ fn present(plan: &mut MovePlan, options: &MoveOptions, global: &Global) -> Resul
 }
 
 fn fixing(plan: &MovePlan) -> String {
-    format!("fixes the number of queues of {} permanently", fixed::named(&plan.fixes))
+    format!(
+        "fixes the number of queues of {}, which only `topic grow` raises",
+        fixed::named(&plan.fixes)
+    )
 }
 
 fn check_obstacles(plan: &mut MovePlan, options: &MoveOptions) -> Result<(), Failure> {
+    plan.accepts_loss = options.accept_loss;
     plan.obstacles.retain(|it| !(options.force && it.can_be_forced));
+    plan.obstacles.retain(|it| !(options.accept_loss && it.is_loss));
     if plan.obstacles.is_empty() {
         return Ok(());
     }
     let reasons: Vec<&str> = plan.obstacles.iter().map(|it| &*it.reason).collect();
-    let can_be_forced = plan.obstacles.iter().all(|it| it.can_be_forced);
-    let advice = if can_be_forced { "--force accepts this" } else { "" };
+    let advice = match &plan.obstacles {
+        all if all.iter().all(|it| it.can_be_forced) => "--force accepts this",
+        all if all.iter().all(|it| it.is_loss) => "--accept-loss accepts this",
+        all if all.iter().all(|it| it.can_be_forced || it.is_loss) => {
+            "--force with --accept-loss accepts this"
+        }
+        _ => "",
+    };
     Err(Failure::new(format!("the plan is refused: {}", reasons.join("; ")), advice))
 }
 
@@ -263,9 +276,10 @@ async fn patiently<T>(
     }
 }
 
-/// Returns when these brokers are online and have no moves left.
+/// Returns when these brokers are online and have no moves left. Fails if a move meets corruption.
 async fn watch(admin: &Admin, sources: &BTreeSet<String>, global: &Global) -> Result<(), Failure> {
     let (mut shown, mut shown_at) = (String::new(), Instant::now());
+    let mut losses = BTreeMap::new();
     loop {
         let (mut moves, mut unknown) = (Vec::new(), None);
         for source in sources {
@@ -276,7 +290,16 @@ async fn watch(admin: &Admin, sources: &BTreeSet<String>, global: &Global) -> Re
                 listed => moves.extend(listed?),
             }
         }
+        if let Some(corrupt) = moves.iter().find(|it| it.is_corrupt()) {
+            let advice = "the other moves go on; repeat the command with --accept-loss to leave \
+                          corrupt messages behind";
+            return Err(Failure::new(corrupt.waits_for.clone().unwrap_or_default(), advice));
+        }
+        losses.extend(moves.iter().filter(|it| it.lost > 0).map(|it| (it.queue.clone(), it.lost)));
         if moves.is_empty() && unknown.is_none() {
+            for (queue, lost) in losses {
+                failure::note(&format!("{queue} has lost {}", count(lost, "corrupt message")));
+            }
             return Ok(());
         }
         let line = unknown.unwrap_or_else(|| progress(&moves));

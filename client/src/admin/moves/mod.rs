@@ -3,6 +3,7 @@
 
 mod balance;
 mod plan;
+mod terms;
 
 pub use plan::{MovePlan, Obstacle, PlannedMove};
 
@@ -11,7 +12,8 @@ use crate::boxed::BoxFuture;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::types::{Queue, time_of};
-use ringmq_schema::moves::{self as wire, Stage};
+use ringmq_schema::move_terms::MoveRisk;
+use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +45,16 @@ pub struct QueueMove {
     pub waits_for: Option<String>,
     /// Whether its last attempt failed. The broker tries again.
     pub has_failed: bool,
+    /// Corrupt messages that it has skipped since its broker started.
+    pub lost: u64,
+    needs: Option<MoveTerms>,
+}
+
+impl QueueMove {
+    /// Whether it has met corrupt messages, and continues only with [`MovePlan::accepts_loss`].
+    pub fn is_corrupt(&self) -> bool {
+        self.needs.is_some_and(|it| it.accept(MoveRisk::Loss))
+    }
 }
 
 /// How far a move has come. It can be cancelled until it is `Forwarding`.
@@ -97,7 +109,8 @@ impl Admin {
                 let running = self.moves_from(broker).await?;
                 turn = running.iter().map(|it| turn_of(&it.queue)).chain(turn).min();
             }
-            let mut requests: BTreeMap<(&str, &str), Vec<&PlannedMove>> = BTreeMap::new();
+            let mut requests: BTreeMap<(&str, &str), Vec<&PlannedMove>> =
+                plan.amended().map(|key| (key, Vec::new())).collect();
             for planned in plan.moves.iter().filter(|it| Some(turn_of(&it.queue)) == turn) {
                 requests.entry((&planned.from, &planned.queue.topic)).or_default().push(planned);
             }
@@ -116,11 +129,19 @@ impl Admin {
                         };
                         all.push(wire::Move::create(fbb, &args));
                     }
-                    let (topic, moves) =
-                        (Some(fbb.create_string(topic)), Some(fbb.create_vector(&all)));
-                    wire::BeginMoves::create(fbb, &wire::BeginMovesArgs { topic, moves })
+                    let terms = plan.write_terms(fbb, broker, topic);
+                    let args = wire::BeginMovesArgs {
+                        topic: Some(fbb.create_string(topic)),
+                        moves: Some(fbb.create_vector(&all)),
+                        terms: Some(fbb.create_vector(&terms)),
+                    };
+                    wire::BeginMoves::create(fbb, &args)
                 });
-                sent.await.map_err(|error| error.on(format!("{topic}/{broker}")))?;
+                match sent.await {
+                    // The running moves have ended with their topic.
+                    Err(error) if moves.is_empty() && error.kind() == ErrorKind::NotFound => {}
+                    sent => _ = sent.map_err(|error| error.on(format!("{topic}/{broker}")))?,
+                }
             }
             Ok(())
         })
@@ -247,5 +268,7 @@ fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueM
             .filter(|it| !it.is_empty())
             .map(str::to_owned),
         has_failed: report.is_some_and(|it| it.has_failed()),
+        lost: report.map_or(0, |it| it.lost()),
+        needs: report.and_then(|it| it.needs().copied()),
     }
 }

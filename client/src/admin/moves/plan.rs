@@ -2,6 +2,7 @@
 
 use super::QueueMove;
 use super::balance::{Balance, Item};
+use super::terms::PlanTerms;
 use crate::admin::{Admin, BrokerStatus, QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
@@ -12,9 +13,8 @@ use ringmq_schema::limits::MOVED_QUEUES_MAX;
 use ringmq_schema::names;
 use ringmq_units::{Precision, format_bytes};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-const PLAN: &str = "plan moves";
+pub(super) const PLAN: &str = "plan moves";
 
 /// Which queues are to move. [`Admin::begin_moves`] carries it out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +29,10 @@ pub struct MovePlan {
     pub brokers: Vec<String>,
     /// Why the plan is refused. Remove those that you accept.
     pub obstacles: Vec<Obstacle>,
+    /// Set it to let the moves skip corrupt messages, also those of this plan's broker or topics that
+    /// have begun. Otherwise a move waits at such a message.
+    pub accepts_loss: bool,
+    pub(super) terms: PlanTerms,
     pub(super) retires: Option<String>,
 }
 
@@ -54,24 +58,26 @@ pub struct Obstacle {
     pub reason: String,
     /// The moves would succeed, at the cost that `reason` names.
     pub can_be_forced: bool,
+    /// The moves would succeed, without messages that are lost. `can_be_forced` is not set then.
+    pub is_loss: bool,
 }
 
 /// A connected master.
-struct Host {
-    status: BrokerStatus,
+pub(super) struct Host {
+    pub(super) status: BrokerStatus,
     is_drained: bool,
     has_failed: bool,
     /// With offline ones, and only those that are in sync.
-    replicas: (usize, usize),
+    pub(super) replicas: (usize, usize),
     /// What each online replica can still store, by its id.
     rooms: BTreeMap<u32, Option<u64>>,
     /// With the features of those that it has reached.
     name_servers: Vec<(String, Option<u64>)>,
-    /// Defaults; the greatest values for no limit.
-    retention: (Duration, u64),
     topics: BTreeMap<String, TopicDescription>,
     /// Topics with messages, also delayed and half ones.
     used: BTreeSet<String>,
+    /// By topic, the delayed and half messages of an average queue.
+    pub(super) pending: BTreeMap<String, u64>,
 }
 
 struct Survey {
@@ -83,8 +89,8 @@ struct Survey {
 }
 
 impl Admin {
-    /// Plans to spread these topics over the brokers that are not drained, in proportion to their shards.
-    /// Without names: all fixed topics, except those of the gateways.
+    /// Plans to spread these topics over the brokers of their cluster that are not drained, in proportion
+    /// to their shards. Without names: all fixed topics, except those of the gateways.
     pub async fn plan_rebalance(&self, topics: &[&str]) -> Result<MovePlan> {
         let mut survey = self.survey().await?;
         let mut names: BTreeSet<&str> = topics.iter().copied().collect();
@@ -95,15 +101,32 @@ impl Admin {
             );
         }
         check_movable(&names)?;
-        let queues = self.queues_of(&survey, names).await?;
-        let mut balance = survey.balance(&queues, |_| true)?;
-        balance.even_out();
+        let all = self.queues_of(&survey, names).await?;
+        // Fails if every broker is drained.
+        survey.balance(&all, |_| true)?;
+        let mut queues = Vec::new();
+        let mut chosen = Vec::new();
+        let serving = survey.hosts.iter().filter(|it| !it.is_drained);
+        for cluster in BTreeSet::from_iter(serving.map(|it| &it.status.cluster)) {
+            let is_member = |host: &Host| host.status.cluster == *cluster;
+            let is_within = |it: &QueueStats| {
+                survey.find(it.queue.host()).is_ok_and(|at| is_member(&survey.hosts[at]))
+            };
+            let mut within = all.clone();
+            within.iter_mut().for_each(|topic| topic.retain(is_within));
+            let mut balance = survey.balance(&within, is_member)?;
+            balance.even_out();
+            queues.extend(within);
+            chosen.extend(balance.topics);
+        }
         survey.require_online();
-        Ok(survey.plan(&queues, &balance))
+        let plan = survey.plan(&queues, &chosen);
+        let is_meant = |it: &QueueMove| topics.is_empty() || topics.contains(&&*it.queue.topic);
+        self.with_terms(plan.with_running(&survey.moving, is_meant), &survey.hosts).await
     }
 
-    /// Plans to move everything off a broker: to these brokers or, without names, to all that are not
-    /// drained. An empty topic that other brokers have too needs no move.
+    /// Plans to move everything off a broker: to these brokers or, without names, to all of its cluster
+    /// that are not drained. An empty topic that other brokers have too needs no move.
     pub async fn plan_retirement(&self, broker: &str, to: &[&str]) -> Result<MovePlan> {
         let mut survey = self.survey().await?;
         let at = survey.find(broker)?;
@@ -112,7 +135,10 @@ impl Admin {
         let is_needed = |topic: &&TopicDescription| {
             let name = &topic.name;
             let stays = |host: &Host| {
-                host.name() != broker && !host.is_drained && host.topics.contains_key(name)
+                host.name() != broker
+                    && !host.is_drained
+                    && host.status.cluster == source.status.cluster
+                    && host.topics.contains_key(name)
             };
             match names::is_per_shard(name) {
                 true => source.used.contains(name),
@@ -126,8 +152,10 @@ impl Admin {
         };
         let names = source.topics.values().filter(is_needed).map(|it| &*it.name).collect();
         let queues = self.queues_of(&survey, names).await?;
-        let is_named =
-            |host: &Host| host.name() != broker && (to.is_empty() || to.contains(&host.name()));
+        let is_named = |host: &Host| {
+            let is_default = to.is_empty() && host.status.cluster == source.status.cluster;
+            host.name() != broker && (is_default || to.contains(&host.name()))
+        };
         let is_fit = |host: &Host| {
             is_named(host) && host.replicas.1 >= source.replicas.0 && !host.has_failed
         };
@@ -142,12 +170,15 @@ impl Admin {
                 false,
             );
         }
-        Ok(MovePlan { retires: Some(broker.to_owned()), ..survey.plan(&queues, &balance) })
+        let plan =
+            MovePlan { retires: Some(broker.to_owned()), ..survey.plan(&queues, &balance.topics) };
+        let plan = plan.with_running(&survey.moving, |it| it.from == broker);
+        self.with_terms(plan, &survey.hosts).await
     }
 
     /// Plans to move these queues to a broker.
     pub async fn plan_moves(&self, queues: &[Queue], to: &str) -> Result<MovePlan> {
-        let survey = self.survey().await?;
+        let mut survey = self.survey().await?;
         let (host, names) = (survey.find(to)?, queues.iter().map(|it| &*it.topic).collect());
         check_movable(&names)?;
         let all = self.queues_of(&survey, names).await?;
@@ -158,7 +189,9 @@ impl Admin {
             let missing = || Error::new(ErrorKind::NotFound, PLAN, text).on(queue.to_string());
             items.find(|(it, _)| it.queue == *queue).ok_or_else(missing)?.1.host = host;
         }
-        Ok(survey.plan(&all, &balance))
+        let plan = survey.plan(&all, &balance.topics);
+        let plan = plan.with_running(&survey.moving, |it| queues.contains(&it.queue));
+        self.with_terms(plan, &survey.hosts).await
     }
 
     fn survey(&self) -> BoxFuture<'_, Result<Survey>> {
@@ -221,13 +254,9 @@ impl Admin {
             let report = self.broker_report(slave).await;
             rooms.insert(slave.broker_id, report.ok().and_then(|it| it.room_bytes));
         }
-        let setting =
-            |key: &str| report.settings.iter().find(|it| it.key == key).map_or("", |it| &it.value);
         let slaves = shards.iter().map(|it| it.slaves.len()).max().unwrap_or(0);
         let in_sync =
             shards.iter().map(|it| it.slaves.iter().filter(|slave| slave.is_in_sync).count()).min();
-        let time = ringmq_units::duration(setting("retention")).ok().filter(|it| !it.is_zero());
-        let bytes = ringmq_units::bytes(setting("retention_bytes")).ok().filter(|it| *it > 0);
         let used = self
             .topic_figures(&status)
             .await?
@@ -242,7 +271,10 @@ impl Admin {
             ),
             rooms,
             name_servers: report.name_servers,
-            retention: (time.unwrap_or(Duration::MAX), bytes.unwrap_or(u64::MAX)),
+            pending: used
+                .clone()
+                .map(|it| (it.topic, it.pending.div_ceil(it.queues.max(1).into())))
+                .collect(),
             used: used.map(|it| it.topic).collect(),
             topics: self
                 .topics_of(&status.broker)
@@ -282,8 +314,26 @@ fn check_movable(topics: &BTreeSet<&str>) -> Result<()> {
 }
 
 impl Host {
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         &self.status.broker
+    }
+
+    /// Why no queue can move from here to that broker.
+    fn check_target(&self, to: &Host) -> Vec<String> {
+        let failed = [self, to].into_iter().filter(|it| it.has_failed);
+        let advice = "repair its disk and restart it, or stop it and run `ringmq log salvage`";
+        let reason = |it: &Host| format!("a shard of broker {} has failed: {advice}", it.name());
+        let mut found = Vec::from_iter(failed.map(reason));
+        if to.status.cluster != self.status.cluster {
+            found.push(format!(
+                "broker {} is in cluster {}, and {} in {}: queues stay in their cluster",
+                to.name(),
+                to.status.cluster,
+                self.name(),
+                self.status.cluster
+            ));
+        }
+        found
     }
 
     /// Why its replicas may not have space for this, and whether that can be forced.
@@ -302,13 +352,6 @@ impl Host {
             (needed >= room).then_some((reason, false))
         })
     }
-
-    /// How long and how much it keeps of a topic. It gets the settings of `like` if it has none yet.
-    fn keeps(&self, like: &TopicDescription) -> (Duration, u64) {
-        let topic = self.topics.get(&like.name).unwrap_or(like);
-        let bytes = Some(topic.retention_bytes).filter(|it| *it > 0);
-        (topic.retention.unwrap_or(self.retention.0), bytes.unwrap_or(self.retention.1))
-    }
 }
 
 impl Survey {
@@ -323,7 +366,7 @@ impl Survey {
     }
 
     fn refuse(&mut self, reason: String, can_be_forced: bool) {
-        self.obstacles.insert(Obstacle { reason, can_be_forced });
+        self.obstacles.insert(Obstacle { reason, can_be_forced, is_loss: false });
     }
 
     /// An older name server drops the places from routes. Brokers are asked, because they also know the
@@ -373,7 +416,8 @@ impl Survey {
         let shards: Vec<u64> = self.hosts.iter().map(shards).collect();
         if shards.iter().all(|it| *it == 0) {
             let mut text = String::from(
-                "no broker can take the queues: it must be another one, online and not drained",
+                "no broker can take the queues: it must be another one of the same cluster, \
+                 online and not drained",
             );
             if !self.offline.is_empty() {
                 text += &format!(" (offline: {})", self.offline.join(", "));
@@ -388,17 +432,16 @@ impl Survey {
         Ok(Balance::new(shards, topics.collect::<Result<_>>()?))
     }
 
-    fn plan(mut self, queues: &[Vec<QueueStats>], balance: &Balance) -> MovePlan {
+    fn plan(&mut self, queues: &[Vec<QueueStats>], chosen: &[Vec<Item>]) -> MovePlan {
         let (mut plan, mut found) = (MovePlan::default(), Vec::new());
-        for (topic, items) in queues.iter().zip(&balance.topics) {
+        for (topic, items) in queues.iter().zip(chosen) {
             let mut moved = topic.iter().filter(|it| it.queue.has_moved()).count();
             for (QueueStats { queue, bytes, .. }, item) in topic.iter().zip(items) {
                 let from = self.find(queue.host()).ok().filter(|from| *from != item.host);
                 let Some(from) = from.filter(|_| self.move_of(queue).is_none()) else { continue };
                 let (from, to) = (&self.hosts[from], &self.hosts[item.host]);
                 let Some(described) = from.topics.get(&*queue.topic) else { continue };
-                let held = items.iter().filter(|it| it.host == item.host).map(|it| it.bytes).sum();
-                found.extend(compare(from, to, described, held));
+                found.extend(from.check_target(to).into_iter().map(|reason| (reason, false)));
                 moved += usize::from(!queue.has_moved());
                 if moved > MOVED_QUEUES_MAX {
                     found.push((
@@ -433,38 +476,10 @@ impl Survey {
         }
         plan.moves.sort_by(|a, b| a.queue.cmp(&b.queue));
         plan.obstacles.extend(
-            self.obstacles.into_iter().filter(|it| !it.can_be_forced || !plan.moves.is_empty()),
+            self.obstacles.iter().filter(|it| !it.can_be_forced || !plan.moves.is_empty()).cloned(),
         );
         plan
     }
-}
-
-/// What would be worse for a topic on a broker that then holds `held` bytes of it, and whether that can be forced.
-fn compare(from: &Host, to: &Host, topic: &TopicDescription, held: u64) -> Vec<(String, bool)> {
-    let (source, target, name) = (from.name(), to.name(), &topic.name);
-    let (mut found, (time, bytes)) = (Vec::new(), to.keeps(topic));
-    for failed in [from, to].into_iter().filter(|it| it.has_failed) {
-        found.push((format!("a shard of broker {} has failed", failed.name()), false));
-    }
-    if to.replicas.1 < from.replicas.0 {
-        found.push((
-            format!(
-                "broker {target} has fewer replicas in sync ({}) than {source} has ({})",
-                to.replicas.1, from.replicas.0
-            ),
-            true,
-        ));
-    }
-    if time < from.keeps(topic).0 {
-        found.push((
-            format!("broker {target} has a shorter retention for {name} than {source}"),
-            true,
-        ));
-    }
-    if held > bytes && !topic.latest_per_key {
-        found.push((format!("broker {target} would have {} of {name}, and deletes what exceeds {}: raise the topic's retention_bytes", size(held), size(bytes)), true));
-    }
-    found
 }
 
 fn size(bytes: u64) -> String {

@@ -134,7 +134,7 @@ impl World {
             return Ok(());
         }
         for (shard, slot) in (0..).zip(&self.shards) {
-            let pending = slot.core.as_ref().map_or(0, |core| core.figures().timers_pending);
+            let pending = slot.core.as_ref().map_or(0, |core| core.figures().timers_stored);
             let wall_ms = self.clock.now().wall_ms - (SOON_US / 1000) as i64;
             let may_wait = self.oracle.messages.may_wait(shard, wall_ms)
                 + self.oracle.retries.may_wait(shard, wall_ms);
@@ -287,7 +287,7 @@ impl World {
             return Some(format!("the auditor: {}", auditor.describe()));
         }
         for (shard, slot) in self.shards.iter().enumerate() {
-            let pending = slot.core.as_ref().map_or(0, |core| core.figures().timers_pending);
+            let pending = slot.core.as_ref().map_or(0, |core| core.figures().timers_stored);
             if pending > 0 {
                 return Some(format!("{pending} delayed messages wait on shard {shard}"));
             }

@@ -2,10 +2,11 @@
 //! - it is open in at most one place, and an offset has one message;
 //! - each acknowledged message is there once, in order, and not early. Recalled and rolled back ones are not;
 //! - a committed offset does not fall, a popped message stays hidden, and its receipt counts;
-//! - a compacted queue has the last value of every key.
+//! - a compacted queue has the last value of every key;
+//! - nothing expires from a topic that is below its size limit.
 
 use super::set::Set;
-use super::{Bug, PRICES, World};
+use super::{Bug, EVENTS, ORDERS, PRICES, World};
 use crate::{Verdict, violation};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
@@ -21,6 +22,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const FAR_MS: i64 = 3_600_000;
 const INVISIBLE_MS: u32 = 600_000;
 const KEYS: usize = 4;
+const EVENTS_MAX: usize = 30;
+const EVENT_BODY_BYTES: u64 = 3_000;
+/// The size limit of [`EVENTS`]: enough for all its messages, with their headers.
+pub(super) const EVENTS_BYTES: u64 = EVENTS_MAX as u64 * (EVENT_BODY_BYTES + 300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -90,7 +95,7 @@ impl Journal {
         if world.random.once_in(4) {
             self.refresh(world)?;
         }
-        match world.random.below(if self.topic == PRICES { 6 } else { 13 }) {
+        match world.random.below(if self.topic == ORDERS { 13 } else { 6 }) {
             0..5 => self.send(world),
             5 | 6 => self.consume(world),
             7 | 8 => self.pop(world),
@@ -169,7 +174,10 @@ impl Journal {
     fn send(&mut self, world: &mut World) -> Verdict {
         let now_ms = world.clock.now().wall_ms;
         if self.sent.last().is_none_or(|it| it.is_acknowledged) {
-            let kind = match world.random.below(if self.topic == PRICES { 1 } else { 8 }) {
+            if self.topic == EVENTS && self.sent.len() == EVENTS_MAX {
+                return Ok(());
+            }
+            let kind = match world.random.below(if self.topic == ORDERS { 8 } else { 1 }) {
                 0..3 => Kind::Plain,
                 3 => Kind::Delayed(now_ms + world.random.between(1, 2_000) as i64),
                 4 => Kind::Delayed(now_ms + FAR_MS),
@@ -185,11 +193,11 @@ impl Journal {
             place.number ^= 1;
         }
         let ((to, topic, queue), kind) = (self.address(world, &place), self.sent[number].kind);
-        let (body, key, mut run) = (
-            vec![7; world.random.skewed(1, 6_000) as usize],
-            key_of(number).to_string(),
-            Vec::new(),
-        );
+        let bytes =
+            if self.topic == EVENTS { EVENT_BODY_BYTES } else { world.random.skewed(1, 6_000) };
+        let body = vec![7; bytes as usize];
+        let key = key_of(number).to_string();
+        let mut run = Vec::new();
         let spec = MessageSpec {
             body: &body,
             keys: &[&key],

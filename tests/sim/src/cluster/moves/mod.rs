@@ -2,10 +2,12 @@
 //!
 //! Sets die between any two actions and fail over. Requests of movers are lost, or arrive long after
 //! their sender gave up. An operator cancels moves, and clients have stale routes. `clients` has what
-//! must hold for each queue. Every move must end once the faults stop.
+//! must hold for each queue. Every move must end once the faults stop, and no queue may be given to a
+//! replica set whose slave has missed a part of it.
 
 mod clients;
 mod planted;
+mod replicas;
 mod set;
 mod wire;
 
@@ -35,6 +37,8 @@ use wire::{Call, Wire};
 const ORDERS: &str = "orders";
 /// A compacted topic with a short retention.
 const PRICES: &str = "prices";
+/// A topic that stays just below its size limit, with all messages in the first of two queues.
+const EVENTS: &str = "events";
 const GROUPS: [&str; 2] = ["pulls", "pops"];
 /// The stamp with which topics are created.
 const LIFE: u64 = 1;
@@ -71,6 +75,10 @@ struct World {
     /// Requests whose senders have given up.
     late: Vec<Call>,
     has_faults: bool,
+    /// The operator gives moves their terms. Otherwise its client is an older one.
+    has_terms: bool,
+    /// The last response to each `QueryProfile`, by set and request. Only a planted bug uses them.
+    profiles: BTreeMap<(usize, Vec<u8>), Vec<u8>>,
 }
 
 /// A response that is no error.
@@ -79,14 +87,14 @@ struct Response(Vec<u8>, Vec<u8>);
 /// Runs one seed.
 pub fn run(seed: u64, bug: Option<Bug>) -> Verdict<Outcome> {
     let mut world = World::new(seed, bug)?;
-    let queues = [(ORDERS, 0), (ORDERS, 1), (PRICES, 0)];
+    let queues = [(ORDERS, 0), (ORDERS, 1), (PRICES, 0), (EVENTS, 0)];
     let mut journals = queues.map(|(topic, id)| Journal::new(topic, id, &world));
     world.has_faults = true;
     for _ in 0..STEPS {
         let us = world.random.skewed(1_000, 300_000);
         world.trouble()?;
         world.pass(us)?;
-        for _ in 0..3 {
+        for _ in 0..queues.len() {
             world.note_crashes(&mut journals);
             let journal = &mut journals[world.random.index(queues.len())];
             if world.random.once_in(20) {
@@ -131,6 +139,8 @@ impl World {
         let sets = ["a", "b", "c"].map(|name| Set::new(name, &mut random)).into();
         let (groups, crashes, wire, attempts, last_failure, late) = Default::default();
         let mut world = World {
+            has_terms: random.percent(80),
+            profiles: BTreeMap::new(),
             random,
             bug,
             clock: Clock::new(),
@@ -143,12 +153,9 @@ impl World {
             late,
             has_faults: false,
         };
-        world
-            .sets
-            .iter_mut()
-            .for_each(|it| it.unmarks_imports = bug == Some(Bug::ForeignPositions));
+        world.sets.iter_mut().for_each(|it| it.bug = bug);
         world.start_all()?;
-        for (name, queues) in [(ORDERS, 2), (PRICES, 1)] {
+        for (name, queues) in [(ORDERS, 2), (PRICES, 1), (EVENTS, 2)] {
             let layout =
                 Layout::new(vec![("a".into(), queues)]).map_err(|it| Violation(it.to_string()))?;
             for layout in [None, Some(layout.to_bytes())] {
@@ -162,6 +169,7 @@ impl World {
                         layout: layout.map(|bytes| fbb.create_vector(&bytes)),
                         latest_per_key: name == PRICES,
                         retention_ms: if name == PRICES { 200 } else { 0 },
+                        retention_bytes: if name == EVENTS { clients::EVENTS_BYTES } else { 0 },
                         change: LIFE,
                         ..Default::default()
                     };
@@ -193,7 +201,7 @@ impl World {
     }
 
     fn start_all(&mut self) -> Verdict {
-        self.sets.iter_mut().filter(|it| !it.is_online()).try_for_each(Set::start)?;
+        self.sets.iter_mut().try_for_each(Set::start)?;
         for _ in 0..200 {
             self.pass(100_000)?;
             if self.sets.iter().all(Set::is_ready) {
@@ -246,6 +254,7 @@ impl World {
         let at = self.index(&self.place(journal.topic, journal.id).host);
         let to = self.sets[(at + 1 + self.random.index(2)) % 3].name.clone();
         let opcode = if self.random.once_in(6) { Opcode::CancelMoves } else { Opcode::BeginMoves };
+        let terms = self.terms_for(&to);
         // `CancelMoves` has the first field of this table.
         let sent = self.ask((at, 0), opcode, &[], |fbb| {
             let (broker, peer) = (Some(fbb.create_string("a")), Some(fbb.create_string(&to)));
@@ -255,14 +264,19 @@ impl World {
             );
             let (topic, moves) =
                 (Some(fbb.create_string(journal.topic)), Some(fbb.create_vector(&[entry])));
-            moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves })
+            let terms = terms.map(|terms| {
+                let args = moves::TargetTermsArgs { target: peer, terms: Some(&terms) };
+                let terms = moves::TargetTerms::create(fbb, &args);
+                fbb.create_vector(&[terms])
+            });
+            moves::BeginMoves::create(fbb, &moves::BeginMovesArgs { topic, moves, terms })
         });
         sent.map(drop)
     }
 
     fn trouble(&mut self) -> Verdict {
         let at = self.random.index(3);
-        if !self.sets[at].is_online() {
+        if !self.sets[at].is_online() || self.sets[at].lacks_slave() && self.random.once_in(3) {
             return self.sets[at].start();
         }
         if self.bug == Some(Bug::OpensOnTimeout) {
@@ -328,6 +342,12 @@ impl World {
             0 => self.late.push(call.clone()),
             1 => _ = self.sets[to].call(call.shard, &call.frame)?,
             _ => response = self.sets[to].call(call.shard, &call.frame)?,
+        }
+        if let Some(response) = &mut response {
+            self.watch_replicas(&call, response)?;
+            if self.bug == Some(Bug::NoCheckBeforeGiven) {
+                self.skip_last_check(&call, response)?;
+            }
         }
         call.response.set(Some(response.ok_or_else(|| "the connection broke".to_owned())));
         Ok(())

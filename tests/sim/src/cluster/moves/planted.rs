@@ -6,6 +6,7 @@ use super::{World, request};
 use crate::Verdict;
 use crate::memory::SimBlock;
 use ringmq_core::Block;
+use ringmq_core::peer::{PeerMessage, TopicSize};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::moves::{self as wire, Stage};
 use ringmq_schema::opcode::Opcode;
@@ -25,12 +26,22 @@ pub enum Bug {
     StaleRouteAccepted,
     /// A target that has heard nothing opens its copy.
     OpensOnTimeout,
+    /// Each shard keeps an equal share of `retention_bytes`, whatever the others hold.
+    EqualShardShares,
+    /// The source relies on what the target reported before the queue was frozen.
+    NoCheckBeforeGiven,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Bug; 4] =
-        [Bug::ForeignPositions, Bug::NumberUsedAgain, Bug::StaleRouteAccepted, Bug::OpensOnTimeout];
+    pub const ALL: [Bug; 6] = [
+        Bug::ForeignPositions,
+        Bug::NumberUsedAgain,
+        Bug::StaleRouteAccepted,
+        Bug::OpensOnTimeout,
+        Bug::EqualShardShares,
+        Bug::NoCheckBeforeGiven,
+    ];
 }
 
 /// Removes the mark from the imported messages of a write unit.
@@ -45,7 +56,31 @@ pub(super) fn unmark(block: &mut Rc<SimBlock>) {
     *block = Rc::new(SimBlock::holding(bytes));
 }
 
+/// Responds to a shard's sizes as if the other shard needed its whole share.
+pub(super) fn claim_share(message: &PeerMessage) -> Option<PeerMessage> {
+    let PeerMessage::TopicSizes(sizes) = message else { return None };
+    let full = sizes.iter().map(|size| TopicSize { bytes: u64::MAX, ..*size });
+    Some(PeerMessage::TopicSizes(full.collect()))
+}
+
 impl World {
+    /// While a queue is frozen, its target repeats its earlier profile.
+    pub(super) fn skip_last_check(&mut self, call: &Call, response: &mut Vec<u8>) -> Verdict {
+        if whole(&call.frame)?.header.opcode() != Some(Opcode::QueryProfile) {
+            return Ok(());
+        }
+        let topics = self.sets.iter().flat_map(|it| it.announced.values());
+        let is_switching = topics
+            .flat_map(|it| it.settings.moves())
+            .any(|it| it.stage == Stage::Frozen && *it.peer == *call.to);
+        let key = (self.index(&call.to), call.frame.clone());
+        match self.profiles.get(&key) {
+            Some(earlier) if is_switching => response.clone_from(earlier),
+            _ => _ = self.profiles.insert(key, response.clone()),
+        }
+        Ok(())
+    }
+
     pub(super) fn use_number_again(&self, call: &mut Call) -> Option<()> {
         let frame =
             whole(&call.frame).ok().filter(|it| it.header.opcode() == Some(Opcode::StepMove))?;

@@ -2,7 +2,7 @@
 //! the set finish at once, so a request is a call. The set can die between any two of its actions.
 
 use super::super::broker::{carry_out, whole};
-use super::planted;
+use super::planted::{self, Bug};
 use crate::clock::Clock;
 use crate::disk::{CrashKind, Device, Disk, Fill};
 use crate::memory::{SimBlock, SimMemory};
@@ -12,7 +12,7 @@ use crate::{Verdict, Violation};
 use ringmq_core::route::TopicChange;
 use ringmq_core::seam::{Action, Input, Outbox};
 use ringmq_core::{NoReplicas, Replica, ShardConfig};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The connection of a slave at its master.
@@ -46,7 +46,9 @@ pub(super) struct Set {
     pub(super) crashes_in: Option<u64>,
     pub(super) crashes: u64,
     pub(super) failovers: u64,
-    pub(super) unmarks_imports: bool,
+    /// The moves of which it has imported something since its slave was stopped.
+    pub(super) unreplicated_moves: BTreeSet<u64>,
+    pub(super) bug: Option<Bug>,
 }
 
 impl Set {
@@ -92,7 +94,8 @@ impl Set {
             crashes_in: None,
             crashes: 0,
             failovers: 0,
-            unmarks_imports: false,
+            unreplicated_moves: BTreeSet::new(),
+            bug: None,
         }
     }
 
@@ -106,8 +109,35 @@ impl Set {
             .all(|it| it.core.as_ref().is_some_and(Replica::is_ready))
     }
 
+    pub(super) fn replicas(&self) -> u32 {
+        self.nodes.len() as u32 / u32::from(self.shards)
+    }
+
+    pub(super) fn lacks_slave(&self) -> bool {
+        self.nodes[self.shards.into()..].iter().any(|it| it.core.is_none())
+    }
+
+    pub(super) fn stop_slave(&mut self) -> Verdict {
+        for (master, node) in self.nodes[self.shards.into()..].iter_mut().enumerate() {
+            node.core = None;
+            node.disk.crash(CrashKind::Kill);
+            let closed = Input::ConnectionClosed { connection: SLAVE };
+            self.events.push_back((master, Event::Input(closed)));
+        }
+        self.settle()
+    }
+
+    /// Starts the replicas that are offline.
     pub(super) fn start(&mut self) -> Verdict {
-        (0..self.nodes.len()).try_for_each(|at| self.open(at))?;
+        self.unreplicated_moves.clear();
+        // A crash in between would leave a slave without its master.
+        let crashes_in = self.crashes_in.take();
+        for at in 0..self.nodes.len() {
+            if self.nodes[at].core.is_none() {
+                self.open(at)?;
+            }
+        }
+        self.crashes_in = crashes_in;
         self.settle()
     }
 
@@ -151,6 +181,7 @@ impl Set {
     fn crash(&mut self) {
         let masters = &self.nodes[..self.shards.into()];
         let is_in_sync = self.is_ready()
+            && !self.lacks_slave()
             && masters.iter().flat_map(|it| &it.core).all(|it| it.figures().in_sync > 1);
         let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
         for node in &mut self.nodes {
@@ -217,7 +248,7 @@ impl Set {
             }
             self.crashes_in = self.crashes_in.map(|left| left - 1);
             if let Action::Write { block, .. } = &mut action
-                && self.unmarks_imports
+                && self.bug == Some(Bug::ForeignPositions)
             {
                 planted::unmark(block);
             }
@@ -242,6 +273,12 @@ impl Set {
                     }
                 }
                 Action::Peer { to, message } => {
+                    if self.bug == Some(Bug::EqualShardShares)
+                        && let Some(message) = planted::claim_share(&message)
+                    {
+                        self.events
+                            .push_back((at, Event::Input(Input::Peer { from: to, message })));
+                    }
                     let input = Input::Peer { from: (at % shards) as u16, message };
                     self.events
                         .push_back((at - at % shards + usize::from(to), Event::Input(input)));

@@ -1,0 +1,112 @@
+//! Adds queues to a fixed topic.
+//!
+//! Invariant: the layout grows only when the route has a place for each new queue, so no producer
+//! sends to a queue that consumers cannot find.
+
+use super::fixed::hosts_of;
+use super::together::Change;
+use super::{Admin, MessageType};
+use crate::boxed::BoxFuture;
+use crate::error::{Error, ErrorKind, Result};
+use crate::route::TopicRoute;
+use ringmq_schema::frame::FEATURE_METADATA;
+use ringmq_schema::layout::Layout;
+use ringmq_schema::moves::{GrowTopic, GrowTopicArgs};
+use ringmq_schema::opcode::Opcode;
+use std::collections::BTreeSet;
+
+const GROW: &str = "grow topic";
+
+impl Admin {
+    /// Multiplies the queues of a [fixed](Admin::fix_topic) topic by `factor`. Each broker gets
+    /// `factor - 1` new queues for every one that it has, and existing consumer groups read them from
+    /// their first message. This cannot be undone.
+    ///
+    /// Message groups change their queues. So a FIFO topic must be read-only, and its consumer groups
+    /// must have no lag. Compacted and priority topics cannot grow. The topic's brokers must be online,
+    /// none of its queues may be moving, and all servers must be of 0.4.0 or later.
+    ///
+    /// After an error, repeat the call only if [`TopicRoute::layout`] has not grown.
+    pub async fn grow_topic(&self, topic: &str, factor: u32) -> Result<()> {
+        self.grow(topic, factor).await
+    }
+
+    fn grow<'a>(&'a self, topic: &'a str, factor: u32) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let invalid = |text: &str| Error::invalid(GROW, text).on(topic);
+            if factor < 2 {
+                return Err(invalid("the factor must be 2 or more"));
+            }
+            let route = self.route(topic).await.map_err(|error| error.during(GROW))?;
+            let text = "the topic is not fixed: use `ringmq topic alter --queues`";
+            let before = route.layout.as_ref().ok_or_else(|| invalid(text))?;
+            let after = before.multiplied(factor).map_err(|error| invalid(&error.to_string()))?;
+            let hosts = hosts_of(&route, None);
+            let hosts = Vec::from_iter(hosts.iter().map(String::as_str));
+            if let Some(offline) = hosts.iter().find(|host| route.master(host).is_none()) {
+                let text = format!("broker {offline} has queues of the topic, and is offline");
+                return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
+            }
+            self.check_feature(GROW, FEATURE_METADATA).await.map_err(|error| error.on(topic))?;
+            self.check_order(topic, &hosts).await?;
+            for opens in [false, true] {
+                let change = Change {
+                    opcode: Opcode::GrowTopic,
+                    operation: GROW,
+                    name: topic,
+                    spreads: opens,
+                };
+                let sent = self.ask_all(change, &hosts, |fbb| {
+                    let topic = Some(fbb.create_string(topic));
+                    let layout = Some(fbb.create_vector(&before.to_bytes()));
+                    GrowTopic::create(fbb, &GrowTopicArgs { topic, layout, factor, opens })
+                });
+                sent.await?;
+                let is_shown = |route: &TopicRoute| {
+                    has_queues(route, &after) && (!opens || route.layout.as_ref() >= Some(&after))
+                };
+                self.wait_visible(GROW, topic, is_shown).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Fails if a new message of a FIFO topic could overtake one that is not consumed yet.
+    async fn check_order(&self, topic: &str, hosts: &[&str]) -> Result<()> {
+        let mut described = self.describe_topic(topic).await?;
+        described.retain(|it| hosts.contains(&&*it.broker));
+        if described.iter().all(|it| it.message_type != MessageType::Fifo) {
+            return Ok(());
+        }
+        let refusal = |need: &str| {
+            let text = format!("the message groups of a FIFO topic change their queues, so {need}");
+            Err(Error::invalid(GROW, text).on(topic))
+        };
+        if described.iter().any(|it| it.permission != super::Permission::Read) {
+            return refusal("make it read-only first: `ringmq topic alter --permission read`");
+        }
+        let mut masters = self.masters(GROW).await?;
+        masters.retain(|it| hosts.contains(&&*it.broker));
+        let mut groups = BTreeSet::new();
+        for master in &masters {
+            let all = self.progress(master, None).await?.into_iter();
+            groups.extend(all.filter(|it| *it.queue.topic == *topic).map(|it| it.group));
+        }
+        for group in &groups {
+            for master in &masters {
+                let queues = self.progress_in(master, group, topic).await?;
+                if queues.iter().any(|it| it.messages > 0) {
+                    return refusal(&format!("group {group} must consume all its messages first"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether every queue of a layout has been created.
+fn has_queues(route: &TopicRoute, layout: &Layout) -> bool {
+    layout.brokers().iter().all(|(name, count)| {
+        route.places.own(name).or(route.master(name).map(|on| on.read_queues)) >= Some(*count)
+    })
+}

@@ -1,0 +1,154 @@
+//! Runs the check of a move's target for a whole plan, and keeps the terms that its moves get.
+//!
+//! Invariant: the terms accept exactly the risks that the plan lists as obstacles. A plan begins only
+//! after its user has removed all of these.
+
+use super::QueueMove;
+use super::plan::{Host, MovePlan, Obstacle, PLAN};
+use crate::admin::Admin;
+use crate::boxed::BoxFuture;
+use crate::connection::{Request, Tables};
+use crate::error::{ErrorKind, Result};
+use ringmq_schema::flatbuffers::WIPOffset;
+use ringmq_schema::move_terms::{
+    BrokerProfile, MoveRisk, Objection, PROFILE_TOPICS_MAX, Volume, objections,
+};
+use ringmq_schema::moves::{self as wire, MoveTerms};
+use ringmq_schema::opcode::Opcode;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The terms of a plan's moves.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct PlanTerms {
+    /// By source and topic, then by target.
+    all: BTreeMap<(String, String), BTreeMap<String, MoveTerms>>,
+    /// The moves that have begun, and that the plan is about.
+    running: Vec<QueueMove>,
+}
+
+impl MovePlan {
+    /// Takes up what running moves wait for, so that it can be accepted.
+    pub(super) fn with_running(
+        mut self,
+        all: &[QueueMove],
+        is_meant: impl Fn(&QueueMove) -> bool,
+    ) -> MovePlan {
+        for running in all.iter().filter(|it| is_meant(it)) {
+            let found = running.needs.zip(running.waits_for.clone());
+            let found = found.map(|(needs, reason)| Objection { reason, needs });
+            let terms = self.note(MoveTerms::new(u32::MAX, 0), found);
+            self.terms.relax(&running.from, &running.queue.topic, &running.to, terms);
+            self.terms.running.push(running.clone());
+        }
+        self
+    }
+
+    /// Lists objections as obstacles, and returns the terms that accept them.
+    fn note(
+        &mut self,
+        mut terms: MoveTerms,
+        found: impl IntoIterator<Item = Objection>,
+    ) -> MoveTerms {
+        for Objection { reason, needs } in found {
+            let is_loss = needs.accept(MoveRisk::Loss);
+            self.obstacles.push(Obstacle { reason, can_be_forced: !is_loss, is_loss });
+            terms = terms.relaxed(needs);
+        }
+        terms
+    }
+
+    /// The sources and topics of the running moves whose terms change.
+    pub(super) fn amended(&self) -> impl Iterator<Item = (&str, &str)> {
+        let changed =
+            self.terms.running.iter().filter(|it| self.accepts_loss || it.needs.is_some());
+        changed.map(|it| (&*it.from, &*it.queue.topic))
+    }
+
+    pub(super) fn write_terms(
+        &self,
+        fbb: &mut Tables,
+        source: &str,
+        topic: &str,
+    ) -> Vec<WIPOffset<wire::TargetTerms<'static>>> {
+        let mut all = Vec::new();
+        let by_target = self.terms.all.get(&(source.to_owned(), topic.to_owned()));
+        for (target, terms) in by_target.into_iter().flatten() {
+            let lossy = terms.relaxed(MoveTerms::accepting(MoveRisk::Loss));
+            let args = wire::TargetTermsArgs {
+                target: Some(fbb.create_string(target)),
+                terms: Some(if self.accepts_loss { &lossy } else { terms }),
+            };
+            all.push(wire::TargetTerms::create(fbb, &args));
+        }
+        all
+    }
+}
+
+impl PlanTerms {
+    fn relax(&mut self, source: &str, topic: &str, target: &str, terms: MoveTerms) {
+        let by_target = self.all.entry((source.to_owned(), topic.to_owned())).or_default();
+        let known = by_target.entry(target.to_owned()).or_insert(terms);
+        *known = known.relaxed(terms);
+    }
+}
+
+impl Admin {
+    pub(super) fn with_terms<'a>(
+        &'a self,
+        mut plan: MovePlan,
+        hosts: &'a [Host],
+    ) -> BoxFuture<'a, Result<MovePlan>> {
+        Box::pin(async move {
+            let moves = std::mem::take(&mut plan.moves);
+            let mut brokers = BTreeMap::new();
+            for host in hosts {
+                let name = host.name();
+                let own = moves.iter().filter(|it| it.from == name || it.to == name);
+                let topics = Vec::from_iter(BTreeSet::from_iter(own.map(|it| &*it.queue.topic)));
+                // Of a source, only the settings count.
+                let shards =
+                    if moves.iter().any(|it| it.to == name) { host.status.shards } else { 1 };
+                brokers.insert(name, (host, self.profile(name, shards, &topics).await?));
+            }
+            for (to, (_, target)) in &brokers {
+                let mut arriving: BTreeMap<&str, Volume> = BTreeMap::new();
+                let mut origins = BTreeSet::new();
+                for planned in moves.iter().filter(|it| it.to == *to) {
+                    let topic = &*planned.queue.topic;
+                    let delayed =
+                        brokers[&*planned.from].0.pending.get(topic).copied().unwrap_or(0);
+                    let sum = arriving.entry(topic).or_default();
+                    *sum = sum.plus(Volume { bytes: planned.bytes, delayed });
+                    origins.insert((&*planned.from, topic));
+                }
+                for (from, topic) in origins {
+                    let (host, source) = &brokers[from];
+                    let strict = MoveTerms::new(target.min_in_sync.max(host.replicas.0 as u32), 0);
+                    let terms =
+                        plan.note(strict, objections(source, target, topic, &arriving, strict));
+                    plan.terms.relax(from, topic, to, terms);
+                }
+            }
+            plan.obstacles.sort();
+            plan.obstacles.dedup();
+            Ok(MovePlan { moves, ..plan })
+        })
+    }
+
+    /// The profile of an older broker stays empty.
+    async fn profile(&self, broker: &str, shards: u16, topics: &[&str]) -> Result<BrokerProfile> {
+        let mut profile = BrokerProfile::new(broker);
+        for page in topics.chunks(PROFILE_TOPICS_MAX) {
+            for shard in 0..shards {
+                let request = Request::new(Opcode::QueryProfile, PLAN).shard(shard);
+                let response =
+                    match self.ask(broker, request, |fbb| BrokerProfile::query(fbb, page)).await {
+                        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(profile),
+                        response => response.map_err(|error| error.on(broker))?,
+                    };
+                profile.add(shard, &response.read::<wire::QueryProfileAnswer<'_>>(PLAN)?);
+            }
+        }
+        Ok(profile)
+    }
+}

@@ -1,0 +1,317 @@
+//! Whether a broker may take over queues of another. A client's plan and the source's mover both ask
+//! [`objections`], with what the brokers' shards report at that moment.
+//!
+//! Invariants:
+//! - terms are only relaxed, and only by what an [`Objection`] named. A risk that arises later stops
+//!   the move again;
+//! - a broker that cannot report is a risk itself.
+
+use crate::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use crate::moves::{MoveTerms, QueryProfile, QueryProfileAnswer, QueryProfileArgs};
+use crate::produce::Flush;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most topics in one `QueryProfile`.
+pub const PROFILE_TOPICS_MAX: usize = 256;
+
+/// What an operator can accept for a move, with its bit in [`MoveTerms::accepted`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveRisk {
+    /// Corrupt messages are left behind.
+    Loss = 1,
+    /// A broker is too old to report its profile.
+    Unchecked = 2,
+    /// An acknowledgement of the target stands for fewer replicas.
+    Replication = 4,
+    /// The target acknowledges before it flushes.
+    Flush = 8,
+    /// The target keeps messages for less time.
+    Retention = 16,
+    /// The topic exceeds its `retention_bytes` on the target.
+    Size = 32,
+    /// A user reaches a limit on the target.
+    Quota = 64,
+}
+
+/// How a broker stores some topics, summed over its shards.
+#[derive(Debug, Clone, Default)]
+pub struct BrokerProfile {
+    /// The broker's name.
+    pub broker: String,
+    /// In-sync replicas of the shard that has the fewest. `None`: no shard has reported.
+    pub in_sync: Option<u32>,
+    /// Replicas that an acknowledgement stands for.
+    pub min_in_sync: u32,
+    defaults: StoragePolicy,
+    topics: BTreeMap<String, TopicProfile>,
+    users: BTreeMap<String, UserProfile>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct StoragePolicy {
+    retention_ms: u64,
+    retention_bytes: u64,
+    flush: Flush,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct TopicProfile {
+    policy: StoragePolicy,
+    is_compacted: bool,
+    bytes: u64,
+}
+
+#[derive(Debug, Clone, Default)]
+struct UserProfile {
+    topics: BTreeSet<String>,
+    limit: Volume,
+    by_shard: BTreeMap<u16, Volume>,
+}
+
+/// An amount of stored messages.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Volume {
+    /// Bytes in queues.
+    pub bytes: u64,
+    /// Pending delayed messages.
+    pub delayed: u64,
+}
+
+/// Why a move must wait.
+#[derive(Debug, Clone)]
+pub struct Objection {
+    /// For the operator.
+    pub reason: String,
+    /// The terms that accept it.
+    pub needs: MoveTerms,
+}
+
+impl Eq for MoveTerms {}
+
+impl MoveTerms {
+    /// Terms that relax others by this risk only.
+    pub fn accepting(risk: MoveRisk) -> MoveTerms {
+        MoveTerms::new(u32::MAX, risk as u32)
+    }
+
+    /// Terms that accept what either of the two accepts.
+    pub fn relaxed(self, other: MoveTerms) -> MoveTerms {
+        MoveTerms::new(self.replicas().min(other.replicas()), self.accepted() | other.accepted())
+    }
+
+    /// Whether they accept all that `needs` accepts.
+    pub fn cover(self, needs: MoveTerms) -> bool {
+        self.relaxed(needs) == self
+    }
+
+    /// Whether they accept this risk.
+    pub fn accept(self, risk: MoveRisk) -> bool {
+        self.accepted() & risk as u32 != 0
+    }
+}
+
+impl Volume {
+    /// The sum of both.
+    pub fn plus(self, other: Volume) -> Volume {
+        Volume {
+            bytes: self.bytes.saturating_add(other.bytes),
+            delayed: self.delayed.saturating_add(other.delayed),
+        }
+    }
+}
+
+impl BrokerProfile {
+    /// Before any shard has reported.
+    pub fn new(broker: &str) -> BrokerProfile {
+        BrokerProfile { broker: broker.to_owned(), ..BrokerProfile::default() }
+    }
+
+    /// The request for a shard's report.
+    pub fn query<'a>(
+        fbb: &mut FlatBufferBuilder<'a>,
+        topics: &[&str],
+    ) -> WIPOffset<QueryProfile<'a>> {
+        let names: Vec<_> = topics.iter().map(|name| fbb.create_string(name)).collect();
+        let topics = Some(fbb.create_vector(&names));
+        QueryProfile::create(fbb, &QueryProfileArgs { topics })
+    }
+
+    /// Adds a shard's report. Each shard reports a topic once.
+    pub fn add(&mut self, shard: u16, report: &QueryProfileAnswer<'_>) {
+        self.in_sync = Some(report.in_sync().min(self.in_sync.unwrap_or(u32::MAX)));
+        self.min_in_sync = report.min_in_sync();
+        self.defaults = StoragePolicy {
+            retention_ms: report.retention_ms(),
+            retention_bytes: report.retention_bytes(),
+            flush: if report.is_sync_flush() { Flush::Sync } else { Flush::Async },
+        };
+        let topics: Vec<_> = report.topics().into_iter().flatten().collect();
+        for topic in topics.iter().filter(|it| it.exists()) {
+            let known = self.topics.entry(topic.name().to_owned()).or_default();
+            known.bytes = known.bytes.saturating_add(topic.bytes());
+            known.is_compacted = topic.latest_per_key();
+            known.policy = StoragePolicy {
+                retention_ms: topic.retention_ms(),
+                retention_bytes: topic.retention_bytes(),
+                flush: Flush(topic.flush()),
+            };
+        }
+        for user in report.users().into_iter().flatten() {
+            let known = self.users.entry(user.name().to_owned()).or_default();
+            let own = user.topics().into_iter().flatten().filter_map(|at| topics.get(at as usize));
+            known.topics.extend(own.map(|it| it.name().to_owned()));
+            known.limit = Volume { bytes: user.bytes_max(), delayed: user.delayed_max() };
+            known.by_shard.insert(shard, Volume { bytes: user.bytes(), delayed: user.delayed() });
+        }
+    }
+
+    /// What it holds of a topic.
+    pub fn bytes_of(&self, topic: &str) -> u64 {
+        self.topics.get(topic).map_or(0, |it| it.bytes)
+    }
+
+    /// Objects if it has fewer in-sync replicas than the terms require.
+    pub fn lacks_replicas(&self, terms: MoveTerms) -> Option<Objection> {
+        let in_sync = self.in_sync.filter(|it| *it < terms.replicas())?;
+        let reason = format!(
+            "broker {} has fewer replicas in sync ({in_sync}) than the move requires ({})",
+            self.broker,
+            terms.replicas()
+        );
+        Some(Objection { reason, needs: MoveTerms::new(in_sync, 0) })
+    }
+
+    /// What a topic's own settings mean here. No limit is the greatest value.
+    fn applied(&self, own: StoragePolicy) -> StoragePolicy {
+        let limit = |all: [u64; 2]| all.into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
+        StoragePolicy {
+            retention_ms: limit([own.retention_ms, self.defaults.retention_ms]),
+            retention_bytes: limit([own.retention_bytes, self.defaults.retention_bytes]),
+            flush: if own.flush == Flush::default() { self.defaults.flush } else { own.flush },
+        }
+    }
+}
+
+/// What would be worse for a topic's queues on the target, beyond what the terms accept. `arriving`
+/// has, by topic, all that the target is to get and does not have yet.
+pub fn objections(
+    source: &BrokerProfile,
+    target: &BrokerProfile,
+    topic: &str,
+    arriving: &BTreeMap<&str, Volume>,
+    terms: MoveTerms,
+) -> Vec<Objection> {
+    let mut found = Vec::from_iter(target.lacks_replicas(terms));
+    let mut object = |risk: MoveRisk, broker: &BrokerProfile, text: &str| {
+        if !terms.accept(risk) {
+            let reason = format!("broker {} {text}", broker.broker);
+            found.push(Objection { reason, needs: MoveTerms::accepting(risk) });
+        }
+    };
+    for old in [source, target].into_iter().filter(|it| it.in_sync.is_none()) {
+        let text = "is older than 0.4.0, so replicas, flush and retention cannot be compared: \
+                    upgrade it";
+        object(MoveRisk::Unchecked, old, text);
+    }
+    if target.in_sync.is_none() {
+        return found;
+    }
+    let from = &source.broker;
+    if target.min_in_sync < source.min_in_sync {
+        let text = format!(
+            "waits for fewer replicas before it acknowledges ({}) than {from} ({}): see its role \
+             and min_in_sync",
+            target.min_in_sync, source.min_in_sync
+        );
+        object(MoveRisk::Replication, target, &text);
+    }
+    // A target without the topic gets the source's settings.
+    let before = source.topics.get(topic);
+    let inherited = TopicProfile { bytes: 0, ..before.copied().unwrap_or_default() };
+    let after = target.topics.get(topic).unwrap_or(&inherited);
+    let policy = target.applied(after.policy);
+    if let Some(before) = before.map(|it| source.applied(it.policy)) {
+        if before.flush == Flush::Sync && policy.flush != Flush::Sync {
+            let text = format!("flushes {topic} asynchronously, and {from} synchronously");
+            object(MoveRisk::Flush, target, &text);
+        }
+        if policy.retention_ms < before.retention_ms {
+            let text = format!("has a shorter retention for {topic} than {from}");
+            object(MoveRisk::Retention, target, &text);
+        }
+    }
+    let bytes = after.bytes.saturating_add(arriving.get(topic).map_or(0, |it| it.bytes));
+    if bytes > policy.retention_bytes && !after.is_compacted {
+        let text = format!(
+            "would have more than {} bytes of {topic}, and delete the oldest messages: raise the \
+             topic's retention_bytes",
+            policy.retention_bytes
+        );
+        object(MoveRisk::Size, target, &text);
+    }
+    for (name, user) in target.users.iter().filter(|(_, it)| it.topics.contains(topic)) {
+        for option in user.reached_limits(arriving) {
+            let text = format!("would refuse the sends of user {name}: raise its {option}");
+            object(MoveRisk::Quota, target, &text);
+        }
+    }
+    found
+}
+
+impl UserProfile {
+    fn reached_limits(&self, arriving: &BTreeMap<&str, Volume>) -> Vec<&'static str> {
+        let more = self.topics.iter().filter_map(|name| arriving.get(name.as_str()));
+        let sum = more.chain(self.by_shard.values()).copied().fold(Volume::default(), Volume::plus);
+        let bytes = (1..=sum.bytes).contains(&self.limit.bytes).then_some("--max-stored-bytes");
+        let delayed = (1..=sum.delayed).contains(&self.limit.delayed).then_some("--max-delayed");
+        bytes.into_iter().chain(delayed).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn profile() -> BrokerProfile {
+        let user = UserProfile {
+            topics: BTreeSet::from(["t".to_owned()]),
+            limit: Volume { bytes: 31, delayed: 6 },
+            by_shard: BTreeMap::from([(0, Volume { bytes: 10, delayed: 0 })]),
+        };
+        BrokerProfile {
+            broker: "b".to_owned(),
+            in_sync: Some(2),
+            min_in_sync: 2,
+            defaults: StoragePolicy { retention_ms: 0, retention_bytes: 30, flush: Flush::Sync },
+            topics: [("t".to_owned(), TopicProfile { bytes: 10, ..Default::default() })].into(),
+            users: [("u".to_owned(), user)].into(),
+        }
+    }
+
+    #[test]
+    fn accepting_one_risk_accepts_no_other() {
+        let changes: [fn(&mut BrokerProfile); 7] = [
+            |it| it.in_sync = None,
+            |it| it.in_sync = Some(1),
+            |it| it.min_in_sync = 1,
+            |it| it.defaults.flush = Flush::Async,
+            |it| it.defaults.retention_ms = 1,
+            |it| it.defaults.retention_bytes = 29,
+            |it| it.users.values_mut().for_each(|user| user.limit.delayed = 5),
+        ];
+        let arriving = BTreeMap::from([("t", Volume { bytes: 20, delayed: 5 })]);
+        let check = |change: fn(&mut BrokerProfile), terms| {
+            let mut target = profile();
+            change(&mut target);
+            objections(&profile(), &target, "t", &arriving, terms)
+        };
+        let strict = MoveTerms::new(2, 0);
+        assert!(check(|_| (), strict).is_empty());
+        for (accepted, change) in changes.into_iter().enumerate() {
+            let terms = strict.relaxed(check(change, strict)[0].needs);
+            for (other, change) in changes.into_iter().enumerate() {
+                assert_eq!(check(change, terms).len(), usize::from(other != accepted));
+            }
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Stops the slave of a target while a queue switches, and checks that the switch waits for it.
+
+use super::super::broker::whole;
+use super::World;
+use super::wire::Call;
+use crate::{Verdict, violation};
+use ringmq_schema::error::Status;
+use ringmq_schema::frame::read_table;
+use ringmq_schema::move_terms::MoveRisk;
+use ringmq_schema::moves::{Import, ImportRun, MoveTerms, Stage, StepMove};
+use ringmq_schema::opcode::Opcode;
+
+impl World {
+    /// The operator accepts a smaller replica set, but requires all of its replicas.
+    pub(super) fn terms_for(&self, target: &str) -> Option<MoveTerms> {
+        let replicas = self.sets[self.index(target)].replicas();
+        self.has_terms.then(|| MoveTerms::new(replicas, MoveRisk::Replication as u32))
+    }
+
+    /// A mover's request has got this response.
+    pub(super) fn watch_replicas(&mut self, call: &Call, response: &[u8]) -> Verdict {
+        if whole(response)?.header.status() != Status::Ok {
+            return Ok(());
+        }
+        let frame = whole(&call.frame)?;
+        let at = self.index(&call.to);
+        if frame.header.opcode() == Some(Opcode::ImportRun)
+            && let Ok(import) = read_table::<ImportRun<'_>>(frame.table)
+            && import.kind() != Import::Probe
+            && self.sets[at].lacks_slave()
+        {
+            self.sets[at].unreplicated_moves.insert(import.id());
+        }
+        if frame.header.opcode() == Some(Opcode::StepMove)
+            && let Ok(step) = read_table::<StepMove<'_>>(frame.table)
+        {
+            return self.stepped(at, &step);
+        }
+        Ok(())
+    }
+
+    /// Lets time pass until the master acknowledges without its slave.
+    fn stop_slave(&mut self, at: usize) -> Verdict {
+        if self.sets[at].replicas() == 1 {
+            return Ok(());
+        }
+        self.sets[at].stop_slave()?;
+        for _ in 0..6 {
+            self.clock.advance(self.clock.mono_us() + 200_000);
+            self.sets.iter_mut().try_for_each(|it| it.tick(self.clock.mono_us()))?;
+        }
+        Ok(())
+    }
+
+    fn stepped(&mut self, source: usize, step: &StepMove<'_>) -> Verdict {
+        let settings = &self.sets[source].announced[step.topic()].settings;
+        let Some(entry) = settings.moves().find(|it| it.id == step.id()) else { return Ok(()) };
+        let at = self.index(&entry.peer);
+        let target = &self.sets[at];
+        match step.next() {
+            Stage::Releasing if self.has_faults && self.random.once_in(5) => self.stop_slave(at),
+            Stage::Given if self.has_terms && target.unreplicated_moves.contains(&step.id()) => {
+                violation(format!("given to {}, whose slave does not have the queue", target.name))
+            }
+            _ => Ok(()),
+        }
+    }
+}
