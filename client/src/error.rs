@@ -52,7 +52,8 @@ pub enum ErrorKind {
     BadReceipt,
     /// The offset is outside what can be read.
     OutOfRange,
-    /// The members of the group have different subscriptions.
+    /// The group has members of another kind (push, pull or broadcasting), or too many different
+    /// subscriptions.
     SubscriptionMismatch,
     /// The expression of a filter is invalid. The message shows the position of the mistake.
     BadFilter,

@@ -48,6 +48,9 @@ pub fn of_message_group(group: &str, count: usize) -> usize {
     (mix(fnv1a(group.as_bytes())) % count as u64) as usize
 }
 
+/// The owner of a queue that no member may read, because their subscriptions conflict.
+pub const PAUSED_OWNER: u128 = u128::MAX;
+
 /// The bits that tell the holder of a lock from a member: "LOCK", and the version and variant of a
 /// UUID of version 8.
 const HOLDER: u128 = 0x4c4f_434b_0000_8000_8000_0000_0000_0000;

@@ -58,17 +58,6 @@ pub(crate) enum Filter {
 }
 
 impl Filter {
-    /// Whether both select by the same tags, or by the same expression.
-    pub(crate) fn is_same(&self, other: &Filter) -> bool {
-        match (self, other) {
-            (Filter::Tags(tags), Filter::Tags(others)) => tags == others,
-            (Filter::Sql(sql), Filter::Sql(other)) => {
-                Rc::ptr_eq(sql, other) || sql.name() == other.name()
-            }
-            (Filter::Tags(_), Filter::Sql(_)) | (Filter::Sql(_), Filter::Tags(_)) => false,
-        }
-    }
-
     /// A text that only the same filter has.
     pub(crate) fn name(&self) -> Rc<str> {
         match self {

@@ -358,22 +358,6 @@ fn too_many_tags_are_refused_wherever_a_filter_is_given() {
     is_refused(&desk.take(sent).unwrap(), &["22 bytes", "at most 20", "max_filter_bytes"]);
 }
 
-/// `docs/internals/guarantees.md`, "same subscription". Spelling does not matter.
-#[test]
-fn members_subscribe_alike_whatever_the_spelling() {
-    let mut desk = Desk::open(config(), Files::default());
-    desk.create_topic("t", QUEUES);
-    let sql = FilterKind::Sql92;
-    assert_eq!(heartbeat(&mut desk, 1, sql, "region='eu' and n>5").status, Status::Ok);
-    assert_eq!(heartbeat(&mut desk, 2, sql, "(region = 'eu') AND 5 < n").status, Status::Ok);
-    let (status, text) = refusal(&heartbeat(&mut desk, 3, sql, "region = 'eu' AND n > 6"));
-    assert_eq!(status, Status::SubscriptionMismatch);
-    let (mine, others) = ("t (SQL: region = 'eu' AND n > 6)", "t (SQL: region = 'eu' AND n > 5)");
-    assert!(text.contains(mine) && text.contains(others), "{text}");
-    let answer = heartbeat(&mut desk, 3, FilterKind::Tags, "region = 'eu' AND n > 5");
-    assert_eq!(answer.status, Status::SubscriptionMismatch);
-}
-
 fn heartbeat(desk: &mut Desk, member: u64, kind: FilterKind, expression: &str) -> Answer {
     desk.call(Opcode::GroupHeartbeat, &[], |fbb| {
         let (topic, text) = (Some(fbb.create_string("t")), Some(fbb.create_string(expression)));

@@ -31,6 +31,7 @@ mod repeats;
 mod replicas;
 mod replies;
 mod retries;
+mod rollout;
 mod rules;
 mod salvage;
 mod scrub;

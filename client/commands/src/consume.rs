@@ -402,6 +402,7 @@ async fn member(
             format!("run `ringmq group reset {group} --topic {} --to OFFSET` first", args.topic),
         ));
     }
+    check_subscription(client, group, args).await?;
     if args.from.is_some() {
         note_ignored_start(&client.admin(), group, &args.topic).await;
     }
@@ -410,4 +411,18 @@ async fn member(
     let builder = client.pull_consumer(group).from(beginning(from)).commit_before_release();
     let builder = builder.on_missed(move |missed| losses.add(missed));
     Ok(builder.subscribe(args.topic.as_str(), filter(args)).build().await?)
+}
+
+/// Brokers would take another subscription for a rolling deploy, and revoke the members' queues.
+async fn check_subscription(client: &Client, group: &str, args: &Consume) -> Result<(), Failure> {
+    let own = [(args.topic.clone(), filter(args).expression())];
+    // A new group is not found, and joining it reports any other error.
+    let members = client.admin().describe_group(group).await.map_or(Vec::new(), |it| it.members);
+    match members.iter().find(|member| member.subscriptions != own) {
+        None => Ok(()),
+        Some(member) => Err(Failure::new(
+            format!("member {} of group {group} has other subscriptions", member.client),
+            "`ringmq group members GROUP` shows them; use the same one, or another --group",
+        )),
+    }
 }

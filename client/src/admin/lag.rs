@@ -127,10 +127,15 @@ impl Admin {
                 })
                 .await?;
             let table = answer.read::<wire::ListTopicsAnswer<'_>>(operation)?;
-            // All members have the same subscriptions.
+            let mut variants: Vec<_> = on.members.iter().map(|it| &it.subscriptions).collect();
+            variants.dedup();
             let subscribed = |topic: &str| {
-                let mut all = on.members.iter().flat_map(|member| &member.subscriptions);
-                let found = all.find(|(name, _)| name == topic).map(|(_, filter)| filter.clone());
+                let all = variants.iter().copied().flatten();
+                let mut filters = all.filter(|(name, _)| name == topic).map(|(_, filter)| filter);
+                // While the members' filters differ, every message counts.
+                let found = filters.next().map(|first| {
+                    if filters.all(|it| it == first) { first.clone() } else { Filter::all() }
+                });
                 found.or_else(|| (topic == retry_topic).then(Filter::all))
             };
             let mut topics = HashMap::new();
@@ -234,6 +239,7 @@ impl Admin {
 
 fn read_lag(queue: Queue, told: &offsets::QueueLag) -> QueueLag {
     let owner = (told.owner().high(), told.owner().low());
+    let id = u128::from(owner.0) << 64 | u128::from(owner.1);
     QueueLag {
         queue,
         committed: u64::try_from(told.committed()).ok(),
@@ -248,6 +254,6 @@ fn read_lag(queue: Queue, told: &offsets::QueueLag) -> QueueLag {
         filter: None,
         age: None,
         committed_at: (told.committed_ms() > 0).then(|| time_of(told.committed_ms())),
-        owner: (owner != (0, 0)).then(|| member_name(owner)),
+        owner: (id != 0 && id != placement::PAUSED_OWNER).then(|| member_name(owner)),
     }
 }

@@ -34,6 +34,8 @@ struct Assigned {
     owned: HashMap<(u32, u32), u32>,
     lease: Lease,
     connection: Arc<Connection>,
+    /// A member with another filter may still skip messages.
+    awaits_revocation: bool,
 }
 
 impl Reader {
@@ -58,7 +60,12 @@ impl Reader {
                     .push(async move { (broker, self.heartbeat(broker, 0, Duration::ZERO).await) });
             }
             let mut refused = None;
+            let mut awaits_revocation = false;
             let joined = side_by_side(joining, HEAD_START, |(broker, assigned)| match assigned {
+                Ok(assigned) if assigned.awaits_revocation => {
+                    awaits_revocation = true;
+                    true
+                }
                 // The session asks again with version 0, and takes over the queues.
                 Ok(_) => {
                     self.begin_session(broker.clone());
@@ -78,6 +85,10 @@ impl Reader {
             if let Some(error) = refused {
                 return Err(error.during("subscribe").on(self.settings.group.as_str()));
             }
+            if awaits_revocation {
+                let waits = brokers.iter().map(|broker| self.await_revocation(broker));
+                futures_util::future::join_all(waits).await;
+            }
             brokers.into_iter().for_each(|broker| self.begin_session(broker));
             let reader = Arc::clone(self);
             self.spawn(async move {
@@ -90,6 +101,18 @@ impl Reader {
             });
             Ok(())
         })
+    }
+
+    /// Begins the session once no other member can skip a message that this one wants. The broker
+    /// waits for such a member no longer than its session timeout.
+    async fn await_revocation(self: &Arc<Self>, broker: &BrokerRoute) {
+        let has_session = self.sessions().contains_key(&broker.broker);
+        while !has_session
+            && self.heartbeat(broker, 0, Duration::ZERO).await.is_ok_and(|it| it.awaits_revocation)
+        {
+            tokio::time::sleep(PAUSE).await;
+        }
+        self.begin_session(broker.clone());
     }
 
     /// Returns the brokers that have a subscribed topic.
@@ -192,7 +215,14 @@ impl Reader {
         // A broker responds before the wait is over only with a new version.
         let waited = if table.version() == known_version { wait } else { Duration::ZERO };
         let lease = timeout.lease((sent_at + waited).min(Instant::now()));
-        Ok(Assigned { group_id: table.group(), version: table.version(), owned, lease, connection })
+        Ok(Assigned {
+            group_id: table.group(),
+            version: table.version(),
+            owned,
+            lease,
+            connection,
+            awaits_revocation: table.awaits_revocation(),
+        })
     }
 
     /// Returns every queue of the subscribed topics on a broker. Broadcasting members do not own

@@ -88,7 +88,8 @@ impl PushConsumerBuilder {
         }
     }
 
-    /// Subscribes to a topic. All members of a group need the same subscriptions.
+    /// Subscribes to a topic. While the members of a group have different filters, as in a rolling
+    /// deploy, only those whose filter covers all others get its queues.
     pub fn subscribe(mut self, topic: impl Into<String>, filter: Filter) -> PushConsumerBuilder {
         self.subscriptions.push((topic.into(), filter));
         self

@@ -454,6 +454,7 @@ impl Served {
                     let queues = Some(fbb.create_vector(&owned));
                     let max_attempts = self.broker(|broker| broker.max_attempts);
                     let args = GroupHeartbeatAnswerArgs {
+                        awaits_revocation: false,
                         group: id,
                         version,
                         queues,

@@ -105,6 +105,7 @@
 mod call;
 mod canonical;
 mod compile;
+mod covers;
 mod error;
 mod evaluate;
 mod like;
@@ -115,6 +116,7 @@ mod tree;
 
 pub use call::{ARGUMENTS_MAX, CALLS_MAX, Call, check_function_name};
 pub use compile::Expression;
+pub use covers::covers;
 pub use error::{Error, ErrorKind};
 pub use evaluate::evaluate;
 

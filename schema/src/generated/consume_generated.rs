@@ -6802,6 +6802,7 @@ impl<'a> GroupHeartbeatAnswer<'a> {
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 8;
   pub const VT_MEMBERS: ::flatbuffers::VOffsetT = 10;
   pub const VT_MAX_ATTEMPTS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_AWAITS_REVOCATION: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6818,6 +6819,7 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_group(args.group);
     builder.add_max_attempts(args.max_attempts);
+    builder.add_awaits_revocation(args.awaits_revocation);
     builder.finish()
   }
 
@@ -6861,6 +6863,15 @@ impl<'a> GroupHeartbeatAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u16>(GroupHeartbeatAnswer::VT_MAX_ATTEMPTS, Some(16)).unwrap()}
   }
+  /// Only for `known_version` 0. Subscriptions differ, and a member has not yet confirmed that it has stopped fetching from
+  /// revoked queues: it may still skip messages.
+  #[inline]
+  pub fn awaits_revocation(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupHeartbeatAnswer::VT_AWAITS_REVOCATION, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
@@ -6874,6 +6885,7 @@ impl ::flatbuffers::Verifiable for GroupHeartbeatAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, OwnedQueue>>>("queues", Self::VT_QUEUES, false)?
      .visit_field::<u32>("members", Self::VT_MEMBERS, false)?
      .visit_field::<u16>("max_attempts", Self::VT_MAX_ATTEMPTS, false)?
+     .visit_field::<bool>("awaits_revocation", Self::VT_AWAITS_REVOCATION, false)?
      .finish();
     Ok(())
   }
@@ -6884,6 +6896,7 @@ pub struct GroupHeartbeatAnswerArgs<'a> {
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, OwnedQueue>>>,
     pub members: u32,
     pub max_attempts: u16,
+    pub awaits_revocation: bool,
 }
 impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
   #[inline]
@@ -6894,6 +6907,7 @@ impl<'a> Default for GroupHeartbeatAnswerArgs<'a> {
       queues: None,
       members: 0,
       max_attempts: 16,
+      awaits_revocation: false,
     }
   }
 }
@@ -6924,6 +6938,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupHeartbeatAnswerBuilder<'
     self.fbb_.push_slot::<u16>(GroupHeartbeatAnswer::VT_MAX_ATTEMPTS, max_attempts, 16);
   }
   #[inline]
+  pub fn add_awaits_revocation(&mut self, awaits_revocation: bool) {
+    self.fbb_.push_slot::<bool>(GroupHeartbeatAnswer::VT_AWAITS_REVOCATION, awaits_revocation, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupHeartbeatAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupHeartbeatAnswerBuilder {
@@ -6946,6 +6964,7 @@ impl ::core::fmt::Debug for GroupHeartbeatAnswer<'_> {
       ds.field("queues", &self.queues());
       ds.field("members", &self.members());
       ds.field("max_attempts", &self.max_attempts());
+      ds.field("awaits_revocation", &self.awaits_revocation());
       ds.finish()
   }
 }

@@ -3,9 +3,9 @@
 //! A probe sends to every shard through the proxies. If it is slow, the machine has stalled, which
 //! is a fault that no plan has asked for.
 
-use crate::instance::{number_of, numbered, output_topic};
+use crate::instance::{number_of, numbered, output_topic, second_topic};
 use crate::oracle::Position;
-use crate::plan::{Kind, Output, Plan};
+use crate::plan::{Kind, Output, Plan, Rollout};
 use ringmq::{Client, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec};
 use ringmq_tests::proxy::{Link, Proxy};
 use ringmq_tests::runtime::Runtime;
@@ -36,12 +36,14 @@ struct Probe {
     latency: Duration,
 }
 
-/// The input topic of an application.
+/// The input topics of an application.
 #[derive(Default)]
 pub(crate) struct Input {
     pub(crate) queues: Vec<Queue>,
     /// Of each message.
     pub(crate) positions: Vec<Position>,
+    /// The messages that only the second instance wants, until they are sent.
+    pub(crate) unsent: Vec<Message>,
 }
 
 impl Cluster {
@@ -111,7 +113,7 @@ impl Cluster {
         self.proxies[0].set_target(Some(site.broker().address()));
     }
 
-    /// Creates an application's consumer group, and its input topic with all messages.
+    /// Creates an application's consumer group, and its input topics with the first messages.
     pub(crate) fn create_input(&self, name: &str, plan: &Plan) -> Input {
         if plan.kind == Kind::Sender {
             return Input::default();
@@ -120,24 +122,41 @@ impl Cluster {
             let second = Duration::from_secs(1);
             let group = GroupSpec::new(name).retry_pauses([second]).shortest_invisible(second);
             until_ok(name, async || self.client.admin().create_group(group.clone()).await).await;
-            let queues = self.create_topic(name, plan.brokers, plan.queues).await;
-            // From the last queue on, which is the first to move to a new member.
-            let queue_of = |number| {
-                queues.len()
-                    - 1
-                    - plan.message_group(number).unwrap_or(number) as usize % queues.len()
-            };
-            let messages = (0..plan.messages).map(|number| {
-                let message = numbered(name, number, 8, plan.message_group(number));
-                message.queue(queues[queue_of(number)].clone())
-            });
-            let receipts = send_all(&self.producer, messages).await;
-            let positions = (0..).zip(receipts).map(|(number, receipt)| Position {
-                queue: queue_of(number),
-                offset: receipt.offset,
-            });
-            Input { positions: positions.collect(), queues }
+            let mut queues = self.create_topic(name, plan.brokers, plan.queues).await;
+            let count = queues.len();
+            if matches!(plan.rollout, Rollout::AddTopic | Rollout::DropTopic) {
+                queues.extend(
+                    self.create_topic(&second_topic(name), plan.brokers, plan.queues).await,
+                );
+            }
+            let mut input = Input { queues, ..Input::default() };
+            for number in 0..plan.messages {
+                let is_new = number >= plan.first_new_message();
+                let end = if is_new { input.queues.len() } else { count };
+                // From the last queue on, which is the first to move to a new member.
+                let index = end - 1 - plan.message_group(number).unwrap_or(number) as usize % count;
+                let offset = input.positions.iter().filter(|it| it.queue == index).count() as u64;
+                input.positions.push(Position { queue: index, offset });
+                let queue = input.queues[index].clone();
+                let message = numbered(&queue.topic, number, 8, plan.message_group(number));
+                input.unsent.push(message.queue(queue).tag(if is_new { "new" } else { "both" }));
+            }
+            self.send_input(&mut input, plan.first_new_message() as usize).await;
+            input
         })
+    }
+
+    pub(crate) fn send_rest(&self, input: &mut Input) {
+        let count = input.unsent.len();
+        self.runtime.block_on(self.send_input(input, count));
+    }
+
+    async fn send_input(&self, input: &mut Input, count: usize) {
+        let first = input.positions.len() - input.unsent.len();
+        let receipts = send_all(&self.producer, input.unsent.drain(..count)).await;
+        for (position, receipt) in input.positions[first..].iter_mut().zip(receipts) {
+            position.offset = receipt.offset;
+        }
     }
 
     pub(crate) fn create_output(&self, name: &str, plan: &Plan) -> Vec<Queue> {

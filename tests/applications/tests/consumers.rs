@@ -6,7 +6,7 @@ use crate::instance::{Instance, Stage, cancelling, number_of};
 use crate::journal::Event;
 use crate::plan::{Ending, INVISIBLE_MS, Kind, LISTENER_TIMEOUT_MS, Mishap};
 use futures_util::FutureExt;
-use ringmq::{ConsumeFrom, Filter, Record, Result, SeekTo};
+use ringmq::{ConsumeFrom, Record, Result, SeekTo};
 use std::time::Duration;
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +50,9 @@ pub(crate) async fn run(
             Consumer::None
         }
         Kind::Concurrent | Kind::Orderly => {
-            Consumer::Push(push(app, client, producer.clone()).await?)
+            let consumer = push(app, client, producer.clone()).await?;
+            app.note(Event::Subscribed);
+            Consumer::Push(consumer)
         }
         Kind::PullCommit | Kind::PullAutoCommit => {
             Consumer::Pull(pull(app, client, producer).await?)
@@ -71,9 +73,9 @@ async fn push(app: &'static Instance, client: &Client, producer: Producer) -> Re
     };
     macro_rules! listen {
         ($client:ident, $handle:ident $(, $wait:tt)?) => {{
-            let builder = $client
-                .push_consumer(&app.name)
-                .subscribe(&app.name, Filter::all())
+            let builder = $client.push_consumer(&app.name);
+            let builder = app
+                .subscribe(builder, |it, topic, filter| it.subscribe(topic, filter))
                 .from(ConsumeFrom::First)
                 .concurrency(plan.concurrency as usize)
                 .max_batch(plan.batch)
@@ -101,7 +103,8 @@ async fn push(app: &'static Instance, client: &Client, producer: Producer) -> Re
 async fn pull(app: &Instance, client: &Client, producer: &Producer) -> Result<PullConsumer> {
     let plan = &app.plan;
     let mut consumer = open!(client, |it| {
-        let builder = it.pull_consumer(&app.name).subscribe(&app.name, Filter::all());
+        let builder = it.pull_consumer(&app.name);
+        let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
         // A send may add a round trip to the work.
         let records = BATCH_MS / (plan.work_ms + 100);
         let builder = builder.from(ConsumeFrom::First).max_records(records as usize);
@@ -111,6 +114,7 @@ async fn pull(app: &Instance, client: &Client, producer: &Producer) -> Result<Pu
             _ => builder.commit_before_release().build(),
         }
     })?;
+    app.note(Event::Subscribed);
     // The rest of the application starts, so the first poll finds records of several queues.
     app.sleep(POLL).await;
     let mut paused = None;
@@ -182,9 +186,11 @@ async fn simple(
     producer: &Producer,
 ) -> Result<SimpleConsumer> {
     let consumer = open!(client, |it| {
-        let builder = it.simple_consumer(&app.name).subscribe(&app.name, Filter::all());
+        let builder = it.simple_consumer(&app.name);
+        let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
         builder.from(ConsumeFrom::First).invisible_for(Duration::from_millis(INVISIBLE_MS)).build()
     })?;
+    app.note(Event::Subscribed);
     let rounds = (0..).take_while(|_| !app.has_reached(Stage::Stopping));
     let process = async |received: Result<Option<Received>>| {
         let Some(message) = app.check(received).flatten() else { return };

@@ -6,10 +6,10 @@
 use crate::api::{Client, Delivery, Either, Producer, open, wait};
 use crate::cluster::STALL;
 use crate::consumers::{self, Consumer};
-use crate::journal::{Event, Outcome, describe};
-use crate::plan::{Api, Ending, Kind, LISTENER_TIMEOUT_MS, Mishap, Output, Plan};
+use crate::journal::{Event, FIRST, Outcome, SECOND, describe};
+use crate::plan::{Api, Ending, Kind, LISTENER_TIMEOUT_MS, Mishap, Output, Plan, Rollout};
 use futures_util::FutureExt;
-use ringmq::{Compression, Message, Result, blocking};
+use ringmq::{Compression, Filter, Message, Result, blocking};
 use serde::{Deserialize, Serialize};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -92,6 +92,11 @@ pub(crate) fn output_topic(application: &str) -> String {
     format!("{application}-output")
 }
 
+/// The topic that a rollout adds or drops.
+pub(crate) fn second_topic(application: &str) -> String {
+    format!("{application}-second")
+}
+
 /// A message whose body begins with `number`.
 pub(crate) fn numbered(topic: &str, number: u64, bytes: usize, group: Option<u64>) -> Message {
     let mut body = vec![0; bytes];
@@ -127,6 +132,21 @@ pub(crate) async fn cancelling<T>(
 impl Instance {
     pub(crate) fn client_name(&self) -> String {
         format!("{}-{}", self.name, self.index)
+    }
+
+    /// Adds the subscriptions of this version to a consumer's builder.
+    pub(crate) fn subscribe<B>(&self, mut builder: B, add: impl Fn(B, &str, Filter) -> B) -> B {
+        let tags = match (self.plan.rollout, self.index) {
+            (Rollout::AddTopic, SECOND) | (Rollout::DropTopic, FIRST) => {
+                builder = add(builder, &second_topic(&self.name), Filter::all());
+                "*"
+            }
+            (Rollout::None | Rollout::AddTopic | Rollout::DropTopic, _) => "*",
+            (Rollout::AddTag | Rollout::ReplaceTag, SECOND) => "both || new",
+            (Rollout::DropTag | Rollout::ReplaceTag, FIRST) => "both || old",
+            _ => "both",
+        };
+        add(builder, &self.name, Filter::tags(tags))
     }
 
     pub(crate) fn limit(&self) -> Duration {

@@ -21,6 +21,8 @@ pub(crate) type Entry = (usize, Event);
 /// Input messages are named by their number, and output messages by an id for each send.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Event {
+    /// `listen` or `build` has returned.
+    Subscribed,
     /// A call of the handler, with one message or a batch.
     Began(Vec<u64>),
     Ended(Vec<u64>, Outcome),

@@ -24,6 +24,8 @@ pub(crate) enum Rule {
     Overlap,
     /// `poll` returned a record of a paused queue.
     NotPaused,
+    /// An instance got a message that only the other one subscribes to.
+    NotSubscribed,
     Panic,
 
     /// Two instances ran orderly calls of one message group at once.
@@ -153,7 +155,7 @@ impl<'a> Oracle<'a> {
                     instance == FIRST && (is_abrupt || plan.limit_ms < AMPLE_LIMIT_MS);
             }
             Event::Closed(Ok(())) => history.has_closed_ok = true,
-            Event::Stalled => {}
+            Event::Stalled | Event::Subscribed => {}
             Event::FaultBegan => {
                 self.is_in_fault = true;
                 self.in_transit =
@@ -255,6 +257,9 @@ impl<'a> Oracle<'a> {
 
     fn check_start(&mut self, instance: usize, number: u64, earlier_in_batch: &[u64]) {
         let call = format!("instance {instance} began message {number}");
+        if instance == FIRST && number >= self.plan.first_new_message() {
+            self.report(Rule::NotSubscribed, call.clone());
+        }
         if self.plan.kind.is_push() {
             self.delivered(instance, number);
         }

@@ -46,6 +46,7 @@ pub(crate) struct Plan {
     pub(crate) network: Network,
     /// A second instance starts while the first one works.
     pub(crate) joins: bool,
+    pub(crate) rollout: Rollout,
     pub(crate) fault: Fault,
     pub(crate) fault_ms: u64,
     pub(crate) ending: Ending,
@@ -108,6 +109,18 @@ pub(crate) enum Network {
     Distant,
 }
 
+/// How the subscription of the instance that joins differs from that of the first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Rollout {
+    None,
+    AddTopic,
+    DropTopic,
+    AddTag,
+    DropTag,
+    /// Neither filter covers the other.
+    ReplaceTag,
+}
+
 /// What happens to the first instance once it works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Fault {
@@ -135,8 +148,9 @@ pub(crate) enum Ending {
 }
 
 /// The steps of shrinking. Each moves towards the plainest application, so shrinking ends.
-pub(crate) const SIMPLIFICATIONS: [fn(&mut Plan); 19] = [
+pub(crate) const SIMPLIFICATIONS: [fn(&mut Plan); 20] = [
     |plan| plan.fault = Fault::None,
+    |plan| plan.rollout = Rollout::None,
     |plan| plan.joins = false,
     |plan| plan.network = Network::Fast,
     |plan| plan.mishap = Mishap::None,
@@ -213,6 +227,7 @@ impl Plan {
             cancel_at: random.percent(25).then(|| random.between(1, 3)),
             network: *random.pick(&[Network::Fast, Network::Slow, Network::Distant]),
             joins: random.percent(50),
+            rollout: Rollout::None,
             fault: weighted(
                 random,
                 &[
@@ -249,7 +264,18 @@ impl Plan {
         if plan.kind.is_push() && random.percent(25) {
             plan.batch = 3;
         }
-        plan
+        plan.rollout = weighted(
+            random,
+            &[
+                (8, Rollout::None),
+                (2, Rollout::AddTopic),
+                (1, Rollout::DropTopic),
+                (2, Rollout::AddTag),
+                (1, Rollout::DropTag),
+                (2, Rollout::ReplaceTag),
+            ],
+        );
+        plan.normalized()
     }
 
     /// Resets what does not apply, so that equal applications have equal plans.
@@ -284,6 +310,10 @@ impl Plan {
         if self.fault == Fault::None {
             self.fault_ms = 0;
         }
+        // An offline broker cannot know of the new subscription.
+        if !self.joins || self.fault == Fault::Restart {
+            self.rollout = Rollout::None;
+        }
         self.pauses &= self.kind.is_pull();
         self
     }
@@ -297,6 +327,15 @@ impl Plan {
             ending: Ending::Close,
             limit_ms: AMPLE_LIMIT_MS,
             ..self
+        }
+    }
+
+    /// Only the second instance wants the messages from this number on. They are sent when it has
+    /// subscribed.
+    pub(crate) fn first_new_message(&self) -> u64 {
+        match self.rollout {
+            Rollout::None | Rollout::DropTopic | Rollout::DropTag => self.messages,
+            _ => self.messages - self.messages / 3,
         }
     }
 

@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, Input};
 use crate::instance::{self, DELAY, Instance, Stage, State};
 use crate::journal::{Event, FIRST, Journal, Outcome, SECOND};
 use crate::oracle::{self, Violation};
-use crate::plan::{Ending, Fault, Kind, Network, Output, Plan};
+use crate::plan::{Ending, Fault, Kind, Network, Output, Plan, Rollout};
 use ringmq_tests::proxy::{Link, LinkState};
 use ringmq_tests::wait::{PATIENCE, freeze};
 use rustix::process::{Pid, Signal, kill_process};
@@ -100,7 +100,21 @@ impl Scenario<'_> {
         if plan.joins {
             self.start(plan.of_second_instance());
         }
-        self.wait("progress", |it| it.finished() * 100 >= plan.messages * plan.ends_at_percent)?;
+        if plan.rollout != Rollout::None {
+            self.wait("the new version", |it| {
+                it.journal.entries.contains(&(SECOND, Event::Subscribed))
+            })?;
+            self.cluster.send_rest(&mut self.input);
+        }
+        if plan.rollout == Rollout::ReplaceTag {
+            // The topic may be paused. Too short a wait could only hide a violation.
+            let until = Instant::now() + QUERY_INTERVAL;
+            self.wait("the end of the rollout", |_| until <= Instant::now())?;
+        } else {
+            self.wait("progress", |it| {
+                it.finished() * 100 >= plan.messages * plan.ends_at_percent
+            })?;
+        }
         self.stop(FIRST, plan.ending)?;
         if !plan.joins && self.finished() < plan.messages {
             self.start(plan.of_second_instance());

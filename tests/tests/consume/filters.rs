@@ -206,7 +206,7 @@ fn sql_selects_exactly() {
     });
 }
 
-/// `docs/internals/guarantees.md`, "SQL92" and "same subscription".
+/// `docs/internals/guarantees.md`, "SQL92".
 #[test]
 fn a_bad_expression_is_refused_with_its_position() {
     let folder = tempfile::tempdir().unwrap();
@@ -236,17 +236,6 @@ fn a_bad_expression_is_refused_with_its_position() {
             let text = error.to_string();
             assert!(text.contains("byte 27") && text.ends_with(&format!("{bad}{caret}")), "{text}");
         }
-        // Members subscribe alike, however they spell it.
-        let member = |sql: &str| client.pull_consumer("g").subscribe("orders", Filter::sql(sql));
-        let first = member("region='eu' and 5 < amount").build().await.unwrap();
-        let second = member("(region = 'eu') AND amount > 5.0").build().await.unwrap();
-        let error = member("region = 'us' AND amount > 5").build().await.err().unwrap();
-        assert_eq!(error.kind(), ErrorKind::SubscriptionMismatch);
-        for text in ["region = 'eu' AND amount > 5", "region = 'us' AND amount > 5"] {
-            assert!(error.to_string().contains(text), "{error}");
-        }
-        first.close(CLOSE).await.unwrap();
-        second.close(CLOSE).await.unwrap();
         client.shutdown(CLOSE).await.unwrap();
     });
 

@@ -6,8 +6,9 @@ use crate::groups::assignment::Placed;
 use crate::groups::begin::Beginners;
 use crate::groups::leaving::member_left;
 use crate::groups::locks::Locking;
-use crate::groups::members::{GroupState, Heartbeat, MemberState, Parked, Refused, Subscription};
+use crate::groups::members::{GroupState, Heartbeat, MemberState, Parked, Refused};
 use crate::groups::sharing::Sharing;
+use crate::groups::subscriptions::Subscription;
 use crate::left::Left;
 use crate::peer::{Member, Ownership, PeerMessage, QueueId, member_of};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
@@ -23,7 +24,7 @@ use ringmq_schema::limits::{LONG_POLL_MS_MAX, QUEUES_PER_REQUEST_MAX};
 use ringmq_schema::moves::Stage;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::{is_holder, shard_of_queue};
+use ringmq_schema::placement::{PAUSED_OWNER, is_holder, shard_of_queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -193,8 +194,7 @@ impl Groups {
         let (changed, earlier) = taken.map_err(|refused| match refused {
             Refused::Mismatch(text) => refuse(Status::SubscriptionMismatch, text),
             Refused::Until(at_us) => {
-                let text =
-                    "a member with other subscriptions has lost its connection and may come back";
+                let text = "a member of another kind has lost its connection and may come back";
                 let left_ms = at_us.saturating_sub(now.mono_us) / 1000;
                 let retry_after_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).saturating_add(100);
                 Refuse { retry_after_ms, ..refuse(Status::NotReady, text) }
@@ -281,7 +281,7 @@ impl Groups {
             return 0;
         }
         let mut placed = Vec::new();
-        for topic in state.topics() {
+        for topic in state.subscribers.topics() {
             self.place(cx, &topic, &mut placed);
         }
         let Some(state) = self.groups.get_mut(&id) else { return 0 };
@@ -372,13 +372,20 @@ impl Groups {
             .map(|(queue, generation)| OwnedQueue::new(queue.topic, queue.queue, *generation, 0))
             .collect();
         let (version, members) = (found.version, state.members.len() as u32);
+        let awaits_revocation = found.known_version == 0 && state.awaits_revocation(member);
         let max_attempts =
             cx.state.registry.group(id).map_or(0, |group| group.settings.max_attempts);
         let asker = heartbeat_asker(parked.connection, parked.correlation);
         cx.answer(asker, out, |fbb| {
             let queues = Some(fbb.create_vector(&queues));
-            let args =
-                GroupHeartbeatAnswerArgs { group: id, version, queues, members, max_attempts };
+            let args = GroupHeartbeatAnswerArgs {
+                group: id,
+                version,
+                queues,
+                members,
+                max_attempts,
+                awaits_revocation,
+            };
             GroupHeartbeatAnswer::create(fbb, &args)
         });
     }
@@ -447,7 +454,7 @@ impl Groups {
         let concerned: Vec<u32> = self
             .groups
             .iter()
-            .filter(|(_, state)| state.subscribes(topic))
+            .filter(|(_, state)| state.subscribers.subscribe_to(topic))
             .map(|(id, _)| *id)
             .collect();
         concerned.into_iter().for_each(|id| self.look_again(id, true));
@@ -569,7 +576,7 @@ fn read_heartbeat<M: Memory>(
     let group = request.group();
     names::check_group(group).map_err(|e| refuse(Status::BadName, e.to_string()))?;
     let member = member_of(request.member());
-    if member == 0 || is_holder(member) {
+    if member == 0 || member == PAUSED_OWNER || is_holder(member) {
         return Err(refuse(Status::BadRequest, "the heartbeat names no member"));
     }
     let subscriptions = request.subscriptions().unwrap_or_default();

@@ -26,20 +26,15 @@ use crate::groups::averagely::share_out;
 use crate::groups::joining::Joining;
 use crate::groups::leases::Leases;
 use crate::groups::sharing::Sharing;
+use crate::groups::subscriptions::{
+    ReadingVariants, Subscribers, Subscription, VARIANTS_MAX, reads_retries,
+};
 use crate::peer::{Member, Ownership, QueueId};
 use crate::seam::ConnectionId;
 use ringmq_schema::consume::{FilterKind, RunningMessage};
 use ringmq_schema::limits::LOCK_AFTER_START_MS;
-use ringmq_schema::placement::is_holder;
+use ringmq_schema::placement::{PAUSED_OWNER, is_holder};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A subscription of a member, as its heartbeat has it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Subscription {
-    pub(crate) topic: String,
-    pub(crate) kind: u8,
-    pub(crate) expression: String,
-}
 
 /// The content of a heartbeat.
 #[derive(Debug, Clone)]
@@ -84,7 +79,7 @@ pub(crate) struct MemberState {
     pub(crate) parked: Option<Parked>,
     /// Version of `queues`: grows with each change.
     pub(crate) version: u64,
-    known_version: u64,
+    pub(super) known_version: u64,
     held: BTreeSet<QueueId>,
     /// Queues that it may consume, with their generations.
     pub(crate) queues: Vec<(QueueId, u32)>,
@@ -115,6 +110,7 @@ struct Owner {
 pub(crate) struct GroupState {
     pub(crate) id: u32,
     pub(crate) members: BTreeMap<Member, MemberState>,
+    pub(super) subscribers: Subscribers,
     owners: BTreeMap<QueueId, Owner>,
     target: BTreeMap<QueueId, Member>,
     /// They count before `target`.
@@ -136,10 +132,10 @@ pub(crate) struct GroupState {
 /// Why a heartbeat is refused.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// Another member has other subscriptions.
+    /// Another member is another kind of consumer, or too many subscriptions differ.
     Mismatch(String),
-    /// A member whose connection closed has other subscriptions. By this time it has returned or is
-    /// removed.
+    /// A member whose connection closed is another kind of consumer. By this time it has returned or
+    /// is removed.
     Until(u64),
     TooManyMembers(usize),
 }
@@ -150,6 +146,7 @@ impl GroupState {
         GroupState {
             id,
             members: BTreeMap::new(),
+            subscribers: Subscribers::default(),
             owners: BTreeMap::new(),
             target: BTreeMap::new(),
             leases: Leases::default(),
@@ -163,22 +160,12 @@ impl GroupState {
         }
     }
 
-    /// Subscriptions of the members, sorted by topic. All members have the same.
-    fn subscriptions(&self) -> &[Subscription] {
-        self.members.values().next().map_or(&[], |member| &member.subscriptions)
-    }
-
-    /// Topics that the members subscribe to, sorted.
-    pub(crate) fn topics(&self) -> Vec<String> {
-        let topics = self.subscriptions().iter().map(|subscription| subscription.topic.clone());
-        let mut topics: Vec<String> = topics.collect();
-        topics.dedup();
-        topics
-    }
-
-    /// Whether the members subscribe to a topic.
-    pub(super) fn subscribes(&self, topic: &str) -> bool {
-        self.subscriptions().binary_search_by(|known| known.topic.as_str().cmp(topic)).is_ok()
+    /// Whether a member may still fetch from a revoked queue, and skip what another one wants.
+    pub(super) fn awaits_revocation(&self, asker: Member) -> bool {
+        let is_unaware = |(member, state): (&Member, &MemberState)| {
+            *member != asker && state.is_revoked && state.known_version < state.version
+        };
+        self.subscribers.differ() && (self.is_stale || self.members.iter().any(is_unaware))
     }
 
     /// Number of queues that [`GroupState::reconcile`] examines.
@@ -232,8 +219,9 @@ impl GroupState {
             self.version = version;
         }
         let is_new = changed;
-        if state.subscriptions != heartbeat.subscriptions {
+        if is_new || state.subscriptions != heartbeat.subscriptions {
             changed = true;
+            self.subscribers.set(heartbeat.member, &heartbeat.subscriptions);
             state.subscriptions.clone_from(&heartbeat.subscriptions);
         }
         state.client.clone_from(&heartbeat.client);
@@ -250,8 +238,11 @@ impl GroupState {
             correlation: heartbeat.correlation,
             due_us: now_us + heartbeat.wait_us,
         });
-        // The first member gets its queues at once. Those that follow are likely to be several.
-        if is_new && self.members.len() > 1 {
+        if self.subscribers.differ() {
+            // Owners may be skipping messages that this member wants.
+            self.joining.cut_short();
+        } else if is_new && self.members.len() > 1 {
+            // The first member gets its queues at once. Those that follow are likely to be several.
             self.joining.joined(now_us);
         }
         Ok((changed, earlier))
@@ -263,11 +254,13 @@ impl GroupState {
         members_max: usize,
         grace_us: u64,
     ) -> Result<(), Refused> {
-        // All others have the same subscriptions, so one of them is enough: one with an open
+        // All others are of the same kind, so one of them is enough: one with an open
         // connection if there is any.
         let others = self.members.iter().filter(|(member, _)| **member != heartbeat.member);
         if let Some((member, state)) = others.min_by_key(|(_, state)| state.closed_us)
-            && (state.subscriptions != heartbeat.subscriptions || state.model != heartbeat.model)
+            && (state.model != heartbeat.model
+                || reads_retries(&state.subscriptions, &heartbeat.group)
+                    != reads_retries(&heartbeat.subscriptions, &heartbeat.group))
         {
             if state.closed_us.is_some() {
                 let ends = self.members.values().filter_map(|state| state.gone_at(grace_us)).max();
@@ -275,13 +268,21 @@ impl GroupState {
             }
             return Err(Refused::Mismatch(format!(
                 "member {:032x} ({}) subscribes to {}, but member {member:032x} ({}) to {}: all \
-                 members of group {} must have the same subscriptions",
+                 members of group {} must be of one kind: push, pull or broadcasting",
                 heartbeat.member,
                 heartbeat.client,
                 listed(&heartbeat.subscriptions),
                 state.client,
                 listed(&state.subscriptions),
                 heartbeat.group,
+            )));
+        }
+        if !self.subscribers.admits(&heartbeat.subscriptions) {
+            return Err(Refused::Mismatch(format!(
+                "the members of group {} have {VARIANTS_MAX} different subscriptions, the most \
+                 allowed, and none is {}: stop the oldest version first",
+                heartbeat.group,
+                listed(&heartbeat.subscriptions),
             )));
         }
         if self.members.len() >= members_max && !self.members.contains_key(&heartbeat.member) {
@@ -294,6 +295,7 @@ impl GroupState {
     pub(crate) fn leave(&mut self, member: Member) -> Option<MemberState> {
         self.gone.insert(member);
         self.joining.cut_short();
+        self.subscribers.remove(member);
         self.members.remove(&member)
     }
 
@@ -334,15 +336,35 @@ impl GroupState {
         broker: &str,
         consumers: Option<&[Option<Member>]>,
     ) {
-        let owners = match consumers {
-            Some(consumers) => share_out(placed, consumers),
-            None => assign(placed, &self.clustering().collect::<Vec<Member>>()),
-        };
-        self.target = owners
-            .into_iter()
-            .filter(|((index, _), _)| placed[*index].broker == broker)
-            .map(|((index, queue), member)| (QueueId { topic: placed[index].topic, queue }, member))
-            .collect();
+        self.target.clear();
+        if self.clustering().next().is_none() {
+            return;
+        }
+        let mut parts: BTreeMap<ReadingVariants, Vec<Placed>> = BTreeMap::new();
+        for topic in placed.chunk_by(|a, b| a.topic_name == b.topic_name) {
+            let reading = self.subscribers.reading(&topic[0].topic_name);
+            parts.entry(reading).or_default().extend_from_slice(topic);
+        }
+        for (reading, placed) in parts {
+            let readers = self.subscribers.readers(&reading);
+            if readers == [PAUSED_OWNER] {
+                // The conflicting members are back, so the pause can end as soon as they leave.
+                self.gone.insert(PAUSED_OWNER);
+            }
+            let owners = match consumers {
+                Some(consumers) => share_out(&placed, consumers),
+                None => assign(&placed, &readers),
+            };
+            for ((index, queue), mut member) in owners {
+                // Consumers of gateways leave a share to every member, also to one that may not read.
+                if readers.binary_search(&member).is_err() {
+                    member = readers[queue as usize % readers.len()];
+                }
+                if placed[index].broker == broker {
+                    self.target.insert(QueueId { topic: placed[index].topic, queue }, member);
+                }
+            }
+        }
     }
 
     /// No member gets a queue that is about to move, so its owner commits and releases it.

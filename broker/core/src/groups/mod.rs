@@ -19,3 +19,4 @@ pub(crate) mod retry;
 pub(crate) mod settings;
 mod sharing;
 mod standing;
+pub(crate) mod subscriptions;

@@ -19,6 +19,7 @@ mod bindings;
 mod collect;
 mod dead;
 mod expiry;
+mod filters;
 mod fresh;
 mod lanes;
 mod missed;
@@ -147,8 +148,6 @@ impl<B: Block> Poppers<B> {
         let filter = pop_filter(cx, &request)?;
         let mut queues = Vec::new();
         let leaves = filter.as_ref().filter(|_| request.keep_unwanted()).map(Filter::name);
-        // Of a group whose filters leave messages to each other, all messages count as lag.
-        self.note_filter(group, topic, filter.as_ref().filter(|_| leaves.is_none()));
         for (id, start) in queues_of(cx, &request)? {
             match cx.check_readable(id) {
                 // The other queues are served while one moves.
@@ -157,7 +156,7 @@ impl<B: Block> Poppers<B> {
             }
             queues.push(Wanted { id, slot: cx.state.queues.slot_or_new(id), start, failed: false });
         }
-        let parked = Parked {
+        let mut parked = Parked {
             asker,
             group,
             topic,
@@ -183,6 +182,7 @@ impl<B: Block> Poppers<B> {
             is_in_line: false,
             is_burial: false,
         };
+        self.note_filter(&mut parked, now.mono_us);
         let pop = self.number();
         self.serve(cx, pop, parked, out);
         Ok(())

@@ -6,13 +6,14 @@ use crate::peer::QueueId;
 use crate::pop::Answer;
 use crate::pop::bindings::Bindings;
 use crate::pop::expiry::Burials;
+use crate::pop::filters::{FilterMix, PopFilters};
 use crate::pop::missed::Missed;
 use crate::queue::Waiter;
 use crate::request::ReplyTo;
 use crate::seam::{Block, ConnectionId, DiskError, Memory, Now, Outbox};
 use crate::state::flights::Flights;
 use crate::table::Map;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 /// Pause before a message is tried again that was available and could not be handed out, ms.
@@ -91,8 +92,7 @@ pub(crate) struct Poppers<B> {
     alarm_ms: Option<i64>,
     pub(crate) answers: Map<u64, Answer<B>>,
     pub(crate) rotation: usize,
-    /// By group and topic: the filter of the last pop, if it had one.
-    filters: BTreeMap<(u32, u32), Filter>,
+    filters: PopFilters,
     pub(super) burials: Burials,
     pub(super) bindings: Bindings,
     next: u64,
@@ -107,7 +107,7 @@ impl<B> Default for Poppers<B> {
             alarm_ms: None,
             answers: Map::default(),
             rotation: 0,
-            filters: BTreeMap::new(),
+            filters: PopFilters::default(),
             burials: Burials::default(),
             bindings: Bindings::default(),
             next: 0,
@@ -131,29 +131,32 @@ impl<B> Poppers<B> {
         self.next
     }
 
-    /// Remembers with which filter a group pops from a topic: its lag is counted by that.
-    pub(super) fn note_filter(&mut self, group: u32, topic: u32, filter: Option<&Filter>) {
-        let Some(filter) = filter else {
-            self.filters.remove(&(group, topic));
-            return;
-        };
-        let known = self.filters.get(&(group, topic));
-        if !known.is_some_and(|known| known.is_same(filter)) {
-            self.filters.insert((group, topic), filter.clone());
+    /// Makes the pops of a group leave messages to each other while their filters differ.
+    pub(super) fn note_filter(&mut self, pop: &mut Parked<B>, now_us: u64) {
+        let mix = self.filters.note(pop, now_us);
+        if mix != FilterMix::Uniform {
+            pop.leaves = pop.filter.as_ref().map(Filter::name);
+        }
+        if mix == FilterMix::Changed {
+            for waiting in self.parked.values_mut() {
+                if waiting.group == pop.group && waiting.topic == pop.topic {
+                    waiting.leaves = waiting.filter.as_ref().map(Filter::name);
+                }
+            }
         }
     }
 
-    /// The filter of the last pop of a group from a topic. `None`: it had none, or is not known.
+    /// See [`PopFilters::of`].
     pub(crate) fn filter_of(&self, group: u32, topic: u32) -> Option<Filter> {
-        self.filters.get(&(group, topic)).cloned()
+        self.filters.of(group, topic)
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
-        self.filters.retain(|(_, of), _| *of != topic);
+        self.filters.forget(|_, of| of == topic);
     }
 
     pub(crate) fn forget_group(&mut self, group: u32) {
-        self.filters.retain(|(of, _), _| *of != group);
+        self.filters.forget(|of, _| of == group);
     }
 
     /// When the next step is due, in `Now::mono_us`. `now` is the time of the last step, and
@@ -353,6 +356,7 @@ impl<B: Block> Poppers<B> {
                 self.end(cx, pop, parked);
             }
         }
+        self.filters.close(connection);
         if self.bindings.close(connection) {
             self.note_available(cx.state.pops.now_ms(cx.now));
         }

@@ -2,7 +2,8 @@
 //! asks every shard, and joins the pages by the number of the connection.
 
 use crate::clients::list::{Builder, Entry, Sight, text, write_subscribed};
-use crate::groups::members::{MemberState, Subscription};
+use crate::groups::members::MemberState;
+use crate::groups::subscriptions::Subscription;
 use crate::peer::{Member, member_id, member_of};
 use crate::request::{Handled, ReplyTo, push_answer, read};
 use crate::seam::{Memory, Outbox};

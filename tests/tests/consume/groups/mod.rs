@@ -12,6 +12,7 @@ mod leases;
 mod pull;
 mod readers;
 mod reset;
+mod rollout;
 mod start;
 
 use ringmq::{

@@ -1,7 +1,7 @@
-//! Where a new group starts, and that its members subscribe alike.
+//! Where a new group starts.
 
 use super::{CLOSING, Seen, a_moment, member, numbered, send, topic};
-use ringmq::{ConsumeFrom, ErrorKind, Filter};
+use ringmq::{ConsumeFrom, Filter};
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::until;
 use std::convert::Infallible;
@@ -51,28 +51,6 @@ fn a_new_group_starts_at_the_first_the_last_or_a_time_and_stays_with_it() {
         until("it goes on", async || !again.all().is_empty()).await;
         assert_eq!(again.bodies(), ["00035"]);
         consumer.close(CLOSING).await.unwrap();
-    });
-    site.end();
-}
-
-#[test]
-fn members_that_subscribe_differently_are_told_of_both() {
-    let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &[]);
-    site.run(async |client| {
-        topic(&client, "orders", 2).await;
-        topic(&client, "refunds", 2).await;
-        let first = member(&client, "billing", "orders", &Seen::default()).await;
-        for (subscribed, filter) in [("orders", Filter::tags("paid")), ("refunds", Filter::all())] {
-            let builder = client.push_consumer("billing").subscribe(subscribed, filter);
-            let refused = builder.listen(|_| async { Ok::<(), Infallible>(()) }).await;
-            let error = refused.err().unwrap();
-            assert_eq!(error.kind(), ErrorKind::SubscriptionMismatch);
-            let text = error.to_string();
-            let both = ["orders (*)", if subscribed == "orders" { "paid" } else { "refunds (*)" }];
-            assert!(both.iter().all(|part| text.contains(part)), "{text}");
-        }
-        first.close(CLOSING).await.unwrap();
     });
     site.end();
 }

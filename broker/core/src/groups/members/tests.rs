@@ -5,7 +5,7 @@ use crate::groups::assignment::assign;
 use crate::groups::members::GroupState;
 use crate::groups::members::Heartbeat;
 use crate::groups::members::Refused;
-use crate::groups::members::Subscription;
+use crate::groups::subscriptions::{Subscription, VARIANTS_MAX};
 use crate::peer::Member;
 use crate::peer::Ownership;
 use crate::peer::QueueId;
@@ -108,7 +108,8 @@ fn a_member_whose_connection_closed_returns_soon_or_is_removed() {
     group.connection_closed(1, 10);
     assert!(group.expired(GRACE + 10, GRACE).is_empty());
     let mut other = heartbeat(2, 0, &[]);
-    (other.connection, other.subscriptions[0].expression) = (2, "paid".to_owned());
+    other.connection = 2;
+    other.model = 1;
     let refused = group.heartbeat(&other, 20, 10, GRACE);
     assert_eq!(refused.unwrap_err(), Refused::Until(GRACE + 10), "not for good");
     beat(&mut group, 1, 30);
@@ -192,13 +193,30 @@ fn two_hundred_members_that_join_within_a_second_move_each_queue_at_most_twice()
 }
 
 #[test]
-fn members_must_subscribe_alike() {
+fn members_and_their_variants_are_limited() {
     let mut group = GroupState::new(1, 0, 0);
-    beat(&mut group, 1, 0);
-    let mut other = heartbeat(2, 0, &[]);
-    other.subscriptions[0].expression = "paid".to_owned();
-    let Err(Refused::Mismatch(text)) = group.heartbeat(&other, 0, 10, GRACE) else { panic!() };
-    assert!(text.contains("paid") && text.contains('*'), "{text}");
-    let third = heartbeat(3, 0, &[]);
-    assert_eq!(group.heartbeat(&third, 0, 1, GRACE), Err(Refused::TooManyMembers(1)));
+    for member in 1..=VARIANTS_MAX + 1 {
+        let mut beat = heartbeat(member as Member, 0, &[]);
+        beat.subscriptions[0].expression = format!("tag-{member}");
+        let is_refused = matches!(group.heartbeat(&beat, 0, 10, GRACE), Err(Refused::Mismatch(_)));
+        assert_eq!(is_refused, member > VARIANTS_MAX);
+    }
+    group.leave(1);
+    assert_eq!(
+        group.heartbeat(&heartbeat(9, 0, &[]), 0, 1, GRACE),
+        Err(Refused::TooManyMembers(1))
+    );
+}
+
+#[test]
+fn beside_a_gateway_a_reader_takes_the_share_of_a_narrower_member() {
+    let mut group = GroupState::new(1, 0, 0);
+    let mut narrow = heartbeat(2, 0, &[]);
+    narrow.subscriptions[0].expression = "paid".to_owned();
+    for beat in [heartbeat(1, 0, &[]), narrow] {
+        group.heartbeat(&beat, 0, 10, GRACE).unwrap();
+    }
+    group.retarget(&placed(), "a", Some(&[Some(1), None, Some(2)]));
+    let targets: Vec<_> = group.target.iter().map(|(id, member)| (id.queue, *member)).collect();
+    assert_eq!(targets, [0, 1, 2, 6, 7].map(|queue| (queue, 1)));
 }

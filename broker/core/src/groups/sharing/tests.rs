@@ -2,8 +2,9 @@
 
 use crate::groups::assignment::Placed;
 use crate::groups::averagely::share_out;
-use crate::groups::members::{GroupState, Heartbeat, Subscription};
+use crate::groups::members::{GroupState, Heartbeat};
 use crate::groups::sharing::{Gateway, SILENCE_US, Sharing};
+use crate::groups::subscriptions::Subscription;
 use crate::peer::{Member, QueueId};
 use ringmq_schema::placement::mix;
 use std::collections::{BTreeMap, BTreeSet};
