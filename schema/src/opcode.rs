@@ -312,6 +312,8 @@ opcodes! {
     ForgetPeer = 119, Delete, Connection, true;
     /// `PeerName` → empty: a broker introduces itself to another.
     AddPeer = 120, Peer, Connection, true;
+    /// `DeleteOffsets` → empty.
+    DeleteOffsets = 125, Delete, Home, true;
 }
 
 impl Opcode {

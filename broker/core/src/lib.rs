@@ -25,6 +25,7 @@ mod filter;
 mod follow;
 mod format;
 mod functions;
+mod group_start;
 mod groups;
 pub mod hole;
 pub mod index;

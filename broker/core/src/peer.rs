@@ -1,6 +1,7 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
 use crate::format::Format;
+pub use crate::group_start::GroupStart;
 use crate::settings::SharedSettings;
 use crate::topic_moves::{Move, TopicMoves};
 use ringmq_access::User;
@@ -203,6 +204,8 @@ pub enum Change {
     },
     /// True: the broker takes no messages and no new topics. False: it takes them again.
     Drained(bool),
+    /// A group consumes a topic from some time on, or no longer.
+    GroupStart(Arc<GroupStart>),
     /// The replica set has new settings.
     Settings(Arc<SharedSettings>),
     /// A topic or group that does not exist here was deleted on another broker.
@@ -266,6 +269,7 @@ impl Change {
         match self {
             Change::Settings(_) => Format::OF_0_3,
             Change::Function { .. } => Format::FUNCTIONS,
+            Change::GroupStart(_) => Format::METADATA,
             Change::User { user: Some(user), .. } if user.needs_0_3() => Format::USER_LIMITS,
             Change::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
                 Format::METADATA
@@ -396,6 +400,8 @@ pub enum PeerMessage {
     },
     /// To home: make the topic for transactions that nobody ended, if it is not there.
     EnsureGivenUpTopic,
+    /// A group consumes a topic. Its shard adds since when, and the home shard records it.
+    GroupStarted(Box<GroupStart>),
     /// From a group's shard to a queue's shard: make this ownership durable, then answer with
     /// `Assigned`.
     Assign(Ownership),

@@ -14,6 +14,7 @@ mod filters;
 mod fixed;
 mod full_disk;
 mod functions;
+mod group_starts;
 mod isolation;
 mod lag;
 mod late;

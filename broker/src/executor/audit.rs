@@ -17,7 +17,9 @@ use ringmq_access::{Rule, User};
 use ringmq_core::Replica;
 use ringmq_core::peer::FunctionModule;
 use ringmq_schema::access::{self, ChangeAccess};
-use ringmq_schema::admin::{AlterGroup, AlterTopic, ChangeConfig, ChangeRole, DrainBroker};
+use ringmq_schema::admin::{
+    AlterGroup, AlterTopic, ChangeConfig, ChangeRole, DeleteOffsets, DrainBroker,
+};
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
@@ -132,6 +134,7 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             | Opcode::CreateGroup
             | Opcode::AlterGroup
             | Opcode::DeleteGroup
+            | Opcode::DeleteOffsets
             | Opcode::DrainBroker
             | Opcode::FinalizeFormat
             | Opcode::ForgetPeer
@@ -190,6 +193,10 @@ fn details(
         Opcode::ForgetPeer => {
             let peer = frame::read_table::<ringmq_schema::admin::PeerName<'_>>(table).ok()?;
             format!("forget broker {:.260}", peer.broker())
+        }
+        Opcode::DeleteOffsets => {
+            let topic = frame::read_table::<DeleteOffsets<'_>>(table).ok()?.topic();
+            format!("only its offsets in topic {topic}")
         }
         Opcode::DrainBroker => {
             let request = frame::read_table::<DrainBroker<'_>>(table).ok()?;

@@ -46,6 +46,14 @@ pub enum GroupVerb {
     },
     /// Reset a group's offsets, on one topic or on all topics that it consumes
     Reset(Reset),
+    /// Delete a group's offsets in a topic that it no longer consumes
+    OffsetDelete {
+        /// The group
+        group: String,
+        /// The topic
+        #[arg(short, long)]
+        topic: String,
+    },
     /// Delete a group, its offsets and its pending retries
     Rm {
         /// The group

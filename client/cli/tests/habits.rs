@@ -65,7 +65,7 @@ const GUESSES: &[(&str, Outcome)] = &[
     ("group list", Works("readers")),
     ("group seek readers --to start -y", Works("AGAIN")),
     ("group seek readers --to end --topics t", Hint("--topic TOPIC")),
-    ("group offset-delete readers", Hint("group reset")),
+    ("group offset-delete readers -t t -y", Works("deleted the offsets")),
     ("group delete readers -y", Works("deleted readers")),
     ("cluster info", Works("broker-a")),
     ("cluster health", Works("broker-a")),

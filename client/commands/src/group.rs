@@ -37,6 +37,9 @@ pub(super) async fn run(verb: &GroupVerb, global: &Global) -> Result<(), Failure
         }
         GroupVerb::Members { group } => members(group, &admin, global).await,
         GroupVerb::Reset(args) => reset(args, &admin, global).await,
+        GroupVerb::OffsetDelete { group, topic } => {
+            delete_offsets(group, topic, &admin, global).await
+        }
         GroupVerb::Rm { group } => rm(group, &admin, global).await,
     }
 }
@@ -751,6 +754,24 @@ async fn chosen(args: &Reset, topic: &str, admin: &Admin) -> Result<Vec<Queue>, 
         ));
     }
     Ok(queues)
+}
+
+async fn delete_offsets(
+    group: &str,
+    topic: &str,
+    admin: &Admin,
+    global: &Global,
+) -> Result<(), Failure> {
+    let positions = admin.positions(group, Some(topic)).await?;
+    let lag = positions.iter().map(|it| it.max_offset.saturating_sub(it.next_offset)).sum();
+    let offsets = format!("the offsets of the group {group} in {topic}");
+    let effect = format!("deletes {offsets}, where it lags by {}", output::count(lag, "message"));
+    confirm::destructive(&effect, global.yes)?;
+    admin.delete_offsets(group, topic).await?;
+    if !global.quiet {
+        eprintln!("deleted {offsets}");
+    }
+    Ok(())
 }
 
 async fn rm(group: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {

@@ -122,12 +122,14 @@ fn find(known: &Known<'_>) -> Cause {
     no_consumer(known)
         .or_else(|| switched_off(known))
         .or_else(|| broker_away(known))
+        .or_else(|| unsubscribed(known))
         .or_else(|| function_missing(known))
         .or_else(|| throttled(known))
         .or_else(|| buffer_full(known))
         .or_else(|| stuck(known))
         .or_else(|| failing(known))
         .or_else(|| function_slow(known))
+        .or_else(|| filters_differ(known))
         .or_else(|| moving(known))
         .or_else(|| one_queue(known))
         .or_else(|| idle(known))
@@ -166,6 +168,37 @@ fn no_consumer(known: &Known<'_>) -> Option<Cause> {
         }
     };
     Some(Cause::new(title, "has no consumer", detail))
+}
+
+fn unsubscribed(known: &Known<'_>) -> Option<Cause> {
+    let topic = &*slowest(known)?.queue.topic;
+    if known.group.subscribed.is_empty() || known.group.subscribed.contains_key(topic) {
+        return None;
+    }
+    let detail = format!(
+        "If the group no longer needs it, run `ringmq group offset-delete {} --topic {}`.",
+        text::quoted(&known.group.name),
+        text::quoted(topic)
+    );
+    let title = format!("No member subscribes to {topic}");
+    let cause = Cause::new(title, format!("has no consumer of {topic}"), detail);
+    Some(cause.look("See consumers", consumers_of(known)))
+}
+
+fn filters_differ(known: &Known<'_>) -> Option<Cause> {
+    let slowest = slowest(known)?;
+    let topic = &*slowest.queue.topic;
+    let filters = known.group.subscribed.get(topic).filter(|filters| filters.len() > 1)?;
+    let detail = match known.members.as_ref()?.as_slice() {
+        [] if slowest.finished > 0.0 => return None,
+        [] => "Messages that match none stay in their queue, and block it at max_pop_unwanted.",
+        _ => {
+            "Only a filter that covers all others gets its queues. Finish or roll back the deploy."
+        }
+    };
+    let title = format!("The consumers of {topic} have {} different filters", filters.len());
+    let cause = Cause::new(title, format!("has different filters for {topic}"), detail);
+    Some(cause.look("See consumers", consumers_of(known)))
 }
 
 fn switched_off(known: &Known<'_>) -> Option<Cause> {

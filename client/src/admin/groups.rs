@@ -315,7 +315,7 @@ impl Admin {
         let missing = queues.iter().find(|queue| !reset.iter().any(|(done, _)| done == *queue));
         match missing {
             Some(queue) => {
-                let text = "the topic has no such queue, or its broker does not know the group";
+                let text = "the topic has no such queue";
                 Err(Error::new(ErrorKind::NotFound, operation, text).on(queue.to_string()))
             }
             None => Ok(reset),
@@ -358,10 +358,7 @@ impl Admin {
             || Error::of_status(operation, Status::NotReady).on(format!("{group} on {topic}"));
         let is_closed = |status| status == Status::NotReady.code();
         for master in route.masters() {
-            // A broker that does not know the group has nothing to reset.
-            let Some(on) = on_brokers.iter().find(|on| on.broker.broker == *master.broker) else {
-                continue;
-            };
+            let on = on_brokers.iter().find(|on| on.broker.broker == *master.broker);
             let mut by_shard: HashMap<u16, Vec<u32>> = HashMap::new();
             let is_left = |it: &Queue| chosen(&it.broker, it.id) && !reset.contains_key(it);
             for queue in route.queues_on(master).filter(is_left).map(|it| it.number()) {
@@ -369,10 +366,14 @@ impl Admin {
             }
             for (shard, queues) in by_shard {
                 let topic_id = master.topic_id;
+                let group_id = match on {
+                    Some(on) => on.group_id,
+                    None => asker.group_id_patiently(&master.broker, group).await?,
+                };
                 let offsets: Vec<(u32, u64)> = match to.known() {
                     Ok(offset) => {
                         let of: Vec<_> = queues.iter().map(|queue| (topic_id, *queue)).collect();
-                        let known = asker.query(&master.broker, shard, on.group_id, &of).await?;
+                        let known = asker.query(&master.broker, shard, group_id, &of).await?;
                         if known.iter().any(|it| is_closed(it.status())) {
                             return Err(closed());
                         }
@@ -398,7 +399,7 @@ impl Admin {
                         offsets::CommitEntry::new(master.topic_id, *queue, *to, 0, 0, 0)
                     })
                     .collect();
-                self.reset_on(&master.broker, shard, on.group_id, &entries)
+                self.reset_on(&master.broker, shard, group_id, &entries)
                     .await
                     .map_err(|error| error.on(format!("{group} on {topic}/{}", master.broker)))?;
                 let named =

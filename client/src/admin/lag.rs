@@ -31,7 +31,7 @@ pub(super) struct Found {
     pub(super) told: offsets::QueueLag,
     /// Where the group starts if it committed nothing, as far as the broker recorded that.
     start: Option<u64>,
-    /// Members subscribe to its topic, or the group committed or owned the queue.
+    /// Members subscribe to its topic, or the group has a start in it, committed or owned the queue.
     pub(super) counts: bool,
     filter: Filter,
     shard: u16,
@@ -170,8 +170,10 @@ impl Admin {
                         let Some((topic, subscribed, places)) = topics.get(&told.topic()) else {
                             continue;
                         };
-                        let counts =
-                            subscribed.is_some() || told.committed() >= 0 || told.generation() > 0;
+                        let counts = subscribed.is_some()
+                            || told.committed() >= 0
+                            || told.generation() > 0
+                            || start.is_some();
                         let queue = Queue::at(places, topic, (&broker, u32::MAX), told.queue());
                         if let Some(queue) = queue.filter(|_| told.status() == 0) {
                             let filter = subscribed.clone().unwrap_or_else(Filter::all);

@@ -14,6 +14,7 @@ mod lag;
 mod letters;
 mod messages;
 mod moves;
+mod offset_deletion;
 mod overview;
 mod peers;
 mod positions;

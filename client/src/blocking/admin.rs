@@ -77,6 +77,7 @@ waiting! { Admin {
     fn create_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn alter_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn delete_group(self: &Self, group: &str) -> Result<()>;
+    fn delete_offsets(self: &Self, group: &str, topic: &str) -> Result<()>;
     fn groups(self: &Self, prefix: &str) -> Result<Vec<String>>;
     fn group_settings(self: &Self, prefix: &str) -> Result<BTreeMap<String, GroupSettings>>;
     fn describe_group(self: &Self, group: &str) -> Result<GroupDescription>;

@@ -639,6 +639,10 @@ pub fn touched(
             let request = read::<admin::DeleteGroup<'_>>(opcode, table)?;
             check(Need::Of(Delete, Group(request.name())))
         }
+        Opcode::DeleteOffsets => {
+            let request = read::<admin::DeleteOffsets<'_>>(opcode, table)?;
+            check(Need::Of(Delete, Group(request.group())))
+        }
         Opcode::DescribeGroup => {
             let request = read::<admin::DescribeGroup<'_>>(opcode, table)?;
             check(Need::Of(Get, Group(request.name())))

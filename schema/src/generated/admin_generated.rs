@@ -3152,6 +3152,122 @@ impl ::core::fmt::Debug for DeleteGroup<'_> {
       ds.finish()
   }
 }
+pub enum DeleteOffsetsOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Deletes a group's start in a topic, and its offsets in the queues that have no owner.
+pub struct DeleteOffsets<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for DeleteOffsets<'a> {
+  type Inner = DeleteOffsets<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> DeleteOffsets<'a> {
+  pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    DeleteOffsets { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args DeleteOffsetsArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<DeleteOffsets<'bldr>> {
+    let mut builder = DeleteOffsetsBuilder::new(_fbb);
+    if let Some(x) = args.topic { builder.add_topic(x); }
+    if let Some(x) = args.group { builder.add_group(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn group(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(DeleteOffsets::VT_GROUP, None).unwrap()}
+  }
+  #[inline]
+  pub fn topic(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(DeleteOffsets::VT_TOPIC, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for DeleteOffsets<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct DeleteOffsetsArgs<'a> {
+    pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
+}
+impl<'a> Default for DeleteOffsetsArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    DeleteOffsetsArgs {
+      group: None, // required field
+      topic: None, // required field
+    }
+  }
+}
+
+pub struct DeleteOffsetsBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DeleteOffsetsBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_group(&mut self, group: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DeleteOffsets::VT_GROUP, group);
+  }
+  #[inline]
+  pub fn add_topic(&mut self, topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DeleteOffsets::VT_TOPIC, topic);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DeleteOffsetsBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    DeleteOffsetsBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<DeleteOffsets<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, DeleteOffsets::VT_GROUP,"group");
+    self.fbb_.required(o, DeleteOffsets::VT_TOPIC,"topic");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for DeleteOffsets<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("DeleteOffsets");
+      ds.field("group", &self.group());
+      ds.field("topic", &self.topic());
+      ds.finish()
+  }
+}
 pub enum GroupAnswerOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -3440,6 +3556,158 @@ impl ::core::fmt::Debug for ListGroupsAnswer<'_> {
       ds.finish()
   }
 }
+pub enum GroupStartOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// From when on a group consumes a topic. The higher `epoch` wins, then the earlier time.
+pub struct GroupStart<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for GroupStart<'a> {
+  type Inner = GroupStart<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> GroupStart<'a> {
+  pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 6;
+  pub const VT_EPOCH: ::flatbuffers::VOffsetT = 8;
+  pub const VT_AT_MS: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    GroupStart { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args GroupStartArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<GroupStart<'bldr>> {
+    let mut builder = GroupStartBuilder::new(_fbb);
+    if let Some(x) = args.at_ms { builder.add_at_ms(x); }
+    builder.add_epoch(args.epoch);
+    if let Some(x) = args.topic { builder.add_topic(x); }
+    if let Some(x) = args.group { builder.add_group(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn group(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(GroupStart::VT_GROUP, None).unwrap()}
+  }
+  #[inline]
+  pub fn topic(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(GroupStart::VT_TOPIC, None).unwrap()}
+  }
+  /// Grows with each `DeleteOffsets`.
+  #[inline]
+  pub fn epoch(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupStart::VT_EPOCH, Some(0)).unwrap()}
+  }
+  /// In ms since the Unix epoch; 0: from the first message. Absent: it does not consume the topic.
+  #[inline]
+  pub fn at_ms(&self) -> Option<i64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(GroupStart::VT_AT_MS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for GroupStart<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("group", Self::VT_GROUP, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, true)?
+     .visit_field::<u64>("epoch", Self::VT_EPOCH, false)?
+     .visit_field::<i64>("at_ms", Self::VT_AT_MS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct GroupStartArgs<'a> {
+    pub group: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub epoch: u64,
+    pub at_ms: Option<i64>,
+}
+impl<'a> Default for GroupStartArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    GroupStartArgs {
+      group: None, // required field
+      topic: None, // required field
+      epoch: 0,
+      at_ms: None,
+    }
+  }
+}
+
+pub struct GroupStartBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupStartBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_group(&mut self, group: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupStart::VT_GROUP, group);
+  }
+  #[inline]
+  pub fn add_topic(&mut self, topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GroupStart::VT_TOPIC, topic);
+  }
+  #[inline]
+  pub fn add_epoch(&mut self, epoch: u64) {
+    self.fbb_.push_slot::<u64>(GroupStart::VT_EPOCH, epoch, 0);
+  }
+  #[inline]
+  pub fn add_at_ms(&mut self, at_ms: i64) {
+    self.fbb_.push_slot_always::<i64>(GroupStart::VT_AT_MS, at_ms);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupStartBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    GroupStartBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<GroupStart<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, GroupStart::VT_GROUP,"group");
+    self.fbb_.required(o, GroupStart::VT_TOPIC,"topic");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for GroupStart<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("GroupStart");
+      ds.field("group", &self.group());
+      ds.field("topic", &self.topic());
+      ds.field("epoch", &self.epoch());
+      ds.field("at_ms", &self.at_ms());
+      ds.finish()
+  }
+}
 pub enum DefinitionOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -3471,6 +3739,7 @@ impl<'a> Definition<'a> {
   pub const VT_FUNCTION_WASM: ::flatbuffers::VOffsetT = 26;
   pub const VT_FUNCTION_DEPLOYED_BY: ::flatbuffers::VOffsetT = 28;
   pub const VT_DELETED_FUNCTION: ::flatbuffers::VOffsetT = 30;
+  pub const VT_GROUP_START: ::flatbuffers::VOffsetT = 32;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3484,6 +3753,7 @@ impl<'a> Definition<'a> {
     let mut builder = DefinitionBuilder::new(_fbb);
     builder.add_changed(args.changed);
     builder.add_life(args.life);
+    if let Some(x) = args.group_start { builder.add_group_start(x); }
     if let Some(x) = args.deleted_function { builder.add_deleted_function(x); }
     if let Some(x) = args.function_deployed_by { builder.add_function_deployed_by(x); }
     if let Some(x) = args.function_wasm { builder.add_function_wasm(x); }
@@ -3608,6 +3878,14 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Definition::VT_DELETED_FUNCTION, None)}
   }
+  /// Instead of these: a group's start in a topic. `life` is that of the group.
+  #[inline]
+  pub fn group_start(&self) -> Option<GroupStart<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<GroupStart>>(Definition::VT_GROUP_START, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definition<'_> {
@@ -3630,6 +3908,7 @@ impl ::flatbuffers::Verifiable for Definition<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("function_wasm", Self::VT_FUNCTION_WASM, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("function_deployed_by", Self::VT_FUNCTION_DEPLOYED_BY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("deleted_function", Self::VT_DELETED_FUNCTION, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<GroupStart>>("group_start", Self::VT_GROUP_START, false)?
      .finish();
     Ok(())
   }
@@ -3649,6 +3928,7 @@ pub struct DefinitionArgs<'a> {
     pub function_wasm: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub function_deployed_by: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub deleted_function: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub group_start: Option<::flatbuffers::WIPOffset<GroupStart<'a>>>,
 }
 impl<'a> Default for DefinitionArgs<'a> {
   #[inline]
@@ -3668,6 +3948,7 @@ impl<'a> Default for DefinitionArgs<'a> {
       function_wasm: None,
       function_deployed_by: None,
       deleted_function: None,
+      group_start: None,
     }
   }
 }
@@ -3734,6 +4015,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_DELETED_FUNCTION, deleted_function);
   }
   #[inline]
+  pub fn add_group_start(&mut self, group_start: ::flatbuffers::WIPOffset<GroupStart<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<GroupStart>>(Definition::VT_GROUP_START, group_start);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionBuilder {
@@ -3765,6 +4050,7 @@ impl ::core::fmt::Debug for Definition<'_> {
       ds.field("function_wasm", &self.function_wasm());
       ds.field("function_deployed_by", &self.function_deployed_by());
       ds.field("deleted_function", &self.deleted_function());
+      ds.field("group_start", &self.group_start());
       ds.finish()
   }
 }

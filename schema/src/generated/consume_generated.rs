@@ -4936,7 +4936,7 @@ impl<'a> QueryLagAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueLag>>>(QueryLagAnswer::VT_QUEUES, None)}
   }
-  /// As in `QueryOffsetsAnswer`: where a group that committed nothing there starts.
+  /// As in `QueryOffsetsAnswer`: where a group that committed nothing there starts. 0 instead of -1 if it consumes the topic on some broker.
   #[inline]
   pub fn starts(&self) -> Option<::flatbuffers::Vector<'a, i64>> {
     // Safety:

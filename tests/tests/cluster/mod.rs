@@ -5,6 +5,7 @@ mod bad_luck;
 mod crashes;
 pub(crate) mod fixed_topics;
 mod frozen;
+mod groups;
 mod growth;
 mod killed;
 mod move_safety;

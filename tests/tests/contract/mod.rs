@@ -40,7 +40,7 @@ const WITHOUT_JSON: [(&str, &str); 5] = [
         "prints nothing to stdout",
         "cluster demote, cluster drain, cluster failover, cluster finalize, cluster forget, \
          cluster promote, cluster undrain, context rm, context save, context use, group rm, \
-         log move, log repair, log salvage, \
+         log move, log repair, log salvage, group offset-delete, \
          message resend, topic rm, user alter, user create, user key rm, user password, user rm",
     ),
 ];

@@ -114,7 +114,9 @@ impl Groups {
         };
         let mut topics = Vec::with_capacity(named.len());
         for topic in named {
-            let (name, since_ms) = (topic.topic(), topic.since_ms());
+            let name = topic.topic();
+            // The client cannot ask brokers that are retired or offline.
+            let since_ms = topic.since_ms().max(cx.start_age_ms(group, name));
             // 0: the topic does not exist here, but the group may have begun in it before it was
             // deleted.
             let id = cx.state.registry.topic_named(name).map_or(0, |topic| topic.id);
@@ -388,6 +390,9 @@ fn answer_beginning<M: Memory>(cx: &mut Context<M>, request: &Request, out: &mut
         began_ms.map_or(-1, |began_ms| now_ms.saturating_sub(began_ms).max(0))
     };
     let since: Vec<i64> = request.topics.iter().map(since).collect();
+    for (topic, _) in request.topics.iter().zip(&since).filter(|(_, since)| **since >= 0) {
+        cx.report_start(request.group, topic.id, out);
+    }
     answer_since(cx, request.asker, request.group, &since, out);
 }
 

@@ -70,13 +70,14 @@ pub(crate) fn commit_offsets<M: Memory>(
         if status == Status::Ok {
             count_attempts(cx, commit);
         }
+        let before = cx.state.offsets.get(group, queue).committed;
         if status == Status::Ok && cx.state.offsets.commit(commit, now.wall_ms) {
+            if before.is_none() {
+                cx.report_start(group, queue.topic, out);
+            }
             cx.state.beginnings.committed(group, queue);
             moved.push(commit);
-        } else if status == Status::Ok
-            && request.rewinds()
-            && cx.state.offsets.get(group, queue).committed > Some(offset)
-        {
+        } else if status == Status::Ok && request.rewinds() && before > Some(offset) {
             cx.state.set_committed(commit, now.wall_ms);
             moved.push(commit);
         }
@@ -145,6 +146,7 @@ pub(crate) fn reset_offsets<M: Memory>(
             wake_queue(cx, queue);
             cx.reset_popped(group, queue, to.offset, out);
             moved.push(to);
+            cx.report_start(group, queue.topic, out);
         }
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
     }

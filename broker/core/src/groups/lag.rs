@@ -3,15 +3,17 @@
 //! Invariants:
 //! - a step is bounded, whatever the number of groups and queues; metrics show the result of one
 //!   complete round;
-//! - a group that consumes a topic on one shard is counted on all, within a round.
+//! - a group that consumes a topic on one shard is counted on all, within a round, and on other
+//!   brokers once they have its start.
 //!
 //! With a filter, the shard counts lag and sends the number (`lookup/count.rs`): by tag from the
 //! indexes, by expression from the records, in steps with pauses between them.
 
 use crate::attempts::AttemptCounts;
 use crate::context::Context;
+use crate::groups::begin::has_consumed;
 use crate::groups::standing::{AFTER_QUEUES, Spot, Standings, recorded_from};
-use crate::peer::{PeerMessage, QueueId, member_id};
+use crate::peer::{GroupStart, PeerMessage, QueueId, member_id};
 use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::flights::Flights;
@@ -64,7 +66,8 @@ struct Found {
     oldest_ms: i64,
 }
 
-/// Where a round continues: first come the groups, then the dead letters.
+/// Where a round continues: first come the groups, then the topics with their starts and dead
+/// letters.
 #[derive(Debug, Default, Clone, Copy)]
 enum Next {
     #[default]
@@ -113,6 +116,15 @@ impl Lags {
         pairs.iter().for_each(|pair| _ = self.standings.learn(*pair));
     }
 
+    /// Counts a group in a topic, or stops that after its offsets were deleted.
+    pub(crate) fn start_changed<M: Memory>(&mut self, cx: &Context<M>, start: &GroupStart) {
+        let Some(topic) = cx.state.registry.topic_named(&start.topic) else { return };
+        match start.at_ms {
+            Some(_) => _ = self.standings.learn((start.group, topic.id)),
+            None => self.standings.forget((start.group, topic.id)),
+        }
+    }
+
     pub(crate) fn step<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -145,8 +157,11 @@ impl Lags {
             let pair = (spot.0, spot.1.topic);
             if spot.1.queue != AFTER_QUEUES {
                 seen += self.count(cx, spot, out) / BACK_PER_OFFSET;
-            } else if self.is_news(cx, pair) {
-                news.push(pair);
+            } else {
+                news.extend(self.is_news(cx, pair).then_some(pair));
+                if has_consumed(cx, pair.0, pair.1) {
+                    cx.report_start(pair.0, pair.1, out);
+                }
             }
             seen += 1;
             if seen >= OFFSETS_A_STEP {
@@ -207,10 +222,16 @@ impl Lags {
         mut found: u64,
     ) {
         let queues = &cx.state.queues;
-        for (seen, topic) in cx.state.registry.topics_from(first).enumerate() {
-            if seen == OFFSETS_A_STEP {
+        let mut seen = 0;
+        for topic in cx.state.registry.topics_from(first) {
+            if seen >= OFFSETS_A_STEP {
                 self.next = Next::Letters(topic.id, found);
                 return;
+            }
+            seen += 1;
+            for start in cx.state.registry.starts().of_topic(&topic.settings.name) {
+                self.start_changed(cx, start);
+                seen += 1;
             }
             if topic.settings.name.starts_with(DEAD_LETTER_PREFIX) {
                 let unhandled =
@@ -300,7 +321,12 @@ pub(crate) fn query_lag<M: Memory>(
             lag_of(cx, group, id, (flights, back), status)
         })
         .collect();
-    let starts = cx.starts_of(group, queues.iter());
+    let mut starts = cx.starts_of(group, queues.iter());
+    for (start, queue) in starts.iter_mut().zip(queues) {
+        if *start < 0 && cx.has_start(group, queue.topic()) {
+            *start = 0;
+        }
+    }
     cx.answer(asker, out, |fbb| {
         let (queues, starts) = (fbb.create_vector(&found), fbb.create_vector(&starts));
         let args = QueryLagAnswerArgs { queues: Some(queues), starts: Some(starts) };

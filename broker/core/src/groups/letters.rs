@@ -182,7 +182,10 @@ fn route<M: Memory>(
     let retries = registry.group(group).map(|group| names::retry_topic(&group.name));
     let reads_retries = progress.generation > 0
         || cx.state.offsets.has_committed(group, topic)
-        || retries.is_some_and(|retries| registry.topic_named(&retries).is_some());
+        || retries.is_some_and(|retries| {
+            registry.topic_named(&retries).is_some()
+                || registry.starts().at_ms(group, &retries).is_some()
+        });
     if reads_retries { Ok(Route::RetryTopic) } else { Err(unread("the group does not consume")) }
 }
 

@@ -19,4 +19,5 @@ pub(crate) mod retry;
 pub(crate) mod settings;
 mod sharing;
 mod standing;
+mod starts;
 pub(crate) mod subscriptions;

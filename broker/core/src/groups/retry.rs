@@ -41,9 +41,9 @@ impl<M: Memory> Context<M> {
     ) {
         let Some(name) = self.state.registry.group(group).map(|group| &group.name) else { return };
         let is_own = |topic: &str| topic.strip_prefix(names::RETRY_PREFIX) == Some(name);
-        let missing =
-            topics.any(|topic| is_own(topic) && self.state.registry.topic_named(topic).is_none());
-        if missing {
+        let Some(topic) = topics.find(|topic| is_own(topic)) else { return };
+        self.report_start_by_name(group, topic, out);
+        if self.state.registry.topic_named(topic).is_none() {
             let message = PeerMessage::EnsureGroupTopic { group, dead_letters: false };
             self.send(HOME_SHARD, message, out);
         }

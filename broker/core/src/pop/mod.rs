@@ -206,7 +206,7 @@ impl<B: Block> Poppers<B> {
             return cx.refuse(asker, &refused, out);
         }
         let mut ops = OpWriter::new(parked.group, cx.state.pops.now_ms(now));
-        begin_queues(cx, &mut parked, &mut ops);
+        begin_queues(cx, &mut parked, &mut ops, out);
         let Collected { records, pieces, need, is_cut_short, needs_turn } =
             self.collect(cx, &mut parked, &mut ops, out);
         let is_later = any_later(&pieces);
@@ -372,7 +372,12 @@ fn check_pop<M: Memory>(cx: &Context<M>, parked: &Parked<M::Block>) -> Handled {
 }
 
 /// Begins the queues from which the group has not popped before.
-fn begin_queues<M: Memory>(cx: &mut Context<M>, parked: &mut Parked<M::Block>, ops: &mut OpWriter) {
+fn begin_queues<M: Memory>(
+    cx: &mut Context<M>,
+    parked: &mut Parked<M::Block>,
+    ops: &mut OpWriter,
+    out: &mut Outbox<M::Block>,
+) {
     for wanted in &parked.queues {
         if cx.state.pops.get(parked.group, wanted.id).is_some() {
             continue;
@@ -394,6 +399,7 @@ fn begin_queues<M: Memory>(cx: &mut Context<M>, parked: &mut Parked<M::Block>, o
         let op = Op::Begin { next: next.clamp(queue.min, queue.next) };
         cx.state.pops.apply(parked.group, wanted.id, op);
         ops.add(wanted.id, op);
+        cx.report_start(parked.group, wanted.id.topic, out);
     }
 }
 

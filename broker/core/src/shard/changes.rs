@@ -37,6 +37,7 @@ impl<M: Memory> Shard<M> {
                 self.poppers.end_all(&mut self.cx, Some(*id), out);
                 self.groups.group_deleted(&mut self.cx, *id, out);
             }
+            Change::GroupStart(start) => self.lags.start_changed(&self.cx, start),
             Change::Drained(_) => self.changes.announce_topics(&self.cx, out),
             Change::Settings(settings) if self.changes.home.is_some() => {
                 out.actions.push(Action::Settings(Arc::clone(settings)));
@@ -119,6 +120,7 @@ impl<M: Memory> Shard<M> {
                 | Change::Drained(_)
                 | Change::Settings(_)
                 | Change::Function { .. }
+                | Change::GroupStart(_)
                 | Change::User { .. } => {}
             }
         }

@@ -442,6 +442,9 @@ impl<M: Memory> Shard<M> {
             Opcode::CreateGroup => self.changes.create_group(&mut self.cx, asker, frame.table, out),
             Opcode::AlterGroup => self.changes.alter_group(&mut self.cx, asker, frame.table, out),
             Opcode::DeleteGroup => self.changes.delete_group(&mut self.cx, asker, frame.table, out),
+            Opcode::DeleteOffsets => {
+                self.changes.delete_offsets(&mut self.cx, asker, frame.table, out)
+            }
             Opcode::ListGroups => list_groups(&mut self.cx, asker, frame.table, out),
             Opcode::QueryDefinitions => {
                 self.changes.query_definitions(&mut self.cx, asker, frame.table, out)
@@ -507,6 +510,9 @@ impl<M: Memory> Shard<M> {
                 self.changes.queues_emptied(&mut self.cx, from, (topic, version), out);
             }
             PeerMessage::EnsureGroup { name } => self.changes.ensure_group(&mut self.cx, name, out),
+            PeerMessage::GroupStarted(start) => {
+                self.changes.group_started(&mut self.cx, start, out)
+            }
             PeerMessage::AdoptGroup { name, life } => {
                 self.changes.adopt_group(&mut self.cx, name, life, out)
             }

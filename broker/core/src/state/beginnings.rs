@@ -9,7 +9,7 @@
 //! - a topic is known by its name: a topic that is deleted and created again is not new to the
 //!   group.
 
-use crate::peer::QueueId;
+use crate::peer::{GroupStart, QueueId};
 use crate::state::records::Began;
 use ringmq_schema::placement::{fnv1a, mix};
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,6 +81,14 @@ impl Beginnings {
         let there: BTreeSet<u64> = topics.map(name_of).collect();
         self.topics.retain(|(_, name), _| there.contains(name));
         self.topics_max = 2 * self.topics.len();
+    }
+
+    /// Makes a topic new to a group again.
+    pub(crate) fn forget_start(&mut self, start: &GroupStart) {
+        self.ends.retain(|(group, queue), _| {
+            *group != start.group || queue.topic != start.cleared_topic
+        });
+        self.topics.remove(&(start.group, name_of(&start.topic)));
     }
 
     pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {

@@ -28,6 +28,7 @@ pub(crate) mod sealing;
 pub(crate) mod sequences;
 mod settings;
 pub(crate) mod snapshot;
+pub(crate) mod starts;
 pub(crate) mod timer_key;
 pub(crate) mod timer_marks;
 pub(crate) mod transactions;
@@ -35,7 +36,7 @@ pub(crate) mod transactions;
 use crate::format::NEWER;
 use crate::hole::{Hole, Holes};
 use crate::leaps::{Leap, Leaps};
-use crate::peer::{Change, QueueId, RegistryChange};
+use crate::peer::{Change, GroupStart, QueueId, RegistryChange};
 use crate::queue::{Queues, Waiter};
 use crate::reader::Reader;
 use crate::state::beginnings::Beginnings;
@@ -247,6 +248,7 @@ impl State {
                 self.gone.groups.insert(id);
                 self.forget_group(id);
             }
+            Change::GroupStart(ref start) => self.clear_offsets(start),
             Change::Topic { .. }
             | Change::Group { .. }
             | Change::DeletedElsewhere { .. }
@@ -292,6 +294,7 @@ impl State {
                 let is_gone = match change.change {
                     Change::Topic { id, .. } => gone.topics.contains(&id),
                     Change::Group { id, .. } => gone.groups.contains(&id),
+                    Change::GroupStart(ref start) => gone.groups.contains(&start.group),
                     _ => false,
                 };
                 if !is_gone {
@@ -447,6 +450,17 @@ impl State {
         self.sequences.forget_topic(topic);
         self.latest.forget_topic(topic);
         self.queues.forget_topic(topic)
+    }
+
+    /// Forgets where a group is in a topic, if this change deletes its offsets.
+    pub(crate) fn clear_offsets(&mut self, start: &GroupStart) {
+        if start.cleared_topic != 0 {
+            let is_cleared =
+                |group, queue: QueueId| group == start.group && queue.topic == start.cleared_topic;
+            self.offsets.forget_unowned(is_cleared);
+            self.pops.forget(is_cleared);
+            self.beginnings.forget_start(start);
+        }
     }
 
     /// Forgets a deleted group in all tables.

@@ -171,6 +171,12 @@ impl Offsets {
         )
     }
 
+    /// An owner keeps its entry: without the generation, it would be fenced and never be reassigned.
+    pub(crate) fn forget_unowned(&mut self, is_gone: impl Fn(u32, QueueId) -> bool) {
+        self.entries
+            .retain(|(group, queue), progress| progress.owner != 0 || !is_gone(*group, *queue));
+    }
+
     pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
         self.entries.retain(|(_, queue), _| !gone.contains(queue));
     }

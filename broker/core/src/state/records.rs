@@ -5,8 +5,8 @@
 //! is bounds checked: an intact payload that does not parse is of a newer version, never a panic.
 
 use crate::peer::{
-    Change, FunctionModule, GroupSettings, Origin, Ownership, QueueId, RegistryChange, RetryPauses,
-    TopicSettings,
+    Change, FunctionModule, GroupSettings, GroupStart, Origin, Ownership, QueueId, RegistryChange,
+    RetryPauses, TopicSettings,
 };
 use crate::reader::Reader;
 use crate::settings::SharedSettings;
@@ -79,6 +79,9 @@ const FUNCTION: u8 = 21;
 /// Tag of a deleted function: `u32 0`, the name.
 const FUNCTION_DELETED: u8 = 22;
 
+/// Tag of a [`GroupStart`].
+const GROUP_START: u8 = 40;
+
 /// Payload of a `Topic` or `Group` record.
 pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     let mut out = vec![VERSION];
@@ -146,6 +149,10 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         Change::GroupDeleted { id } => {
             out.push(4);
             out.extend_from_slice(&id.to_le_bytes());
+        }
+        Change::GroupStart(start) => {
+            out.push(GROUP_START);
+            start.write(&mut out);
         }
         Change::Drained(is_drained) => {
             out.push(8);
@@ -244,6 +251,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         }
         7 => Change::DeletedElsewhere { is_group: id != 0, name: reader.name()? },
         8 => Change::Drained(id != 0),
+        GROUP_START => Change::GroupStart(Arc::new(GroupStart::read(id, &mut reader)?)),
         SETTINGS => Change::Settings(Arc::new(SharedSettings::from_bytes(reader.0)?)),
         FUNCTION => {
             let (wasm, bytes) = (reader.take(id as usize)?, reader.u32()?);

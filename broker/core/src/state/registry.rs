@@ -9,13 +9,15 @@
 //!   `run`). So everything under an id belongs to that one topic or group.
 
 use crate::peer::{
-    Change, GroupSettings, Origin, QueueId, RegistryChange, TopicSettings, WholeRegistry,
+    Change, GroupSettings, GroupStart, Origin, QueueId, RegistryChange, TopicSettings,
+    WholeRegistry,
 };
 use crate::settings::SharedSettings;
 use crate::state::accounts::Accounts;
 use crate::state::deleted::Marks;
 use crate::state::functions::Functions;
 use crate::state::records as state;
+use crate::state::starts::GroupStarts;
 use crate::topic_moves::TopicMoves;
 use ringmq_schema::places::Places;
 use ringmq_schema::record::RecordHeader;
@@ -78,6 +80,7 @@ pub(crate) struct Registry {
     settings: Option<(u64, Arc<SharedSettings>)>,
     accounts: Accounts,
     functions: Functions,
+    starts: GroupStarts,
     /// Deletions of topics and groups. Only on the home shard.
     marks: Marks,
     /// See [`Registry::begin_restoring`].
@@ -171,6 +174,7 @@ impl Registry {
             Change::DeletedElsewhere { is_group, name } => self.mark(change, *is_group, name),
             Change::User { name, user } => self.accounts.put(change, name, user),
             Change::Function { name, .. } => self.functions.put(name, change),
+            Change::GroupStart(start) => self.starts.put(version, start),
             Change::TopicDeleted { .. } | Change::GroupDeleted { .. } | Change::Drained(_) => {}
         }
     }
@@ -198,6 +202,18 @@ impl Registry {
     /// Whether a change of any function is on its way to the disk.
     pub(crate) fn has_staged_function(&self) -> bool {
         self.staged.iter().any(|staged| matches!(staged.change, Change::Function { .. }))
+    }
+
+    pub(crate) fn starts(&self) -> &GroupStarts {
+        &self.starts
+    }
+
+    /// The starts that are not durable yet, in order.
+    pub(crate) fn staged_starts(&self) -> impl Iterator<Item = &GroupStart> {
+        self.staged.iter().filter_map(|staged| match &staged.change {
+            Change::GroupStart(start) => Some(&**start),
+            _ => None,
+        })
     }
 
     /// Whether the broker takes no messages and no new topics.
@@ -307,6 +323,7 @@ impl Registry {
             Topic(u32),
             Group(u32),
             Mark,
+            Start,
             User(&'a str),
             Function(&'a RegistryChange),
         }
@@ -314,11 +331,13 @@ impl Registry {
         let groups = self.groups.values().map(|group| (group.version, Changed::Group(group.id)));
         let marks = self.marks.after(version).take(most);
         let marks = marks.map(|change| (change.version, Changed::Mark));
+        let starts = self.starts.after(version).filter_map(|it| self.with_group_origin(it));
+        let starts = starts.take(most).map(|change| (change.version, Changed::Start));
         let users = self.accounts.news(version).map(|(at, name)| (at, Changed::User(name)));
         let functions = self.functions.changes().map(|it| (it.version, Changed::Function(it)));
         let changed =
             topics.chain(groups).chain(functions).filter(|(changed, _)| *changed > version);
-        let mut news: Vec<_> = changed.chain(marks).chain(users).collect();
+        let mut news: Vec<_> = changed.chain(marks).chain(starts).chain(users).collect();
         if news.len() > most {
             news.select_nth_unstable_by_key(most, |(version, _)| *version);
             news.truncate(most);
@@ -328,10 +347,17 @@ impl Registry {
             Changed::Topic(id) => self.topics_after(id - 1).next(),
             Changed::Group(id) => self.groups_after(id - 1).next(),
             Changed::Mark => self.marks.after(version - 1).next(),
+            Changed::Start => self.with_group_origin(self.starts.after(version - 1).next()?),
             Changed::Function(change) => Some(change.clone()),
             Changed::User(name) => self.accounts.change(name),
         });
         changes.collect()
+    }
+
+    /// Other brokers must know to which life of its group a start belongs.
+    fn with_group_origin(&self, change: RegistryChange) -> Option<RegistryChange> {
+        let Change::GroupStart(start) = &change.change else { return None };
+        Some(RegistryChange { origin: self.group(start.group)?.origin, ..change })
     }
 
     /// Topics after this id, as changes.
@@ -415,6 +441,7 @@ impl Registry {
             | Change::Drained(_)
             | Change::Settings(_)
             | Change::Function { .. }
+            | Change::GroupStart(_)
             | Change::User { .. } => {}
         }
         self.staged.push_back(change);
@@ -456,6 +483,7 @@ impl Registry {
             Change::Drained(_)
             | Change::Settings(_)
             | Change::Function { .. }
+            | Change::GroupStart(_)
             | Change::User { .. } => false,
         })
     }
@@ -508,6 +536,7 @@ impl Registry {
             .chain(self.of_broker())
             .chain(self.accounts.after(""))
             .chain(self.functions.changes().cloned())
+            .chain(self.starts.after(0))
     }
 
     /// Returns what a whole registry has that is missing or older here.
@@ -520,6 +549,7 @@ impl Registry {
                 Change::Topic { id, .. } => self.topics.get(id).map(|topic| topic.version),
                 Change::Group { id, .. } => self.groups.get(id).map(|group| group.version),
                 Change::Drained(_) => Some(self.drained.0),
+                Change::GroupStart(start) => self.starts.version(start.group, &start.topic),
                 Change::Settings(_) => self.settings.as_ref().map(|(version, _)| *version),
                 Change::Function { name, .. } => self.functions.change(name).map(|it| it.version),
                 Change::User { name, .. } => self.accounts.get(name).map(|account| account.version),
@@ -562,6 +592,7 @@ impl Registry {
                     self.topic_ids.remove(&topic.settings.name);
                     self.closing.remove(id);
                     self.moving.remove(id);
+                    self.starts.forget_topic(&topic.settings.name);
                     self.mark(change, false, &topic.settings.name);
                 }
                 self.find_lost(*id);
@@ -572,16 +603,23 @@ impl Registry {
                 self.groups.insert(*id, Group::new(change, *id, name, settings));
             }
             Change::GroupDeleted { id } => {
+                self.starts.forget_group(*id);
                 if let Some(group) = self.groups.remove(id) {
                     self.group_ids.remove(&group.name);
                     self.mark(change, true, &group.name);
                 }
             }
-            Change::DeletedElsewhere { is_group, name } => self.mark(change, *is_group, name),
+            Change::DeletedElsewhere { is_group, name } => {
+                if !is_group && self.topic_named(name).is_none() {
+                    self.starts.forget_topic(name);
+                }
+                self.mark(change, *is_group, name);
+            }
             Change::Drained(is_drained) => self.drained = (version, *is_drained),
             Change::Settings(new) => self.settings = Some((version, Arc::clone(new))),
             Change::User { name, user } => self.accounts.put(change, name, user),
             Change::Function { name, .. } => self.functions.put(name, change),
+            Change::GroupStart(start) => self.starts.put(version, start),
         }
         if let Some(history) = &mut self.history {
             history.push(change.clone());

@@ -443,11 +443,16 @@ fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut
         | Change::Drained(_)
         | Change::Settings(_)
         | Change::Function { .. }
+        | Change::GroupStart(_)
         | Change::User { .. } => Kind::Group,
     };
     cx.raise_format(change.change.format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
     cx.waiting.push(end, true, Then::Registry { version: change.version });
+    if let Change::GroupStart(start) = &change.change {
+        // Offsets change in the order of the log, so replay gives the same.
+        cx.state.clear_offsets(start);
+    }
     cx.state.registry.stage(change);
 }
 

@@ -49,7 +49,7 @@ const AHEAD_MS: u64 = 24 * 3_600_000;
 
 /// What was done with a definition of another broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(crate) enum Taken {
     /// Nothing: this broker has the same or something newer.
     Nothing,
     Changed,
@@ -177,6 +177,8 @@ impl Changes {
                 return Taken::Nothing;
             }
             self.take_function(cx, name, Some(FunctionModule::new(wasm.bytes(), user)), origin, out)
+        } else if let Some(start) = definition.group_start() {
+            self.take_start(cx, &start, origin.life, out)
         } else if let Some(name) = definition.deleted_topic() {
             self.take_deletion(cx, false, name, origin, out)
         } else if let Some(name) = definition.deleted_group() {
@@ -472,6 +474,7 @@ fn write(
         Change::DeletedElsewhere { is_group: true, name } => {
             args.deleted_group = Some(fbb.create_string(name));
         }
+        Change::GroupStart(start) => args.group_start = Some(start.write_table(fbb)),
         Change::User { name, user: None } => args.deleted_user = Some(fbb.create_string(name)),
         Change::User { user: Some(user), .. } => {
             args.user = Some(fbb.create_vector(&user.to_bytes()));

@@ -38,6 +38,8 @@ enum Next {
     Users(u64),
     /// After this version.
     Functions(u64),
+    /// After this version.
+    Starts(u64),
     Offsets(Option<(u32, QueueId)>),
     /// After this group and queue.
     Ends(Option<(u32, QueueId)>),
@@ -211,13 +213,18 @@ impl Snapshots {
                 let users = cx.state.registry.accounts().since(after);
                 let (slice, last) = fill(Slice::changes(), users, Slice::add_change);
                 let has_functions = cx.state.registry.functions().changes().next().is_some();
-                let then = if has_functions { Next::Functions(0) } else { Next::Offsets(None) };
+                let then = if has_functions { Next::Functions(0) } else { Next::Starts(0) };
                 (slice, last.map_or(then, |last| Next::Users(last.version)))
             }
             Next::Functions(after) => {
                 let all = cx.state.registry.functions().since(after).into_iter().cloned();
                 let (slice, last) = fill(Slice::changes(), all, Slice::add_change);
-                (slice, last.map_or(Next::Offsets(None), |last| Next::Functions(last.version)))
+                (slice, last.map_or(Next::Starts(0), |last| Next::Functions(last.version)))
+            }
+            Next::Starts(after) => {
+                let all = cx.state.registry.starts().after(after);
+                let (slice, last) = fill(Slice::changes(), all, Slice::add_change);
+                (slice, last.map_or(Next::Offsets(None), |last| Next::Starts(last.version)))
             }
             Next::Offsets(after) => {
                 let all = cx.state.offsets.after(after);

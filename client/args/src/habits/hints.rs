@@ -46,7 +46,6 @@ pub(super) const HINTS: &[(&str, &str, &str)] = &[
     ("topic", "report state describe-storage", "`ringmq topic describe TOPIC` shows offsets and sizes"),
     ("group", "lag report", "`ringmq group describe GROUP` shows the lag; `ringmq group ls -o wide` that of all"),
     ("group", "next", "`ringmq group pop GROUP --topic TOPIC --ack` receives one message"),
-    ("group", "offset-delete", "`ringmq group reset GROUP --to first` moves offsets; `ringmq group rm GROUP` deletes them"),
     ("group", "pause resume", "`ringmq group alter GROUP --consume off` pauses a group, and `on` resumes it"),
     ("cluster", "metadata", "`ringmq cluster status` shows the brokers"),
     ("cluster", "config", "`ringmq config show BROKER` shows settings, `ringmq config set` changes them"),

@@ -67,6 +67,18 @@ fn nobody_consumes() {
 }
 
 #[test]
+fn subscriptions_have_changed() {
+    for (topic, expected) in [
+        ("refunds", "No member subscribes to orders."),
+        ("orders", "The consumers of orders have 2 different filters."),
+    ] {
+        let subscribed = [(topic.to_owned(), ["a", "b"].map(str::to_owned).into())].into();
+        let text = said(&known(&GroupRow { subscribed, ..late() }));
+        assert!(text.starts_with(expected), "{text}");
+    }
+}
+
+#[test]
 fn consuming_is_switched_off() {
     let group = late();
     let text = said(&Known { consume_enabled: false, ..known(&group) });

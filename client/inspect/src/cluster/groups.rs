@@ -58,6 +58,8 @@ pub struct GroupRow {
     pub name: Arc<str>,
     /// What it reads, with its filters as far as they are known.
     pub topics: BTreeMap<String, Option<String>>,
+    /// The filters of its connected consumers, by topic.
+    pub subscribed: BTreeMap<String, BTreeSet<String>>,
     /// Without those of its retry topic.
     pub queues: Vec<QueueRow>,
     /// Age of the oldest message that waits.
@@ -288,6 +290,7 @@ pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
         for (client, topic, filter) in by_group.remove(&*row.name).unwrap_or_default() {
             row.consumers.insert(client.id.as_ref().unwrap_or(&client.name).clone());
             if topic.strip_prefix("%RETRY%") != Some(&*row.name) {
+                row.subscribed.entry(topic.to_owned()).or_default().insert(filter.to_owned());
                 let filter = (filter != "*").then(|| filter.to_owned());
                 row.topics.insert(topic.to_owned(), filter);
             }

@@ -1,0 +1,66 @@
+//! From when on a group consumes a topic, as all brokers of a cluster come to know it.
+//!
+//! Invariant: the starts of one group in one topic are totally ordered, so brokers agree on one in
+//! whatever order they hear of them.
+
+use crate::reader::Reader;
+use ringmq_schema::admin;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use std::cmp::Reverse;
+
+/// The start of a group in a topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupStart {
+    /// The group's id on this broker.
+    pub(crate) group: u32,
+    pub(crate) group_name: String,
+    /// A name, because this broker may get the topic only later.
+    pub(crate) topic: String,
+    /// Grows each time the group's offsets in the topic are deleted.
+    pub(crate) epoch: u64,
+    /// Wall clock time; 0: from the first message. `None`: the group does not consume the topic.
+    pub(crate) at_ms: Option<i64>,
+    /// The topic's id if this change deletes the group's offsets on this broker, otherwise 0.
+    pub(crate) cleared_topic: u32,
+}
+
+impl GroupStart {
+    /// An earlier start wins, because it skips nothing that a later one delivers.
+    pub(crate) fn supersedes(&self, other: &GroupStart) -> bool {
+        (self.epoch, self.at_ms.map(Reverse)) > (other.epoch, other.at_ms.map(Reverse))
+    }
+
+    /// What other brokers are told.
+    pub(crate) fn write_table(
+        &self,
+        fbb: &mut FlatBufferBuilder<'static>,
+    ) -> WIPOffset<admin::GroupStart<'static>> {
+        let group = Some(fbb.create_string(&self.group_name));
+        let topic = Some(fbb.create_string(&self.topic));
+        let args = admin::GroupStartArgs { group, topic, epoch: self.epoch, at_ms: self.at_ms };
+        admin::GroupStart::create(fbb, &args)
+    }
+
+    /// `u32 group, u32 cleared topic, u64 epoch, i64 time or -1, u32 bytes`, the group's name, the
+    /// topic.
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.group.to_le_bytes());
+        out.extend_from_slice(&self.cleared_topic.to_le_bytes());
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        out.extend_from_slice(&self.at_ms.unwrap_or(-1).to_le_bytes());
+        out.extend_from_slice(&(self.group_name.len() as u32).to_le_bytes());
+        out.extend_from_slice(self.group_name.as_bytes());
+        out.extend_from_slice(self.topic.as_bytes());
+    }
+
+    /// Reads what follows the group's id.
+    pub(crate) fn read(group: u32, reader: &mut Reader<'_>) -> Option<GroupStart> {
+        let cleared_topic = reader.u32()?;
+        let epoch = reader.u64()?;
+        let at_ms = i64::try_from(reader.u64()?).ok();
+        let name_bytes = reader.u32()? as usize;
+        let group_name = str::from_utf8(reader.take(name_bytes)?).ok()?.to_owned();
+        let topic = str::from_utf8(reader.0).ok()?.to_owned();
+        Some(GroupStart { group, group_name, topic, epoch, at_ms, cleared_topic })
+    }
+}

@@ -1,0 +1,206 @@
+//! Makes groups cluster-wide: records since when they consume their topics, and takes that over from
+//! other brokers. A broker that a group has never read begins it as of that time.
+//!
+//! Invariants:
+//! - a group that has begun, committed or popped in a topic gets a start there. A report that the
+//!   home shard drops is repeated by the next round of `lag.rs`;
+//! - a group has a start in its retry topic only if its consumers read that topic;
+//! - a group without a start stays on the brokers where it was created on first use;
+//! - only a user's request deletes offsets, never a peer.
+
+use crate::context::Context;
+use crate::format::Format;
+use crate::groups::admin::find_group;
+use crate::peer::{Change, GroupSettings, GroupStart, Origin, PeerMessage};
+use crate::request::{Handled, ReplyTo, read, refuse};
+use crate::seam::{Memory, Outbox};
+use crate::state::beginnings::name_of;
+use crate::state::registry::{Group, Registry};
+use crate::topics::changes::Changes;
+use crate::topics::definitions::Taken;
+use ringmq_schema::admin::{self, DeleteOffsets};
+use ringmq_schema::error::Status;
+use ringmq_schema::names;
+use ringmq_schema::placement::{HOME_SHARD, shard_of_group};
+use std::sync::Arc;
+
+/// Most starts that wait for the disk. Every change of the registry searches them.
+const STAGED_MAX: usize = 128;
+/// A start by another broker's clock counts as this much earlier.
+const CLOCK_MARGIN_MS: u64 = 1000;
+
+impl<M: Memory> Context<M> {
+    /// Whether a group consumes a topic on some broker.
+    pub(super) fn has_start(&self, group: u32, topic: u32) -> bool {
+        let registry = &self.state.registry;
+        registry
+            .topic(topic)
+            .is_some_and(|it| registry.starts().at_ms(group, &it.settings.name).is_some())
+    }
+
+    /// How long ago a group began in a topic on some broker; 0 if that is not known.
+    pub(super) fn start_age_ms(&self, group: u32, topic: &str) -> u64 {
+        let Some(at_ms) = self.state.registry.starts().at_ms(group, topic) else { return 0 };
+        match self.now.wall_ms.saturating_sub(at_ms).max(0) as u64 {
+            // A new group begins on all brokers at once, and must not get earlier messages on some.
+            age_ms @ ..CLOCK_MARGIN_MS => age_ms,
+            age_ms => age_ms + CLOCK_MARGIN_MS,
+        }
+    }
+
+    /// Has the start of a group recorded that consumes this topic here, unless it has one.
+    #[cold]
+    pub(crate) fn report_start(&mut self, group: u32, topic: u32, out: &mut Outbox<M::Block>) {
+        if !self.has_start(group, topic)
+            && let Some(topic) = self.state.registry.topic(topic)
+        {
+            self.report_start_by_name(group, &topic.settings.name.clone(), out);
+        }
+    }
+
+    /// The same for a topic that may not exist yet.
+    pub(super) fn report_start_by_name(
+        &mut self,
+        group: u32,
+        topic: &str,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let registry = &self.state.registry;
+        let known = registry.starts().get(group, topic);
+        if known.is_none_or(|known| known.at_ms.is_none())
+            && self.may_write(Format::METADATA)
+            && !self.role.is_slave()
+            && let Some(group) = registry.group(group)
+        {
+            let start = without_time(group, topic, known.map_or(0, |known| known.epoch));
+            let shard = shard_of_group(&group.name, self.config.shards);
+            self.send(shard, PeerMessage::GroupStarted(Box::new(start)), out);
+        }
+    }
+}
+
+impl Changes {
+    /// A report reaches the group's shard without a time, and then the home shard with it.
+    pub(crate) fn group_started<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        mut start: Box<GroupStart>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if start.at_ms.is_some() {
+            self.merge_start(cx, *start, out);
+            return;
+        }
+        // Only groups that start at the last message have a time. It is on the clock of pops.
+        let began_ms = cx.state.beginnings.topic(start.group, name_of(&start.topic));
+        let ahead_ms = cx.state.pops.now_ms(cx.now).saturating_sub(cx.now.wall_ms).max(0);
+        start.at_ms = Some(began_ms.unwrap_or(0).saturating_sub(ahead_ms).max(0));
+        cx.send(HOME_SHARD, PeerMessage::GroupStarted(start), out);
+    }
+
+    /// Takes over another broker's start of this life of a group, and first the group itself.
+    pub(crate) fn take_start<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        theirs: &admin::GroupStart<'_>,
+        life: u64,
+        out: &mut Outbox<M::Block>,
+    ) -> Taken {
+        let name = theirs.group();
+        let registry = &cx.state.registry;
+        let group = registry.group_named(name);
+        let is_deleted = registry.marks().last_life(true, name) >= Some(life)
+            && group.is_none_or(|group| group.origin.life != life);
+        if is_deleted || names::check_group(name).and(names::check_topic(theirs.topic())).is_err() {
+            return Taken::Nothing;
+        }
+        if registry.is_staged(name) {
+            return Taken::Left;
+        }
+        let Some(group) = group else {
+            if cx.check_group_fits(name).is_err() {
+                return Taken::Declined;
+            }
+            let origin = Origin { life, ..Origin::default() };
+            let is_added =
+                self.add_group(cx, name.to_owned(), GroupSettings::default(), origin, out);
+            return if is_added { Taken::Changed } else { Taken::Left };
+        };
+        // The other clock may be ahead, and whatever is stored here from now on is after the start.
+        let at_ms = theirs.at_ms().map(|at_ms| at_ms.min(cx.now.wall_ms).max(0));
+        let start = GroupStart { at_ms, ..without_time(group, theirs.topic(), theirs.epoch()) };
+        self.merge_start(cx, start, out)
+    }
+
+    fn merge_start<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        start: GroupStart,
+        out: &mut Outbox<M::Block>,
+    ) -> Taken {
+        assert_eq!(start.cleared_topic, 0, "only a user's request deletes offsets");
+        let registry = &cx.state.registry;
+        // A deletion that is under way would take the known start with it.
+        if registry.is_staged(&start.group_name) || registry.is_staged(&start.topic) {
+            return Taken::Left;
+        }
+        let known = newest(registry, start.group, &start.topic);
+        if registry.group(start.group).is_none() || known.is_some_and(|it| !start.supersedes(it)) {
+            return Taken::Nothing;
+        }
+        if !cx.may_write(Format::METADATA) {
+            return Taken::Declined;
+        }
+        if self.check_home(cx).is_err() || registry.staged_starts().count() >= STAGED_MAX {
+            return Taken::Left;
+        }
+        self.change(cx, Origin::default(), Change::GroupStart(Arc::new(start)), None, out);
+        Taken::Changed
+    }
+
+    /// Serves `DeleteOffsets`.
+    pub(crate) fn delete_offsets<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        asker: ReplyTo,
+        table: &[u8],
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let request = read::<DeleteOffsets<'_>>(table)?;
+        let topic = request.topic();
+        names::check_topic(topic).map_err(|e| refuse(Status::BadName, e.to_string()))?;
+        self.check_home_for_relief(cx)?;
+        cx.check_format(Format::METADATA)?;
+        cx.check_unstaged(request.group())?;
+        let group = find_group(cx, request.group())?;
+        let registry = &cx.state.registry;
+        let known = newest(registry, group.id, topic);
+        let cleared_topic = registry.topic_named(topic).map_or(0, |topic| topic.id);
+        if known.is_none() && cleared_topic == 0 {
+            // Arbitrary names must not fill the registry.
+            cx.done(asker, out);
+            return Ok(());
+        }
+        let epoch = known.map_or(0, |known| known.epoch).saturating_add(1);
+        let start = GroupStart { cleared_topic, ..without_time(group, topic, epoch) };
+        self.change(cx, Origin::default(), Change::GroupStart(Arc::new(start)), Some(asker), out);
+        Ok(())
+    }
+}
+
+fn without_time(group: &Group, topic: &str, epoch: u64) -> GroupStart {
+    GroupStart {
+        group: group.id,
+        group_name: group.name.clone(),
+        topic: topic.to_owned(),
+        epoch,
+        at_ms: None,
+        cleared_topic: 0,
+    }
+}
+
+/// The start that applies once all staged changes are durable.
+fn newest<'a>(registry: &'a Registry, group: u32, topic: &str) -> Option<&'a GroupStart> {
+    let staged = registry.staged_starts().filter(|it| it.group == group && it.topic == topic);
+    staged.last().or_else(|| registry.starts().get(group, topic))
+}

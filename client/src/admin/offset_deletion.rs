@@ -1,0 +1,74 @@
+//! Deletes a group's offsets in one topic.
+//!
+//! Invariant: brokers do not pass this on to each other, so every broker of the topic must be online.
+
+use super::Admin;
+use super::together::Change;
+use crate::error::{Error, ErrorKind, Result};
+use crate::retry::RetryDeadline;
+use ringmq_schema::admin as wire;
+use ringmq_schema::error::Status;
+use ringmq_schema::names;
+use ringmq_schema::opcode::Opcode;
+
+const OPERATION: &str = "delete offsets";
+
+impl Admin {
+    /// Deletes a group's offsets in a topic that it no longer consumes, which ends its lag there.
+    /// If it subscribes again, it starts as a new group does. Its retries and dead letters stay.
+    ///
+    /// Fails while a consumer of the group subscribes to the topic, or a broker of the topic is
+    /// offline.
+    pub async fn delete_offsets(&self, group: &str, topic: &str) -> Result<()> {
+        let retry_topic = names::retry_topic(group);
+        if topic == retry_topic {
+            let text = "the offsets of a group's retry topic can only be reset";
+            return Err(Error::invalid(OPERATION, text).on(topic));
+        }
+        self.route_to_queues(OPERATION, topic).await?;
+        let mut retry = RetryDeadline::new(self.asker().limit);
+        loop {
+            self.check_unsubscribed(group, topic).await?;
+            let found = self.group_on_brokers(OPERATION, group).await?;
+            let brokers: Vec<&str> = found.iter().map(|on| &*on.broker.broker).collect();
+            let change = Change {
+                opcode: Opcode::DeleteOffsets,
+                operation: OPERATION,
+                name: group,
+                spreads: false,
+            };
+            let deleted = self.ask_all(change, &brokers, |fbb| {
+                let group = Some(fbb.create_string(group));
+                let topic = Some(fbb.create_string(topic));
+                wire::DeleteOffsets::create(fbb, &wire::DeleteOffsetsArgs { group, topic })
+            });
+            deleted.await.map_err(|mut error| {
+                if error.status() == Some(Status::UnknownOpcode) {
+                    error.say("this needs RingMQ 0.4.0 on the broker: upgrade it first");
+                }
+                error
+            })?;
+            if !self.consumed_topics(group).await?.contains(topic) {
+                return Ok(());
+            }
+            let mut error = Error::of_status(OPERATION, Status::NotReady).on(group);
+            error.say(format!("a consumer still has queues of {topic}, which keep their offsets"));
+            retry.after(error).await?;
+        }
+    }
+
+    async fn check_unsubscribed(&self, group: &str, topic: &str) -> Result<()> {
+        let mut members = self.describe_group(group).await?.members.into_iter();
+        let member = members.find(|it| it.subscriptions.iter().any(|(name, _)| name == topic));
+        // Simple consumers and those of gateways are no members.
+        let client = self.clients().await?.into_iter().find(|client| {
+            let mut subscriptions = client.subscriptions.iter();
+            subscriptions.any(|it| it.group.as_deref() == Some(group) && &*it.topic == topic)
+        });
+        let Some(name) = member.map(|it| it.client).or(client.map(|it| it.name)) else {
+            return Ok(());
+        };
+        let text = format!("consumer {name} subscribes to {topic}: stop it first");
+        Err(Error::new(ErrorKind::Invalid, OPERATION, text).on(group))
+    }
+}
