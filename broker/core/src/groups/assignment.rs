@@ -85,6 +85,8 @@ pub(crate) fn assign(placed: &[Placed], members: &[Member]) -> BTreeMap<Place, M
             ranked = by_rank.into_vec();
         }
     }
+    assert_eq!(counts.iter().sum::<usize>(), total, "every queue has an owner");
+    assert!(counts.iter().all(|count| (floor..=floor + 1).contains(count)), "shares differ by one");
     owners
 }
 

@@ -312,6 +312,7 @@ fn next_step<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) -> Option<PeerMessage> {
     let now = cx.now;
+    assert!(under_way.missing.is_empty(), "a group begins only after every shard has responded");
     let step = std::mem::take(&mut under_way.step);
     let (begun, new): (Vec<Wanted>, Vec<Wanted>) =
         step.into_iter().partition(|topic| under_way.is_writing || topic.has_consumed);

@@ -174,7 +174,7 @@ fn fence_owner<M: Memory>(
     let (member, generation) = (progress.owner, progress.generation + 1);
     let ownership = Ownership { group, queue, member, generation };
     let is_newer = cx.state.offsets.own(&ownership);
-    debug_assert!(is_newer, "one more than the one that is known");
+    assert!(is_newer, "a reset raises the generation");
     log_owner(cx, ownership, to, out);
 }
 
@@ -187,6 +187,13 @@ pub(crate) fn log_owner<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) {
     let now = cx.now;
+    // promise: one-owner
+    let known = cx.state.offsets.get(ownership.group, ownership.queue);
+    assert_eq!(
+        (known.owner, known.generation),
+        (ownership.member, ownership.generation),
+        "the old owner is fenced before the new one is logged"
+    );
     let payload = state::write_owner(&ownership);
     let end = cx.log.append_state(Kind::Owner, &payload, true, now, out);
     cx.waiting.push(end, true, Then::Assigned { to, ownership, accepted: true });
@@ -225,6 +232,10 @@ fn answer_commit<M: Memory>(
     let end = if moved.is_empty() {
         cx.log.appended()
     } else {
+        for commit in moved {
+            let end = cx.state.queues.get(commit.queue).map_or(0, |queue| queue.next);
+            assert!(commit.offset <= end, "no offset is committed beyond the end of its queue");
+        }
         let payload = state::write_offsets(moved);
         cx.log.append_state(Kind::Offsets, &payload, durable, now, out)
     };

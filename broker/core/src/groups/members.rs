@@ -440,6 +440,11 @@ impl GroupState {
                 owner.phase = Phase::Settled;
             } else if self.is_free(&mut owner, queue, (now_us, sharing)) {
                 owner.phase = Phase::Assigning;
+                assert_eq!(
+                    is_holder(target),
+                    holder.is_some(),
+                    "a lock is granted only with a lease"
+                );
                 let generation = owner.generation + 1;
                 assign.push(Ownership { group: self.id, queue, member: target, generation });
             } else {
@@ -500,8 +505,14 @@ impl GroupState {
             }
         }
         for (member, state) in &mut self.members {
+            assert!(*member != 0 && *member != PAUSED_OWNER, "reserved ids are refused");
             let queues = settled.remove(member).unwrap_or_default();
             if queues != state.queues {
+                // Generation 0 would commit without the check of ownership.
+                assert!(
+                    queues.iter().all(|(_, generation)| *generation > 0),
+                    "an owner was recorded"
+                );
                 self.version += 1;
                 state.version = self.version;
                 state.queues = queues;

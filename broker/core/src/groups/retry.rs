@@ -84,6 +84,7 @@ pub(crate) fn retry_later<M: Memory>(
     cx.check_run(from, frame.run, 1, true, || true)?;
     check_payloads(frame.run)?;
     let to = group_queue(cx, request.group(), dead_lettered, out)?;
+    assert!(cx.check_shard(to).is_ok(), "a returned message stays on its shard");
     let record = readdressed(frame.run, to, attempts, deliver_ms);
     let (_, end) = if dead_lettered {
         let to = cx.state.queues.slot_or_new(to);
