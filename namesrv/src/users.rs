@@ -1,7 +1,7 @@
 //! Users of the cluster, as its brokers tell them, and who sends the requests of a connection.
 //!
 //! Invariants:
-//! - the newest change of a user counts, whichever broker tells it;
+//! - changes of a user merge as they do on brokers, whichever broker tells them;
 //! - nobody is judged before a broker has told all of its users;
 //! - a connection whose user was deleted or has another password is answered nothing more.
 
@@ -11,9 +11,12 @@ use ringmq_access::certificates::no_user;
 use ringmq_access::gate::NoNames;
 use ringmq_access::guard::{Guard, Login, names_server};
 use ringmq_access::scram::Keys;
-use ringmq_access::{Action, Caller, Decisions, Resource, SERVER, User, gate, user};
-use ringmq_schema::access::ShareUsers;
+use ringmq_access::{
+    Action, Caller, Decisions, Resource, SERVER, User, UserDefinition, gate, user,
+};
+use ringmq_schema::access::{ShareUsers, UserChange};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
+use ringmq_schema::entries::Entries;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{Frame, FrameHeader};
@@ -82,13 +85,28 @@ fn too_early() -> Refusal {
     (Status::NotReady, "no broker has reported its users yet".to_owned(), RETRY_AFTER_MS)
 }
 
+fn bad_user(error: user::BadUser) -> Refusal {
+    (Status::BadRequest, error.to_string(), 0)
+}
+
+fn name_of<'a>(change: &UserChange<'a>) -> Option<&'a str> {
+    change.user().map(|user| user.name()).or(change.deleted())
+}
+
+fn read_definition(name: &str, change: &UserChange<'_>) -> Result<UserDefinition, user::BadUser> {
+    user::check_name(name)?;
+    let user = change.user().map(|user| User::read(&user, None)).transpose()?.map(Arc::new);
+    let entries = Entries::read(change.entries()).ok_or(user::BadUser::Table)?;
+    UserDefinition::checked(name, user, change.changed(), entries).ok_or(user::BadUser::Table)
+}
+
 /// See the module.
 pub(crate) struct Users {
     /// Whether only known users are served.
     is_on: bool,
     guard: Guard,
-    /// By name: when it was changed last. Without a user: it was deleted.
-    all: BTreeMap<String, (u64, Option<Arc<User>>)>,
+    /// By name, deleted users included.
+    all: BTreeMap<String, UserDefinition>,
     /// A broker has told all of its users.
     is_complete: bool,
     /// Who authenticated on which connection.
@@ -102,37 +120,32 @@ impl Users {
     }
 
     fn user(&self, name: &str) -> Option<&Arc<User>> {
-        self.all.get(name)?.1.as_ref()
+        self.all.get(name)?.user.as_ref()
     }
 
     fn is_empty(&self) -> bool {
-        self.all.values().all(|(_, user)| user.is_none())
+        self.all.values().all(|known| known.user.is_none())
     }
 
     /// Takes what a broker tells. Returns the connections of users that are no longer who they were.
     pub(crate) fn learn(&mut self, told: &ShareUsers<'_>) -> Result<Vec<Session>, Refusal> {
-        let wrong = |error: user::BadUser| (Status::BadRequest, error.to_string(), 0);
         let mut left = Vec::new();
         for change in told.users().into_iter().flatten() {
-            let user = change.user().map(|user| User::read(&user, None)).transpose();
-            let user = user.map_err(wrong)?.map(Arc::new);
-            let name = user.as_ref().map(|user| user.name.as_str()).or(change.deleted());
-            let Some(name) = name else { continue };
-            user::check_name(name).map_err(wrong)?;
+            let Some(name) = name_of(&change) else { continue };
+            let theirs = read_definition(name, &change).map_err(bad_user)?;
             let known = self.all.get(name);
-            if known.is_some_and(|(changed, _)| *changed >= change.changed()) {
-                continue;
-            }
+            let merged = known.map_or(Some(theirs.clone()), |known| known.merged(name, &theirs));
+            let merged = merged.ok_or_else(|| bad_user(user::BadUser::Table))?;
             if known.is_none() && self.all.len() >= USERS_MAX {
                 let text = format!("there are {USERS_MAX} users, the most allowed");
                 return Err((Status::TooMany, text, 0));
             }
             let keys = |user: Option<&Arc<User>>| user.map(|user| user.keys.clone());
-            if keys(self.user(name)) != keys(user.as_ref()) {
+            if keys(self.user(name)) != keys(merged.user.as_ref()) {
                 let of_user = self.sessions.iter().filter(|(_, user)| ***user == *name);
                 left.extend(of_user.map(|(session, _)| *session));
             }
-            self.all.insert(name.to_owned(), (change.changed(), user));
+            self.all.insert(name.to_owned(), merged);
         }
         self.is_complete |= told.complete();
         Ok(left)
@@ -147,12 +160,13 @@ impl Users {
         let (mut newer, mut more) = (Vec::new(), false);
         // Without access control, anybody could have told these users, and could read their keys.
         for change in told.users().filter(|_| self.is_on).into_iter().flatten() {
-            let name = change.user().map(|user| user.name()).or(change.deleted());
-            let known = name.and_then(|name| self.all.get_key_value(name));
-            let Some((name, (changed, user))) = known.filter(|(_, it)| it.0 > change.changed())
-            else {
+            let known = name_of(&change).and_then(|name| self.all.get_key_value(name));
+            let Some((name, known)) = known else { continue };
+            let Ok(theirs) = read_definition(name, &change) else { continue };
+            if theirs.merged(name, known).is_none_or(|merged| merged == theirs) {
                 continue;
-            };
+            }
+            let UserDefinition { changed, user, entries } = known;
             more = fbb.unfinished_data().len() >= NEWER_BYTES;
             if more {
                 break;
@@ -161,6 +175,7 @@ impl Users {
                 deleted_user: user.is_none().then(|| fbb.create_string(name)),
                 user: user.as_ref().map(|user| fbb.create_vector(&user.to_bytes())),
                 changed: *changed,
+                entries: entries.write(fbb),
                 ..DefinitionArgs::default()
             };
             newer.push(Definition::create(fbb, &args));
@@ -188,7 +203,7 @@ impl Users {
             return Err(too_early());
         }
         let Users { guard, all, .. } = self;
-        let keys_of = |name: &str| Some(all.get(name)?.1.as_ref()?.keys.clone());
+        let keys_of = |name: &str| Some(all.get(name)?.user.as_ref()?.keys.clone());
         let from = (visitor.address, now_ms);
         let step = guard.step(&mut visitor.login, table, from, keys_of);
         let (message, user) = step.map_err(|error| {

@@ -14,6 +14,7 @@
 //! - [`latest`]: how topics that keep the newest message of each key look to old releases;
 //! - [`layout`]: the queues of a fixed topic;
 //! - [`places`]: where queues are that have moved;
+//! - [`entries`], [`named`]: how topics, groups and users merge per field, and the numbers of the fields;
 //! - [`names`]: rules for the names of topics and groups;
 //! - [`stored_id`]: ids of messages by their place in the log;
 //! - [`build`]: reusable builders of frames and records;
@@ -22,6 +23,7 @@
 
 pub mod build;
 pub mod checksum;
+pub mod entries;
 pub mod error;
 pub mod fields;
 pub mod frame;
@@ -29,6 +31,7 @@ pub mod latest;
 pub mod layout;
 pub mod limits;
 pub mod move_terms;
+pub mod named;
 pub mod names;
 pub mod opcode;
 pub mod placement;

@@ -18,6 +18,7 @@ mod clients;
 mod clock;
 pub mod config;
 mod context;
+mod definition;
 pub mod elect;
 pub mod exchange;
 mod fetch;

@@ -6,6 +6,7 @@ use crate::settings::SharedSettings;
 use crate::topic_moves::{Move, TopicMoves};
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
+use ringmq_schema::entries::Entries;
 use ringmq_schema::layout::Layout;
 use ringmq_schema::places::{Places, QueueName};
 use std::sync::Arc;
@@ -169,7 +170,7 @@ pub struct Origin {
     pub changed: u64,
     /// It belongs on every broker.
     pub everywhere: bool,
-    /// Its settings are for this broker only.
+    /// Some of its settings are for this broker only.
     pub own: bool,
 }
 
@@ -292,6 +293,30 @@ pub struct RegistryChange {
     pub origin: Origin,
     /// What it does.
     pub change: Change,
+    /// All entries of the topic, group or user afterwards.
+    pub entries: RegistryEntries,
+}
+
+impl RegistryChange {
+    /// A change without entries.
+    pub fn new(version: u64, origin: Origin, change: Change) -> RegistryChange {
+        RegistryChange { version, origin, change, entries: RegistryEntries::default() }
+    }
+
+    /// The format that a data directory needs to hold it.
+    pub fn format(&self) -> Format {
+        let of_entries = if self.entries.are_stored { Format::METADATA } else { Format::FIRST };
+        self.change.format().max(of_entries)
+    }
+}
+
+/// The entries of a topic, group or user in the registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RegistryEntries {
+    /// Empty: its origin and settings imply them.
+    pub all: Entries,
+    /// Records and snapshots have them. In an older format, they last until the broker stops.
+    pub are_stored: bool,
 }
 
 /// All topics and groups, as the home shard has them.

@@ -2,6 +2,7 @@
 
 use crate::peer::TopicSettings;
 use ringmq_access::User;
+use ringmq_schema::entries::Entries;
 use std::sync::Arc;
 
 /// A change of a topic of this broker, for the name servers.
@@ -22,10 +23,12 @@ pub struct TopicChange {
 pub struct UserChange {
     /// Its name.
     pub name: String,
-    /// Stamp of the change. The newest counts.
+    /// Stamp of the change.
     pub changed: u64,
     /// `None`: it was deleted.
     pub user: Option<Arc<User>>,
+    /// What name servers merge.
+    pub entries: Entries,
 }
 
 /// One broker that has a topic.

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 
 /// Most users in one request.
 const PAGE: usize = 100;
+/// A request ends before its entries have this many bytes.
+const PAGE_ENTRIES_BYTES: usize = 2 * ringmq_schema::entries::ENTRIES_BYTES_MAX;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -34,8 +36,14 @@ impl Users {
     pub(super) fn after(&self, told: u64) -> (Vec<&UserChange>, u64) {
         let mut news: Vec<_> = self.all.values().filter(|(number, _)| *number > told).collect();
         news.sort_unstable_by_key(|(number, _)| *number);
-        let last = news.get(PAGE - 1).map_or(self.last, |(number, _)| *number);
-        (news.into_iter().take(PAGE).map(|(_, change)| change).collect(), last)
+        let mut bytes = 0;
+        let fitting = news.iter().take(PAGE).take_while(|(_, change)| {
+            bytes += change.entries.to_bytes().len();
+            bytes < PAGE_ENTRIES_BYTES
+        });
+        news.truncate(fitting.count().max(1));
+        let last = news.last().map_or(self.last, |(number, _)| *number);
+        (news.into_iter().map(|(_, change)| change).collect(), last)
     }
 }
 
@@ -49,7 +57,8 @@ pub(super) fn write(
     for change in changes {
         let user = change.user.as_ref().map(|user| user.write(fbb, true));
         let deleted = change.user.is_none().then(|| fbb.create_string(&change.name));
-        let args = UserChangeArgs { user, deleted, changed: change.changed };
+        let entries = change.entries.write(fbb);
+        let args = UserChangeArgs { user, deleted, changed: change.changed, entries };
         users.push(ringmq_schema::access::UserChange::create(fbb, &args));
     }
     let users = Some(fbb.create_vector(&users));

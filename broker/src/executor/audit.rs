@@ -16,7 +16,7 @@ use ringmq_access::gate::{Need, NoNames, touched};
 use ringmq_access::{Rule, User};
 use ringmq_core::Replica;
 use ringmq_core::peer::FunctionModule;
-use ringmq_schema::access::{self, ChangeAccess};
+use ringmq_schema::access::ChangeAccess;
 use ringmq_schema::admin::{
     AlterGroup, AlterTopic, ChangeConfig, ChangeRole, DeleteOffsets, DrainBroker,
 };
@@ -227,7 +227,7 @@ fn details(
             match (change.access_key(), change.dropped_key(), change.user()) {
                 (Some(key), ..) => format!("new access key {}", key.name()),
                 (None, Some(name), _) => format!("access key {name} deleted"),
-                (None, None, user) => changes_of_user(&user?, &find(user?.name())?)?,
+                (None, None, user) => changes_of_user(&change, &find(user?.name())?)?,
             }
         }
         _ => return None,
@@ -236,13 +236,10 @@ fn details(
 }
 
 /// Compares a user with what it becomes.
-fn changes_of_user(wire: &access::User<'_>, present: &User) -> Option<String> {
-    let mut next = User::read(wire, Some(&present.keys)).ok()?;
-    if wire.mqtt_rules().is_none() {
-        next.rules.extend(present.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
-    }
+fn changes_of_user(request: &ChangeAccess<'_>, present: &User) -> Option<String> {
+    let next = ringmq_access::UserEdit::read(present, request).ok()?.user;
     let mut all = Vec::new();
-    if wire.keys().is_some() {
+    if request.user()?.keys().is_some() {
         all.push("new password".to_owned());
     }
     if next.is_administrator != present.is_administrator {
@@ -255,12 +252,8 @@ fn changes_of_user(wire: &access::User<'_>, present: &User) -> Option<String> {
     };
     all.extend(beside(&next.rules, &present.rules, "new rule"));
     all.extend(beside(&present.rules, &next.rules, "rule deleted"));
-    if wire.quotas().is_some() {
-        all.extend(altered::of_quotas(present.quotas, next.quotas));
-    }
-    if wire.limits().is_some() {
-        all.extend(altered::of_limits(present.limits, next.limits));
-    }
+    all.extend(altered::of_quotas(present.quotas, next.quotas));
+    all.extend(altered::of_limits(present.limits, next.limits));
     (!all.is_empty()).then(|| all.join("; "))
 }
 

@@ -5,6 +5,7 @@
 //! - [`rule`]: actions, resources and rules, and the decision about one action;
 //! - [`mqtt`]: rules for MQTT topics;
 //! - [`user`]: what servers know of a user, and how it is stored and sent;
+//! - [`edit`], [`definition`]: what a request changes of a user, and how changes merge;
 //! - [`gate`]: what each request touches, for every opcode;
 //! - [`certificates`]: whom a client certificate stands for;
 //! - [`decisions`]: what a user was found to be allowed;
@@ -17,8 +18,8 @@
 //!
 //! Brokers, name servers and clients use the same code, so they cannot disagree.
 //!
-//! A user is stored and spread like a topic (`state/accounts.rs` in the core), and the newest
-//! change wins. The executor of a connection checks the password (`executor/access.rs` in the
+//! A user is stored and spread like a topic (`state/accounts.rs` in the core), and merges
+//! per field. The executor of a connection checks the password (`executor/access.rs` in the
 //! broker). The shard that serves a request authorizes it before any subject sees it
 //! (`users/caller.rs`), because it knows the names behind the ids, and it caches the decision until
 //! the user changes. Name servers learn users from brokers. All connections of a user to a broker
@@ -29,6 +30,8 @@
 pub mod acting;
 pub mod certificates;
 pub mod decisions;
+pub mod definition;
+pub mod edit;
 pub mod exchange;
 pub mod gate;
 pub mod guard;
@@ -42,6 +45,8 @@ pub mod user;
 
 pub use certificates::Certificates;
 pub use decisions::Decisions;
+pub use definition::UserDefinition;
+pub use edit::UserEdit;
 pub use gate::{Caller, Names, Refused, Via};
 pub use rule::{Action, Actions, Network, Resource, Rule, Subject};
 pub use signing::AccessKey;

@@ -9,6 +9,7 @@ use crate::scram::Keys;
 use crate::signing::{ACCESS_KEYS_MAX, AccessKey, BadKey, check_access_key};
 use ringmq_schema::access as wire;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
+use ringmq_schema::named::user as field;
 use ringmq_schema::{frame, names};
 use std::net::IpAddr;
 
@@ -137,6 +138,37 @@ impl User {
                 || removed.any(|rule| !rule.denies))
     }
 
+    /// The fields that are numbers, with their values.
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = (u8, u64)> {
+        [
+            (field::ADMINISTRATOR, self.is_administrator.into()),
+            (field::CONNECTIONS, self.quotas.connections.into()),
+            (field::BYTES_IN, self.quotas.bytes_in),
+            (field::BYTES_OUT, self.quotas.bytes_out),
+            (field::TOPICS, self.limits.topics.into()),
+            (field::GROUPS, self.limits.groups.into()),
+            (field::STORED_BYTES, self.limits.stored_bytes),
+            (field::DELAYED, self.limits.delayed),
+        ]
+        .into_iter()
+    }
+
+    /// Sets one of these fields. `None`: it is unknown, or the number does not fit.
+    pub(crate) fn set_number(&mut self, field: u8, number: u64) -> Option<()> {
+        match field {
+            field::ADMINISTRATOR if number <= 1 => self.is_administrator = number == 1,
+            field::CONNECTIONS => self.quotas.connections = number.try_into().ok()?,
+            field::BYTES_IN => self.quotas.bytes_in = number,
+            field::BYTES_OUT => self.quotas.bytes_out = number,
+            field::TOPICS => self.limits.topics = number.try_into().ok()?,
+            field::GROUPS => self.limits.groups = number.try_into().ok()?,
+            field::STORED_BYTES => self.limits.stored_bytes = number,
+            field::DELAYED => self.limits.delayed = number,
+            _ => return None,
+        }
+        Some(())
+    }
+
     /// Checks names and limits.
     pub fn check(&self) -> Result<(), BadUser> {
         check_name(&self.name)?;
@@ -188,20 +220,8 @@ impl User {
     ) -> WIPOffset<wire::User<'static>> {
         let (mut rules, mut mqtt_rules) = (Vec::with_capacity(self.rules.len()), Vec::new());
         for (place, rule) in (0..).zip(&self.rules) {
-            let (resource, name, prefix) = rule.subject.parts();
-            let sources: Vec<_> =
-                rule.sources.iter().map(|source| fbb.create_string(&source.to_string())).collect();
-            let args = wire::RuleArgs {
-                deny: rule.denies,
-                resource,
-                name: Some(fbb.create_string(name)),
-                prefix,
-                actions: rule.actions.0,
-                place: if rule.is_for_mqtt() { place } else { 0 },
-                sources: (!sources.is_empty()).then(|| fbb.create_vector(&sources)),
-            };
             let list = if rule.is_for_mqtt() { &mut mqtt_rules } else { &mut rules };
-            list.push(wire::Rule::create(fbb, &args));
+            list.push(write_rule(fbb, rule, place));
         }
         let mut access_keys = Vec::with_capacity(self.access_keys.len());
         for key in &self.access_keys {
@@ -288,15 +308,43 @@ pub fn read_access_key(key: &wire::AccessKey<'_>) -> AccessKey {
     AccessKey { name: key.name().to_owned(), sealed }
 }
 
-fn read_rule(rule: &wire::Rule<'_>) -> Result<Rule, String> {
-    let name = rule.name().unwrap_or_default().to_owned();
-    let subject = match rule.resource() {
-        wire::Resource::Cluster => Subject::Cluster,
-        wire::Resource::Topic => Subject::Topic(name, rule.prefix()),
-        wire::Resource::Group => Subject::Group(name, rule.prefix()),
-        wire::Resource::MqttTopic => Subject::MqttTopic(name),
-        other => return Err(format!("there is no kind of resource {}", other.0)),
+/// Writes an ACL rule that has this place among the rules of its user.
+pub fn write_rule(
+    fbb: &mut FlatBufferBuilder<'static>,
+    rule: &Rule,
+    place: u16,
+) -> WIPOffset<wire::Rule<'static>> {
+    let (resource, name, prefix) = rule.subject.parts();
+    let sources: Vec<_> =
+        rule.sources.iter().map(|source| fbb.create_string(&source.to_string())).collect();
+    let args = wire::RuleArgs {
+        deny: rule.denies,
+        resource,
+        name: Some(fbb.create_string(name)),
+        prefix,
+        actions: rule.actions.0,
+        place: if rule.is_for_mqtt() { place } else { 0 },
+        sources: (!sources.is_empty()).then(|| fbb.create_vector(&sources)),
     };
+    wire::Rule::create(fbb, &args)
+}
+
+pub(crate) fn read_subject(
+    resource: wire::Resource,
+    name: &str,
+    is_prefix: bool,
+) -> Result<Subject, String> {
+    Ok(match resource {
+        wire::Resource::Cluster => Subject::Cluster,
+        wire::Resource::Topic => Subject::Topic(name.to_owned(), is_prefix),
+        wire::Resource::Group => Subject::Group(name.to_owned(), is_prefix),
+        wire::Resource::MqttTopic => Subject::MqttTopic(name.to_owned()),
+        other => return Err(format!("there is no kind of resource {}", other.0)),
+    })
+}
+
+pub(crate) fn read_rule(rule: &wire::Rule<'_>) -> Result<Rule, String> {
+    let subject = read_subject(rule.resource(), rule.name().unwrap_or_default(), rule.prefix())?;
     let sources = rule.sources().into_iter().flatten().take(SOURCES_MAX + 1);
     let sources: Result<Vec<Network>, _> = sources.map(str::parse).collect();
     let sources = sources.map_err(|error| error.to_string())?;

@@ -1096,6 +1096,9 @@ impl<'a> ChangeAccess<'a> {
   pub const VT_ACCESS_KEY: ::flatbuffers::VOffsetT = 14;
   pub const VT_DROPPED_KEY: ::flatbuffers::VOffsetT = 16;
   pub const VT_OWN_KEYS: ::flatbuffers::VOffsetT = 18;
+  pub const VT_NAMED: ::flatbuffers::VOffsetT = 20;
+  pub const VT_REMOVED_RULES: ::flatbuffers::VOffsetT = 22;
+  pub const VT_ADDED_RULES: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1108,12 +1111,15 @@ impl<'a> ChangeAccess<'a> {
   ) -> ::flatbuffers::WIPOffset<ChangeAccess<'bldr>> {
     let mut builder = ChangeAccessBuilder::new(_fbb);
     builder.add_change(args.change);
+    if let Some(x) = args.added_rules { builder.add_added_rules(x); }
+    if let Some(x) = args.removed_rules { builder.add_removed_rules(x); }
     if let Some(x) = args.own_keys { builder.add_own_keys(x); }
     if let Some(x) = args.dropped_key { builder.add_dropped_key(x); }
     if let Some(x) = args.access_key { builder.add_access_key(x); }
     if let Some(x) = args.keyed { builder.add_keyed(x); }
     if let Some(x) = args.deleted { builder.add_deleted(x); }
     if let Some(x) = args.user { builder.add_user(x); }
+    if let Some(x) = args.named { builder.add_named(x); }
     builder.add_creates(args.creates);
     builder.finish()
   }
@@ -1180,6 +1186,29 @@ impl<'a> ChangeAccess<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Keys>>(ChangeAccess::VT_OWN_KEYS, None)}
   }
+  /// The fields of `user` that change, as in `admin.Topic`.
+  #[inline]
+  pub fn named(&self) -> Option<u16> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(ChangeAccess::VT_NAMED, None)}
+  }
+  /// With `named`: ACL rules to remove, and then to add.
+  #[inline]
+  pub fn removed_rules(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule>>>>(ChangeAccess::VT_REMOVED_RULES, None)}
+  }
+  #[inline]
+  pub fn added_rules(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule>>>>(ChangeAccess::VT_ADDED_RULES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeAccess<'_> {
@@ -1196,6 +1225,9 @@ impl ::flatbuffers::Verifiable for ChangeAccess<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<AccessKey>>("access_key", Self::VT_ACCESS_KEY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("dropped_key", Self::VT_DROPPED_KEY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Keys>>("own_keys", Self::VT_OWN_KEYS, false)?
+     .visit_field::<u16>("named", Self::VT_NAMED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Rule>>>>("removed_rules", Self::VT_REMOVED_RULES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Rule>>>>("added_rules", Self::VT_ADDED_RULES, false)?
      .finish();
     Ok(())
   }
@@ -1209,6 +1241,9 @@ pub struct ChangeAccessArgs<'a> {
     pub access_key: Option<::flatbuffers::WIPOffset<AccessKey<'a>>>,
     pub dropped_key: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub own_keys: Option<::flatbuffers::WIPOffset<Keys<'a>>>,
+    pub named: Option<u16>,
+    pub removed_rules: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>>>,
+    pub added_rules: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>>>,
 }
 impl<'a> Default for ChangeAccessArgs<'a> {
   #[inline]
@@ -1222,6 +1257,9 @@ impl<'a> Default for ChangeAccessArgs<'a> {
       access_key: None,
       dropped_key: None,
       own_keys: None,
+      named: None,
+      removed_rules: None,
+      added_rules: None,
     }
   }
 }
@@ -1264,6 +1302,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeAccessBuilder<'a, 'b, A
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Keys>>(ChangeAccess::VT_OWN_KEYS, own_keys);
   }
   #[inline]
+  pub fn add_named(&mut self, named: u16) {
+    self.fbb_.push_slot_always::<u16>(ChangeAccess::VT_NAMED, named);
+  }
+  #[inline]
+  pub fn add_removed_rules(&mut self, removed_rules: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Rule<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ChangeAccess::VT_REMOVED_RULES, removed_rules);
+  }
+  #[inline]
+  pub fn add_added_rules(&mut self, added_rules: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Rule<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ChangeAccess::VT_ADDED_RULES, added_rules);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeAccessBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeAccessBuilder {
@@ -1289,6 +1339,9 @@ impl ::core::fmt::Debug for ChangeAccess<'_> {
       ds.field("access_key", &self.access_key());
       ds.field("dropped_key", &self.dropped_key());
       ds.field("own_keys", &self.own_keys());
+      ds.field("named", &self.named());
+      ds.field("removed_rules", &self.removed_rules());
+      ds.field("added_rules", &self.added_rules());
       ds.finish()
   }
 }
@@ -1948,6 +2001,7 @@ impl<'a> UserChange<'a> {
   pub const VT_USER: ::flatbuffers::VOffsetT = 4;
   pub const VT_DELETED: ::flatbuffers::VOffsetT = 6;
   pub const VT_CHANGED: ::flatbuffers::VOffsetT = 8;
+  pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1960,6 +2014,7 @@ impl<'a> UserChange<'a> {
   ) -> ::flatbuffers::WIPOffset<UserChange<'bldr>> {
     let mut builder = UserChangeBuilder::new(_fbb);
     builder.add_changed(args.changed);
+    if let Some(x) = args.entries { builder.add_entries(x); }
     if let Some(x) = args.deleted { builder.add_deleted(x); }
     if let Some(x) = args.user { builder.add_user(x); }
     builder.finish()
@@ -1981,13 +2036,21 @@ impl<'a> UserChange<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(UserChange::VT_DELETED, None)}
   }
-  /// The `change` that made it so. The newest counts.
+  /// The `change` that made it so.
   #[inline]
   pub fn changed(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(UserChange::VT_CHANGED, Some(0)).unwrap()}
+  }
+  /// As in `admin.Definition`.
+  #[inline]
+  pub fn entries(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(UserChange::VT_ENTRIES, None)}
   }
 }
 
@@ -2000,6 +2063,7 @@ impl ::flatbuffers::Verifiable for UserChange<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<User>>("user", Self::VT_USER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("deleted", Self::VT_DELETED, false)?
      .visit_field::<u64>("changed", Self::VT_CHANGED, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("entries", Self::VT_ENTRIES, false)?
      .finish();
     Ok(())
   }
@@ -2008,6 +2072,7 @@ pub struct UserChangeArgs<'a> {
     pub user: Option<::flatbuffers::WIPOffset<User<'a>>>,
     pub deleted: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub changed: u64,
+    pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for UserChangeArgs<'a> {
   #[inline]
@@ -2016,6 +2081,7 @@ impl<'a> Default for UserChangeArgs<'a> {
       user: None,
       deleted: None,
       changed: 0,
+      entries: None,
     }
   }
 }
@@ -2038,6 +2104,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> UserChangeBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<u64>(UserChange::VT_CHANGED, changed, 0);
   }
   #[inline]
+  pub fn add_entries(&mut self, entries: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(UserChange::VT_ENTRIES, entries);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> UserChangeBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     UserChangeBuilder {
@@ -2058,6 +2128,7 @@ impl ::core::fmt::Debug for UserChange<'_> {
       ds.field("user", &self.user());
       ds.field("deleted", &self.deleted());
       ds.field("changed", &self.changed());
+      ds.field("entries", &self.entries());
       ds.finish()
   }
 }

@@ -1198,6 +1198,7 @@ impl<'a> Topic<'a> {
   pub const VT_MAX_SEND_RATE: ::flatbuffers::VOffsetT = 34;
   pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 36;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 38;
+  pub const VT_NAMED: ::flatbuffers::VOffsetT = 40;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1222,6 +1223,7 @@ impl<'a> Topic<'a> {
     builder.add_read_queues(args.read_queues);
     builder.add_id(args.id);
     if let Some(x) = args.name { builder.add_name(x); }
+    if let Some(x) = args.named { builder.add_named(x); }
     builder.add_latest_per_key(args.latest_per_key);
     builder.add_shared(args.shared);
     builder.add_flush(args.flush);
@@ -1371,6 +1373,14 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_PLACES, None)}
   }
+  /// Only in requests: the fields that the user named, as bits (see PROTOCOL.md). Absent: the client does not tell.
+  #[inline]
+  pub fn named(&self) -> Option<u16> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(Topic::VT_NAMED, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1397,6 +1407,7 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<u32>("max_send_rate", Self::VT_MAX_SEND_RATE, false)?
      .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
+     .visit_field::<u16>("named", Self::VT_NAMED, false)?
      .finish();
     Ok(())
   }
@@ -1420,6 +1431,7 @@ pub struct TopicArgs<'a> {
     pub max_send_rate: Option<u32>,
     pub max_consume_rate: Option<u32>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub named: Option<u16>,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1443,6 +1455,7 @@ impl<'a> Default for TopicArgs<'a> {
       max_send_rate: None,
       max_consume_rate: None,
       places: None,
+      named: None,
     }
   }
 }
@@ -1525,6 +1538,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_PLACES, places);
   }
   #[inline]
+  pub fn add_named(&mut self, named: u16) {
+    self.fbb_.push_slot_always::<u16>(Topic::VT_NAMED, named);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1561,13 +1578,14 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("max_send_rate", &self.max_send_rate());
       ds.field("max_consume_rate", &self.max_consume_rate());
       ds.field("places", &self.places());
+      ds.field("named", &self.named());
       ds.finish()
   }
 }
 pub enum CreateTopicOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Creates the topic on this broker; a topic of that name with the same settings is fine.
+/// Creates the topic on this broker; a topic of that name is fine if the named settings are the same.
 pub struct CreateTopic<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -1665,7 +1683,7 @@ impl ::core::fmt::Debug for CreateTopic<'_> {
 pub enum AlterTopicOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Changes what is there: every field is taken over.
+/// Changes what is there: every named field is taken over.
 pub struct AlterTopic<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2462,6 +2480,8 @@ impl<'a> GroupSettings<'a> {
   pub const VT_NOTE: ::flatbuffers::VOffsetT = 16;
   pub const VT_SHORTEST_INVISIBLE_MS: ::flatbuffers::VOffsetT = 18;
   pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 20;
+  pub const VT_NAMED: ::flatbuffers::VOffsetT = 22;
+  pub const VT_CHANGE: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2473,6 +2493,7 @@ impl<'a> GroupSettings<'a> {
     args: &'args GroupSettingsArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GroupSettings<'bldr>> {
     let mut builder = GroupSettingsBuilder::new(_fbb);
+    builder.add_change(args.change);
     builder.add_retry_longest_ms(args.retry_longest_ms);
     builder.add_retry_first_ms(args.retry_first_ms);
     if let Some(x) = args.max_consume_rate { builder.add_max_consume_rate(x); }
@@ -2480,6 +2501,7 @@ impl<'a> GroupSettings<'a> {
     if let Some(x) = args.note { builder.add_note(x); }
     builder.add_retry_factor_percent(args.retry_factor_percent);
     if let Some(x) = args.retry_delays_ms { builder.add_retry_delays_ms(x); }
+    if let Some(x) = args.named { builder.add_named(x); }
     builder.add_max_attempts(args.max_attempts);
     builder.add_consume_enabled(args.consume_enabled);
     builder.finish()
@@ -2557,6 +2579,21 @@ impl<'a> GroupSettings<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(GroupSettings::VT_MAX_CONSUME_RATE, None)}
   }
+  /// Only in requests, as in `Topic`.
+  #[inline]
+  pub fn named(&self) -> Option<u16> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(GroupSettings::VT_NAMED, None)}
+  }
+  #[inline]
+  pub fn change(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(GroupSettings::VT_CHANGE, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupSettings<'_> {
@@ -2574,6 +2611,8 @@ impl ::flatbuffers::Verifiable for GroupSettings<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("note", Self::VT_NOTE, false)?
      .visit_field::<u32>("shortest_invisible_ms", Self::VT_SHORTEST_INVISIBLE_MS, false)?
      .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
+     .visit_field::<u16>("named", Self::VT_NAMED, false)?
+     .visit_field::<u64>("change", Self::VT_CHANGE, false)?
      .finish();
     Ok(())
   }
@@ -2588,6 +2627,8 @@ pub struct GroupSettingsArgs<'a> {
     pub note: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub shortest_invisible_ms: u32,
     pub max_consume_rate: Option<u32>,
+    pub named: Option<u16>,
+    pub change: u64,
 }
 impl<'a> Default for GroupSettingsArgs<'a> {
   #[inline]
@@ -2602,6 +2643,8 @@ impl<'a> Default for GroupSettingsArgs<'a> {
       note: None,
       shortest_invisible_ms: 10000,
       max_consume_rate: None,
+      named: None,
+      change: 0,
     }
   }
 }
@@ -2648,6 +2691,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupSettingsBuilder<'a, 'b, 
     self.fbb_.push_slot_always::<u32>(GroupSettings::VT_MAX_CONSUME_RATE, max_consume_rate);
   }
   #[inline]
+  pub fn add_named(&mut self, named: u16) {
+    self.fbb_.push_slot_always::<u16>(GroupSettings::VT_NAMED, named);
+  }
+  #[inline]
+  pub fn add_change(&mut self, change: u64) {
+    self.fbb_.push_slot::<u64>(GroupSettings::VT_CHANGE, change, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupSettingsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupSettingsBuilder {
@@ -2674,6 +2725,8 @@ impl ::core::fmt::Debug for GroupSettings<'_> {
       ds.field("note", &self.note());
       ds.field("shortest_invisible_ms", &self.shortest_invisible_ms());
       ds.field("max_consume_rate", &self.max_consume_rate());
+      ds.field("named", &self.named());
+      ds.field("change", &self.change());
       ds.finish()
   }
 }
@@ -2943,7 +2996,7 @@ impl ::core::fmt::Debug for CreateGroup<'_> {
 pub enum AlterGroupOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Changes what is there: every setting is taken over.
+/// Changes what is there: every named setting is taken over.
 pub struct AlterGroup<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3740,6 +3793,7 @@ impl<'a> Definition<'a> {
   pub const VT_FUNCTION_DEPLOYED_BY: ::flatbuffers::VOffsetT = 28;
   pub const VT_DELETED_FUNCTION: ::flatbuffers::VOffsetT = 30;
   pub const VT_GROUP_START: ::flatbuffers::VOffsetT = 32;
+  pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 34;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3753,6 +3807,7 @@ impl<'a> Definition<'a> {
     let mut builder = DefinitionBuilder::new(_fbb);
     builder.add_changed(args.changed);
     builder.add_life(args.life);
+    if let Some(x) = args.entries { builder.add_entries(x); }
     if let Some(x) = args.group_start { builder.add_group_start(x); }
     if let Some(x) = args.deleted_function { builder.add_deleted_function(x); }
     if let Some(x) = args.function_deployed_by { builder.add_function_deployed_by(x); }
@@ -3886,6 +3941,14 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<GroupStart>>(Definition::VT_GROUP_START, None)}
   }
+  /// Of a topic, group or user (see PROTOCOL.md). Absent: the other fields imply them.
+  #[inline]
+  pub fn entries(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_ENTRIES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definition<'_> {
@@ -3909,6 +3972,7 @@ impl ::flatbuffers::Verifiable for Definition<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("function_deployed_by", Self::VT_FUNCTION_DEPLOYED_BY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("deleted_function", Self::VT_DELETED_FUNCTION, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<GroupStart>>("group_start", Self::VT_GROUP_START, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("entries", Self::VT_ENTRIES, false)?
      .finish();
     Ok(())
   }
@@ -3929,6 +3993,7 @@ pub struct DefinitionArgs<'a> {
     pub function_deployed_by: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub deleted_function: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub group_start: Option<::flatbuffers::WIPOffset<GroupStart<'a>>>,
+    pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for DefinitionArgs<'a> {
   #[inline]
@@ -3949,6 +4014,7 @@ impl<'a> Default for DefinitionArgs<'a> {
       function_deployed_by: None,
       deleted_function: None,
       group_start: None,
+      entries: None,
     }
   }
 }
@@ -4019,6 +4085,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<GroupStart>>(Definition::VT_GROUP_START, group_start);
   }
   #[inline]
+  pub fn add_entries(&mut self, entries: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_ENTRIES, entries);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionBuilder {
@@ -4051,6 +4121,7 @@ impl ::core::fmt::Debug for Definition<'_> {
       ds.field("function_deployed_by", &self.function_deployed_by());
       ds.field("deleted_function", &self.deleted_function());
       ds.field("group_start", &self.group_start());
+      ds.field("entries", &self.entries());
       ds.finish()
   }
 }

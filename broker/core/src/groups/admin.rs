@@ -2,7 +2,9 @@
 
 use crate::context::Context;
 use crate::context::checks::READ;
+use crate::definition::Alteration;
 use crate::groups::heartbeat::Groups;
+use crate::groups::settings::named_fields;
 use crate::peer::{Change, GroupSettings, Origin, PeerMessage, TopicSettings, member_id};
 use crate::request::{Handled, Refuse, ReplyTo, push_answer, read, refuse};
 use crate::seam::{Memory, Outbox};
@@ -16,6 +18,7 @@ use ringmq_schema::admin::{
     LeftReason, ListGroups, ListGroupsAnswer, ListGroupsAnswerArgs, MemberQueue,
     MemberSubscription, MemberSubscriptionArgs,
 };
+use ringmq_schema::entries::Scope;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
 use ringmq_schema::placement::HOME_SHARD;
@@ -36,7 +39,6 @@ impl Changes {
         cx.check_unstaged(name)?;
         let settings = read_settings(cx, name, request.settings())?;
         if let Some(group) = cx.state.registry.group_named(name) {
-            let settings = settings.keep_rate(&group.settings, request.settings());
             if request.settings().is_some() && group.settings != settings {
                 let text = format!("group {name} exists with other settings: alter it instead");
                 return Err(refuse(Status::GroupExists, text));
@@ -48,7 +50,7 @@ impl Changes {
         cx.check_group_fits(name)?;
         cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
-        let life = cx.new_life(true, name, 0);
+        let life = cx.new_life(true, name, request.settings().map_or(0, |table| table.change()));
         let origin = Origin { life, changed: life, everywhere: true, own: false };
         let change = Change::Group { id, name: name.to_owned(), settings };
         cx.check_format(change.format())?;
@@ -68,15 +70,19 @@ impl Changes {
         self.check_home_for_relief(cx)?;
         cx.check_unstaged(name)?;
         let group = find_group(cx, name)?;
-        let (id, mut origin) = (group.id, group.origin);
-        let settings = read_settings(cx, name, request.settings())?;
-        let settings = settings.keep_rate(&group.settings, request.settings());
-        origin.changed = cx.stamp(0, origin.changed);
-        origin.everywhere = true;
-        let change = Change::Group { id, name: name.to_owned(), settings };
-        cx.check_format(change.format())?;
-        self.change(cx, origin, change, Some(asker), out);
-        Ok(())
+        let id = group.id;
+        let present = group.definition();
+        let table = request.settings();
+        let alteration = Alteration {
+            settings: read_settings(cx, name, table)?,
+            fields: named_fields(table),
+            is_whole: table.is_none_or(|table| table.named().is_none()),
+            scope: Scope::Cluster,
+            stamp: cx.command_stamp(table.map_or(0, |table| table.change()), &present),
+        };
+        let mut altered = present.altered(alteration, &cx.config);
+        altered.origin.everywhere = true;
+        self.define_group(cx, id, name, altered, Some(asker), out)
     }
 
     /// A shard needs a group that does not exist.
@@ -259,12 +265,16 @@ impl<M: Memory> Context<M> {
     }
 }
 
+/// The settings of a group, or the defaults, with the fields that a request names.
 fn read_settings<M: Memory>(
     cx: &Context<M>,
     name: &str,
     table: Option<admin::GroupSettings<'_>>,
 ) -> Result<GroupSettings, Refuse> {
-    GroupSettings::read(table, cx.config.delay_ms_max)
+    let present = cx.state.registry.group_named(name).map(|group| group.settings.clone());
+    present
+        .unwrap_or_default()
+        .with_request(table, cx.config.delay_ms_max)
         .map_err(|why| refuse(Status::BadRequest, format!("group {name}: {why}")))
 }
 

@@ -3,13 +3,17 @@
 //! Invariant: stored settings are valid. Every pause is at least 1 ms and at most the longest
 //! delay, there is at least one attempt, and the note has a limit.
 
+use crate::definition::Fields;
 use crate::peer::{GroupSettings, RetryPauses};
+use crate::reader::Reader;
+use crate::state::records::{read_backoff, write_backoff};
 use ringmq_schema::admin;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{
     ATTEMPTS_MAX_DEFAULT, GROUP_NOTE_BYTES_MAX, INVISIBLE_MS_LEAST, INVISIBLE_MS_MAX,
     INVISIBLE_MS_MIN, RETRY_DELAYS_MAX, RETRY_DELAYS_MS,
 };
+use ringmq_schema::named::{FieldSet, group as field};
 
 /// With this factor a pause does not grow.
 const FACTOR_PERCENT_MIN: u32 = 100;
@@ -78,14 +82,27 @@ impl GroupSettings {
         })
     }
 
-    /// Keeps the rate limit if a request does not name one: clients that do not know it change other settings.
-    pub(crate) fn keep_rate(
-        self,
-        present: &GroupSettings,
+    /// These settings with the fields that a request names; `Err` says what is wrong with it.
+    pub(crate) fn with_request(
+        &self,
         table: Option<admin::GroupSettings<'_>>,
-    ) -> GroupSettings {
-        let named = table.and_then(|table| table.max_consume_rate());
-        GroupSettings { consume_rate: named.unwrap_or(present.consume_rate), ..self }
+        delay_ms_max: u64,
+    ) -> Result<GroupSettings, String> {
+        let given = GroupSettings::read(table, delay_ms_max)?;
+        let named = named_fields(table);
+        if !named.is_within(field::ALL) {
+            return Err("the request names an unknown setting".to_owned());
+        }
+        let mut wanted = self.clone();
+        for (field, value) in given.values().into_iter().filter(|(field, _)| named.has(*field)) {
+            wanted.set(field, &value);
+        }
+        Ok(wanted)
+    }
+
+    /// Whether this broker can delay a message for as long as the backoff says.
+    pub(crate) fn fits(&self, delay_ms_max: u64) -> bool {
+        check_pauses(&self.retry, delay_ms_max).is_ok()
     }
 
     /// Writes the settings into an answer.
@@ -134,6 +151,53 @@ impl GroupSettings {
             }
         }
     }
+}
+
+impl Fields for GroupSettings {
+    fn values(&self) -> Vec<(u8, Vec<u8>)> {
+        let mut backoff = Vec::new();
+        write_backoff(&self.retry, &mut backoff);
+        vec![
+            (field::CONSUME_ENABLED, vec![self.consume_enabled.into()]),
+            (field::MAX_ATTEMPTS, self.max_attempts.to_le_bytes().to_vec()),
+            (field::RETRY, backoff),
+            (field::NOTE, self.note.clone().into_bytes()),
+            (field::SHORTEST_INVISIBLE, self.shortest_invisible_ms.to_le_bytes().to_vec()),
+            (field::CONSUME_RATE, self.consume_rate.to_le_bytes().to_vec()),
+        ]
+    }
+
+    fn set(&mut self, field: u8, value: &[u8]) -> Option<()> {
+        let mut reader = Reader(value);
+        match field {
+            field::CONSUME_ENABLED => self.consume_enabled = reader.u8()? != 0,
+            field::MAX_ATTEMPTS => self.max_attempts = reader.u16().filter(|it| *it > 0)?,
+            field::RETRY => {
+                let retry = read_backoff(&mut reader);
+                self.retry = retry.filter(|it| check_pauses(it, u64::MAX).is_ok())?;
+            }
+            field::NOTE if value.len() <= GROUP_NOTE_BYTES_MAX => {
+                self.note = str::from_utf8(reader.take(value.len())?).ok()?.to_owned();
+            }
+            field::SHORTEST_INVISIBLE => {
+                let allowed = INVISIBLE_MS_LEAST..=INVISIBLE_MS_MAX;
+                self.shortest_invisible_ms = reader.u32().filter(|it| allowed.contains(it))?;
+            }
+            field::CONSUME_RATE => self.consume_rate = reader.u32()?,
+            _ => return None,
+        }
+        reader.0.is_empty().then_some(())
+    }
+
+    fn is_default(field: u8, value: &[u8]) -> bool {
+        GroupSettings::default().values().iter().any(|it| it.0 == field && it.1 == value)
+    }
+}
+
+/// The fields that a request names. An older client names all that it sends.
+pub(super) fn named_fields(table: Option<admin::GroupSettings<'_>>) -> FieldSet {
+    let named = table.and_then(|table| table.named()).map_or(field::ALL, FieldSet);
+    named.with(field::CONSUME_RATE, table.is_some_and(|it| it.max_consume_rate().is_some()))
 }
 
 fn check_pauses(retry: &RetryPauses, longest_ms_max: u64) -> Result<(), String> {

@@ -3,8 +3,8 @@
 use super::Shard;
 use crate::peer::{GroupSettings, TopicSettings};
 use crate::seam::Memory;
-use crate::topics::altered::wanted;
 use ringmq_schema::admin::{AlterGroup, AlterTopic};
+use ringmq_schema::error::Status;
 
 impl<M: Memory> Shard<M> {
     /// Returns the present settings of a topic and those that the request asks for. `None`: there
@@ -12,7 +12,9 @@ impl<M: Memory> Shard<M> {
     pub fn altered_topic(&self, request: &AlterTopic<'_>) -> Option<[TopicSettings; 2]> {
         let topic = request.topic();
         let present = &self.cx.state.registry.topic_named(topic.name())?.settings;
-        Some([present.clone(), wanted(present, &topic)?])
+        // A refused request is logged with what it asked for.
+        let wanted = present.with_request(&topic, Status::BadRequest);
+        Some([present.clone(), wanted.or_else(|_| present.with_named(&topic)).ok()?])
     }
 
     /// The name of the topic with this id.
@@ -23,7 +25,6 @@ impl<M: Memory> Shard<M> {
     /// Like [`Shard::altered_topic`], for a group.
     pub fn altered_group(&self, request: &AlterGroup<'_>) -> Option<[GroupSettings; 2]> {
         let present = &self.cx.state.registry.group_named(request.name())?.settings;
-        let wanted = GroupSettings::read(request.settings(), u64::MAX).ok()?;
-        Some([present.clone(), wanted.keep_rate(present, request.settings())])
+        Some([present.clone(), present.with_request(request.settings(), u64::MAX).ok()?])
     }
 }

@@ -1,12 +1,11 @@
 //! Users, and the names of those that were deleted.
 //!
 //! Invariants:
-//! - the newest change of a user counts, wherever it was made, so a deletion is remembered like any
-//!   other change;
+//! - a deletion is remembered like any other change, so that no other broker brings the user back;
 //! - there are at most [`ACCOUNTS_MAX`] names: the oldest deletions are forgotten first.
 
-use crate::peer::{Change, Origin, RegistryChange};
-use ringmq_access::{Decisions, User};
+use crate::peer::{Change, Origin, RegistryChange, RegistryEntries};
+use ringmq_access::{Decisions, User, UserDefinition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -22,11 +21,17 @@ pub(crate) struct Account {
     pub(crate) origin: Origin,
     /// `None`: the user was deleted.
     pub(crate) user: Option<Arc<User>>,
+    entries: RegistryEntries,
     /// What the user was found to be allowed. A change of the user begins with nothing.
     known: Decisions,
 }
 
 impl Account {
+    pub(crate) fn definition(&self) -> UserDefinition {
+        let entries = self.entries.all.clone();
+        UserDefinition { changed: self.origin.changed, user: self.user.clone(), entries }
+    }
+
     /// The user, if it was not deleted, and what it was found to be allowed.
     pub(crate) fn user(&self) -> Option<(&User, &Decisions)> {
         Some((self.user.as_deref()?, &self.known))
@@ -95,7 +100,9 @@ impl Accounts {
         for key in user.iter().flat_map(|user| &user.access_keys) {
             self.keyed.insert(key.name.clone(), name.to_owned());
         }
-        self.all.insert(name.to_owned(), Account { version, origin, user: user.clone(), known });
+        let entries = change.entries.clone();
+        let account = Account { version, origin, user: user.clone(), entries, known };
+        self.all.insert(name.to_owned(), account);
         if self.all.len() > ACCOUNTS_MAX {
             let deleted = self.all.iter().filter(|(_, account)| account.user.is_none());
             let oldest = deleted.min_by_key(|(_, account)| account.version);
@@ -113,11 +120,12 @@ impl Accounts {
 
     /// What is known of a name, as a change.
     pub(crate) fn change(&self, name: &str) -> Option<RegistryChange> {
-        let Account { version, origin, user, .. } = self.all.get(name)?;
+        let Account { version, origin, user, entries, .. } = self.all.get(name)?;
         let (version, origin, user) = (*version, *origin, user.clone());
         Some(RegistryChange {
             version,
             origin,
+            entries: entries.clone(),
             change: Change::User { name: name.to_owned(), user },
         })
     }

@@ -71,6 +71,7 @@ impl Marks {
         self.by_version.range(version.saturating_add(1)..).map(|(version, mark)| RegistryChange {
             version: *version,
             origin: mark.origin,
+            entries: Default::default(),
             change: Change::DeletedElsewhere { is_group: mark.is_group, name: mark.name.clone() },
         })
     }

@@ -6,7 +6,7 @@
 
 use crate::peer::{
     Change, FunctionModule, GroupSettings, GroupStart, Origin, Ownership, QueueId, RegistryChange,
-    RetryPauses, TopicSettings,
+    RegistryEntries, RetryPauses, TopicSettings,
 };
 use crate::reader::Reader;
 use crate::settings::SharedSettings;
@@ -15,6 +15,7 @@ use crate::state::timer_key::Key;
 use crate::state::transactions::{End, Half, Outcome};
 use crate::topic_moves::TopicMoves;
 use ringmq_access::User;
+use ringmq_schema::entries::Entries;
 use ringmq_schema::layout::Layout;
 use ringmq_schema::limits::INVISIBLE_MS_MIN;
 use std::collections::VecDeque;
@@ -37,6 +38,9 @@ impl Reader<'_> {
 /// Tag of an [`Origin`] before the change: `u64 life, u64 changed, u8 flags (1 everywhere, 2 own)`.
 /// Without it the origin is unknown.
 const ORIGIN: u8 = 6;
+
+/// Tag of entries between the origin and the change: `u32 bytes`, then the entries.
+const ENTRIES: u8 = 30;
 
 /// Tag of a topic.
 const TOPIC: u8 = 1;
@@ -92,6 +96,12 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         out.extend_from_slice(&life.to_le_bytes());
         out.extend_from_slice(&changed.to_le_bytes());
         out.push(u8::from(everywhere) | u8::from(own) << 1);
+    }
+    if change.entries.are_stored {
+        let entries = change.entries.all.to_bytes();
+        out.push(ENTRIES);
+        out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
+        out.extend_from_slice(&entries);
     }
     match &change.change {
         Change::Topic { id, settings } => {
@@ -203,6 +213,13 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         origin = Origin { life, changed, everywhere: flags & 1 != 0, own: flags & 2 != 0 };
         tag = reader.u8()?;
     }
+    let mut entries = RegistryEntries::default();
+    if tag == ENTRIES {
+        let bytes = reader.u32()?;
+        entries.all = Entries::from_bytes(reader.take(bytes as usize)?)?;
+        entries.are_stored = true;
+        tag = reader.u8()?;
+    }
     let id = reader.u32()?;
     let change = match tag {
         TOPIC | TOPIC_THAT_CLOSES | TOPIC_OF_LATEST | TOPIC_WITH_SETTINGS => {
@@ -267,7 +284,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         10 => Change::User { name: reader.name()?, user: None },
         _ => return None,
     };
-    Some(RegistryChange { version, origin, change })
+    Some(RegistryChange { version, origin, change, entries })
 }
 
 fn write_further_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
@@ -303,12 +320,17 @@ fn read_further_settings(reader: &mut Reader<'_>, settings: &mut TopicSettings) 
     Some(())
 }
 
-/// `u8 consume_enabled, u16 max_attempts, u8 kind of pauses`, then for kind 0 nothing, for kind 1
-/// `u8 count, (u64 ms)*`, for kind 2 `u64 first ms, u32 factor in percent, u64 longest ms`.
+/// `u8 consume_enabled, u16 max_attempts`, then the backoff.
 fn write_group_settings(settings: &GroupSettings, out: &mut Vec<u8>) {
     out.push(u8::from(settings.consume_enabled));
     out.extend_from_slice(&settings.max_attempts.to_le_bytes());
-    match &settings.retry {
+    write_backoff(&settings.retry, out);
+}
+
+/// `u8 kind`, then for kind 0 nothing, for kind 1 `u8 count, (u64 ms)*`, for kind 2 `u64 first ms,
+/// u32 factor in percent, u64 longest ms`.
+pub(crate) fn write_backoff(retry: &RetryPauses, out: &mut Vec<u8>) {
+    match retry {
         RetryPauses::Default => out.push(0),
         RetryPauses::List(pauses) => {
             assert!(pauses.len() <= usize::from(u8::MAX), "bounded when it was asked for");
@@ -327,7 +349,12 @@ fn write_group_settings(settings: &GroupSettings, out: &mut Vec<u8>) {
 fn read_group_settings(reader: &mut Reader<'_>) -> Option<GroupSettings> {
     let consume_enabled = reader.u8()? != 0;
     let max_attempts = u16::from_le_bytes(reader.take(2)?.try_into().ok()?);
-    let retry = match reader.u8()? {
+    let retry = read_backoff(reader)?;
+    Some(GroupSettings { consume_enabled, max_attempts, retry, ..GroupSettings::default() })
+}
+
+pub(crate) fn read_backoff(reader: &mut Reader<'_>) -> Option<RetryPauses> {
+    Some(match reader.u8()? {
         0 => RetryPauses::Default,
         1 => {
             let count = reader.u8()?;
@@ -340,8 +367,7 @@ fn read_group_settings(reader: &mut Reader<'_>) -> Option<GroupSettings> {
             longest_ms: reader.u64()?,
         },
         _ => return None,
-    };
-    Some(GroupSettings { consume_enabled, max_attempts, retry, ..GroupSettings::default() })
+    })
 }
 
 /// One committed offset.
@@ -691,7 +717,7 @@ mod tests {
         let known = Origin { life: 7, changed: 9, everywhere: true, own: true };
         let of_each = |change: Change| [(Origin::default(), change.clone()), (known, change)];
         for (origin, change) in changes.into_iter().flat_map(of_each) {
-            let change = RegistryChange { version: 3, origin, change };
+            let change = RegistryChange::new(3, origin, change);
             let bytes = write_change(&change);
             // 0.2.0 knows the tags up to 13.
             let tag = bytes[if origin == known { 27 } else { 9 }];
@@ -725,7 +751,7 @@ mod tests {
         let (name, settings) = ("billing".to_owned(), GroupSettings::default());
         let change = Change::Group { id: 1, name, settings };
         let origin = Origin::default();
-        assert_eq!(read_change(&bytes), Some(RegistryChange { version: 3, origin, change }));
+        assert_eq!(read_change(&bytes), Some(RegistryChange::new(3, origin, change)));
     }
 
     #[test]

@@ -8,9 +8,10 @@
 //! - an id is never given out twice, not after a deletion and not by another copy of the log (see
 //!   `run`). So everything under an id belongs to that one topic or group.
 
+use crate::definition::Definition;
 use crate::peer::{
-    Change, GroupSettings, GroupStart, Origin, QueueId, RegistryChange, TopicSettings,
-    WholeRegistry,
+    Change, GroupSettings, GroupStart, Origin, QueueId, RegistryChange, RegistryEntries,
+    TopicSettings, WholeRegistry,
 };
 use crate::settings::SharedSettings;
 use crate::state::accounts::Accounts;
@@ -33,6 +34,22 @@ pub(crate) struct Topic {
     pub(crate) version: u64,
     pub(crate) origin: Origin,
     pub(crate) settings: TopicSettings,
+    pub(crate) entries: RegistryEntries,
+}
+
+impl Topic {
+    fn new(change: &RegistryChange, id: u32, settings: &TopicSettings) -> Topic {
+        let RegistryChange { version, origin, .. } = *change;
+        Topic { id, version, origin, settings: settings.clone(), entries: change.entries.clone() }
+    }
+
+    pub(crate) fn definition(&self) -> Definition<TopicSettings> {
+        Definition {
+            origin: self.origin,
+            settings: self.settings.clone(),
+            entries: self.entries.all.clone(),
+        }
+    }
 }
 
 /// An existing group.
@@ -43,12 +60,27 @@ pub(crate) struct Group {
     pub(crate) origin: Origin,
     pub(crate) name: String,
     pub(crate) settings: GroupSettings,
+    pub(crate) entries: RegistryEntries,
 }
 
 impl Group {
-    fn new(change: &RegistryChange, id: u32, name: &str, settings: &GroupSettings) -> Group {
+    pub(crate) fn new(
+        change: &RegistryChange,
+        id: u32,
+        name: &str,
+        settings: &GroupSettings,
+    ) -> Group {
         let RegistryChange { version, origin, .. } = *change;
-        Group { id, version, origin, name: name.to_owned(), settings: settings.clone() }
+        let entries = change.entries.clone();
+        Group { id, version, origin, name: name.to_owned(), settings: settings.clone(), entries }
+    }
+
+    pub(crate) fn definition(&self) -> Definition<GroupSettings> {
+        Definition {
+            origin: self.origin,
+            settings: self.settings.clone(),
+            entries: self.entries.all.clone(),
+        }
     }
 }
 
@@ -64,6 +96,8 @@ pub(crate) struct Registry {
     staged: VecDeque<RegistryChange>,
     topics: BTreeMap<u32, Topic>,
     topic_ids: BTreeMap<String, u32>,
+    /// The version of each topic's last change, with its id.
+    topic_versions: BTreeSet<(u64, u32)>,
     /// Topics with queues that are being closed.
     closing: BTreeSet<u32>,
     /// Topics with moves that have not ended.
@@ -152,13 +186,13 @@ impl Registry {
 
     /// Takes over a topic or group of a snapshot.
     pub(crate) fn restore(&mut self, change: &RegistryChange) {
-        let RegistryChange { version, origin, .. } = *change;
+        let version = change.version;
         match &change.change {
             // Changed while the snapshot was written: the newer one stays.
             Change::Topic { id, .. }
                 if self.topics.get(id).is_some_and(|t| t.version > version) => {}
             Change::Topic { id, settings } => {
-                self.put_topic(Topic { id: *id, version, origin, settings: settings.clone() });
+                self.put_topic(Topic::new(change, *id, settings));
             }
             Change::Group { id, .. }
                 if self.groups.get(id).is_some_and(|g| g.version > version) => {}
@@ -242,7 +276,7 @@ impl Registry {
         let settings = self.settings.clone().map(|(at, settings)| (at, Change::Settings(settings)));
         let origin = Origin::default();
         let all = drained.into_iter().chain(settings);
-        all.map(move |(version, change)| RegistryChange { version, origin, change })
+        all.map(move |(version, change)| RegistryChange::new(version, origin, change))
     }
 
     fn put_topic(&mut self, topic: Topic) {
@@ -255,6 +289,10 @@ impl Registry {
             _ => self.closing.insert(topic.id),
         };
         self.topic_ids.insert(topic.settings.name.clone(), topic.id);
+        if let Some(earlier) = self.topics.get(&topic.id) {
+            self.topic_versions.remove(&(earlier.version, earlier.id));
+        }
+        self.topic_versions.insert((topic.version, topic.id));
         self.topics.insert(topic.id, topic);
     }
 
@@ -327,7 +365,8 @@ impl Registry {
             User(&'a str),
             Function(&'a RegistryChange),
         }
-        let topics = self.topics.values().map(|topic| (topic.version, Changed::Topic(topic.id)));
+        let topics = self.topic_versions.range((version + 1, 0)..).take(most);
+        let topics = topics.map(|(version, id)| (*version, Changed::Topic(*id)));
         let groups = self.groups.values().map(|group| (group.version, Changed::Group(group.id)));
         let marks = self.marks.after(version).take(most);
         let marks = marks.map(|change| (change.version, Changed::Mark));
@@ -365,6 +404,7 @@ impl Registry {
         self.topics.range(id.saturating_add(1)..).map(|(id, topic)| RegistryChange {
             version: topic.version,
             origin: topic.origin,
+            entries: topic.entries.clone(),
             change: Change::Topic { id: *id, settings: topic.settings.clone() },
         })
     }
@@ -374,6 +414,7 @@ impl Registry {
         self.groups.range(id.saturating_add(1)..).map(|(id, group)| RegistryChange {
             version: group.version,
             origin: group.origin,
+            entries: group.entries.clone(),
             change: Change::Group {
                 id: *id,
                 name: group.name.clone(),
@@ -421,7 +462,7 @@ impl Registry {
 
     /// Returns a change with the next version. Only for the home shard.
     pub(crate) fn next(&self, origin: Origin, change: Change) -> RegistryChange {
-        RegistryChange { version: self.staged_version() + 1, origin, change }
+        RegistryChange::new(self.staged_version() + 1, origin, change)
     }
 
     /// Version of the last change that was appended.
@@ -580,16 +621,17 @@ impl Registry {
         if change.version != self.version + 1 {
             return false;
         }
-        let RegistryChange { version, origin, .. } = *change;
+        let version = change.version;
         self.version = version;
         match &change.change {
             Change::Topic { id, settings } => {
                 self.last_topic = self.last_topic.max(*id);
-                self.put_topic(Topic { id: *id, version, origin, settings: settings.clone() });
+                self.put_topic(Topic::new(change, *id, settings));
             }
             Change::TopicDeleted { id } => {
                 if let Some(topic) = self.topics.remove(id) {
                     self.topic_ids.remove(&topic.settings.name);
+                    self.topic_versions.remove(&(topic.version, *id));
                     self.closing.remove(id);
                     self.moving.remove(id);
                     self.starts.forget_topic(&topic.settings.name);
@@ -650,19 +692,19 @@ mod tests {
             consume_rate: 0,
         };
         let origin = Origin::default();
-        RegistryChange { version, origin, change: Change::Topic { id, settings } }
+        RegistryChange::new(version, origin, Change::Topic { id, settings })
     }
 
     fn group(version: u64, id: u32) -> RegistryChange {
         let (name, settings) = (format!("group-{id}"), GroupSettings::default());
         let origin = Origin::default();
-        RegistryChange { version, origin, change: Change::Group { id, name, settings } }
+        RegistryChange::new(version, origin, Change::Group { id, name, settings })
     }
 
     #[test]
     fn what_damage_took_is_noticed_and_restored() {
         let (origin, deleted) = (Origin::default(), Change::TopicDeleted { id: 2 });
-        let deleted = RegistryChange { version: 6, origin, change: deleted };
+        let deleted = RegistryChange::new(6, origin, deleted);
         let all = [
             topic(1, 1, "one"),
             group(2, 1),

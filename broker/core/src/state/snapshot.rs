@@ -435,7 +435,7 @@ mod tests {
         let state = QueueState { id: queue, min: 1, next: 9, last_store_ms: -1 };
         let (name, settings) = ("g".to_owned(), GroupSettings::default());
         let (origin, change) = (Origin::default(), Change::Group { id: 1, name, settings });
-        let change = RegistryChange { version: 3, origin, change };
+        let change = RegistryChange::new(3, origin, change);
         let mut changes = Slice::changes();
         let mut offsets = Slice::offsets();
         let mut queues = Slice::queues();

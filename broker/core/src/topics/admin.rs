@@ -2,19 +2,21 @@
 
 use crate::context::Context;
 use crate::context::checks::unknown_topic;
+use crate::definition::Alteration;
 use crate::format::Format;
 use crate::peer::{Change, Origin, TopicSettings};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::registry::{Group, Topic};
 use crate::topics::changes::Changes;
-use crate::topics::fixed::keep_queues;
+use crate::topics::fields::merged_fields;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
     self, AlterTopic, CreateTopic, DeleteTopic, DescribeTopic, DrainBroker, ListTopics,
     ListTopicsAnswer, ListTopicsAnswerArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesAnswerArgs,
     QueueStat, TopicAnswer, TopicAnswerArgs, TopicArgs,
 };
+use ringmq_schema::entries::Scope;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::latest::{read_permission, write_permission};
@@ -109,17 +111,6 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Refu
     })
 }
 
-/// Keeps the rate limits that a request does not name: clients that do not know them change other settings.
-pub(super) fn keep_rates(
-    present: &TopicSettings,
-    wanted: TopicSettings,
-    request: &admin::Topic<'_>,
-) -> TopicSettings {
-    let send_rate = request.max_send_rate().unwrap_or(present.send_rate);
-    let consume_rate = request.max_consume_rate().unwrap_or(present.consume_rate);
-    TopicSettings { send_rate, consume_rate, ..wanted }
-}
-
 fn bad_name(error: names::NameError) -> Refuse {
     refuse(Status::BadName, error.to_string())
 }
@@ -186,20 +177,21 @@ impl Changes {
             return self.fix_topic(cx, asker, &settings.name, layout, out);
         }
         if let Some(topic) = cx.state.registry.topic_named(&settings.name) {
-            let settings = keep_rates(&topic.settings, settings, &request);
-            let settings = keep_queues(&topic.settings, settings, Status::TopicExists)?;
+            let mut settings = topic.settings.with_request(&request, Status::TopicExists)?;
+            // An older client names compaction also when it is off.
+            settings.latest_per_key &= request.named().is_some() || request.latest_per_key();
             if topic.settings != settings {
                 let text = differences(&topic.settings, &settings);
                 let text = format!("topic {} exists with {text}: alter it instead", settings.name);
                 return Err(refuse(Status::TopicExists, text));
             }
-            let (id, version, mut origin) = (topic.id, topic.version, topic.origin);
-            if shared && !origin.everywhere {
+            let Topic { id, version, .. } = *topic;
+            if shared && !topic.origin.everywhere {
                 // So far the topic was on some brokers only. From here on it belongs on all.
-                origin.changed = cx.stamp(stamp, origin.changed);
-                (origin.everywhere, origin.own) = (true, false);
-                self.change(cx, origin, Change::Topic { id, settings }, Some(asker), out);
-                return Ok(());
+                let present = topic.definition();
+                let stamp = cx.command_stamp(stamp, &present);
+                let spread = present.spread(stamp, &cx.config);
+                return self.define_topic(cx, id, spread, Some(asker), out);
             }
             self.check_confirmed(&settings.name)?;
             cx.answer_topic(asker, id, version, &settings, out);
@@ -238,8 +230,7 @@ impl Changes {
             return self.fix_topic(cx, asker, &settings.name, layout, out);
         }
         let topic = find_topic(cx, &settings.name)?;
-        let settings = keep_rates(&topic.settings, settings, &request);
-        let mut settings = keep_queues(&topic.settings, settings, Status::BadRequest)?;
+        let settings = topic.settings.with_request(&request, Status::BadRequest)?;
         check_own_topic(&topic.settings, &settings)?;
         if settings.latest_per_key && !topic.settings.latest_per_key {
             let text = format!(
@@ -248,8 +239,6 @@ impl Changes {
             );
             return Err(refuse(Status::BadRequest, text));
         }
-        // Clients that do not know this setting change others.
-        settings.latest_per_key = topic.settings.latest_per_key;
         let queues = |settings: &TopicSettings| (settings.read_queues, settings.write_queues);
         if settings.latest_per_key && queues(&settings) != queues(&topic.settings) {
             let text = format!(
@@ -266,24 +255,24 @@ impl Changes {
             );
             return Err(refuse(Status::BadRequest, text));
         }
-        let (id, mut origin) = (topic.id, topic.origin);
-        let present = &topic.settings;
-        // A request that changes another setting does not mention the queues that are being closed.
-        if settings.closes_from == 0
-            && settings.read_queues == present.read_queues
-            && settings.write_queues <= present.closes_from
-        {
-            settings.closes_from = present.closes_from;
+        if queues(&settings) != queues(&topic.settings) {
+            check_queues(cx, &settings)?;
         }
-        check_queues(cx, &settings)?;
-        if shared {
-            origin.changed = cx.stamp(stamp, origin.changed);
+        let id = topic.id;
+        let present = topic.definition();
+        let alteration = Alteration {
+            settings,
+            fields: merged_fields(&request)?,
+            is_whole: request.named().is_none(),
+            scope: if shared { Scope::Cluster } else { Scope::Broker },
+            stamp: cx.command_stamp(stamp, &present),
+        };
+        let mut altered = present.altered(alteration, &cx.config);
+        if !cx.may_write(Format::METADATA) {
+            // After a restart, the other brokers take this command for a change of all fields.
+            altered.renew_overrides();
         }
-        origin.own = !shared;
-        let change = Change::Topic { id, settings };
-        cx.check_format(change.format())?;
-        self.change(cx, origin, change, Some(asker), out);
-        Ok(())
+        self.define_topic(cx, id, altered, Some(asker), out)
     }
 
     /// Gives a topic its layout. The origin stays: other brokers adopt a layout whatever the stamps
@@ -296,7 +285,7 @@ impl Changes {
         layout: Layout,
         out: &mut Outbox<M::Block>,
     ) -> Handled {
-        let Topic { id, version, origin, settings: present } = find_topic(cx, name)?.clone();
+        let Topic { id, version, origin, settings: present, .. } = find_topic(cx, name)?.clone();
         match &present.layout {
             Some(known) if *known == layout => {
                 self.check_confirmed(name)?;

@@ -13,7 +13,12 @@
 use crate::context::Context;
 use crate::context::checks::WRITE;
 use crate::context::waiting::Then;
-use crate::peer::{Change, Origin, PeerMessage, RegistryChange, TopicSettings, WholeRegistry};
+use crate::definition::Definition;
+use crate::format::Format;
+use crate::peer::{
+    Change, GroupSettings, Origin, PeerMessage, RegistryChange, RegistryEntries, TopicSettings,
+    WholeRegistry,
+};
 use crate::request::{Handled, Refuse, ReplyTo, push_frame, refuse};
 use crate::route::{TopicChange, UserChange};
 use crate::seam::{Action, Memory, Outbox};
@@ -21,6 +26,8 @@ use crate::state::records as state;
 use crate::state::registry::Registry;
 use crate::state::snapshot::Slice;
 use crate::topics::closing::Emptied;
+use ringmq_access::UserDefinition;
+use ringmq_schema::entries::{ENTRIES_BYTES_MAX, Entries};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::record::Kind;
@@ -156,7 +163,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Makes a change on the home shard. `asker` is answered when it is durable on all shards.
+    /// Makes a change on the home shard. `asker` is answered when it is durable on all shards. A topic
+    /// or group keeps its entries.
     pub(crate) fn change<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -165,19 +173,89 @@ impl Changes {
         asker: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
+        let entries = match &change {
+            Change::Topic { id, .. } => cx.state.registry.topic(*id).map(|it| &it.entries),
+            Change::Group { id, .. } => cx.state.registry.group(*id).map(|it| &it.entries),
+            _ => None,
+        };
+        let entries = entries.map(|it| it.all.clone()).unwrap_or_default();
+        self.change_with_entries(cx, origin, change, entries, asker, out);
+    }
+
+    /// Creates or changes a topic, unless a slave could not read its settings.
+    pub(crate) fn define_topic<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        id: u32,
+        definition: Definition<TopicSettings>,
+        asker: Option<ReplyTo>,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let Definition { origin, settings, entries } = definition;
+        let change = Change::Topic { id, settings };
+        cx.check_format(change.format())?;
+        self.change_with_entries(cx, origin, change, entries, asker, out);
+        Ok(())
+    }
+
+    /// The same for a group.
+    pub(crate) fn define_group<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        id: u32,
+        name: &str,
+        definition: Definition<GroupSettings>,
+        asker: Option<ReplyTo>,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let Definition { origin, settings, entries } = definition;
+        let change = Change::Group { id, name: name.to_owned(), settings };
+        cx.check_format(change.format())?;
+        self.change_with_entries(cx, origin, change, entries, asker, out);
+        Ok(())
+    }
+
+    /// The same for a user, also a deleted one.
+    pub(crate) fn define_user<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        name: &str,
+        definition: UserDefinition,
+        asker: Option<ReplyTo>,
+        out: &mut Outbox<M::Block>,
+    ) -> Handled {
+        let UserDefinition { changed, user, entries } = definition;
+        let origin = Origin { changed, everywhere: true, ..Origin::default() };
+        let change = Change::User { name: name.to_owned(), user };
+        cx.check_format(change.format())?;
+        self.change_with_entries(cx, origin, change, entries, asker, out);
+        Ok(())
+    }
+
+    fn change_with_entries<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        mut origin: Origin,
+        change: Change,
+        mut entries: Entries,
+        asker: Option<ReplyTo>,
+        out: &mut Outbox<M::Block>,
+    ) {
         let now = cx.now;
-        let change = cx.state.registry.next(origin, change);
+        if entries.to_bytes().len() > ENTRIES_BYTES_MAX {
+            // The entries that the whole object implies supersede all of these.
+            origin.changed = origin.changed.max(entries.newest()).saturating_add(1);
+            entries = Entries::default();
+        }
+        let are_stored = !entries.is_empty() && cx.may_write(Format::METADATA);
+        let mut change = cx.state.registry.next(origin, change);
+        change.entries = RegistryEntries { all: entries, are_stored };
         let topic = topic_change(cx, &change);
         let group = match &change.change {
             Change::Group { name, .. } => Some(name.clone()),
             _ => None,
         };
-        let user = match &change.change {
-            Change::User { name, user } => {
-                Some(UserChange { name: name.clone(), changed: origin.changed, user: user.clone() })
-            }
-            _ => None,
-        };
+        let user = user_change(&change);
         let pending = Pending { asker, topic, group, user, response: None, since_us: now.mono_us };
         if let Some(home) = &mut self.home {
             home.pending.insert(change.version, pending);
@@ -409,12 +487,18 @@ fn is_changing(name: &str) -> Refuse {
 
 /// Sends every user to the name servers.
 fn announce_users<M: Memory>(cx: &Context<M>, out: &mut Outbox<M::Block>) {
-    for change in cx.state.registry.accounts().after("") {
-        if let Change::User { name, user } = change.change {
-            let changed = change.origin.changed;
-            out.actions.push(Action::User(UserChange { name, changed, user }));
-        }
-    }
+    let changes = cx.state.registry.accounts().after("");
+    out.actions.extend(changes.filter_map(|change| user_change(&change)).map(Action::User));
+}
+
+fn user_change(change: &RegistryChange) -> Option<UserChange> {
+    let Change::User { name, user } = &change.change else { return None };
+    Some(UserChange {
+        name: name.clone(),
+        changed: change.origin.changed,
+        user: user.clone(),
+        entries: change.entries.all.clone(),
+    })
 }
 
 /// Returns what the name servers have to learn of a change before it is made.
@@ -446,7 +530,7 @@ fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut
         | Change::GroupStart(_)
         | Change::User { .. } => Kind::Group,
     };
-    cx.raise_format(change.change.format(), out);
+    cx.raise_format(change.format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
     cx.waiting.push(end, true, Then::Registry { version: change.version });
     if let Change::GroupStart(start) = &change.change {

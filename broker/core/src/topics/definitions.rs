@@ -1,36 +1,37 @@
 //! How brokers come to have the same topics, groups and settings: each asks the others what changed
-//! there, and takes over what is newer.
+//! there, and merges it.
 //!
 //! Rules:
 //! - a *life* of a name begins when a topic or group is created under it. A deletion ends one life,
 //!   not the name: a topic created again stays;
 //! - only a deletion deletes. That another broker lacks something means nothing;
-//! - settings are compared by the stamp of the change that set them. Settings meant for one broker
-//!   are not taken over by others, and a later change for all brokers replaces them;
+//! - settings and users merge per field (see `definition`). A value meant for one broker stays there,
+//!   and a later value for all brokers replaces it;
 //! - a topic is created here only if it belongs on every broker, or is fixed: outside its layout
 //!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
 //! - so are the places of its queues: of each, the highest generation counts;
 //! - a topic that was created again without knowledge of this one shortens no retention here, and
 //!   does not turn synchronous flush off;
-//! - of a user or a function, the newest change counts, and a deletion is one.
+//! - of a function, the newest change counts, and a deletion is one.
 
-use crate::config::FlushMode;
 use crate::context::Context;
+use crate::definition::{Definition, Fields};
 use crate::format::Format;
 use crate::peer::{Change, FunctionModule, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::records as state;
-use crate::state::registry::{Group, Topic};
+use crate::state::registry::Group;
 use crate::topics::admin::{read_topic, write_group, write_topic};
 use crate::topics::changes::Changes;
-use ringmq_access::User;
 use ringmq_access::user::check_name;
+use ringmq_access::{User, UserDefinition};
 use ringmq_schema::admin::{
-    Definition, DefinitionArgs, Definitions, DefinitionsArgs, QueryDefinitions,
-    TakeDefinitionsAnswer, TakeDefinitionsAnswerArgs,
+    self, DefinitionArgs, Definitions, DefinitionsArgs, QueryDefinitions, TakeDefinitionsAnswer,
+    TakeDefinitionsAnswerArgs,
 };
+use ringmq_schema::entries::Entries;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::names;
@@ -59,6 +60,12 @@ pub(crate) enum Taken {
     Declined,
 }
 
+impl Taken {
+    fn of(stored: Handled) -> Taken {
+        stored.map_or(Taken::Left, |()| Taken::Changed)
+    }
+}
+
 impl<M: Memory> Context<M> {
     /// Returns the stamp of a change, above `known`: the one that the client gave if it is
     /// plausible, otherwise a new one.
@@ -70,6 +77,15 @@ impl<M: Memory> Context<M> {
         let is_sane = given > 0 && given >> STAMP_BITS <= ms + AHEAD_MS;
         let stamp = if is_sane { given } else { ms << STAMP_BITS | noise };
         stamp.max(known.saturating_add(1))
+    }
+
+    /// Returns the stamp of a command that alters a definition: above all that it has, unless another broker
+    /// has already told of this command.
+    pub(crate) fn command_stamp<S: Fields>(&mut self, given: u64, present: &Definition<S>) -> u64 {
+        if present.entries.has_command(given) {
+            return given;
+        }
+        self.stamp(given, present.origin.changed.max(present.entries.newest()))
     }
 
     /// Returns the stamp of a topic or group that is created.
@@ -96,6 +112,9 @@ impl Changes {
         let (mut bytes, found) = (0, news.len());
         let fits = news.iter().take_while(|change| {
             bytes += state::write_change(change).len();
+            if !change.entries.are_stored {
+                bytes += change.entries.all.to_bytes().len();
+            }
             bytes <= PAGE_BYTES
         });
         // Send at least one: a single definition is never too long.
@@ -150,7 +169,7 @@ impl Changes {
     fn take_definition<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        definition: &Definition<'_>,
+        definition: &admin::Definition<'_>,
         out: &mut Outbox<M::Block>,
     ) -> Taken {
         let origin = Origin {
@@ -159,12 +178,20 @@ impl Changes {
             everywhere: definition.everywhere(),
             own: definition.own(),
         };
+        let Some(entries) = Entries::read(definition.entries()) else { return Taken::Nothing };
         if let Some(name) = definition.deleted_user() {
-            self.take_user(cx, name, None, origin, out)
+            self.take_user(cx, name, None, origin.changed, entries, out)
         } else if let Some(bytes) = definition.user() {
             // Ignore a user that this release does not understand.
             User::from_bytes(bytes.bytes()).map_or(Taken::Nothing, |user| {
-                self.take_user(cx, &user.name.clone(), Some(Arc::new(user)), origin, out)
+                self.take_user(
+                    cx,
+                    &user.name.clone(),
+                    Some(Arc::new(user)),
+                    origin.changed,
+                    entries,
+                    out,
+                )
             })
         } else if let Some(name) = definition.deleted_function() {
             self.take_function(cx, name, None, origin, out)
@@ -187,7 +214,8 @@ impl Changes {
             // Ignore a topic that this release would not create.
             match (read_topic(&topic), Places::read(topic.places())) {
                 (Ok(settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
-                    self.take_topic(cx, (settings, &places), origin, out)
+                    Definition::checked(origin, settings, entries)
+                        .map_or(Taken::Nothing, |theirs| self.take_topic(cx, theirs, &places, out))
                 }
                 _ => Taken::Nothing,
             }
@@ -195,7 +223,10 @@ impl Changes {
             let settings = GroupSettings::read(group.settings(), cx.config.delay_ms_max);
             match settings {
                 Ok(settings) if names::check_group(group.name()).is_ok() => {
-                    self.take_group(cx, group.name(), settings, origin, out)
+                    Definition::checked(origin, settings, entries)
+                        .map_or(Taken::Nothing, |theirs| {
+                            self.take_group(cx, group.name(), theirs, out)
+                        })
                 }
                 _ => Taken::Nothing,
             }
@@ -207,90 +238,77 @@ impl Changes {
     fn take_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        (mut settings, places): (TopicSettings, &Places),
-        theirs: Origin,
+        theirs: Definition<TopicSettings>,
+        places: &Places,
         out: &mut Outbox<M::Block>,
     ) -> Taken {
-        if cx.state.registry.marks().has(false, &settings.name, theirs.life) {
+        let name = &theirs.settings.name;
+        if cx.state.registry.marks().has(false, name, theirs.origin.life) {
             return Taken::Nothing;
         }
-        if cx.state.registry.is_staged(&settings.name)
-            || !places.is_empty() && cx.check_format(Format::MOVES).is_err()
-            || settings.has_flow_control() && cx.check_format(Format::FLOW_CONTROL).is_err()
-        {
+        if cx.state.registry.is_staged(name) {
             return Taken::Left;
         }
-        let Some(Topic { id, origin, settings: present, .. }) =
-            cx.state.registry.topic_named(&settings.name)
-        else {
-            let belongs_here = settings.layout.is_some() || theirs.everywhere && !theirs.own;
-            if !belongs_here || names::check_new_topic(&settings.name).is_err() {
-                return Taken::Nothing;
-            }
-            if let Some(layout) = settings.layout.take() {
-                let empty = TopicSettings { read_queues: 0, closes_from: 0, ..settings };
-                settings = with_places(cx, empty.fixed(layout, &cx.config.broker), places);
-            }
-            if cx.state.registry.is_drained() || cx.check_topic_fits(&settings).is_err() {
-                return Taken::Declined;
-            }
-            if self.check_home(cx).is_err() {
-                return Taken::Left;
-            }
-            let id = cx.state.registry.next_topic_id();
-            self.change(cx, theirs, Change::Topic { id, settings }, None, out);
-            return Taken::Changed;
+        let Some(topic) = cx.state.registry.topic_named(name) else {
+            return self.take_new_topic(cx, theirs, places, out);
         };
-        let (id, ours) = (*id, *origin);
-        let mut origin = agree(ours, theirs);
-        if origin.changed != ours.changed && theirs.life > ours.life {
-            let merged = merge(cx, present, &settings);
-            if merged != settings {
-                // With a newer stamp, the other brokers take these settings over.
-                (settings, origin.changed) = (merged, origin.changed.saturating_add(1));
+        let id = topic.id;
+        let present = topic.definition();
+        let mut ours = present.clone();
+        let layout = theirs.settings.layout.clone().max(ours.settings.layout.clone());
+        if let Some(layout) = layout.filter(|_| names::group_of(name).is_none()) {
+            let known = ours.settings.places();
+            if ours.settings.layout.as_ref() != Some(&layout) || known.merged(places) != known {
+                ours.settings =
+                    with_places(cx, ours.settings.fixed(layout, &cx.config.broker), places);
             }
         }
-        let layout = settings.layout.take().max(present.layout.clone());
-        let layout = layout.filter(|_| names::group_of(&settings.name).is_none());
-        if origin.changed == ours.changed {
-            settings = present.clone();
-        } else if names::group_of(&settings.name).is_some() {
-            // The topic has as many queues as this broker has shards: take over its retention only.
-            let TopicSettings { retention_ms, retention_bytes, .. } = settings;
-            settings = TopicSettings { retention_ms, retention_bytes, ..present.clone() };
-        } else {
-            // It cannot change, and older brokers do not know it.
-            settings.latest_per_key = present.latest_per_key;
-            if layout.is_some() {
-                settings = settings.with_queues_of(present);
-            } else if settings.read_queues < present.read_queues {
-                // Stored messages must stay readable, so queues are closed only when they are empty.
-                settings.closes_from = match settings.closes_from {
-                    0 => settings.read_queues,
-                    closes_from => closes_from,
-                };
-                settings.read_queues = present.read_queues;
-            }
-        }
-        let has_moved = layout.is_some() && present.places().merged(places) != present.places();
-        if origin == ours && layout == present.layout && !has_moved {
+        let merged = ours.merged(&theirs, &cx.config);
+        if merged == present {
             return Taken::Nothing;
         }
-        settings.moves.clone_from(&present.moves);
-        if let Some(layout) = layout {
-            settings = with_places(cx, settings.fixed(layout, &cx.config.broker), places);
-        }
-        self.change(cx, origin, Change::Topic { id, settings }, None, out);
-        Taken::Changed
+        Taken::of(self.define_topic(cx, id, merged, None, out))
     }
 
-    /// The newest change of a user counts.
+    fn take_new_topic<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        mut theirs: Definition<TopicSettings>,
+        places: &Places,
+        out: &mut Outbox<M::Block>,
+    ) -> Taken {
+        let has_shared = !theirs.origin.own || !theirs.entries.is_empty();
+        let belongs_here =
+            theirs.settings.layout.is_some() || theirs.origin.everywhere && has_shared;
+        if !belongs_here || names::check_new_topic(&theirs.settings.name).is_err() {
+            return Taken::Nothing;
+        }
+        if let Some(layout) = theirs.settings.layout.take() {
+            let empty = TopicSettings { read_queues: 0, closes_from: 0, ..theirs.settings };
+            theirs.settings = with_places(cx, empty.fixed(layout, &cx.config.broker), places);
+        }
+        let mut ours = theirs.derived(&cx.config);
+        // The other broker's surplus queues have no messages here.
+        if ours.settings.closes_from > 0 {
+            ours.settings.read_queues = std::mem::take(&mut ours.settings.closes_from);
+        }
+        if cx.state.registry.is_drained() || cx.check_topic_fits(&ours.settings).is_err() {
+            return Taken::Declined;
+        }
+        if self.check_home(cx).is_err() {
+            return Taken::Left;
+        }
+        let id = cx.state.registry.next_topic_id();
+        Taken::of(self.define_topic(cx, id, ours, None, out))
+    }
+
     fn take_user<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
         name: &str,
         user: Option<Arc<User>>,
-        origin: Origin,
+        changed: u64,
+        entries: Entries,
         out: &mut Outbox<M::Block>,
     ) -> Taken {
         if check_name(name).is_err() {
@@ -299,16 +317,24 @@ impl Changes {
         if cx.state.registry.has_staged_user() {
             return Taken::Left;
         }
-        let known = cx.state.registry.accounts().get(name);
-        if known.is_some_and(|account| account.origin.changed >= origin.changed) {
+        let Some(theirs) = UserDefinition::checked(name, user, changed, entries) else {
+            return Taken::Nothing;
+        };
+        let Some(ours) = cx.state.registry.accounts().get(name).map(|it| it.definition()) else {
+            return Taken::of(self.define_user(cx, name, theirs, None, out));
+        };
+        let Some(mut merged) = ours.merged(name, &theirs) else { return Taken::Nothing };
+        // Gateways and older servers take a user only with a higher stamp. An older broker drops the
+        // fields that it does not know, so its user may always differ.
+        let is_outdated =
+            |it: &UserDefinition| it.changed == merged.changed && it.user != merged.user;
+        if is_outdated(&ours) || !theirs.entries.is_empty() && is_outdated(&theirs) {
+            merged.changed = merged.changed.saturating_add(1);
+        }
+        if merged == ours {
             return Taken::Nothing;
         }
-        let change = Change::User { name: name.to_owned(), user };
-        if cx.check_format(change.format()).is_err() {
-            return Taken::Left;
-        }
-        self.change(cx, origin, change, None, out);
-        Taken::Changed
+        Taken::of(self.define_user(cx, name, merged, None, out))
     }
 
     /// The newest change of a function counts. This broker's limits for deploys do not apply: it would
@@ -365,41 +391,35 @@ impl Changes {
         &mut self,
         cx: &mut Context<M>,
         name: &str,
-        mut settings: GroupSettings,
-        theirs: Origin,
+        theirs: Definition<GroupSettings>,
         out: &mut Outbox<M::Block>,
     ) -> Taken {
-        if cx.state.registry.marks().has(true, name, theirs.life) {
+        if cx.state.registry.marks().has(true, name, theirs.origin.life) {
             return Taken::Nothing;
         }
-        if cx.state.registry.is_staged(name)
-            || settings.consume_rate > 0 && cx.check_format(Format::FLOW_CONTROL).is_err()
-        {
+        if cx.state.registry.is_staged(name) {
             return Taken::Left;
         }
-        let name = name.to_owned();
-        let Some(Group { id, origin, settings: present, .. }) =
-            cx.state.registry.group_named(&name)
-        else {
-            if !theirs.everywhere {
+        let Some(group) = cx.state.registry.group_named(name) else {
+            if !theirs.origin.everywhere {
                 return Taken::Nothing;
             }
-            if cx.check_group_fits(&name).is_err() {
+            if cx.check_group_fits(name).is_err() {
                 return Taken::Declined;
             }
-            let is_added = self.add_group(cx, name, settings, theirs, out);
-            return if is_added { Taken::Changed } else { Taken::Left };
+            if self.check_home(cx).is_err() {
+                return Taken::Left;
+            }
+            let id = cx.state.registry.next_group_id();
+            return Taken::of(self.define_group(cx, id, name, theirs, None, out));
         };
-        let (id, ours) = (*id, *origin);
-        let origin = agree(ours, theirs);
-        if origin == ours {
+        let id = group.id;
+        let ours = group.definition();
+        let merged = ours.merged(&theirs, &cx.config);
+        if merged == ours || !merged.settings.fits(cx.config.delay_ms_max) {
             return Taken::Nothing;
         }
-        if origin.changed == ours.changed {
-            settings = present.clone();
-        }
-        self.change(cx, origin, Change::Group { id, name, settings }, None, out);
-        Taken::Changed
+        Taken::of(self.define_group(cx, id, name, merged, None, out))
     }
 }
 
@@ -413,60 +433,20 @@ fn with_places<M: Memory>(
     settings.with_moves(moves)
 }
 
-/// The settings of a topic that was created twice: the second ones, with no less retention or durability.
-fn merge<M: Memory>(
-    cx: &Context<M>,
-    first: &TopicSettings,
-    second: &TopicSettings,
-) -> TopicSettings {
-    let config = &cx.config;
-    // In a topic, 0 is the broker's default. There, it is no limit.
-    let longer = |first: u64, second: u64, default: u64| {
-        let limit = |own: &u64| [*own, default].into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
-        std::cmp::max_by_key(first, second, limit)
-    };
-    let chosen = |first: u8, second: u8| if second == 0 { first } else { second };
-    TopicSettings {
-        retention_ms: longer(first.retention_ms, second.retention_ms, config.retention_ms),
-        retention_bytes: longer(
-            first.retention_bytes,
-            second.retention_bytes,
-            config.retention_bytes,
-        ),
-        message_type: chosen(first.message_type, second.message_type),
-        flush: match (cx.flush_mode(first), cx.flush_mode(second)) {
-            (FlushMode::Sync, FlushMode::Async) => first.flush,
-            _ => chosen(first.flush, second.flush),
-        },
-        ..second.clone()
-    }
-}
-
-/// Returns the origin on which two brokers agree, each by itself: that of the life that began last,
-/// and of the settings that were changed last.
-fn agree(ours: Origin, theirs: Origin) -> Origin {
-    let life = ours.life.max(theirs.life);
-    if theirs.own || theirs.changed <= ours.changed {
-        return Origin { life, ..ours };
-    }
-    Origin { life, everywhere: ours.everywhere || theirs.everywhere, ..theirs }
-}
-
 fn write(
     fbb: &mut FlatBufferBuilder<'static>,
-    change: &RegistryChange,
-) -> WIPOffset<Definition<'static>> {
-    let RegistryChange { version, origin, change } = change;
+    record: &RegistryChange,
+) -> WIPOffset<admin::Definition<'static>> {
+    let RegistryChange { version, origin, change, entries } = record;
     let Origin { life, changed, everywhere, own } = *origin;
     let mut args = DefinitionArgs { life, changed, everywhere, own, ..DefinitionArgs::default() };
+    args.entries = entries.all.write(fbb);
     match change {
         Change::Topic { id, settings } => {
             args.topic = Some(write_topic(fbb, *id, *version, settings));
         }
         Change::Group { id, name, settings } => {
-            let (name, settings) = (name.clone(), settings.clone());
-            let group = Group { id: *id, version: *version, origin: *origin, name, settings };
-            args.group = Some(write_group(fbb, &group));
+            args.group = Some(write_group(fbb, &Group::new(record, *id, name, settings)));
         }
         Change::DeletedElsewhere { is_group: false, name } => {
             args.deleted_topic = Some(fbb.create_string(name));
@@ -494,5 +474,5 @@ fn write(
         | Change::Drained(_)
         | Change::Settings(_) => {}
     }
-    Definition::create(fbb, &args)
+    admin::Definition::create(fbb, &args)
 }

@@ -5,11 +5,11 @@
 //! acknowledged when all shards have it. A shard that missed one gets it again at the next start.
 
 pub(crate) mod admin;
-pub(crate) mod altered;
 pub(crate) mod changes;
 mod closing;
 pub(crate) mod definitions;
 mod deletions;
+mod fields;
 mod fixed;
 pub(crate) mod purge;
 pub(crate) mod stored;

@@ -7,14 +7,14 @@
 //!   that has missed that one.
 
 use crate::context::Context;
-use crate::peer::{Change, Origin};
+use crate::format::Format;
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
-use crate::state::accounts::{ACCOUNTS_MAX, Accounts};
+use crate::state::accounts::{ACCOUNTS_MAX, Account, Accounts};
 use crate::topics::changes::Changes;
 use ringmq_access::scram::Keys;
 use ringmq_access::user::read_access_key;
-use ringmq_access::{BadUser, User};
+use ringmq_access::{BadUser, User, UserDefinition, UserEdit};
 use ringmq_schema::access::{
     self, ChangeAccess, FindAccessKey, FindAccessKeyAnswer, FindAccessKeyAnswerArgs, ListUsers,
     ListUsersAnswer, ListUsersAnswerArgs,
@@ -39,7 +39,6 @@ impl Changes {
         if let Some(keys) = request.own_keys() {
             return self.change_password(cx, asker, &keys, out);
         }
-        let accounts = cx.state.registry.accounts();
         let (name, user) = match (request.deleted().or(request.keyed()), request.user()) {
             (Some(name), _) => (name, None),
             (None, Some(user)) => (user.name(), Some(user)),
@@ -47,13 +46,14 @@ impl Changes {
                 return Err(refuse(Status::BadRequest, "the request names no user"));
             }
         };
-        let account = accounts.get(name);
-        if request.change() > 0 && account.is_some_and(|a| a.origin.changed == request.change()) {
+        let known = definition_of(cx, name);
+        let given = request.change();
+        if given > 0 && known.changed == given || known.entries.has_command(given) {
             // Another broker has told of this change already.
             cx.done(asker, out);
             return Ok(());
         }
-        let present = account.and_then(|account| account.user.clone());
+        let present = known.user.as_deref();
         if present.is_none() && !request.creates() {
             return Err(refuse(Status::NotFound, format!("there is no user {name}")));
         }
@@ -61,29 +61,25 @@ impl Changes {
             let text = format!("user {name} exists: `ringmq user alter` changes it");
             return Err(refuse(Status::BadRequest, text));
         }
-        let keys = present.as_ref().map(|user| &user.keys);
-        let read = |change: access::User<'_>| {
-            let mut user = User::read(&change, keys).map_err(|error| bad_user(&error))?;
-            if let (None, Some(present)) = (change.quotas(), &present) {
-                user.quotas = present.quotas;
+        let stamp = cx.stamp(given, known.changed);
+        let accounts = cx.state.registry.accounts();
+        let next = match (present, user) {
+            (None, Some(user)) => {
+                let mut user = User::read(&user, None).map_err(|error| bad_user(&error))?;
+                // Only requests of their own concern access keys.
+                user.access_keys.clear();
+                UserDefinition::whole(Some(Arc::new(user)), stamp)
             }
-            if let (None, Some(present)) = (change.limits(), &present) {
-                user.limits = present.limits;
+            (Some(present), Some(_)) => {
+                let edit = UserEdit::read(present, &request).map_err(|error| bad_user(&error))?;
+                edited(&known, &edit, stamp)?
             }
-            if let (None, Some(present)) = (change.mqtt_rules(), &present) {
-                user.rules.extend(present.rules.iter().filter(|rule| rule.is_for_mqtt()).cloned());
-                user.check().map_err(|error| bad_user(&error))?;
+            (Some(present), None) if request.deleted().is_none() => {
+                edited(&known, &with_changed_key(present, &request, accounts)?, stamp)?
             }
-            // Only changes of their own concern access keys.
-            user.access_keys = present.iter().flat_map(|user| user.access_keys.clone()).collect();
-            Ok(Arc::new(user))
+            (_, None) => UserDefinition::whole(None, stamp),
         };
-        let mut user = user.map(read).transpose()?;
-        if request.deleted().is_none() && request.keyed().is_some() {
-            let present = present.as_deref();
-            user = present.map(|user| with_changed_key(user, &request, accounts)).transpose()?;
-        }
-        let is_administrator = user.as_ref().is_some_and(|user| user.is_administrator);
+        let is_administrator = next.user.as_ref().is_some_and(|user| user.is_administrator);
         let leads = |user: &Arc<User>| user.name != name && user.is_administrator;
         if !is_administrator && !accounts.users().any(leads) {
             let text = match present {
@@ -96,13 +92,7 @@ impl Changes {
             let text = format!("there are {ACCOUNTS_MAX} users, the most allowed");
             return Err(refuse(Status::TooMany, text));
         }
-        let (name, known) = (name.to_owned(), account.map_or(0, |account| account.origin.changed));
-        let changed = cx.stamp(request.change(), known);
-        let origin = Origin { life: 0, changed, everywhere: true, own: false };
-        let change = Change::User { name, user };
-        cx.check_format(change.format())?;
-        self.change(cx, origin, change, Some(asker), out);
-        Ok(())
+        self.define_user(cx, name, next, Some(asker), out)
     }
 
     fn change_password<M: Memory>(
@@ -124,13 +114,24 @@ impl Changes {
         }
         // The stamp follows from the last one, not from the time. The salt tells apart two passwords that
         // were set at once on different brokers.
-        let known = cx.state.registry.accounts().get(&name).map_or(0, |it| it.origin.changed);
-        let changed = known.saturating_add(1 + u64::from(keys.noise()));
-        let origin = Origin { life: 0, changed, everywhere: true, own: false };
-        let user = Some(Arc::new(User { keys, ..present.clone() }));
-        self.change(cx, origin, Change::User { name, user }, Some(asker), out);
-        Ok(())
+        let known = definition_of(cx, &name);
+        // Where entries are not stored, a restart gives the password the stamp of the whole user.
+        let last =
+            if cx.may_write(Format::METADATA) { known.password_stamp() } else { known.changed };
+        let stamp = last.saturating_add(1 + u64::from(keys.noise()));
+        let next = edited(&known, &UserEdit::to(User { keys, ..present.clone() }), stamp)?;
+        self.define_user(cx, &name, next, Some(asker), out)
     }
+}
+
+/// What this broker knows of a name. An unknown one counts as deleted before all changes.
+fn definition_of<M: Memory>(cx: &Context<M>, name: &str) -> UserDefinition {
+    let account = cx.state.registry.accounts().get(name);
+    account.map_or_else(|| UserDefinition::whole(None, 0), Account::definition)
+}
+
+fn edited(known: &UserDefinition, edit: &UserEdit, stamp: u64) -> Result<UserDefinition, Refuse> {
+    known.edited(edit, stamp).ok_or_else(|| bad_user(&BadUser::Table))
 }
 
 fn own_user<M: Memory>(cx: &Context<M>) -> Result<&User, Refuse> {
@@ -146,7 +147,7 @@ fn with_changed_key(
     user: &User,
     request: &ChangeAccess<'_>,
     accounts: &Accounts,
-) -> Result<Arc<User>, Refuse> {
+) -> Result<UserEdit, Refuse> {
     let mut user = user.clone();
     if let Some(dropped) = request.dropped_key() {
         let before = user.access_keys.len();
@@ -165,7 +166,7 @@ fn with_changed_key(
         user.access_keys.push(key);
     }
     user.check().map_err(|error| bad_user(&error))?;
-    Ok(Arc::new(user))
+    Ok(UserEdit::to(user))
 }
 
 /// Tells a server which user has an access key.

@@ -1,0 +1,231 @@
+//! A user as [entries](ringmq_schema::entries), so that changes of different fields and ACL rules merge.
+//!
+//! Invariants:
+//! - a creation or deletion replaces all older entries, and no other change revives a deleted user;
+//! - a removed ACL rule or access key keeps an entry with an empty value;
+//! - a merge never fails on a limit. Beyond [`RULES_MAX`], rules that allow are left out first, so the user
+//!   gains no right by it;
+//! - a user without entries counts as if its last change had created it.
+
+use crate::edit::UserEdit;
+use crate::rule::{Actions, Rule};
+use crate::scram::Keys;
+use crate::signing::{ACCESS_KEYS_MAX, AccessKey};
+use crate::user::{RULES_MAX, User, read_subject};
+use ringmq_schema::access as wire;
+use ringmq_schema::entries::{Entries, Entry, ROOT, Scope};
+use ringmq_schema::flatbuffers::FlatBufferBuilder;
+use ringmq_schema::frame;
+use ringmq_schema::named::user as field;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Values of the root entry. With equal stamps, the greater one applies.
+const CREATED: u8 = 0;
+const DELETED: u8 = 1;
+
+/// What a server knows of a user's name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserDefinition {
+    /// Stamp of the last change. Gateways and older servers keep the user with the highest.
+    pub changed: u64,
+    /// `None`: it was deleted.
+    pub user: Option<Arc<User>>,
+    /// Empty: the other fields imply them.
+    pub entries: Entries,
+}
+
+impl UserDefinition {
+    /// A user that is created or deleted.
+    pub fn whole(user: Option<Arc<User>>, changed: u64) -> UserDefinition {
+        UserDefinition { changed, user, entries: Entries::default() }
+    }
+
+    /// A definition from another server. `None`: this release does not understand its entries.
+    pub fn checked(
+        name: &str,
+        user: Option<Arc<User>>,
+        changed: u64,
+        entries: Entries,
+    ) -> Option<UserDefinition> {
+        if entries.is_empty() {
+            return Some(UserDefinition::whole(user, changed));
+        }
+        UserDefinition::derive(name, changed, entries)
+    }
+
+    /// The stamp of the change that set the password.
+    pub fn password_stamp(&self) -> u64 {
+        applied(&self.entries, &[field::PASSWORD]).map_or(self.changed, |entry| entry.stamp)
+    }
+
+    /// The definition after a request with this stamp. `None`: there is no valid user to edit.
+    pub fn edited(&self, edit: &UserEdit, stamp: u64) -> Option<UserDefinition> {
+        let present = self.user.as_deref()?;
+        let before = self.all_entries();
+        let mut written = Vec::new();
+        for ((key, value), (_, old)) in scalars(&edit.user).zip(scalars(present)) {
+            if value != old || edit.named.has(key) {
+                written.push(entry(vec![key], value, stamp));
+            }
+        }
+        let named_rules: BTreeSet<_> = edit.rules.iter().map(rule_key).collect();
+        let mut removed = named_rules.clone();
+        for (list, old) in lists(&edit.user).into_iter().zip(lists(present)) {
+            removed.extend(old.into_iter().map(|(key, _)| key));
+            // An item keeps its position while that keeps the list in order.
+            let mut next_position = 0;
+            for (key, content) in list {
+                removed.remove(&key);
+                let old = applied(&before, &key).and_then(|it| split_item(&it.value));
+                let kept =
+                    old.filter(|(position, old)| *position >= next_position && **old == content);
+                let position = kept.map_or(next_position.max(stamp), |(position, _)| position);
+                next_position = position.saturating_add(1);
+                if kept.is_none() || edit.named.has(key[0]) || named_rules.contains(&key) {
+                    written.push(entry(key, item(position, &content), stamp));
+                }
+            }
+        }
+        written.extend(removed.into_iter().map(|key| entry(key, Vec::new(), stamp)));
+        let entries = before.merged(&written.into_iter().collect());
+        UserDefinition::derive(&present.name, stamp.max(self.changed.saturating_add(1)), entries)
+    }
+
+    /// Merges what another server knows. `None`: the entries define no valid user.
+    pub fn merged(&self, name: &str, theirs: &UserDefinition) -> Option<UserDefinition> {
+        if theirs.entries.is_empty() {
+            if theirs.changed > self.changed {
+                return Some(theirs.clone());
+            }
+            // An older server repeats what it has heard, as a whole. That must replace no entries.
+            if theirs.user.is_some() {
+                return Some(self.clone());
+            }
+        }
+        let ours = self.all_entries();
+        let entries = ours.merged(&theirs.all_entries());
+        if entries == ours && theirs.changed <= self.changed {
+            return Some(self.clone());
+        }
+        UserDefinition::derive(name, self.changed.max(theirs.changed), entries)
+    }
+
+    fn all_entries(&self) -> Entries {
+        if !self.entries.is_empty() {
+            return self.entries.clone();
+        }
+        let state = if self.user.is_some() { CREATED } else { DELETED };
+        let mut all = vec![entry(ROOT.to_vec(), vec![state], self.changed)];
+        if let Some(user) = &self.user {
+            all.extend(scalars(user).map(|(key, value)| entry(vec![key], value, self.changed)));
+            for (position, (key, content)) in (0..).zip(lists(user).into_iter().flatten()) {
+                all.push(entry(key, item(position, &content), self.changed));
+            }
+        }
+        all.into_iter().collect()
+    }
+
+    fn derive(name: &str, changed: u64, entries: Entries) -> Option<UserDefinition> {
+        let user = match applied(&entries, ROOT)?.value[..] {
+            [CREATED] => Some(Arc::new(derive_user(name, &entries)?)),
+            [DELETED] => None,
+            _ => return None,
+        };
+        Some(UserDefinition { changed: changed.max(entries.newest()), user, entries })
+    }
+}
+
+fn derive_user(name: &str, entries: &Entries) -> Option<User> {
+    let password = &applied(entries, &[field::PASSWORD])?.value;
+    let keys = Keys::read(&frame::read_table::<wire::Keys<'_>>(password).ok()?)?;
+    let mut user = User::new(name, keys);
+    let mut rules = Vec::new();
+    let mut access_keys = Vec::new();
+    for key in entries.iter().map(|entry| &entry.key[..]).collect::<BTreeSet<_>>() {
+        let value = &applied(entries, key)?.value[..];
+        match key {
+            [] | [field::PASSWORD] => {}
+            [field::RULES | field::ACCESS_KEY, ..] if value.is_empty() => {}
+            [field::RULES, rule @ ..] => rules.push((split_item(value)?.0, parse_rule(rule)?)),
+            [field::ACCESS_KEY, name @ ..] => {
+                let (position, sealed) = split_item(value)?;
+                let name = str::from_utf8(name).ok()?.to_owned();
+                access_keys.push((position, AccessKey { name, sealed: sealed.to_vec() }));
+            }
+            [field] => user.set_number(*field, u64::from_le_bytes(value.try_into().ok()?))?,
+            _ => return None,
+        }
+    }
+    rules.sort_by_key(|(position, rule)| (!rule.denies, *position));
+    rules.truncate(RULES_MAX);
+    rules.sort_by_key(|(position, _)| *position);
+    user.rules = rules.into_iter().map(|(_, rule)| rule).collect();
+    access_keys.sort_by_key(|(position, _)| *position);
+    user.access_keys = access_keys.into_iter().take(ACCESS_KEYS_MAX).map(|(_, key)| key).collect();
+    user.check().is_ok().then_some(user)
+}
+
+fn entry(key: Vec<u8>, value: Vec<u8>, stamp: u64) -> Entry {
+    Entry { key, scope: Scope::Cluster, value, stamp, is_strong: true }
+}
+
+fn applied<'a>(entries: &'a Entries, key: &[u8]) -> Option<&'a Entry> {
+    entries.applied(key, Scope::Cluster, |_| 0)
+}
+
+/// The fields that are no lists, with their values.
+fn scalars(user: &User) -> impl Iterator<Item = (u8, Vec<u8>)> {
+    let mut fbb = FlatBufferBuilder::new();
+    let keys = user.keys.write(&mut fbb);
+    fbb.finish_minimal(keys);
+    let numbers = user.numbers().map(|(field, number)| (field, number.to_le_bytes().to_vec()));
+    numbers.chain([(field::PASSWORD, fbb.finished_data().to_vec())])
+}
+
+/// The ACL rules and the access keys, each with the key of its entry and its content.
+fn lists(user: &User) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
+    let mut seen = BTreeSet::new();
+    let rules = user.rules.iter().map(rule_key).filter(|key| seen.insert(key.clone()));
+    let access_key = |key: &AccessKey| {
+        ([&[field::ACCESS_KEY], key.name.as_bytes()].concat(), key.sealed.clone())
+    };
+    [
+        rules.map(|key| (key, Vec::new())).collect(),
+        user.access_keys.iter().map(access_key).collect(),
+    ]
+}
+
+/// The value of an item of a list: `u64 position`, then its content.
+fn item(position: u64, content: &[u8]) -> Vec<u8> {
+    [&position.to_le_bytes(), content].concat()
+}
+
+fn split_item(value: &[u8]) -> Option<(u64, &[u8])> {
+    value.split_first_chunk().map(|(position, content)| (u64::from_le_bytes(*position), content))
+}
+
+/// After the field's number: `u8 denies, u8 resource, u8 prefix, u8 actions`, the networks with a comma after
+/// each, a space, and the name.
+fn rule_key(rule: &Rule) -> Vec<u8> {
+    let (resource, name, is_prefix) = rule.subject.parts();
+    let mut key =
+        vec![field::RULES, rule.denies.into(), resource.0, is_prefix.into(), rule.actions.0];
+    for source in &rule.sources {
+        key.extend_from_slice(format!("{source},").as_bytes());
+    }
+    key.push(b' ');
+    key.extend_from_slice(name.as_bytes());
+    key
+}
+
+fn parse_rule(bytes: &[u8]) -> Option<Rule> {
+    let (&[denies, resource, is_prefix, actions], text) = bytes.split_first_chunk()?;
+    let (sources, name) = str::from_utf8(text).ok()?.split_once(' ')?;
+    Some(Rule {
+        denies: denies != 0,
+        subject: read_subject(wire::Resource(resource), name, is_prefix != 0).ok()?,
+        actions: Actions(actions),
+        sources: sources.split_terminator(',').map(|it| it.parse().ok()).collect::<Option<_>>()?,
+    })
+}

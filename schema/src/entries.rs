@@ -1,0 +1,211 @@
+//! The entries of a topic, group or user: which command gave which field which value. Brokers and name
+//! servers merge them, and derive the settings from the result.
+//!
+//! A merge is the union, without the entries that another one supersedes:
+//! - a *strong* entry supersedes older entries of its key within its scope;
+//! - a *weak* entry supersedes only older defaults, and older weak entries with the same value;
+//! - a strong entry of the key [`ROOT`] supersedes older entries of all keys.
+//!
+//! Superseding is transitive, so the merge is commutative, associative and idempotent.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// The key of the object itself, for its creation or deletion.
+pub const ROOT: &[u8] = &[];
+/// The stamp of a default value. Only what is left of a deleted object has a lower one.
+pub const DEFAULT_STAMP: u64 = 1;
+/// A broker replaces longer entries by the whole object, so removed ACL rules do not add up for ever.
+pub const ENTRIES_BYTES_MAX: usize = 64 << 10;
+
+const FLAG_STRONG: u8 = 1;
+const FLAG_BROKER: u8 = 2;
+
+/// Where an entry applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// On all brokers.
+    Cluster,
+    /// On the broker that has it. Other servers never get it.
+    Broker,
+}
+
+/// One value of one field.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entry {
+    /// The field: its number in [`crate::named`], and for the item of a list its identity.
+    pub key: Vec<u8>,
+    /// Where it applies.
+    pub scope: Scope,
+    /// The encoded value.
+    pub value: Vec<u8>,
+    /// Stamp of the command.
+    pub stamp: u64,
+    /// See the module.
+    pub is_strong: bool,
+}
+
+/// Leaves out the value, which may be a credential.
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let strength = if self.is_strong { "strong" } else { "weak" };
+        write!(f, "{:?} {:?} {strength} at {}", self.key, self.scope, self.stamp)
+    }
+}
+
+/// Sorted entries, of which none supersedes another. Clones share them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Entries(Arc<[Entry]>);
+
+impl Entries {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// All entries, sorted by key.
+    pub fn iter(&self) -> impl Iterator<Item = &Entry> {
+        self.0.iter()
+    }
+
+    /// The highest stamp, or 0.
+    pub fn newest(&self) -> u64 {
+        self.iter().map(|entry| entry.stamp).max().unwrap_or(0)
+    }
+
+    /// Whether the command with this stamp has written one of them.
+    pub fn has_command(&self, stamp: u64) -> bool {
+        stamp > DEFAULT_STAMP && self.iter().any(|entry| entry.stamp == stamp)
+    }
+
+    /// See the module.
+    #[must_use]
+    pub fn merged(&self, other: &Entries) -> Entries {
+        self.iter().chain(other.iter()).cloned().collect()
+    }
+
+    /// The entries for other servers.
+    #[must_use]
+    pub fn shared(&self) -> Entries {
+        self.iter().filter(|entry| entry.scope == Scope::Cluster).cloned().collect()
+    }
+
+    /// The entries after a deletion with this stamp: those up to it yield to any other entry.
+    #[must_use]
+    pub fn demoted(&self, stamp: u64) -> Entries {
+        let demote = |entry: Entry| match entry.stamp <= stamp {
+            true => Entry { stamp: 0, is_strong: false, ..entry },
+            false => entry,
+        };
+        self.iter().cloned().map(demote).collect()
+    }
+
+    /// The entry of a key that applies in a scope: the one with the highest `safety`, and of those the
+    /// newest. On its broker, a strong entry hides those of the cluster that are not newer.
+    pub fn applied<R: Ord>(
+        &self,
+        key: &[u8],
+        scope: Scope,
+        safety: impl Fn(&[u8]) -> R,
+    ) -> Option<&Entry> {
+        let first = self.0.partition_point(|entry| *entry.key < *key);
+        let visible = self.0[first..].iter().take_while(|it| it.key == key && it.scope <= scope);
+        let overrides = visible.clone().filter(|it| it.scope == Scope::Broker && it.is_strong);
+        let hidden_until = overrides.map(|it| it.stamp).max();
+        visible
+            .filter(|it| it.scope == Scope::Broker || Some(it.stamp) > hidden_until)
+            .max_by_key(|it| (safety(&it.value), it.stamp))
+    }
+
+    /// `(u8 flags, u64 stamp, u32 bytes, key, u32 bytes, value)*`, little-endian.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for entry in self.iter() {
+            let strong = if entry.is_strong { FLAG_STRONG } else { 0 };
+            let scope = if entry.scope == Scope::Broker { FLAG_BROKER } else { 0 };
+            out.push(strong | scope);
+            out.extend_from_slice(&entry.stamp.to_le_bytes());
+            for part in [&entry.key, &entry.value] {
+                out.extend_from_slice(&(part.len() as u32).to_le_bytes());
+                out.extend_from_slice(part);
+            }
+        }
+        out
+    }
+
+    /// Reads what [`Entries::to_bytes`] wrote. `None`: it is truncated, or has an unknown flag.
+    pub fn from_bytes(mut bytes: &[u8]) -> Option<Entries> {
+        fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+            let (length, rest) = bytes.split_first_chunk()?;
+            rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+        }
+        let mut all = Vec::new();
+        while let Some((flags, rest)) = bytes.split_first() {
+            let (stamp, rest) = rest.split_first_chunk()?;
+            let (key, rest) = part(rest)?;
+            let (value, rest) = part(rest)?;
+            if flags & !(FLAG_STRONG | FLAG_BROKER) != 0 {
+                return None;
+            }
+            all.push(Entry {
+                key: key.to_vec(),
+                scope: if flags & FLAG_BROKER == 0 { Scope::Cluster } else { Scope::Broker },
+                value: value.to_vec(),
+                stamp: u64::from_le_bytes(*stamp),
+                is_strong: flags & FLAG_STRONG != 0,
+            });
+            bytes = rest;
+        }
+        Some(Entries::pruned(all))
+    }
+
+    /// Reads the field of a message from another server, in which they may be absent.
+    pub fn read(field: Option<flatbuffers::Vector<'_, u8>>) -> Option<Entries> {
+        Some(Entries::from_bytes(field.map_or(&[], |field| field.bytes()))?.shared())
+    }
+
+    /// Writes the field of a message to another server, unless it would be empty.
+    pub fn write<'a>(
+        &self,
+        fbb: &mut flatbuffers::FlatBufferBuilder<'a>,
+    ) -> Option<flatbuffers::WIPOffset<flatbuffers::Vector<'a, u8>>> {
+        let bytes = self.shared().to_bytes();
+        (!bytes.is_empty()).then(|| fbb.create_vector(&bytes))
+    }
+
+    fn pruned(mut all: Vec<Entry>) -> Entries {
+        all.sort_unstable();
+        all.dedup();
+        let is_root = |it: &&Entry| it.key == ROOT && it.is_strong && it.scope == Scope::Cluster;
+        let root = all.iter().filter(is_root).map(|it| it.stamp).max();
+        let mut kept = Vec::with_capacity(all.len());
+        for of_key in all.chunk_by(|a, b| a.key == b.key) {
+            // The cluster's scope comes first, and includes the broker's.
+            let mut newest = None;
+            let mut newest_strong = root;
+            for of_scope in of_key.chunk_by(|a, b| a.scope == b.scope) {
+                for entry in of_scope {
+                    newest = newest.max(Some(entry.stamp));
+                    newest_strong = newest_strong.max(entry.is_strong.then_some(entry.stamp));
+                }
+                for (index, entry) in of_scope.iter().enumerate() {
+                    let is_old_default = entry.stamp <= DEFAULT_STAMP && Some(entry.stamp) < newest;
+                    let is_repeated =
+                        of_scope.get(index + 1).is_some_and(|next| next.value == entry.value);
+                    let is_superseded = Some(entry.stamp) < newest_strong
+                        || !entry.is_strong && (is_old_default || is_repeated);
+                    if !is_superseded {
+                        kept.push(entry.clone());
+                    }
+                }
+            }
+        }
+        Entries(kept.into())
+    }
+}
+
+impl FromIterator<Entry> for Entries {
+    fn from_iter<T: IntoIterator<Item = Entry>>(entries: T) -> Entries {
+        Entries::pruned(Vec::from_iter(entries))
+    }
+}
