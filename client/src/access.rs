@@ -14,6 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use ringmq_access as rules;
 use ringmq_access::exchange::Credentials;
 use ringmq_access::signing::{self, SigningKey};
+use ringmq_schema::named::{FieldSet, user as field};
 use ringmq_text::{BOM, secret};
 use std::env::{self, VarError};
 use std::fmt;
@@ -262,7 +263,8 @@ impl Signer {
     }
 }
 
-/// A user to create or change.
+/// A user to create or change. Settings whose method you call are *named*: see
+/// [`update_user`](crate::Admin::update_user).
 #[derive(Clone)]
 #[must_use]
 pub struct UserSpec {
@@ -272,14 +274,23 @@ pub struct UserSpec {
     pub(crate) rules: Vec<Rule>,
     pub(crate) quotas: rules::Quotas,
     pub(crate) limits: rules::Limits,
+    pub(crate) named: FieldSet,
+    pub(crate) removed_rules: Vec<Rule>,
 }
 
 impl UserSpec {
     /// A user who may do nothing.
     pub fn new(name: impl Into<String>) -> UserSpec {
-        let (name, rules) = (name.into(), Vec::new());
-        let (quotas, limits) = Default::default();
-        UserSpec { name, password: None, is_administrator: false, rules, quotas, limits }
+        UserSpec {
+            name: name.into(),
+            password: None,
+            is_administrator: false,
+            rules: Vec::new(),
+            quotas: rules::Quotas::default(),
+            limits: rules::Limits::default(),
+            named: FieldSet::default(),
+            removed_rules: Vec::new(),
+        }
     }
 
     /// The password. It does not leave this process: brokers get keys that are made from it. A user
@@ -292,6 +303,7 @@ impl UserSpec {
     /// Whether the user may do everything.
     pub fn administrator(mut self, is_administrator: bool) -> UserSpec {
         self.is_administrator = is_administrator;
+        self.named.add(field::ADMINISTRATOR);
         self
     }
 
@@ -301,12 +313,20 @@ impl UserSpec {
         self
     }
 
+    /// Removes an ACL rule, if the user has it.
+    pub fn without_rule(mut self, rule: Rule) -> UserSpec {
+        self.rules.retain(|other| *other != rule);
+        self.removed_rules.push(rule);
+        self
+    }
+
     /// Most connections to each broker. `None`: no limit.
     ///
     /// A client has up to three connections to each shard of a broker, and opens another one when one
     /// of them seems dead.
     pub fn max_connections(mut self, most: impl Into<Option<u32>>) -> UserSpec {
         self.quotas.connections = most.into().unwrap_or(0);
+        self.named.add(field::CONNECTIONS);
         self
     }
 
@@ -314,6 +334,7 @@ impl UserSpec {
     /// Clients wait when they reach it.
     pub fn max_bytes_in(mut self, most: impl Into<Option<u64>>) -> UserSpec {
         self.quotas.bytes_in = most.into().unwrap_or(0);
+        self.named.add(field::BYTES_IN);
         self
     }
 
@@ -321,6 +342,7 @@ impl UserSpec {
     /// Clients wait when they reach it.
     pub fn max_bytes_out(mut self, most: impl Into<Option<u64>>) -> UserSpec {
         self.quotas.bytes_out = most.into().unwrap_or(0);
+        self.named.add(field::BYTES_OUT);
         self
     }
 
@@ -328,6 +350,7 @@ impl UserSpec {
     /// `None`: no limit.
     pub fn max_topics(mut self, most: impl Into<Option<u32>>) -> UserSpec {
         self.limits.topics = most.into().unwrap_or(0);
+        self.named.add(field::TOPICS);
         self
     }
 
@@ -335,6 +358,7 @@ impl UserSpec {
     /// `None`: no limit.
     pub fn max_groups(mut self, most: impl Into<Option<u32>>) -> UserSpec {
         self.limits.groups = most.into().unwrap_or(0);
+        self.named.add(field::GROUPS);
         self
     }
 
@@ -342,6 +366,7 @@ impl UserSpec {
     /// with [`ErrorKind::Busy`]. `None`: no limit.
     pub fn max_stored_bytes(mut self, most: impl Into<Option<u64>>) -> UserSpec {
         self.limits.stored_bytes = most.into().unwrap_or(0);
+        self.named.add(field::STORED_BYTES);
         self
     }
 
@@ -349,6 +374,7 @@ impl UserSpec {
     /// limit, its delayed sends fail with [`ErrorKind::Busy`]. `None`: no limit.
     pub fn max_delayed(mut self, most: impl Into<Option<u64>>) -> UserSpec {
         self.limits.delayed = most.into().unwrap_or(0);
+        self.named.add(field::DELAYED);
         self
     }
 }
@@ -358,8 +384,8 @@ impl From<User> for UserSpec {
     fn from(user: User) -> UserSpec {
         let User { max_connections, max_bytes_in, max_bytes_out, .. } = user;
         let User { name, is_administrator, rules, .. } = user;
-        let (quotas, limits) = Default::default();
-        UserSpec { name, password: None, is_administrator, rules, quotas, limits }
+        UserSpec { rules, ..UserSpec::new(name) }
+            .administrator(is_administrator)
             .max_connections(max_connections)
             .max_bytes_in(max_bytes_in)
             .max_bytes_out(max_bytes_out)

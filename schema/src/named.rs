@@ -11,6 +11,11 @@ impl FieldSet {
         self.0 >> field & 1 != 0
     }
 
+    /// `given` if the field is in the set, and otherwise `present`.
+    pub fn choose<T>(self, field: u8, given: T, present: T) -> T {
+        if self.has(field) { given } else { present }
+    }
+
     /// Adds a field.
     pub fn add(&mut self, field: u8) {
         self.0 |= 1 << field;

@@ -1,4 +1,5 @@
-//! The generated code and the protocol page agree with the schemas.
+//! The generated code and the protocol page agree with the schemas, and entries merge.
 
+mod entries;
 mod generated;
 mod protocol_page;

@@ -336,7 +336,7 @@ fn users(desk: &mut Desk) -> Vec<String> {
 }
 
 #[test]
-fn the_newest_change_of_a_user_counts_on_all_brokers_and_after_restarts() {
+fn changes_of_users_merge_on_all_brokers_and_after_restarts() {
     let (mut a, mut b) = (broker(1), broker(2));
     assert_eq!(
         change_user(&mut a, "ann", Some(false), true),
@@ -361,8 +361,10 @@ fn the_newest_change_of_a_user_counts_on_all_brokers_and_after_restarts() {
     tell(&mut a, &mut b);
     tell(&mut b, &mut a);
     for desk in [&mut a, &mut b] {
-        assert_eq!(users(desk), ["ann*", "bob", "eve*"], "the later change of bob counts");
+        assert_eq!(users(desk), ["ann*", "eve*"], "no alter revives bob");
     }
+    assert_eq!(change_user(&mut b, "bob", Some(false), true), Status::Ok);
+    tell(&mut b, &mut a);
     a.advance(30);
     assert_eq!(change_user(&mut a, "bob", None, false), Status::Ok);
     tell(&mut b, &mut a);

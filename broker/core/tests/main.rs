@@ -10,6 +10,7 @@ mod clients;
 mod crash_points;
 mod definitions;
 mod desk;
+mod fields;
 mod filters;
 mod fixed;
 mod full_disk;

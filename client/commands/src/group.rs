@@ -150,13 +150,10 @@ fn figures_row(group: GroupFigures) -> FiguresRow {
 }
 
 async fn create(args: &Change, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let spec = GroupSpec::new(args.group.as_str());
-    let wanted = with_changes(GroupSettings::default(), args);
-    let spec = if wanted == GroupSettings::default() { spec } else { spec.settings(wanted) };
     // Errors are ignored here: a silent broker does not keep the others from creating the group.
     let known = admin.groups(&args.group).await;
     let was_there = known.is_ok_and(|names| names.contains(&args.group));
-    admin.create_group(spec).await.map_err(|error| {
+    admin.create_group(spec_of(args)).await.map_err(|error| {
         let exists = error.kind() == ErrorKind::Exists;
         let mut failure = Failure::from(error);
         if exists {
@@ -176,36 +173,35 @@ async fn create(args: &Change, admin: &Admin, global: &Global) -> Result<(), Fai
     settings(&args.group, admin, global).await
 }
 
-/// Brokers replace all settings at once, so those that were not named are read first.
 async fn alter(args: &Change, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let present = admin.describe_group(&args.group).await?.settings;
-    let spec = GroupSpec::new(args.group.as_str()).settings(with_changes(present, args));
-    admin.alter_group(spec).await?;
+    admin.update_group(spec_of(args)).await?;
     if !global.quiet {
         eprintln!("changed {}", args.group);
     }
     settings(&args.group, admin, global).await
 }
 
-fn with_changes(mut settings: GroupSettings, args: &Change) -> GroupSettings {
+fn spec_of(args: &Change) -> GroupSpec {
+    let mut spec = GroupSpec::new(args.group.as_str());
     if let Some(consume) = args.consume {
-        settings.consume_enabled = consume == Consumption::On;
+        spec = spec.consume_enabled(consume == Consumption::On);
     }
-    settings.max_consume_rate = args.max_consume_rate.or(settings.max_consume_rate);
+    if let Some(rate) = args.max_consume_rate {
+        spec = spec.max_consume_rate(rate);
+    }
     if let Some(attempts) = args.max_attempts {
-        settings.max_attempts = attempts;
+        spec = spec.max_attempts(attempts);
     }
     if let Some(time) = args.shortest_invisible {
-        settings.shortest_invisible = time;
+        spec = spec.shortest_invisible(time);
     }
     if !args.retry_pauses.is_empty() {
-        settings.retry = RetryPauses::List(args.retry_pauses.clone());
+        spec = spec.retry_pauses(args.retry_pauses.iter().copied());
     }
     if let (Some(first), Some(longest)) = (args.retry_first, args.retry_longest) {
-        let factor_percent = args.retry_factor;
-        settings.retry = RetryPauses::Growing { first, factor_percent, longest };
+        spec = spec.retry_growing(first, args.retry_factor, longest);
     }
-    settings
+    spec
 }
 
 #[derive(Serialize)]

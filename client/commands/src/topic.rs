@@ -46,9 +46,6 @@ async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fai
         spec = spec.queues(JMS_PRIORITIES);
     }
     spec = with_settings(spec, &args.settings, 0);
-    for broker in &args.settings.brokers {
-        spec = spec.on_broker(broker.as_str());
-    }
     let was_there = admin.topics(&args.topic).await?.contains(&args.topic);
     if was_there && args.settings.fixed && args.settings.brokers.is_empty() {
         // Bringing the topic to further brokers first would move its message groups.
@@ -71,7 +68,7 @@ async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fai
 }
 
 async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    // Even a change of nothing would give an offline broker the others' number of queues.
+    // Even a change of nothing would give an older, offline broker the others' number of queues.
     if args.settings != (Settings { fixed: true, ..Settings::default() }) {
         change_settings(args, admin, global).await?;
     }
@@ -84,16 +81,9 @@ async fn alter(args: &Create, admin: &Admin, global: &Global) -> Result<(), Fail
     describe(&args.topic, admin, global).await
 }
 
-/// Brokers replace all settings at once, so those that were not named are read first.
 async fn change_settings(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
     let wanted = &args.settings.brokers;
     let mut present = admin.describe_topic(&args.topic).await?;
-    // Brokers keep their queues of a fixed topic, so one request serves all, whatever each has.
-    if let Some(most) = present.iter().filter(|d| d.fixed).map(|d| d.write_queues).max() {
-        for description in present.iter_mut().filter(|d| d.fixed) {
-            (description.read_queues, description.write_queues) = (most, most);
-        }
-    }
     if let Some(missing) = wanted.iter().find(|name| !present.iter().any(|d| d.broker == **name)) {
         return Err(Failure::not_found(
             format!("{} is not on the broker {missing}", args.topic),
@@ -107,8 +97,8 @@ async fn change_settings(args: &Create, admin: &Admin, global: &Global) -> Resul
             .filter(|wanted| *wanted < before / confirm::MUCH_LESS)
             .zip(Some(before))
     };
-    let changed = present.iter().filter(|d| wanted.is_empty() || wanted.contains(&d.broker));
-    if let Some((after, before)) = changed.into_iter().find_map(much_less) {
+    present.retain(|d| wanted.is_empty() || wanted.contains(&d.broker));
+    if let Some((after, before)) = present.iter().find_map(much_less) {
         let (after, before) = (output::age(after), output::age(before));
         let effect = format!(
             "deletes messages of {}: they are kept for {after} instead of {before}",
@@ -116,36 +106,9 @@ async fn change_settings(args: &Create, admin: &Admin, global: &Global) -> Resul
         );
         confirm::at_terminal(&effect, global.yes)?;
     }
-    // One request to all brokers changes the topic itself, so brokers that are away get the change
-    // too.
-    let mut specs = present.iter().map(spec_of);
-    let first = specs.next().filter(|first| wanted.is_empty() && specs.all(|spec| spec == *first));
-    if let Some(spec) = first {
-        admin.alter_topic(with_settings(spec, &args.settings, present[0].read_queues)).await?;
-        return Ok(());
-    }
-    for description in present {
-        if wanted.is_empty() || wanted.contains(&description.broker) {
-            let spec =
-                with_settings(spec_of(&description), &args.settings, description.read_queues);
-            admin.alter_topic(spec.on_broker(description.broker.as_str())).await?;
-        }
-    }
-    Ok(())
-}
-
-fn spec_of(description: &TopicDescription) -> TopicSpec {
-    let spec = TopicSpec::new(description.name.as_str())
-        .read_queues(description.read_queues)
-        .write_queues(description.write_queues)
-        .permission(description.permission)
-        .message_type(description.message_type)
-        .retention_bytes(description.retention_bytes)
-        .flush(description.flush);
-    match description.retention {
-        Some(retention) => spec.retention(retention),
-        None => spec,
-    }
+    let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
+    let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
+    Ok(admin.update_topic(spec).await?)
 }
 
 /// `present` is the number of queues that can be read so far.
@@ -180,7 +143,7 @@ fn with_settings(mut spec: TopicSpec, settings: &Settings, present: u32) -> Topi
     if settings.latest_per_key {
         spec = spec.latest_per_key();
     }
-    spec
+    settings.brokers.iter().fold(spec, TopicSpec::on_broker)
 }
 
 #[derive(Serialize)]

@@ -118,11 +118,12 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failu
         AclVerb::Create(args) => {
             let mut user = find(&args.user, &admin).await?;
             let rule = new_rule(args)?;
+            // Also if the user has the rule: an offline broker may know of its removal.
+            admin.update_user(UserSpec::new(&*args.user).rule(rule.clone())).await?;
             if user.rules.contains(&rule) {
                 say(global, &format!("{} already has this ACL", args.user));
             } else {
                 user.rules.push(rule);
-                admin.alter_user(UserSpec::from(user.clone())).await?;
             }
             show_rules(&[user], global)
         }
@@ -139,8 +140,7 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &Global) -> Result<(), Failu
                 actions.join(",")
             );
             confirm::destructive(effect.trim_end(), global.yes)?;
-            let _ = user.rules.remove(at);
-            admin.alter_user(UserSpec::from(user.clone())).await?;
+            admin.update_user(UserSpec::new(name).without_rule(user.rules.remove(at))).await?;
             show_rules(&[user], global)
         }
     }
@@ -220,20 +220,20 @@ fn with_limits(mut spec: UserSpec, args: &UserChange) -> UserSpec {
 }
 
 async fn alter(args: &UserChange, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    let mut user = find(&args.name, admin).await.map_err(|mut failure| {
+    let user = find(&args.name, admin).await.map_err(|mut failure| {
         if failure.exit == Exit::Denied && (args.new_password || args.new_password_file.is_some()) {
             failure.advice = "`ringmq user password` changes your own password".to_owned();
         }
         failure
     })?;
+    let mut spec = with_limits(UserSpec::new(user.name), args);
     if let Some(administrator) = args.administrator {
-        user.is_administrator = administrator == YesNo::Yes;
+        spec = spec.administrator(administrator == YesNo::Yes);
     }
-    let mut spec = with_limits(UserSpec::from(user), args);
     if args.new_password || args.new_password_file.is_some() || args.no_password {
         spec = spec.password(new_password(args)?);
     }
-    admin.alter_user(spec).await.map_err(|error| {
+    admin.update_user(spec).await.map_err(|error| {
         let is_refused = error.kind() == ErrorKind::Invalid;
         let mut failure = Failure::from(error);
         if is_refused {

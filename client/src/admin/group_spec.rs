@@ -3,6 +3,7 @@
 use ringmq_schema::admin as wire;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{ATTEMPTS_MAX_DEFAULT, INVISIBLE_MS_MIN};
+use ringmq_schema::named::{FieldSet, group as field};
 use std::time::Duration;
 
 /// Settings of a group.
@@ -59,43 +60,51 @@ pub enum RetryPauses {
     },
 }
 
-/// A group to create or change.
+/// A group to create or change. Settings whose method you call are *named*: see
+/// [`update_group`](super::Admin::update_group).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct GroupSpec {
     pub(super) name: String,
-    /// `None`: creating the group accepts the settings that it has, and changing it sets the
-    /// default ones.
+    /// `None`: no setting is named.
     pub(super) settings: Option<GroupSettings>,
+    pub(super) named: FieldSet,
 }
 
 impl GroupSpec {
     /// A group with this name.
     pub fn new(name: impl Into<String>) -> GroupSpec {
-        GroupSpec { name: name.into(), settings: None }
+        GroupSpec { name: name.into(), settings: None, named: FieldSet::default() }
     }
 
     /// Sets all settings.
     pub fn settings(mut self, settings: GroupSettings) -> GroupSpec {
         self.settings = Some(settings);
+        self.named = field::ALL;
         self
     }
 
     /// Switches consumption on or off.
     pub fn consume_enabled(mut self, enabled: bool) -> GroupSpec {
-        self.own().consume_enabled = enabled;
+        self.naming(field::CONSUME_ENABLED).consume_enabled = enabled;
         self
     }
 
     /// Sets after how many failed attempts a message becomes a dead letter.
     pub fn max_attempts(mut self, attempts: u16) -> GroupSpec {
-        self.own().max_attempts = attempts;
+        self.naming(field::MAX_ATTEMPTS).max_attempts = attempts;
+        self
+    }
+
+    /// Sets the backoff after failed attempts.
+    pub fn retry(mut self, backoff: RetryPauses) -> GroupSpec {
+        self.naming(field::RETRY).retry = backoff;
         self
     }
 
     /// Sets the backoff delay after each failed attempt. The last one repeats.
     pub fn retry_pauses(mut self, pauses: impl IntoIterator<Item = Duration>) -> GroupSpec {
-        self.own().retry = RetryPauses::List(pauses.into_iter().collect());
+        self.naming(field::RETRY).retry = RetryPauses::List(pauses.into_iter().collect());
         self
     }
 
@@ -107,29 +116,56 @@ impl GroupSpec {
         factor_percent: u32,
         longest: Duration,
     ) -> GroupSpec {
-        self.own().retry = RetryPauses::Growing { first, factor_percent, longest };
+        self.naming(field::RETRY).retry = RetryPauses::Growing { first, factor_percent, longest };
         self
     }
 
     /// Sets application data that is stored with the group.
     pub fn note(mut self, note: impl Into<String>) -> GroupSpec {
-        self.own().note = note.into();
+        self.naming(field::NOTE).note = note.into();
         self
     }
 
     /// Sets the shortest invisible time of simple consumers.
     pub fn shortest_invisible(mut self, time: Duration) -> GroupSpec {
-        self.own().shortest_invisible = time;
+        self.naming(field::SHORTEST_INVISIBLE).shortest_invisible = time;
         self
     }
 
     /// Sets how many messages a second each broker delivers to the group at most; 0 removes the limit.
     pub fn max_consume_rate(mut self, messages: u32) -> GroupSpec {
-        self.own().max_consume_rate = Some(messages);
+        self.naming(field::CONSUME_RATE).max_consume_rate = Some(messages);
         self
     }
 
-    fn own(&mut self) -> &mut GroupSettings {
+    /// The named settings with the present values of the others, for brokers before 0.4.0, which replace all.
+    pub(super) fn completed(&self, present: GroupSettings) -> GroupSettings {
+        let given = self.settings.clone().unwrap_or_default();
+        let named = self.named;
+        GroupSettings {
+            consume_enabled: named.choose(
+                field::CONSUME_ENABLED,
+                given.consume_enabled,
+                present.consume_enabled,
+            ),
+            max_attempts: named.choose(
+                field::MAX_ATTEMPTS,
+                given.max_attempts,
+                present.max_attempts,
+            ),
+            retry: named.choose(field::RETRY, given.retry, present.retry),
+            note: named.choose(field::NOTE, given.note, present.note),
+            shortest_invisible: named.choose(
+                field::SHORTEST_INVISIBLE,
+                given.shortest_invisible,
+                present.shortest_invisible,
+            ),
+            max_consume_rate: given.max_consume_rate,
+        }
+    }
+
+    fn naming(&mut self, field: u8) -> &mut GroupSettings {
+        self.named.add(field);
         self.settings.get_or_insert_default()
     }
 }
@@ -170,6 +206,8 @@ impl GroupSettings {
     pub(super) fn write(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
+        named: FieldSet,
+        change: u64,
     ) -> WIPOffset<wire::GroupSettings<'static>> {
         let mut args = wire::GroupSettingsArgs {
             consume_enabled: self.consume_enabled,
@@ -177,6 +215,8 @@ impl GroupSettings {
             shortest_invisible_ms: u32::try_from(self.shortest_invisible.as_millis())
                 .unwrap_or(u32::MAX),
             max_consume_rate: self.max_consume_rate,
+            named: Some(named.0),
+            change,
             ..Default::default()
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));

@@ -1,6 +1,6 @@
 //! Groups and their members.
 
-use super::together::Change;
+use super::together::{Change, new_change};
 use super::types::{
     BrokerStatus, Departure, GroupDescription, GroupMember, LeftMember, OwnedQueue, ResetTo,
     RunningMessage, Throttled,
@@ -198,7 +198,7 @@ impl Admin {
     }
 
     /// Creates a group on every broker. Consumers also create their group if it does not exist.
-    /// Succeeds if the group already exists, unless you ask for other settings.
+    /// Succeeds if the group already exists, unless a setting that you name has another value.
     ///
     /// ```no_run
     /// # use ringmq::{Client, GroupSpec};
@@ -210,7 +210,7 @@ impl Admin {
     /// ```
     pub async fn create_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
         let operation = "create group";
-        let GroupSpec { name, settings } = group.into();
+        let GroupSpec { name, settings, named } = group.into();
         let (name, settings) = (name.as_str(), settings.as_ref());
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
         let has_limit = settings.is_some_and(|settings| settings.max_consume_rate > Some(0));
@@ -218,27 +218,37 @@ impl Admin {
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
         let opcode = Opcode::CreateGroup;
+        let stamp = new_change();
         self.ask_all(Change { opcode, operation, name, spreads: true }, &brokers, |fbb| {
             let name = Some(fbb.create_string(name));
-            let settings = settings.map(|settings| settings.write(fbb));
+            let settings = settings.map(|settings| settings.write(fbb, named, stamp));
             wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings })
         })
         .await?;
         Ok(())
     }
 
-    /// Changes a group on every broker that has it. All settings are replaced, except for a rate limit that
-    /// is not named.
+    /// Like [`Admin::update_group`], but replaces all settings: those that you do not name get their
+    /// defaults, except for the rate limit.
     pub async fn alter_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
+        let GroupSpec { name, settings, .. } = group.into();
+        self.update_group(GroupSpec::new(name).settings(settings.unwrap_or_default())).await
+    }
+
+    /// Changes the settings of a group that you name, and keeps all others. Brokers that are offline get
+    /// the change when they return.
+    pub async fn update_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
         let operation = "alter group";
-        let GroupSpec { name, settings } = group.into();
-        let (name, settings) = (name.as_str(), settings.unwrap_or_default());
+        let spec = group.into();
+        let name = spec.name.as_str();
         let found = self.group_on_brokers(operation, name).await?;
+        let settings = spec.completed(found[0].settings.clone());
         self.check_flow_control(operation, name, settings.max_consume_rate > Some(0)).await?;
         let opcode = Opcode::AlterGroup;
+        let stamp = new_change();
         self.ask_all(Change { opcode, operation, name, spreads: true }, &names_of(&found), |fbb| {
             let name = Some(fbb.create_string(name));
-            let settings = Some(settings.write(fbb));
+            let settings = Some(settings.write(fbb, spec.named, stamp));
             wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings })
         })
         .await?;

@@ -23,6 +23,7 @@ mod roles;
 mod settings;
 mod timers;
 mod together;
+mod topic_updates;
 mod topics;
 mod trace;
 mod transactions;

@@ -42,8 +42,9 @@ pub(crate) enum NewQueues {
 
 impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name
-    /// servers show it. Succeeds if the topic already exists with the same settings. A topic for
-    /// all brokers also comes to brokers that are offline, when they return, and to new ones.
+    /// servers show it. Succeeds if the topic already exists, unless a setting that `spec` names has
+    /// another value. A topic for all brokers also comes to brokers that are offline, when they
+    /// return, and to new ones.
     ///
     /// A new FIFO or compacted topic is [fixed](Admin::fix_topic) if all servers support that. It
     /// has queues only on the brokers that are online and not drained.
@@ -212,53 +213,6 @@ impl Admin {
                 created => return created,
             }
         }
-    }
-
-    /// Changes a topic on every broker that has it, or only on the brokers that the settings name.
-    /// All settings are replaced. For a group's retry topic (`%RETRY%group`) and dead-letter topic
-    /// (`%DLQ%group`), only the retention can change. The number of queues of a
-    /// [fixed](Admin::fix_topic) topic cannot change.
-    pub async fn alter_topic(&self, mut spec: TopicSpec) -> Result<()> {
-        let operation = "alter topic";
-        names::check_altered_topic(&spec.name)
-            .map_err(|error| Error::invalid(operation, error).on(spec.name.as_str()))?;
-        let route = self.route(&spec.name).await?;
-        if spec.closes_from > 0 {
-            let present = route.masters().map(|master| master.read_queues).max();
-            spec.read_queues = present.unwrap_or(0).max(spec.write_queues);
-        }
-        // The settings were read from a broker outside the layout, or after a move. Brokers keep their own numbers.
-        let is_hosted = |on| route.queues_on(on).count() == spec.write_queues as usize;
-        let is_read = spec.write_queues == 0 || route.has_moves() && route.masters().any(is_hosted);
-        if let Some([(_, queues), ..]) = route.layout().filter(|_| is_read) {
-            spec = spec.queues(*queues);
-        }
-        let (spec, name) = (&spec, spec.name.as_str());
-        check_queues(operation, spec)?;
-        self.check_flow_control(operation, name, spec.has_flow_control()).await?;
-        let chosen = |broker: &str| {
-            spec.brokers.is_empty() || spec.brokers.iter().any(|named| named == broker)
-        };
-        let masters = route.masters().filter(|master| chosen(&master.broker));
-        let places: Vec<_> = masters.map(|m| &*m.broker).collect();
-        let (opcode, spreads, stamp) = (Opcode::AlterTopic, spec.brokers.is_empty(), new_change());
-        self.ask_all(Change { opcode, operation, name, spreads }, &places, |fbb| {
-            let topic = Some(topic_table(fbb, spec, stamp));
-            wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
-        })
-        .await?;
-        self.wait_visible(operation, &spec.name, |route| {
-            route.masters().filter(|master| chosen(&master.broker)).all(|master| {
-                // A drained broker has no write permission.
-                let permission = spec.permission.code();
-                let closed = if spec.closes_from > 0 { spec.closes_from } else { spec.read_queues };
-                let has_queues = [spec.read_queues, closed].contains(&master.read_queues)
-                    && master.write_queues == spec.write_queues;
-                (has_queues || route.layout.is_some())
-                    && [permission, permission & !2].contains(&master.permission)
-            })
-        })
-        .await
     }
 
     /// Deletes a topic and its messages on every broker.
@@ -464,7 +418,7 @@ impl Admin {
     }
 }
 
-fn check_queues(operation: &'static str, spec: &TopicSpec) -> Result<()> {
+pub(super) fn check_queues(operation: &'static str, spec: &TopicSpec) -> Result<()> {
     let max = ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
     let allowed = 1..=max;
     if !allowed.contains(&spec.read_queues) || !allowed.contains(&spec.write_queues) {
@@ -479,7 +433,11 @@ pub(super) fn at(error: Error, topic: &str, broker: &str) -> Error {
     error.on(format!("{topic} on broker {broker}"))
 }
 
-fn topic_table(fbb: &mut Tables, spec: &TopicSpec, change: u64) -> WIPOffset<wire::Topic<'static>> {
+pub(super) fn topic_table(
+    fbb: &mut Tables,
+    spec: &TopicSpec,
+    change: u64,
+) -> WIPOffset<wire::Topic<'static>> {
     let name = Some(fbb.create_string(&spec.name));
     let retention = spec.retention.map_or(0, |retention| retention.as_millis());
     let args = wire::TopicArgs {
@@ -497,6 +455,7 @@ fn topic_table(fbb: &mut Tables, spec: &TopicSpec, change: u64) -> WIPOffset<wir
         max_consume_rate: spec.max_consume_rate,
         shared: spec.brokers.is_empty(),
         change,
+        named: Some(spec.named.0),
         ..wire::TopicArgs::default()
     };
     wire::Topic::create(fbb, &args)

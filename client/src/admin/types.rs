@@ -4,6 +4,7 @@ use super::GroupSettings;
 use crate::message::Flush;
 use crate::queues::SeekTo;
 use crate::types::Queue;
+use ringmq_schema::named::{FieldSet, topic as field};
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -114,7 +115,8 @@ impl fmt::Display for Permission {
     }
 }
 
-/// Settings of a topic.
+/// Settings of a topic. Those whose method you call are *named*: see
+/// [`update_topic`](super::Admin::update_topic).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct TopicSpec {
@@ -131,6 +133,7 @@ pub struct TopicSpec {
     pub(crate) max_send_rate: Option<u32>,
     pub(crate) max_consume_rate: Option<u32>,
     pub(crate) brokers: Vec<String>,
+    pub(crate) named: FieldSet,
 }
 
 impl TopicSpec {
@@ -150,6 +153,7 @@ impl TopicSpec {
             max_send_rate: None,
             max_consume_rate: None,
             brokers: Vec::new(),
+            named: FieldSet::default(),
         }
     }
 
@@ -158,6 +162,7 @@ impl TopicSpec {
     pub fn shrink_to(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
         self.closes_from = queues;
+        self.named.add(field::RESIZE);
         self
     }
 
@@ -165,42 +170,58 @@ impl TopicSpec {
     pub fn queues(mut self, queues: u32) -> TopicSpec {
         self.read_queues = queues;
         self.write_queues = queues;
+        self.named.add(field::RESIZE);
         self
     }
 
     /// Number of readable queues on each broker.
     pub fn read_queues(mut self, queues: u32) -> TopicSpec {
         self.read_queues = queues;
-        self
+        self.naming_count(field::READ_QUEUES)
     }
 
     /// Number of queues on each broker that take messages.
     pub fn write_queues(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
+        self.naming_count(field::QUEUES)
+    }
+
+    /// After [`TopicSpec::queues`], a single count makes both counts exact.
+    fn naming_count(mut self, count: u8) -> TopicSpec {
+        if self.named.has(field::RESIZE) && self.closes_from == 0 {
+            self.named = self.named.with(field::RESIZE, false);
+            self.named.add(field::QUEUES);
+            self.named.add(field::READ_QUEUES);
+        }
+        self.named.add(count);
         self
     }
 
     /// Permissions of clients.
     pub fn permission(mut self, permission: Permission) -> TopicSpec {
         self.permission = permission;
+        self.named.add(field::PERMISSION);
         self
     }
 
     /// Type of the messages that the topic takes.
     pub fn message_type(mut self, message_type: MessageType) -> TopicSpec {
         self.message_type = message_type;
+        self.named.add(field::MESSAGE_TYPE);
         self
     }
 
-    /// How long messages are kept. Default: as the broker is set.
+    /// How long messages are kept. Default, or zero: as the broker is set.
     pub fn retention(mut self, retention: Duration) -> TopicSpec {
         self.retention = Some(retention);
+        self.named.add(field::RETENTION);
         self
     }
 
     /// How many bytes of messages are kept. Default: as the broker is set.
     pub fn retention_bytes(mut self, bytes: u64) -> TopicSpec {
         self.retention_bytes = bytes;
+        self.named.add(field::RETENTION_BYTES);
         self
     }
 
@@ -208,6 +229,7 @@ impl TopicSpec {
     /// Default: as the broker is set.
     pub fn flush(mut self, flush: Flush) -> TopicSpec {
         self.flush = flush;
+        self.named.add(field::FLUSH);
         self
     }
 

@@ -2,23 +2,34 @@
 
 use super::Admin;
 use super::together::{Change, new_change};
-use crate::access::{AccessKey, Signer, User, UserSpec};
+use crate::access::{AccessKey, Rule, Signer, User, UserSpec};
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use ringmq_access::UserEdit;
 use ringmq_access::exchange::Credentials;
 use ringmq_access::scram::Keys;
 use ringmq_access::signing::Sealer;
+use ringmq_access::user::write_rule;
 use ringmq_schema::access as wire;
 use ringmq_schema::admin;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::frame::FEATURE_USER_LIMITS;
+use ringmq_schema::named::user as field;
 use ringmq_schema::opcode::Opcode;
 use std::time::Duration;
 
 /// The next broker is asked for the users too after this time: revoking access must not wait for one
 /// that is frozen.
 const NEXT_BROKER: Duration = Duration::from_millis(500);
+
+/// What a request does with a [`UserSpec`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum UserRequest {
+    Create,
+    Replace,
+    Update,
+}
 
 /// A page of changes.
 #[derive(Debug)]
@@ -34,14 +45,14 @@ pub struct ChangedUsers {
 impl Admin {
     /// Returns the users whose names start with `prefix`, sorted. Only for administrators.
     pub async fn users(&self, prefix: &str) -> Result<Vec<User>> {
-        self.list_users(prefix, false).await
+        Ok(self.list_users(prefix, false).await?.into_iter().map(User::read).collect())
     }
 
     /// Returns the user of this client, with its ACL rules and quotas. Every user may ask.
     pub async fn own_user(&self) -> Result<User> {
         let operation = "describe own user";
         self.check_feature(operation, FEATURE_USER_LIMITS).await?;
-        let found = self.list_users("", true).await?.pop();
+        let found = self.list_users("", true).await?.pop().map(User::read);
         found.ok_or_else(|| Error::protocol(operation, "the response has no user"))
     }
 
@@ -64,7 +75,7 @@ impl Admin {
         .await
     }
 
-    async fn list_users(&self, prefix: &str, own: bool) -> Result<Vec<User>> {
+    async fn list_users(&self, prefix: &str, own: bool) -> Result<Vec<ringmq_access::User>> {
         let operation = "list users";
         let (mut masters, mut asking) =
             (self.masters(operation).await?.into_iter(), FuturesUnordered::new());
@@ -91,7 +102,7 @@ impl Admin {
         {
             // Answers have no keys, and none are needed here.
             let user = ringmq_access::User::read(&user, Some(&Keys::of_nobody(&[], "")));
-            users.push(User::read(user.map_err(|error| Error::protocol(operation, error))?));
+            users.push(user.map_err(|error| Error::protocol(operation, error))?);
         }
         Ok(users)
     }
@@ -147,12 +158,19 @@ impl Admin {
             let text = "a new user needs a password";
             return Err(Error::new(ErrorKind::Invalid, operation, text).on(spec.name));
         }
-        self.change_user(operation, &spec, true).await
+        self.change_user(operation, &spec, UserRequest::Create).await
     }
 
     /// Replaces everything that is known of a user, except its password if none is given.
     pub async fn alter_user(&self, spec: UserSpec) -> Result<()> {
-        self.change_user("alter user", &spec, false).await
+        self.change_user("alter user", &spec, UserRequest::Replace).await
+    }
+
+    /// Changes what `spec` names, and keeps everything else: it [adds](UserSpec::rule) and
+    /// [removes](UserSpec::without_rule) single ACL rules. Concurrent changes of different settings or
+    /// rules all apply.
+    pub async fn update_user(&self, spec: UserSpec) -> Result<()> {
+        self.change_user("alter user", &spec, UserRequest::Update).await
     }
 
     /// Deletes a user. Its connections end within a second.
@@ -274,20 +292,37 @@ impl Admin {
         &self,
         operation: &'static str,
         spec: &UserSpec,
-        creates: bool,
+        request: UserRequest,
     ) -> Result<()> {
         let keys = spec.password.as_deref().map(Keys::new);
-        let user = ringmq_access::User {
+        let inner = |rules: &[Rule]| Vec::from_iter(rules.iter().map(|rule| rule.inner().clone()));
+        let mut user = ringmq_access::User {
             name: spec.name.clone(),
             keys: keys.clone().unwrap_or_else(|| Keys::of_nobody(&[], "")),
             is_administrator: spec.is_administrator,
-            rules: spec.rules.iter().map(|rule| rule.inner().clone()).collect(),
+            rules: inner(&spec.rules),
             quotas: spec.quotas,
             limits: spec.limits,
             // Brokers keep those that the user has.
             access_keys: Vec::new(),
         };
-        user.check().map_err(|error| Error::invalid(operation, error).on(&*spec.name))?;
+        let invalid = |error| Error::invalid(operation, error).on(&*spec.name);
+        user.check().map_err(invalid)?;
+        let (named, removed, added) = match request {
+            UserRequest::Update => (spec.named, inner(&spec.removed_rules), inner(&spec.rules)),
+            UserRequest::Create | UserRequest::Replace => (field::ALL, Vec::new(), Vec::new()),
+        };
+        if request == UserRequest::Update {
+            // Brokers before 0.4.0 replace the whole user. Later ones take only what is named.
+            let listed = self.list_users(&spec.name, false).await;
+            let listed = listed.map_err(|error| error.during(operation))?;
+            let Some(present) = listed.iter().find(|user| user.name == spec.name) else {
+                let text = "there is no user with this name";
+                return Err(Error::new(ErrorKind::NotFound, operation, text).on(&*spec.name));
+            };
+            user = UserEdit::new(present, &user, named, &removed, &added).map_err(invalid)?.user;
+            user.access_keys.clear();
+        }
         if user.needs_0_3() {
             self.check_feature(operation, FEATURE_USER_LIMITS)
                 .await
@@ -299,8 +334,19 @@ impl Admin {
         }
         let change = new_change();
         self.change_access(operation, &spec.name, |fbb| {
-            let user = Some(user.write(fbb, keys.is_some()));
-            let args = wire::ChangeAccessArgs { user, creates, change, ..Default::default() };
+            let [removed_rules, added_rules] = [&removed, &added].map(|rules| {
+                let tables: Vec<_> = rules.iter().map(|rule| write_rule(fbb, rule, 0)).collect();
+                Some(fbb.create_vector(&tables))
+            });
+            let args = wire::ChangeAccessArgs {
+                user: Some(user.write(fbb, keys.is_some())),
+                creates: request == UserRequest::Create,
+                change,
+                named: Some(named.0),
+                removed_rules,
+                added_rules,
+                ..Default::default()
+            };
             wire::ChangeAccess::create(fbb, &args)
         })
         .await

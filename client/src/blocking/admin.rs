@@ -63,6 +63,7 @@ waiting! { Admin {
 
     fn create_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn alter_topic(self: &Self, spec: TopicSpec) -> Result<()>;
+    fn update_topic(self: &Self, spec: TopicSpec) -> Result<()>;
     fn fix_topic(self: &Self, topic: &str) -> Result<()>;
     fn grow_topic(self: &Self, topic: &str, factor: u32) -> Result<()>;
     fn delete_topic(self: &Self, topic: &str) -> Result<()>;
@@ -76,6 +77,7 @@ waiting! { Admin {
 
     fn create_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn alter_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
+    fn update_group(self: &Self, group: impl Into<GroupSpec>) -> Result<()>;
     fn delete_group(self: &Self, group: &str) -> Result<()>;
     fn delete_offsets(self: &Self, group: &str, topic: &str) -> Result<()>;
     fn groups(self: &Self, prefix: &str) -> Result<Vec<String>>;
@@ -116,6 +118,7 @@ waiting! { Admin {
     fn has_access_control(self: &Self) -> Result<bool>;
     fn create_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn alter_user(self: &Self, spec: UserSpec) -> Result<()>;
+    fn update_user(self: &Self, spec: UserSpec) -> Result<()>;
     fn own_user(self: &Self) -> Result<User>;
     fn change_password(self: &Self, password: &str) -> Result<()>;
     fn delete_user(self: &Self, name: &str) -> Result<()>;

@@ -1,6 +1,7 @@
 //! Passwords and ACLs, through the public items of the crate.
 
 mod handshake;
+mod merging;
 mod passwords;
 mod policies;
 mod random;

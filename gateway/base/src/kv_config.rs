@@ -57,11 +57,11 @@ pub async fn create(admin: &Admin, pair: [&str; 3]) -> Result<()> {
 /// Sets the value of a key.
 pub async fn put(admin: &Admin, pair: [&str; 3]) -> Result<()> {
     let spec = spec_of(pair);
-    match admin.alter_group(spec.clone()).await {
+    match admin.update_group(spec.clone()).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             match admin.create_group(spec.clone()).await {
                 // Somebody else set it at the same moment.
-                Err(error) if error.kind() == ErrorKind::Exists => admin.alter_group(spec).await,
+                Err(error) if error.kind() == ErrorKind::Exists => admin.update_group(spec).await,
                 created => created,
             }
         }

@@ -152,13 +152,12 @@ impl Groups {
                 cx.admin.create_group(GroupSpec::new(name).settings(wanted.clone())).await?;
             }
             described => {
-                let mut settings = described?.settings;
+                let settings = described?.settings;
                 let GroupSettings { max_attempts, retry, .. } = GroupSettings::default();
                 let has_defaults = settings.max_attempts == max_attempts && settings.retry == retry;
                 if known.as_ref().map_or(has_defaults, |known| *known != summary) {
-                    (settings.max_attempts, settings.retry) =
-                        (wanted.max_attempts, wanted.retry.clone());
-                    cx.admin.alter_group(GroupSpec::new(name).settings(settings)).await?;
+                    let spec = GroupSpec::new(name).max_attempts(wanted.max_attempts);
+                    cx.admin.update_group(spec.retry(wanted.retry.clone())).await?;
                 }
             }
         }

@@ -148,15 +148,9 @@ async fn grow(cx: &Context, route: TopicRoute, queues: usize) -> anyhow::Result<
     }
     let each = queues.div_ceil(present.len().max(1)) as u32;
     for on in present.iter().filter(|on| on.write_queues < each) {
-        let spec = TopicSpec::new(&*on.name)
-            .read_queues(each.max(on.read_queues))
-            .write_queues(each)
-            .permission(on.permission)
-            .message_type(on.message_type)
-            .retention_bytes(on.retention_bytes)
-            .flush(on.flush);
-        let spec = on.retention.into_iter().fold(spec, TopicSpec::retention);
-        cx.admin.alter_topic(spec.on_broker(&*on.broker)).await?;
+        let spec =
+            TopicSpec::new(&*on.name).read_queues(each.max(on.read_queues)).write_queues(each);
+        cx.admin.update_topic(spec.on_broker(&*on.broker)).await?;
     }
     Ok(cx.admin.route(&route.topic).await?)
 }

@@ -209,7 +209,7 @@ async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq:
         return Ok(Begin::new());
     }
     if qos > 0 {
-        mqtt.admin.alter_group(spec(group, qos)).await?;
+        mqtt.admin.update_group(GroupSpec::new(group).note("")).await?;
     }
     Ok(ends.into_iter().flatten().flatten().map(|of| (of.queue, of.max_offset)).collect())
 }

@@ -67,6 +67,12 @@ fn topics_groups_and_brokers_are_changed_and_nothing_by_mistake() {
     let settings = [("queues", "4"), ("type", "normal"), ("permission", "RW"), ("retention", "")];
     assert_eq!(submit(&dashboard, "/topics/orders/settings", &settings).0, 303);
     assert_eq!(json(&site, &["topic", "describe", "orders"])["topic"][0]["write_queues"], 4);
+    // So does a change that is newer than the page.
+    json(&site, &["topic", "alter", "orders", "--retention", "30d"]);
+    let outdated = [&settings[..], &[("shown", "queues=2"), ("shown", "retention=")]].concat();
+    assert_eq!(submit(&dashboard, "/topics/orders/settings", &outdated).0, 303);
+    let described = json(&site, &["topic", "describe", "orders"]);
+    assert_eq!(described["topic"][0]["retention_ms"], 30 * 86_400_000_u64);
 
     // A group reads them, and gets them again.
     let consume = ["topic", "consume", "orders", "--group", "billing", "--from", "first"];

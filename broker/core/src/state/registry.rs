@@ -98,6 +98,8 @@ pub(crate) struct Registry {
     topic_ids: BTreeMap<String, u32>,
     /// The version of each topic's last change, with its id.
     topic_versions: BTreeSet<(u64, u32)>,
+    /// The queues of all topics.
+    queue_count: u64,
     /// Topics with queues that are being closed.
     closing: BTreeSet<u32>,
     /// Topics with moves that have not ended.
@@ -279,6 +281,12 @@ impl Registry {
         all.map(move |(version, change)| RegistryChange::new(version, origin, change))
     }
 
+    /// The queues of all topics, if one had these settings.
+    pub(crate) fn queue_count_with(&self, settings: &TopicSettings) -> u64 {
+        let replaced = self.topic_named(&settings.name).map_or(0, |it| queue_count(&it.settings));
+        self.queue_count - replaced + queue_count(settings)
+    }
+
     fn put_topic(&mut self, topic: Topic) {
         match topic.settings.moves().next() {
             None => self.moving.remove(&topic.id),
@@ -291,7 +299,9 @@ impl Registry {
         self.topic_ids.insert(topic.settings.name.clone(), topic.id);
         if let Some(earlier) = self.topics.get(&topic.id) {
             self.topic_versions.remove(&(earlier.version, earlier.id));
+            self.queue_count -= queue_count(&earlier.settings);
         }
+        self.queue_count += queue_count(&topic.settings);
         self.topic_versions.insert((topic.version, topic.id));
         self.topics.insert(topic.id, topic);
     }
@@ -632,6 +642,7 @@ impl Registry {
                 if let Some(topic) = self.topics.remove(id) {
                     self.topic_ids.remove(&topic.settings.name);
                     self.topic_versions.remove(&(topic.version, *id));
+                    self.queue_count -= queue_count(&topic.settings);
                     self.closing.remove(id);
                     self.moving.remove(id);
                     self.starts.forget_topic(&topic.settings.name);
@@ -668,6 +679,10 @@ impl Registry {
         }
         true
     }
+}
+
+fn queue_count(settings: &TopicSettings) -> u64 {
+    settings.read_queues.max(settings.write_queues).into()
 }
 
 #[cfg(test)]

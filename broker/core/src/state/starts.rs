@@ -37,6 +37,7 @@ impl GroupStarts {
     /// The changes after a version, in order.
     pub(crate) fn after(&self, version: u64) -> impl Iterator<Item = RegistryChange> {
         self.by_version.range(version.saturating_add(1)..).map(|(version, start)| RegistryChange {
+            entries: Default::default(),
             version: *version,
             origin: Origin::default(),
             change: Change::GroupStart(Arc::clone(start)),

@@ -145,7 +145,7 @@ fn differences(found: &TopicSettings, wanted: &TopicSettings) -> String {
     };
     let keeps = |settings: &TopicSettings| if settings.latest_per_key { "on" } else { "off" };
     let all = [
-        ("read queues", found.read_queues.to_string(), wanted.read_queues.to_string()),
+        ("read queues", found.open_queues().to_string(), wanted.open_queues().to_string()),
         ("write queues", found.write_queues.to_string(), wanted.write_queues.to_string()),
         ("message type", type_name(found), type_name(wanted)),
         ("permission", permission(found).to_owned(), permission(wanted).to_owned()),
@@ -408,9 +408,7 @@ impl<M: Memory> Context<M> {
 
 /// Checks that the broker may have this topic's queues in addition to all others.
 pub(crate) fn check_queues<M: Memory>(cx: &Context<M>, settings: &TopicSettings) -> Handled {
-    let queues = |s: &TopicSettings| u64::from(s.read_queues.max(s.write_queues));
-    let others = cx.state.registry.topics().filter(|topic| topic.settings.name != settings.name);
-    let total = others.map(|topic| queues(&topic.settings)).sum::<u64>() + queues(settings);
+    let total = cx.state.registry.queue_count_with(settings);
     if total <= cx.config.queues {
         return Ok(());
     }

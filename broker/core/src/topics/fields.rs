@@ -131,10 +131,14 @@ impl TopicSettings {
         Ok(wanted)
     }
 
+    /// The read queues that are not being closed.
+    pub(super) fn open_queues(&self) -> u32 {
+        if self.closes_from > 0 { self.closes_from } else { self.read_queues }
+    }
+
     fn numbers(&self) -> [(u8, u64); 8] {
-        let open = if self.closes_from > 0 { self.closes_from } else { self.read_queues };
         [
-            (field::QUEUES, queues(open, self.write_queues)),
+            (field::QUEUES, queues(self.open_queues(), self.write_queues)),
             (field::PERMISSION, self.permission.into()),
             (field::MESSAGE_TYPE, self.message_type.into()),
             (field::RETENTION, self.retention_ms),

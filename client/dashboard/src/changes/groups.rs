@@ -43,9 +43,8 @@ pub(super) async fn consuming(
         Some(form) => Some(
             async {
                 // The page may be older than somebody else's change: what it said counts.
-                let mut settings = described.settings.clone();
-                settings.consume_enabled = form.exact("consume") == "on";
-                admin.alter_group(GroupSpec::new(name).settings(settings)).await?;
+                let is_enabled = form.exact("consume") == "on";
+                admin.update_group(GroupSpec::new(name).consume_enabled(is_enabled)).await?;
                 Ok(context.link("groups", name))
             }
             .await,

@@ -91,17 +91,15 @@ pub(super) async fn create(context: &Context<'_>, form: Option<&Form>) -> Result
     change.end(form, made)
 }
 
-/// The settings of a topic that has the same ones on all brokers.
+/// The settings of a topic, if those of the form are the same on all brokers.
 async fn described(admin: &Admin, name: &str) -> Result<TopicDescription> {
     let mut found = admin.describe_topic(name).await?;
     // Brokers outside the layout of a fixed topic.
     if found.iter().any(|on| on.write_queues > 0) {
         found.retain(|on| on.write_queues > 0);
     }
-    let of = |on: &TopicDescription| {
-        let queues = (on.read_queues, on.write_queues);
-        (queues, on.permission, on.message_type, on.retention, on.retention_bytes, on.flush)
-    };
+    let of =
+        |on: &TopicDescription| (on.write_queues, on.permission, on.message_type, on.retention);
     match found.as_slice() {
         [first, rest @ ..] if rest.iter().all(|other| of(other) == of(first)) => Ok(first.clone()),
         _ => Err(Trouble::new(
@@ -134,27 +132,17 @@ pub(super) async fn alter(context: &Context<'_>, name: &str, form: Option<&Form>
         Field::text("retention", "Retention", now.retention.map(text::span).unwrap_or_default())
             .hint("As in 72h. Empty: the broker's setting"),
     );
+    // The page may be older than somebody else's change, so only edited fields are sent.
+    let mut shown: Vec<String> =
+        form.iter().flat_map(|form| form.all("shown")).map(str::to_owned).collect();
+    if shown.is_empty() {
+        shown.extend(change.fields.iter().map(|field| format!("{}={}", field.name, field.value)));
+    }
+    let change = shown.iter().fold(change, |change, pair| change.hidden("shown", pair));
     let made: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                let queues = queues(form)?;
-                let mut spec = TopicSpec::new(name)
-                    .message_type(type_of(form.get("type")))
-                    .permission(permission_of(form.get("permission")))
-                    .retention_bytes(now.retention_bytes)
-                    .flush(now.flush);
-                spec = match queues {
-                    same if same == now.write_queues => {
-                        spec.read_queues(now.read_queues).write_queues(same)
-                    }
-                    // The others can be read until their messages have expired.
-                    fewer if fewer < now.read_queues => spec.shrink_to(fewer),
-                    more => spec.queues(more),
-                };
-                if let Some(retention) = retention(form)? {
-                    spec = spec.retention(retention);
-                }
-                admin.alter_topic(spec).await?;
+                admin.update_topic(edits(name, form, &shown)?).await?;
                 Ok(context.link("topics", name))
             }
             .await,
@@ -162,6 +150,23 @@ pub(super) async fn alter(context: &Context<'_>, name: &str, form: Option<&Form>
         None => None,
     };
     change.end(form, made)
+}
+
+/// The settings in which a form differs from what its page has shown, as `field=value`.
+fn edits(name: &str, form: &Form, shown: &[String]) -> Result<TopicSpec> {
+    let mut spec = TopicSpec::new(name);
+    for (field, before) in shown.iter().filter_map(|pair| pair.split_once('=')) {
+        let value = form.get(field);
+        spec = match field {
+            _ if value == before => spec,
+            "queues" => spec.queues(queues(form)?),
+            "type" => spec.message_type(type_of(value)),
+            "permission" => spec.permission(permission_of(value)),
+            "retention" => spec.retention(retention(form)?.unwrap_or_default()),
+            _ => spec,
+        };
+    }
+    Ok(spec)
 }
 
 pub(super) async fn delete(

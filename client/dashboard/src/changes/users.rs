@@ -84,7 +84,7 @@ pub(super) async fn password(
     let made: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
-                admin.alter_user(UserSpec::from(user).password(new_password(form)?)).await?;
+                admin.update_user(UserSpec::new(user.name).password(new_password(form)?)).await?;
                 Ok(context.link("access", name))
             }
             .await,
@@ -129,11 +129,10 @@ pub(super) async fn delete(
 /// The page of a user: its rules, and a form for a new one.
 pub(super) async fn rules(context: &Context<'_>, name: &str, form: Option<&Form>) -> Result<Shown> {
     let admin = context.admin()?;
-    let mut user = find(&admin, name).await?;
+    let user = find(&admin, name).await?;
     let Some(form) = form else { return shown(&page_of(context, &user, "")) };
-    let changed = change(&mut user, form);
-    let altered = match changed {
-        Ok(()) => admin.alter_user(UserSpec::from(user.clone())).await.map_err(Trouble::from),
+    let altered = match change(&user, form) {
+        Ok(spec) => admin.update_user(spec).await.map_err(Trouble::from),
         Err(trouble) => Err(trouble),
     };
     match altered {
@@ -146,24 +145,18 @@ pub(super) async fn rules(context: &Context<'_>, name: &str, form: Option<&Form>
     }
 }
 
-/// Does what a button says: a new rule, one less, or everything allowed or not.
-fn change(user: &mut User, form: &Form) -> Result<()> {
-    match form.get("do") {
+/// The change that a button asks for: a new rule, one less, or everything allowed or not.
+fn change(user: &User, form: &Form) -> Result<UserSpec> {
+    let spec = UserSpec::new(&*user.name);
+    Ok(match form.get("do") {
         "delete" => {
             // Another administrator may have changed the list: the rule itself has to be there.
-            let at = user.rules.iter().position(|rule| access::rule(rule) == form.get("rule"));
-            let at = at.ok_or_else(|| wrong("This ACL no longer exists"))?;
-            drop(user.rules.remove(at));
+            let rule = user.rules.iter().find(|rule| access::rule(rule) == form.get("rule"));
+            spec.without_rule(rule.ok_or_else(|| wrong("This ACL no longer exists"))?.clone())
         }
-        "administrator" => user.is_administrator = form.get("administrator") == "yes",
-        _ => {
-            let rule = new_rule(form)?;
-            if !user.rules.contains(&rule) {
-                user.rules.push(rule);
-            }
-        }
-    }
-    Ok(())
+        "administrator" => spec.administrator(form.get("administrator") == "yes"),
+        _ => spec.rule(new_rule(form)?),
+    })
 }
 
 fn new_rule(form: &Form) -> Result<Rule> {

@@ -255,6 +255,7 @@ impl Looker {
             let (topic, stored) = topics.entry(figures.topic.clone()).or_default();
             topic.message_type = figures.message_type;
             topic.latest_per_key = figures.latest_per_key;
+            topic.retention_differs |= topic.brokers > 0 && topic.retention != figures.retention;
             topic.retention = figures.retention;
             topic.brokers += 1;
             topic.queues += u64::from(figures.queues);

@@ -98,6 +98,8 @@ pub struct TopicRow {
     pub queues: u64,
     /// How long messages are kept; `None`: the broker's default.
     pub retention: Option<Duration>,
+    /// Some broker has another `retention`.
+    pub retention_differs: bool,
     /// Messages that can be read, and their size.
     pub messages: u64,
     /// See `messages`.

@@ -11,6 +11,7 @@ mod functions;
 mod groups;
 mod peers;
 mod sets;
+mod topics;
 
 use crate::cluster::{Health, Snapshot};
 use ringmq_units::{Precision, format_age, format_bytes};
@@ -105,6 +106,8 @@ pub enum Kind {
     FunctionMissing,
     /// A topic does not keep the order of its messages.
     TopicOrder,
+    /// A topic's retention differs between brokers.
+    RetentionDiffers,
     /// Access control would reject somebody.
     Access,
     /// A setting of the local host.
@@ -180,6 +183,7 @@ pub fn of_brokers(health: &Health) -> Vec<Finding> {
 pub fn of_cluster(cluster: &Snapshot) -> Vec<Finding> {
     let mut found = of_brokers(&cluster.health);
     brokers::check_rows(cluster, &mut found);
+    topics::check(cluster, &mut found);
     groups::check(cluster, &mut found);
     functions::check(cluster, &mut found);
     found.sort_by_key(|finding| finding.urgency);

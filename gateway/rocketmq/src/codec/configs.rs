@@ -1,6 +1,6 @@
 //! Settings of topics and groups as RocketMQ and its tools write them.
 
-use ringmq::{GroupSettings, MessageType, RetryPauses};
+use ringmq::{GroupSettings, GroupSpec, MessageType, RetryPauses};
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -61,23 +61,35 @@ impl GroupConfig {
     /// Settings of the group. What it does not name stays as it is.
     pub fn settings(&self, mut settings: GroupSettings) -> GroupSettings {
         settings.consume_enabled = self.consume_enable.unwrap_or(settings.consume_enabled);
-        if let Some(retries) = self.retry_max_times {
-            // The first attempt is none of its retries. Below 0 there is no limit.
-            let attempts =
-                u16::try_from(retries).map_or(u16::MAX, |retries| retries.saturating_add(1));
-            settings.max_attempts = attempts;
-        }
-        let ms = Duration::from_millis;
-        let policy = self.group_retry_policy.as_ref();
-        if let Some(listed) = policy.and_then(|policy| policy.customized_retry_policy.as_ref()) {
-            settings.retry = RetryPauses::List(listed.next.iter().copied().map(ms).collect());
-        } else if let Some(growing) = policy.and_then(|it| it.exponential_retry_policy.as_ref()) {
-            settings.retry = RetryPauses::Growing {
-                first: ms(growing.initial),
-                factor_percent: growing.multiplier.saturating_mul(100),
-                longest: ms(growing.max),
-            };
-        }
+        settings.max_attempts = self.max_attempts().unwrap_or(settings.max_attempts);
+        settings.retry = self.backoff().unwrap_or(settings.retry);
         settings
+    }
+
+    /// The settings that it names.
+    pub fn spec(&self) -> GroupSpec {
+        let spec = GroupSpec::new(&*self.group_name);
+        let spec = self.consume_enable.into_iter().fold(spec, GroupSpec::consume_enabled);
+        let spec = self.max_attempts().into_iter().fold(spec, GroupSpec::max_attempts);
+        self.backoff().into_iter().fold(spec, GroupSpec::retry)
+    }
+
+    fn max_attempts(&self) -> Option<u16> {
+        // The first attempt is none of its retries. Below 0 there is no limit.
+        let retries = u16::try_from(self.retry_max_times?);
+        Some(retries.map_or(u16::MAX, |retries| retries.saturating_add(1)))
+    }
+
+    fn backoff(&self) -> Option<RetryPauses> {
+        let ms = Duration::from_millis;
+        let policy = self.group_retry_policy.as_ref()?;
+        if let Some(listed) = &policy.customized_retry_policy {
+            return Some(RetryPauses::List(listed.next.iter().copied().map(ms).collect()));
+        }
+        policy.exponential_retry_policy.as_ref().map(|growing| RetryPauses::Growing {
+            first: ms(growing.initial),
+            factor_percent: growing.multiplier.saturating_mul(100),
+            longest: ms(growing.max),
+        })
     }
 }

@@ -4,22 +4,20 @@ use super::super::{Answered, Call, Refusal};
 use super::topics::data_version;
 use crate::codec::codes::answer;
 use crate::codec::configs::GroupConfig;
-use ringmq::{ErrorKind, GroupSettings, GroupSpec, RetryPauses};
+use ringmq::{ErrorKind, GroupSettings, RetryPauses};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
 async fn put_one(call: &Call, wanted: &GroupConfig) -> Result<(), Refusal> {
     let (admin, name) = (&call.agent().admin, &*wanted.group_name);
-    if let Some(present) = settings_of(call, name).await? {
-        let settings = wanted.settings(present.clone());
-        if settings != present {
-            admin.alter_group(GroupSpec::new(name).settings(settings)).await?;
-        }
-        return Ok(());
+    match settings_of(call, name).await? {
+        None => admin.create_group(wanted.spec()).await?,
+        // The tool asks each broker in turn, and its user may only be allowed to create.
+        Some(present) if wanted.settings(present.clone()) == present => {}
+        Some(_) => admin.update_group(wanted.spec()).await?,
     }
-    let settings = wanted.settings(GroupSettings::default());
-    Ok(admin.create_group(GroupSpec::new(name).settings(settings)).await?)
+    Ok(())
 }
 
 async fn settings_of(call: &Call, group: &str) -> Result<Option<GroupSettings>, Refusal> {

@@ -65,19 +65,14 @@ impl Wanted {
                 && topic.permission == permission
                 && named.is_none_or(|kind| kind == topic.message_type)
         };
-        let Some(topic) = present.iter().find(|topic| !is_done(topic)) else { return Ok(()) };
-        // Settings that tools do not know stay as they are.
-        let mut spec = spec
-            .message_type(named.unwrap_or(topic.message_type))
-            .retention_bytes(topic.retention_bytes)
-            .flush(topic.flush);
-        if let Some(retention) = topic.retention {
-            spec = spec.retention(retention);
+        if present.iter().all(is_done) {
+            return Ok(());
         }
-        if self.read_queue_nums < topic.read_queues {
+        let mut spec = named.into_iter().fold(spec, TopicSpec::message_type);
+        if present.iter().any(|topic| self.read_queue_nums < topic.read_queues) {
             spec = spec.shrink_to(self.write_queue_nums);
         }
-        Ok(admin.alter_topic(spec).await?)
+        Ok(admin.update_topic(spec).await?)
     }
 }
 

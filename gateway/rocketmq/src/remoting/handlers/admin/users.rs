@@ -89,23 +89,26 @@ pub(super) async fn answer(call: &Call) -> Answered {
         }
         (code::DELETE_USER, _) => admin.delete_user(name).await?,
         (code::UPDATE_USER, Some(user)) => update(call, user).await?,
-        (code::DELETE_ACL, Some(mut user)) => {
+        (code::DELETE_ACL, Some(user)) => {
             check_policy(fields.get("policyType"))?;
             let only = fields.get("resource").filter(|resource| !resource.is_empty());
             let gone = only.map(|only| of_resource(Rule::allow([]), only)).transpose()?;
-            user.rules
-                .retain(|rule| gone.as_ref().is_some_and(|gone| !has_resource_of(gone, rule)));
-            admin.alter_user(user.into()).await?;
+            let is_gone =
+                |rule: &Rule| gone.as_ref().is_none_or(|gone| has_resource_of(gone, rule));
+            admin.update_user(without_rules(user, is_gone)).await?;
         }
-        (_, Some(mut user)) => {
+        (_, Some(user)) => {
             let new = rules(call.json()?)?;
             // As in RocketMQ, an entry replaces the one for its resource.
-            user.rules.retain(|rule| !has_resource_of(&new, rule));
-            user.rules.extend(new);
-            admin.alter_user(user.into()).await?;
+            let spec = without_rules(user, |rule| has_resource_of(&new, rule));
+            admin.update_user(new.into_iter().fold(spec, UserSpec::rule)).await?;
         }
     }
     Ok(Answer::default())
+}
+
+fn without_rules(user: User, is_removed: impl Fn(&Rule) -> bool) -> UserSpec {
+    user.rules.into_iter().filter(is_removed).fold(UserSpec::new(user.name), UserSpec::without_rule)
 }
 
 impl UserInfo {
@@ -148,11 +151,11 @@ async fn create(call: &Call, name: &str, known: Option<User>) -> Result<(), Refu
 }
 
 async fn update(call: &Call, user: User) -> Result<(), Refusal> {
-    let (info, admin, name) = (call.json::<UserInfo>()?, &call.agent().admin, user.name.clone());
-    let is_administrator = info.is_administrator()?.unwrap_or(user.is_administrator);
-    let spec = UserSpec::from(user).administrator(is_administrator);
-    let Some(password) = info.password else { return Ok(admin.alter_user(spec).await?) };
-    admin.alter_user(spec.password(&password)).await?;
+    let (info, admin, name) = (call.json::<UserInfo>()?, &call.agent().admin, user.name);
+    let spec =
+        info.is_administrator()?.into_iter().fold(UserSpec::new(&name), UserSpec::administrator);
+    let Some(password) = info.password else { return Ok(admin.update_user(spec).await?) };
+    admin.update_user(spec.password(&password)).await?;
     match admin.delete_access_key(&name, &name).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         deleted => deleted?,

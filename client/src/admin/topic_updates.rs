@@ -1,0 +1,179 @@
+//! Changes of a topic's settings.
+//!
+//! Invariant: brokers before 0.4.0 ignore which fields a request names, so they only get requests in which the
+//! other fields have their present values.
+
+use super::Admin;
+use super::together::{Change, new_change};
+use super::topics::{check_queues, topic_table};
+use super::types::{TopicDescription, TopicSpec};
+use crate::boxed::BoxFuture;
+use crate::error::{Error, ErrorKind, Result};
+use crate::route::TopicRoute;
+use ringmq_schema::admin as wire;
+use ringmq_schema::frame::FEATURE_METADATA;
+use ringmq_schema::named::topic as field;
+use ringmq_schema::names;
+use ringmq_schema::opcode::Opcode;
+
+const ALTER: &str = "alter topic";
+
+impl Admin {
+    /// Changes the settings that `spec` names, and keeps all others. The change applies on every
+    /// broker that has the topic, also on those that are offline, or only on the brokers that
+    /// `spec` names. With fewer [`queues`](TopicSpec::queues), the surplus ones can be read until
+    /// their messages have expired.
+    ///
+    /// For a group's retry topic (`%RETRY%group`) and dead-letter topic (`%DLQ%group`), only the
+    /// retention can change. The number of queues of a [fixed](Admin::fix_topic) topic cannot change.
+    ///
+    /// ```no_run
+    /// # use ringmq::{Admin, TopicSpec};
+    /// # async fn example(admin: Admin) -> ringmq::Result<()> {
+    /// admin.update_topic(TopicSpec::new("orders").max_send_rate(5_000)).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn update_topic(&self, spec: TopicSpec) -> Result<()> {
+        let route = self.route_to_alter(&spec).await?;
+        if let Some(missing) = spec.brokers.iter().find(|name| route.master(name).is_none()) {
+            let (kind, why) = match route.away.iter().any(|on| *on.broker == **missing) {
+                true => (ErrorKind::Unreachable, "is offline"),
+                false => (ErrorKind::NotFound, "does not have the topic"),
+            };
+            let text = format!("broker {missing} {why}; nothing was changed");
+            return Err(Error::new(kind, ALTER, text).on(spec.name));
+        }
+        let older = self.without_feature(FEATURE_METADATA).await?;
+        if route.masters().any(|master| older.contains(&*master.broker)) {
+            return self.update_on_older_brokers(&spec, &route).await;
+        }
+        self.send_settings(spec, &route).await
+    }
+
+    /// Like [`Admin::update_topic`], but replaces all settings: those that `spec` does not name get
+    /// their defaults, except for the rate limits. Only [`TopicSpec::shrink_to`] keeps surplus queues
+    /// readable.
+    pub async fn alter_topic(&self, mut spec: TopicSpec) -> Result<()> {
+        let route = self.route_to_alter(&spec).await?;
+        spec.named = field::ALL.with(field::RESIZE, spec.closes_from > 0);
+        self.send_settings(spec, &route).await
+    }
+
+    async fn route_to_alter(&self, spec: &TopicSpec) -> Result<TopicRoute> {
+        names::check_altered_topic(&spec.name)
+            .map_err(|error| Error::invalid(ALTER, error).on(spec.name.as_str()))?;
+        self.route(&spec.name).await
+    }
+
+    async fn update_on_older_brokers(&self, spec: &TopicSpec, route: &TopicRoute) -> Result<()> {
+        let mut present = self.describe_topic(&spec.name).await?;
+        present.retain(|on| spec.is_for(&on.broker));
+        let completed: Vec<_> = present.iter().map(|on| spec.completed(on, route)).collect();
+        if let [first, others @ ..] = &completed[..]
+            && others.iter().all(|other| other == first)
+        {
+            return self.send_settings(first.clone(), route).await;
+        }
+        // A change for all brokers would give them all the settings of one.
+        if spec.brokers.is_empty() {
+            tracing::warn!(
+                topic = spec.name,
+                "the topic's settings differ between brokers, of which some are older than 0.4.0: \
+                 offline and new brokers do not get this change"
+            );
+        }
+        for (on, spec) in present.into_iter().zip(completed) {
+            self.send_settings(TopicSpec { brokers: vec![on.broker], ..spec }, route).await?;
+        }
+        Ok(())
+    }
+
+    fn send_settings<'a>(
+        &'a self,
+        mut spec: TopicSpec,
+        route: &'a TopicRoute,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let masters: Vec<_> = route.masters().filter(|on| spec.is_for(&on.broker)).collect();
+            if spec.closes_from > 0 {
+                let present = masters.iter().map(|master| master.read_queues).max();
+                spec.read_queues = present.unwrap_or(0).max(spec.write_queues);
+            }
+            // The count was read from a broker outside the layout, or after a move. Brokers keep their own.
+            let is_hosted = |on| route.queues_on(on).count() == spec.write_queues as usize;
+            let is_read =
+                spec.write_queues == 0 || route.has_moves() && route.masters().any(is_hosted);
+            if let Some([(_, queues), ..]) = route.layout().filter(|_| is_read) {
+                spec = TopicSpec { closes_from: 0, ..spec.queues(*queues) };
+            }
+            let name = spec.name.as_str();
+            check_queues(ALTER, &spec)?;
+            self.check_flow_control(ALTER, name, spec.has_flow_control()).await?;
+            let brokers: Vec<_> = masters.iter().map(|master| &*master.broker).collect();
+            let spreads = spec.brokers.is_empty();
+            let change = Change { opcode: Opcode::AlterTopic, operation: ALTER, name, spreads };
+            let stamp = new_change();
+            self.ask_all(change, &brokers, |fbb| {
+                let topic = Some(topic_table(fbb, &spec, stamp));
+                wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
+            })
+            .await?;
+            self.wait_visible(ALTER, name, |route| spec.is_visible_in(route)).await
+        })
+    }
+}
+
+impl TopicSpec {
+    fn is_for(&self, broker: &str) -> bool {
+        self.brokers.is_empty() || self.brokers.iter().any(|named| named == broker)
+    }
+
+    /// These settings, with a broker's values for those that are not named.
+    fn completed(&self, on: &TopicDescription, route: &TopicRoute) -> TopicSpec {
+        let named = self.named;
+        let resizes = named.has(field::RESIZE);
+        // Brokers keep their queues of a fixed topic, so one request serves all, whatever each has.
+        let (read, write) = match route.layout() {
+            Some([(_, queues), ..]) => (*queues, *queues),
+            _ => (on.read_queues, on.write_queues),
+        };
+        let mut spec = TopicSpec {
+            permission: named.choose(field::PERMISSION, self.permission, on.permission),
+            message_type: named.choose(field::MESSAGE_TYPE, self.message_type, on.message_type),
+            retention: named.choose(field::RETENTION, self.retention, on.retention),
+            retention_bytes: named.choose(
+                field::RETENTION_BYTES,
+                self.retention_bytes,
+                on.retention_bytes,
+            ),
+            flush: named.choose(field::FLUSH, self.flush, on.flush),
+            ..self.clone()
+        };
+        if !resizes {
+            spec.read_queues = named.choose(field::READ_QUEUES, self.read_queues, read);
+            spec.write_queues = named.choose(field::QUEUES, self.write_queues, write);
+        } else if route.layout.is_none() {
+            spec.closes_from = self.write_queues;
+        }
+        spec
+    }
+
+    /// Whether a route has the named settings, as far as routes have them.
+    fn is_visible_in(&self, route: &TopicRoute) -> bool {
+        let shows = |field, is_equal| is_equal || !self.named.has(field);
+        let permission = self.permission.code();
+        route.masters().filter(|master| self.is_for(&master.broker)).all(|master| {
+            let has_write_queues = master.write_queues == self.write_queues;
+            let has_queues = match self.named.has(field::RESIZE) {
+                true => has_write_queues,
+                false => {
+                    shows(field::QUEUES, has_write_queues)
+                        && shows(field::READ_QUEUES, master.read_queues == self.read_queues)
+                }
+            };
+            // A drained broker has no write permission.
+            let has_permission = [permission, permission & !2].contains(&master.permission);
+            (has_queues || route.layout.is_some()) && shows(field::PERMISSION, has_permission)
+        })
+    }
+}
