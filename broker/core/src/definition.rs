@@ -181,8 +181,10 @@ impl<S: Fields> Definition<S> {
     fn incoming(&self, theirs: &Definition<S>, config: &ShardConfig) -> Entries {
         let Origin { life, changed, .. } = theirs.origin;
         let is_exact = !theirs.entries.is_empty() || changed == life;
+        // Two brokers got the same last command, and have forgotten their entries. One may have missed another.
+        let is_tie = self.entries.is_empty() && !self.origin.own && changed == self.origin.changed;
         let mut incoming = Vec::new();
-        if is_exact {
+        if is_exact || is_tie {
             incoming.extend(theirs.all_entries().shared().iter().cloned());
         } else if self.is_older_than(theirs) {
             incoming = self.inferred(theirs.settings.values(), Scope::Cluster, changed, config);

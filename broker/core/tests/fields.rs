@@ -194,6 +194,18 @@ fn an_older_format_merges_until_a_restart_and_agrees_after_one() {
 }
 
 #[test]
+fn whole_objects_with_one_stamp_agree_on_the_longer_retention() {
+    let mut brokers = [1, 2].map(|number| broker(number, Format::MOVES));
+    assert_eq!(ask(&mut brokers[0], CREATE, &whole(1, 10)), Status::Ok);
+    heal(&mut brokers);
+    assert_eq!(ask(&mut brokers[0], ALTER, &retention(2, MONTH)), Status::Ok);
+    brokers.iter_mut().for_each(|desk| set(desk, 3, 1, 7, true));
+    let mut brokers = brokers.map(Desk::reopened);
+    heal(&mut brokers);
+    assert_eq!(brokers.each_mut().map(values), [[MONTH, 7, 2, 0, 0]; 2]);
+}
+
+#[test]
 fn a_whole_object_on_a_stale_broker_keeps_the_longer_retention() {
     // In the second case, the user of the stale broker may have named the retention that it still has.
     for (created, altered) in [(10, MONTH), (MONTH, 10)] {

@@ -94,12 +94,16 @@ impl UserDefinition {
 
     /// Merges what another server knows. `None`: the entries define no valid user.
     pub fn merged(&self, name: &str, theirs: &UserDefinition) -> Option<UserDefinition> {
+        if theirs == self {
+            return Some(self.clone());
+        }
         if theirs.entries.is_empty() {
             if theirs.changed > self.changed {
                 return Some(theirs.clone());
             }
             // An older server repeats what it has heard, as a whole. That must replace no entries.
-            if theirs.user.is_some() {
+            let is_tie = self.entries.is_empty() && theirs.changed == self.changed;
+            if theirs.user.is_some() && !is_tie {
                 return Some(self.clone());
             }
         }
@@ -171,7 +175,9 @@ fn entry(key: Vec<u8>, value: Vec<u8>, stamp: u64) -> Entry {
 }
 
 fn applied<'a>(entries: &'a Entries, key: &[u8]) -> Option<&'a Entry> {
-    entries.applied(key, Scope::Cluster, |_| 0)
+    // All entries are strong, so several remain only with equal stamps.
+    let is_demotion = |value: &[u8]| key == [field::ADMINISTRATOR] && value == 0_u64.to_le_bytes();
+    entries.applied(key, Scope::Cluster, is_demotion)
 }
 
 /// The fields that are no lists, with their values.

@@ -72,3 +72,12 @@ fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
     assert_eq!(user.rules.len(), RULES_MAX);
     assert_eq!(user.rules.iter().filter(|rule| rule.denies).count(), 10);
 }
+
+#[test]
+fn whole_users_with_one_stamp_agree_without_a_promotion() {
+    let [a, b] = [true, false].map(|is_administrator| {
+        UserDefinition::whole(Some(Arc::new(User { is_administrator, ..new_user() })), 100)
+    });
+    assert_eq!(a.merged("shop", &b), b.merged("shop", &a));
+    assert_eq!(a.merged("shop", &b).unwrap().user, b.user);
+}
