@@ -20,8 +20,8 @@ const PAUSES_MS: [u64; 8] = [1000, 2000, 3000, 6000, 12_000, 16_000, 20_000, 20_
 const PAUSE_IDLE_MS_MAX: u64 = 12_000;
 /// Above the numbers of any history.
 const PROBE_NUMBERS: MessageNumber = 100_000;
-/// How often an application tries a step in the healed cluster.
-const ATTEMPTS_MAX: u32 = 3;
+/// The pauses between an application's attempts at a step in the healed cluster.
+const BACKOFF_MS: [u64; 2] = [2000, 6000];
 
 /// The result of a history.
 #[derive(Debug, Clone)]
@@ -38,6 +38,8 @@ struct Runner<'a> {
     setup: &'a Setup,
     topology: Topology,
     journal: Vec<(Step, Outcome)>,
+    /// What the healed cluster has refused. It is judged all the same.
+    refusals: Vec<Violation>,
 }
 
 type Judged<T = ()> = Result<T, Vec<Violation>>;
@@ -45,8 +47,15 @@ type Judged<T = ()> = Result<T, Vec<Violation>>;
 /// Performs a history on a new cluster.
 pub fn run(history: &History, driver: &mut dyn Driver) -> Verdict {
     let setup = &history.setup;
-    let mut runner = Runner { driver, setup, topology: Topology::new(setup), journal: Vec::new() };
-    let violations = runner.run(&history.steps).err().unwrap_or_default();
+    let mut runner = Runner {
+        driver,
+        setup,
+        topology: Topology::new(setup),
+        journal: Vec::new(),
+        refusals: Vec::new(),
+    };
+    let mut violations = runner.run(&history.steps).err().unwrap_or_default();
+    violations.extend(runner.refusals);
     Verdict { violations, journal: runner.journal, setup: setup.clone() }
 }
 
@@ -157,13 +166,15 @@ impl Runner<'_> {
     }
 
     fn require(&mut self, mut step: impl FnMut() -> Step) -> Judged {
-        let mut detail = String::new();
-        for _ in 0..ATTEMPTS_MAX {
-            let Status::Failed(error) = self.perform(step())? else { return Ok(()) };
-            detail = error;
-            self.perform(Step::Wait { ms: 5000 })?;
+        let mut backoff = BACKOFF_MS.into_iter();
+        while let Status::Failed(detail) = self.perform(step())? {
+            let Some(ms) = backoff.next() else {
+                self.refusals.push(Violation { rule: Rule::Unavailable, detail });
+                break;
+            };
+            self.perform(Step::Wait { ms })?;
         }
-        Err(vec![Violation { rule: Rule::Unavailable, detail }])
+        Ok(())
     }
 }
 

@@ -27,8 +27,8 @@ use std::sync::Mutex;
 
 const TEST: &str = "generated_histories_are_clean";
 const WHOLE_SEEDS: u64 = 500;
-/// A cluster mostly waits.
-const CLUSTERS_PER_CPU: u64 = 6;
+/// A cluster mostly waits. With too many, idle brokers take most of the CPU.
+const CLUSTERS_PER_CPU: u64 = 5;
 /// The seed does not fix the scheduling, so a history can pass by chance.
 const SHRINK_ATTEMPTS: usize = 3;
 /// The short form. Release 0.3.0 fails each of these seeds in another way.
