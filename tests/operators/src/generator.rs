@@ -20,9 +20,11 @@ const ACLS: u8 = 4;
 type Action = fn(&mut Generator);
 
 /// Each action, the percentage of histories that have it, and its weight in those.
-const ACTIONS: [(Action, u64, usize); 17] = [
+const ACTIONS: [(Action, u64, usize); 19] = [
     (Generator::send, 100, 5),
-    (Generator::take_turns, 70, 5),
+    (Generator::take_turns, 40, 3),
+    (Generator::miss_change, 60, 6),
+    (Generator::replace_hosts, 15, 10),
     (Generator::stop_or_start, 60, 2),
     (Generator::add_broker, 40, 1),
     (Generator::alter_topic, 60, 5),
@@ -31,12 +33,12 @@ const ACTIONS: [(Action, u64, usize); 17] = [
     (Generator::change_group, 30, 3),
     (Generator::move_queues, 40, 3),
     (Generator::retire, 40, 2),
-    (Generator::back_up_or_restore, 25, 4),
-    (Generator::lose_disk, 12, 2),
+    (Generator::back_up_and_restore, 25, 4),
+    (Generator::change_disk, 15, 5),
     (Generator::handle_messages, 35, 2),
-    (Generator::handle_dead_letters, 10, 3),
+    (Generator::handle_dead_letters, 10, 12),
     (Generator::change_function, 10, 4),
-    (Generator::maintain, 40, 2),
+    (Generator::maintain, 35, 5),
     (Generator::wait, 50, 1),
 ];
 
@@ -113,7 +115,7 @@ impl Generator {
         for topic in self.topics.clone() {
             self.create_topic(topic);
         }
-        if self.random.percent(25) {
+        if self.random.percent(40) {
             self.consume();
         }
         if setup.access_control {
@@ -236,24 +238,70 @@ impl Generator {
         self.push(Step::Finalize);
     }
 
-    fn back_up_or_restore(&mut self) {
-        let Some(broker) = self.one_of(&self.topology.backed_up & &self.topology.existing()) else {
+    /// A change of the cluster's metadata.
+    fn change(&mut self) {
+        match self.random.below(8) {
+            _ if self.topology.setup.access_control && self.random.percent(50) => {
+                self.change_user()
+            }
+            0..=2 => self.create_or_delete_topic(),
+            3..=5 => self.alter_topic(),
+            6 => self.change_group(),
+            _ => self.consume(),
+        }
+    }
+
+    /// A broker misses a change, and is used before it meets one that knows of it. Independent draws
+    /// would hardly ever give this order.
+    fn miss_change(&mut self) {
+        if self.topology.existing().len() < 2 {
+            self.add_broker();
+        }
+        if self.topology.stopped.is_empty() {
+            self.take_turns();
+        }
+        self.change();
+        if self.random.percent(40) {
+            self.send();
+        }
+        self.take_turns();
+        for _ in 0..self.random.between(1, 2) {
+            if self.random.percent(60) { self.send() } else { self.change() }
+        }
+        if self.random.percent(60) {
+            self.start_all();
+        }
+    }
+
+    fn start_all(&mut self) {
+        for broker in self.topology.stopped.clone() {
+            self.start(broker);
+        }
+    }
+
+    fn back_up_and_restore(&mut self) {
+        if self.topology.backed_up.is_disjoint(&self.topology.existing()) {
             self.send();
             for broker in self.topology.existing() {
                 self.push(Step::Backup(broker));
             }
-            return;
-        };
-        self.stop(broker);
-        self.push(Step::Restore(broker));
-        self.start(broker);
+            if self.random.percent(35) { self.move_queues() } else { self.change() }
+        }
+        for broker in &self.topology.backed_up & &self.topology.existing() {
+            if self.random.percent(60) {
+                self.stop(broker);
+                self.push(Step::Restore(broker));
+                self.start(broker);
+            }
+        }
     }
 
-    fn lose_disk(&mut self) {
+    fn change_disk(&mut self) {
         let broker = self.online_broker();
         let lost_shard = self.random.below(2) as u16;
         self.stop(broker);
-        self.push(Step::Salvage { broker, lost_shard });
+        let salvage = Step::Salvage { broker, lost_shard };
+        self.push_one_of(&[salvage.clone(), salvage, Step::MoveShard(broker)]);
         self.start(broker);
     }
 
@@ -268,9 +316,7 @@ impl Generator {
         let mut steps = vec![Step::RestartNameServers; 3];
         steps.extend([Step::Drain(broker), Step::EmptyTrash(topic), Step::Finalize]);
         steps.extend(self.topology.drained.iter().copied().map(Step::Undrain));
-        for broker in &self.topology.stopped {
-            steps.extend([Step::MoveShard(*broker), Step::Forget(*broker)]);
-        }
+        steps.extend(self.topology.stopped.iter().copied().map(Step::Forget));
         self.push_one_of(&steps);
     }
 
@@ -350,6 +396,9 @@ impl Generator {
         let body_bytes = if large > 0 { LARGE_BODY_BYTES } else { 32 };
         let keys = *self.random.pick(&[1, 7, 7, 1000]);
         self.push(Step::Send(Batch { topic, numbers, body_bytes, keys, pending }));
+        if pending && self.random.percent(25) {
+            self.push(Step::Discard(topic));
+        }
     }
 
     fn consume(&mut self) {
@@ -430,9 +479,7 @@ impl Generator {
     /// Whether a command waits for its moves, which wait for open transactions.
     fn prepare_moves(&mut self) -> bool {
         if self.random.percent(80) {
-            for broker in self.topology.stopped.clone() {
-                self.start(broker);
-            }
+            self.start_all();
         }
         if (&self.topology.online - &self.topology.drained).len() < 2 || self.random.percent(40) {
             self.add_broker();
@@ -464,6 +511,21 @@ impl Generator {
     fn maybe_cancel(&mut self, has_waited: bool) {
         if !has_waited && self.random.percent(30) {
             self.push(Step::CancelMoves);
+        }
+    }
+
+    /// Retires all brokers in favour of a new one.
+    fn replace_hosts(&mut self) {
+        self.start_all();
+        let old = self.topology.online.clone();
+        self.add_broker();
+        let Some(new) = self.one_of(&self.topology.online - &old) else { return };
+        if self.topics.contains(&Topic::Transaction) {
+            self.push(Step::Commit);
+        }
+        for broker in old {
+            self.push(Step::Retire { broker, to: Some(new), wait: true });
+            self.push(Step::Decommission(broker));
         }
     }
 

@@ -178,7 +178,7 @@ pub enum Step {
 
     /// Makes the slave of a replica set its master, with or without the controller.
     Failover(Broker),
-    /// `cluster isr --alone`.
+    /// `cluster isr --alone` while the controller and the slave are offline. Then both return.
     ContinueAlone(Broker),
     /// Stops the slave of a replica set, repairs its log from the master, and starts it.
     RepairSlave(Broker),

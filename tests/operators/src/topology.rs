@@ -45,6 +45,8 @@ impl Topology {
 
     fn is_possible(&self, step: &Step) -> bool {
         let is_replicated = |broker: &Broker| self.setup.replica_set == Some(*broker);
+        // Otherwise the manual asks for a replica's log, or for `cluster failover --accept-loss`.
+        let restarts_from_any_log = |broker| !is_replicated(broker) && !self.setup.controller;
         match step {
             Step::Start { broker, released } => {
                 let is_current =
@@ -55,7 +57,9 @@ impl Topology {
                     && !is_too_old
             }
             Step::Decommission(broker) => self.retired == Some(*broker) && self.online.len() > 1,
-            Step::Backup(broker) => self.existing().contains(broker) && !is_replicated(broker),
+            Step::Backup(broker) => {
+                self.existing().contains(broker) && restarts_from_any_log(broker)
+            }
             Step::Restore(broker) => {
                 self.stopped.contains(broker) && self.backed_up.contains(broker)
             }
@@ -63,7 +67,7 @@ impl Topology {
             Step::Salvage { broker, .. } => {
                 self.stopped.contains(broker)
                     && self.setup.shards[usize::from(broker.0)] > 1
-                    && !is_replicated(broker)
+                    && restarts_from_any_log(broker)
             }
             Step::Forget(broker) => {
                 self.stopped.contains(broker) && !is_replicated(broker)

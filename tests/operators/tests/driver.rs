@@ -12,7 +12,7 @@ use ringmq_operators::{
 use ringmq_tests::modules::module;
 use serde_json::Value;
 use std::collections::{BTreeSet, HashMap};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long an application tries while all brokers are online, and while its queue may be offline.
 const LIMIT_HEALTHY: Duration = Duration::from_secs(8);
@@ -94,14 +94,16 @@ impl ProcessDriver {
             Step::Restore(broker) => self.servers.restore(broker)?,
             Step::Salvage { broker, lost_shard } => self.salvage(step, broker, lost_shard)?,
             Step::RestartNameServers => {
-                self.servers.start_name_server(false)?;
+                self.servers.setup.released_name_server = false;
+                self.servers.start_name_server(self.servers.setup.controller)?;
                 self.servers.await_registrations()?;
             }
             Step::Wait { ms } => std::thread::sleep(Duration::from_millis(ms)),
             Step::Send(_) | Step::Consume { .. } => {
                 return Ok(status_of(self.run_application(step)));
             }
-            Step::Failover(broker) | Step::RepairSlave(broker) => {
+            Step::ContinueAlone(_) if !self.servers.setup.controller => return Ok(Status::Skipped),
+            Step::Failover(broker) | Step::ContinueAlone(broker) | Step::RepairSlave(broker) => {
                 return self.change_replica_set(step, broker);
             }
             _ => return Ok(status_of(self.run_commands(step))),
@@ -241,17 +243,33 @@ impl ProcessDriver {
             Ok(master.zip(shards[0].slaves.first().map(|slave| slave.number)))
         });
         let Ok(Some((master, id))) = roles else { return Ok(Status::Skipped) };
-        let is_repair = matches!(step, Step::RepairSlave(_));
-        if is_repair {
-            self.servers.stop_replica((broker, id), false)?;
+        let stops_controller = matches!(step, Step::ContinueAlone(_));
+        let stops_slave = !matches!(step, Step::Failover(_));
+        if stops_controller {
+            self.servers.start_name_server(false)?;
+        }
+        if stops_slave {
+            self.servers.stop_replica((broker, id), stops_controller)?;
         }
         let source = format!("{} --from {}", directory((broker, id)), master.address);
         let result = step.commands(&self.servers.setup).iter().try_for_each(|line| {
             let line =
                 line.replace("$SLAVE_FROM_MASTER", &source).replace("$SLAVE", &id.to_string());
-            self.run(&line).map(drop)
+            // The master refuses until its lease has expired.
+            let deadline = Instant::now() + LIMIT_HEALTHY;
+            loop {
+                match self.run(&line) {
+                    Err(_) if stops_controller && Instant::now() < deadline => {
+                        std::thread::sleep(Duration::from_secs(2));
+                    }
+                    result => return result.map(drop),
+                }
+            }
         });
-        if is_repair {
+        if stops_controller {
+            self.servers.start_name_server(true)?;
+        }
+        if stops_slave {
             self.servers.start_replica((broker, id))?;
         }
         self.servers.await_registrations().map_err(|error| format!("{error}, after {result:?}"))?;
@@ -268,6 +286,8 @@ impl ProcessDriver {
             Topic::Delay => {
                 let pending = client.admin().pending_messages(None, LISTED_MAX).await?.messages;
                 let handles = pending.into_iter().map(|message| message.handle);
+                // Those of deleted topics are listed without a name until they are due.
+                let handles = handles.filter(|it| *it.queue().topic == topic.to_string());
                 handles.map(|it| (self.numbers[&it.message_id()], it.to_string())).collect()
             }
             Topic::Transaction => {

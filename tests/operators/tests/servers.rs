@@ -69,7 +69,7 @@ impl Servers {
             folder: tempfile::tempdir().unwrap(),
         };
         servers.write("key", CLUSTER_KEY.as_bytes());
-        servers.start_name_server(setup.released_name_server).unwrap();
+        servers.start_name_server(setup.controller).unwrap();
         servers
     }
 
@@ -96,11 +96,13 @@ impl Servers {
         command
     }
 
-    pub(crate) fn start_name_server(&mut self, released: bool) -> Fallible {
+    /// Starts or restarts the name server, with or without the controller.
+    pub(crate) fn start_name_server(&mut self, controls: bool) -> Fallible {
         self.name_server = None;
+        let released = self.setup.released_name_server;
         let mut command = self.server("ringmq-namesrv", "names", released);
         command.arg(format!("--listen={}", self.address));
-        if self.setup.controller {
+        if controls {
             command.arg(format!("--peers=1={}", self.address));
             command.args(["--controller=1", "--data-dir=names", "--replica-silence=5s"]);
         }
