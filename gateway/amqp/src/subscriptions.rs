@@ -123,8 +123,7 @@ pub(super) async fn subscribe(
     match stored_note(amqp, group).await? {
         Some(stored) if stored == note => return Ok(subscribed),
         Some(stored) if topic_in(&stored).is_none() => {
-            let settings = amqp.admin.describe_group(group).await?.settings;
-            amqp.admin.alter_group(GroupSpec::new(&**group).settings(settings).note(note)).await?;
+            amqp.admin.update_group(GroupSpec::new(&**group).note(note)).await?;
             return Ok(subscribed);
         }
         Some(_) if others > 0 || stays_in_use_elsewhere(amqp, group).await? => {
