@@ -169,7 +169,7 @@ pub use admin::{
     MoveStage, Obstacle, OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, Permission,
     PlannedMove, QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats,
     ReplicaStatus, ResetTo, RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled,
-    TopicDescription, TopicFigures, TopicSpec,
+    TopicDescription, TopicFigures, TopicSpec, Trash, TrashEntry,
 };
 pub use client::Client;
 pub use compression::Compression;

@@ -305,6 +305,11 @@ opcodes! {
     QueryController = 103, List, NameServer, true;
     /// `ForgetReplica` → `SetEntry`: a replica that is away does not come back.
     ForgetReplica = 104, Delete, NameServer, true;
+    // retry.fbs
+    /// `ListTrash` → `ListTrashAnswer`: what moves and other brokers' deletions have removed.
+    ListTrash = 114, List, Shard, true;
+    /// `EmptyTrash` → `RemovedAnswer`: frees the trash of a topic or group.
+    EmptyTrash = 115, Delete, Shard, true;
     // admin.fbs
     /// `FinalizeFormat` → empty: ends the way back to the previous release.
     FinalizeFormat = 118, Update, Home, true;

@@ -1,5 +1,6 @@
 //! Settings, limits and figures of a shard.
 
+use crate::discard::ReasonCounts;
 use crate::format::Format;
 use crate::left::Left;
 use crate::settings::{Retention, SharedSettings};
@@ -619,6 +620,10 @@ pub struct Figures {
     pub segments_retired: u64,
     /// See `segments_retired`.
     pub expired_messages: u64,
+    /// Messages that were destroyed.
+    pub discarded: ReasonCounts,
+    /// Messages in the trash.
+    pub trashed: ReasonCounts,
     /// How far the wall clock is ahead of the time that retention uses, ms. It is not 0 after a
     /// leap, until the clock has held for long enough.
     pub clock_ahead_ms: u64,

@@ -19,6 +19,7 @@ mod clock;
 pub mod config;
 mod context;
 mod definition;
+pub mod discard;
 pub mod elect;
 pub mod exchange;
 mod fetch;

@@ -1,5 +1,6 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
+use crate::discard::DeletionMessage;
 use crate::format::Format;
 pub use crate::group_start::GroupStart;
 use crate::settings::SharedSettings;
@@ -364,6 +365,8 @@ pub enum PeerMessage {
     RegistryWhole(Arc<WholeRegistry>),
     /// From a home shard with an empty log: respond with `RegistryWhole`.
     RegistryWanted,
+    /// A step in the deletion of a topic or group.
+    Deletion(Box<DeletionMessage>),
     /// From a group's shard to all shards: the group begins in these topics.
     Begin {
         /// Number of the request.

@@ -21,6 +21,7 @@
 //!   latest, and at least once a second.
 
 use crate::config::{InSync, ShardConfig};
+use crate::discard::DiscardEvent;
 use crate::format::Format;
 use crate::index::{Indexed, SegmentRows};
 use crate::left::Left;
@@ -375,6 +376,8 @@ pub enum Action<B> {
     /// Record durably that the data directory has at least this format, before any later action
     /// begins. There is no answer. If it fails, every later write must fail.
     RaiseFormat(Format),
+    /// Log that messages or offsets were destroyed. There is no answer.
+    Discarded(Box<DiscardEvent>),
     /// Make durable what was written between these positions before this action.
     Sync {
         /// Number for `Synced`.

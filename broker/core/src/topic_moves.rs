@@ -146,6 +146,12 @@ impl TopicMoves {
         self.is_closed(number).then(stage).filter(|it| (Stage::Given..=Stage::Done).contains(it))
     }
 
+    /// The numbers whose departure has reached this stage since `before`.
+    pub(crate) fn reached(&self, stage: Stage, before: Option<&TopicMoves>) -> BTreeSet<u32> {
+        let has = |moves: &TopicMoves, number| moves.departure(number) >= Some(stage);
+        self.closed().filter(|n| has(self, *n) && !before.is_some_and(|it| has(it, *n))).collect()
+    }
+
     /// Whether another broker delivers this delayed message.
     pub(crate) fn has_handed_over(&self, number: u32, due_ms: i64) -> bool {
         match self.departure(number) {

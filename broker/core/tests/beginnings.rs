@@ -24,10 +24,10 @@ use ringmq_schema::produce::Flush;
 const SHARDS: u16 = 2;
 
 /// All shards of a broker. They pass on each other's messages.
-struct Broker {
-    desks: Vec<Desk>,
+pub(crate) struct Broker {
+    pub(crate) desks: Vec<Desk>,
     /// Messages between shards that are delivered. Later ones are lost.
-    delivered_max: usize,
+    pub(crate) delivered_max: usize,
 }
 
 fn config(shard: u16) -> ShardConfig {
@@ -57,12 +57,12 @@ impl Broker {
         broker
     }
 
-    fn new() -> Broker {
+    pub(crate) fn new() -> Broker {
         Broker::open(&[Files::default(), Files::default()], START)
     }
 
     /// Starts again from what is on the disks.
-    fn restart(&self) -> Broker {
+    pub(crate) fn restart(&self) -> Broker {
         let files: Vec<Files> = self.desks.iter().map(|desk| desk.files.deep_copy()).collect();
         let Now { mono_us, wall_ms } = self.desks[0].now;
         Broker::open(&files, Now { mono_us: mono_us + 1_000_000, wall_ms: wall_ms + 1000 })
@@ -95,7 +95,7 @@ impl Broker {
         panic!("the shards never stop sending messages");
     }
 
-    fn advance(&mut self, ms: u64) {
+    pub(crate) fn advance(&mut self, ms: u64) {
         self.desks.iter_mut().for_each(|desk| desk.advance(ms));
         self.talk();
     }
@@ -126,7 +126,7 @@ impl Broker {
     }
 
     /// Creates a topic, or gives it more queues. Returns its id.
-    fn topic(&mut self, name: &str, queues: u32, opcode: Opcode) -> u32 {
+    pub(crate) fn topic(&mut self, name: &str, queues: u32, opcode: Opcode) -> u32 {
         let answer = self.call(0, opcode, |fbb| {
             let name = Some(fbb.create_string(name));
             let (read_queues, write_queues, permission) = (queues, queues, 6);
@@ -147,7 +147,7 @@ impl Broker {
         read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id()
     }
 
-    fn send(&mut self, topic: u32, queue: u32, count: u64) {
+    pub(crate) fn send(&mut self, topic: u32, queue: u32, count: u64) {
         let run = crate::desk::run(topic, queue, 0, count, 100);
         let desk = &mut self.desks[usize::from(shard_of_queue(topic, queue, SHARDS))];
         let sent = desk.produce(topic, queue, &run, count as u32, Flush::Sync);
@@ -221,7 +221,7 @@ fn a_group_begins_once_and_queues_that_come_later_have_no_end() {
     // A topic that is created again is not new to the group.
     broker.call(0, Opcode::DeleteTopic, |fbb| {
         let name = Some(fbb.create_string("orders"));
-        DeleteTopic::create(fbb, &DeleteTopicArgs { name })
+        DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false })
     });
     broker = broker.restart();
     let again = broker.topic("orders", 2, Opcode::CreateTopic);

@@ -37,7 +37,7 @@ fn send(desk: &mut Desk, topic: u32, bytes: usize) -> Status {
 }
 
 /// Fills the disk. Returns how many messages it accepted.
-fn fill(desk: &mut Desk, topic: u32) -> usize {
+pub(crate) fn fill(desk: &mut Desk, topic: u32) -> usize {
     for count in 0..100_000 {
         match send(desk, topic, 8000) {
             Status::Ok => {}
@@ -53,7 +53,7 @@ fn rest(desk: &mut Desk, ms: u64) {
 }
 
 /// Lets time pass until a message is accepted. Returns how much.
-fn wait_for_room(desk: &mut Desk, topic: u32, limit_ms: u64) -> u64 {
+pub(crate) fn wait_for_room(desk: &mut Desk, topic: u32, limit_ms: u64) -> u64 {
     for ms in (0..limit_ms).step_by(100) {
         if send(desk, topic, 8000) == Status::Ok {
             return ms;

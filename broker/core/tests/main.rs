@@ -44,4 +44,5 @@ mod stale_replicas;
 mod tail_cache;
 mod timers;
 mod transactions;
+mod trash;
 mod unwanted;

@@ -363,7 +363,7 @@ fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
     let delete = |desk: &mut Desk, topic: &str| {
         let answer = desk.call(Opcode::DeleteTopic, &[], |fbb| {
             let name = Some(fbb.create_string(topic));
-            admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name })
+            admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name, no_trash: false })
         });
         answer.status
     };

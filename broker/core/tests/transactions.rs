@@ -56,7 +56,7 @@ fn send(desk: &mut Desk, run: &[u8], topic: u32) -> Answer {
 }
 
 /// Begins one; returns its number.
-fn begin(desk: &mut Desk, topic: u32, number: u64) -> u64 {
+pub(crate) fn begin(desk: &mut Desk, topic: u32, number: u64) -> u64 {
     let answer = send(desk, &record(topic, number, Some("shop"), 0), topic);
     assert_eq!(answer.status, Status::Ok);
     let table = read_table::<ProduceAnswer<'_>>(&answer.table).unwrap();

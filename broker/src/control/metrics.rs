@@ -7,6 +7,7 @@
 use super::shared::{Latency, Published, Shared};
 use hdrhistogram::Histogram;
 use ringmq_core::FunctionUsage;
+use ringmq_core::discard::Reason;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -56,6 +57,7 @@ pub(super) enum Source {
     Latency(fn(&Latency) -> &Histogram<u64>),
     Lateness,
     Left,
+    ByReason(fn(&Published, Reason) -> Option<u64>),
     Function(fn(&FunctionUsage) -> u64),
     FunctionFaults,
     Lag(fn(&Behind, i64) -> f64),
@@ -384,6 +386,21 @@ pub const METRICS: &[Metric] = &[
         "Messages that were deleted because of their topic's retention.",
         |p| p.figures.expired_messages,
     ),
+    Metric {
+        name: "ringmq_discarded_messages_total",
+        kind: Kind::Counter,
+        help: "Messages that this broker removed, by `reason`: command, retention, cancelled, \
+               moved, deleted or conflict.",
+        source: Source::ByReason(|p, reason| Some(p.figures.discarded.of(reason))),
+    },
+    Metric {
+        name: "ringmq_trash_messages",
+        kind: Kind::Gauge,
+        help: "Messages in the trash, by `reason`: moved, deleted or conflict.",
+        source: Source::ByReason(|p, reason| {
+            reason.is_trashed().then(|| p.figures.trashed.of(reason))
+        }),
+    },
     counter("ringmq_snapshots_total", "Snapshots of the state written.", |p| p.figures.snapshots),
     gauge("ringmq_timers_pending", "Delayed messages that are not yet due.", |p| {
         p.figures.timers_pending

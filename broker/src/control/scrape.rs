@@ -9,6 +9,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use ringmq_core::discard::Reason;
 use ringmq_core::{FaultKind, FunctionUsage, LATENESS_BOUNDS_MS, Left};
 use ringmq_service::tls::Dial;
 use std::borrow::Cow;
@@ -133,6 +134,16 @@ impl Collector for Figures {
                             let labels = [("shard", &*shard), ("reason", why.name())];
                             let out = out.encode_family(&labels)?;
                             sample(out, metric.kind, count)?;
+                        }
+                    }
+                }
+                Source::ByReason(value) => {
+                    for (shard, published) in shards.iter().enumerate() {
+                        let shard = shard.to_string();
+                        for reason in Reason::ALL {
+                            let Some(count) = value(published, reason) else { continue };
+                            let labels = [("shard", &*shard), ("reason", reason.label())];
+                            sample(out.encode_family(&labels)?, metric.kind, count)?;
                         }
                     }
                 }

@@ -135,6 +135,7 @@ fn change_in(opcode: Opcode, table: &[u8]) -> Option<(&'static str, String)> {
             | Opcode::AlterGroup
             | Opcode::DeleteGroup
             | Opcode::DeleteOffsets
+            | Opcode::EmptyTrash
             | Opcode::DrainBroker
             | Opcode::FinalizeFormat
             | Opcode::ForgetPeer
@@ -169,6 +170,7 @@ fn details(
     find: impl Fn(&str) -> Option<User>,
 ) -> Option<String> {
     let text = match opcode {
+        Opcode::EmptyTrash => "empty its trash".to_owned(),
         Opcode::BeginMoves => {
             let request = frame::read_table::<BeginMoves<'_>>(table).ok()?;
             let mut terms = request.terms().into_iter().flatten();

@@ -241,7 +241,10 @@ impl Request<'_> {
         if !frame.header.is_one_way() {
             connection.requested(opcode, frame.header.correlation.get(), bytes.len());
             if matches!(opcode.place(), Place::Home | Place::Connection)
-                || matches!(opcode, Opcode::PurgeQueue | Opcode::DiscardLetters)
+                || matches!(
+                    opcode,
+                    Opcode::PurgeQueue | Opcode::DiscardLetters | Opcode::EmptyTrash
+                )
             {
                 executor.audit_request(connection, opcode, &frame);
             }

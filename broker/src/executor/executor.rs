@@ -20,6 +20,7 @@ use crate::net::connection::{Connection, Connections, Next};
 use crate::signal::{Signal, Waiters};
 use crate::sys::runtime::{Runtime, Tasks};
 use ringmq_access::Caller;
+use ringmq_core::discard::{DiscardEvent, Reason};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::replicate::view::View;
 use ringmq_core::{Action, ConnectionId, DiskError, Input, Now, Outbox, Replica, Slice};
@@ -326,6 +327,7 @@ impl Executor {
                 Action::User(change) => self.state.control.user(change),
                 Action::Settings(settings) => self.adopt_settings(settings),
                 Action::WatchRoute { topic } => self.state.control.watch(topic, slot.number),
+                Action::Discarded(event) => log_discard(self.slots[at].number, &event),
                 Action::MemberLeft { group, member, client, why } => {
                     let (member, why) = (format_args!("{member:032x}"), why.name());
                     tracing::info!(group, %member, ?client, why, "a member left its group");
@@ -518,5 +520,17 @@ impl Executor {
 
     pub(crate) fn has_finished(&self) -> bool {
         self.has_finished.get()
+    }
+}
+
+#[cold]
+fn log_discard(shard: u16, DiscardEvent { what, action, user }: &DiscardEvent) {
+    let reason = what.reason.label();
+    let messages = what.messages();
+    let user = user.as_deref();
+    if what.reason == Reason::Conflict {
+        tracing::warn!(shard, reason, messages, user, "{action}: {what}");
+    } else {
+        tracing::info!(shard, reason, messages, user, "{action}: {what}");
     }
 }

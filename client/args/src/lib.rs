@@ -28,6 +28,7 @@ mod server;
 mod timer;
 mod topic;
 mod transaction;
+mod trash;
 #[cfg(target_os = "linux")]
 mod tune;
 mod user;
@@ -45,7 +46,7 @@ pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use function::{FunctionSource, FunctionTest, FunctionVerb, Language};
 pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
 #[cfg(target_os = "linux")]
-pub use log::{Copy, Dump, LogVerb, MoveShard, SalvageShards, Truncated, TruncatedKind};
+pub use log::{Copy, Dump, LogTrash, LogVerb, MoveShard, SalvageShards, Truncated, TruncatedKind};
 pub use message::{Find, Get, MessageVerb, Print};
 #[cfg(target_os = "linux")]
 pub use mirror::{Mirror, MirrorStep, MirrorVerb};
@@ -55,6 +56,7 @@ pub use server::{Dev, ServerFlags};
 pub use timer::{Pending, Recall, TimerVerb};
 pub use topic::{Consume, Create, Input, Kind, Produce, Request, Rights, Settings, TopicVerb};
 pub use transaction::{OpenTransactions, TransactionIds, TxVerb};
+pub use trash::TrashVerb;
 #[cfg(target_os = "linux")]
 pub use tune::{Bench, TuneCheck, TuneVerb};
 pub use user::{AclVerb, KeyVerb, NewRule, UserChange, UserVerb, Verb, YesNo};
@@ -194,6 +196,9 @@ pub enum Noun {
     /// List open transactions, and commit or roll them back
     #[command(subcommand)]
     Tx(TxVerb),
+    /// List and free what moves and missed deletions have left on brokers
+    #[command(subcommand)]
+    Trash(TrashVerb),
     /// Write, test and deploy filter functions: your own code in SQL filters
     #[command(subcommand)]
     Function(FunctionVerb),

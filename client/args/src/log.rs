@@ -44,6 +44,21 @@ pub enum LogVerb {
     Dump(Dump),
     /// List or export the messages that a replica saved before it truncated its log
     Truncated(Truncated),
+    /// List or export the messages in a broker's trash, even while the broker is running
+    Trash(LogTrash),
+}
+
+/// `log trash`.
+#[derive(Debug, Args)]
+pub struct LogTrash {
+    /// A broker's data directory, or one shard's folder in it
+    pub dir: PathBuf,
+    /// Write the messages of this topic as JSON lines, for `topic produce --input json`
+    #[arg(long, value_name = "TOPIC")]
+    pub export: Option<String>,
+    /// Kind of messages to export
+    #[arg(long, value_enum, default_value_t, requires = "export")]
+    pub kind: TruncatedKind,
 }
 
 /// `log truncated`.
@@ -62,7 +77,7 @@ pub struct Truncated {
     pub kind: TruncatedKind,
 }
 
-/// The state of a message when it was truncated.
+/// The state of a message when it was truncated or trashed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum TruncatedKind {
     /// Messages of a queue, including those of committed transactions

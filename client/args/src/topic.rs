@@ -62,6 +62,9 @@ pub enum TopicVerb {
     Rm {
         /// The topic
         topic: String,
+        /// Offline brokers free the messages when they return, instead of keeping them in their trash
+        #[arg(long)]
+        no_trash: bool,
     },
     /// Remove all messages of a topic, and keep its settings and offsets
     ///

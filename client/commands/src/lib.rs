@@ -45,6 +45,7 @@ mod top;
 mod topic;
 mod trace;
 mod transaction;
+mod trash;
 mod user;
 
 use connection::{CLOSE_LIMIT, close, connect_tracing, patiently, reach};

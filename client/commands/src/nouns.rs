@@ -2,7 +2,7 @@
 
 use ringmq_args::{
     AclVerb, Bundle, ClusterVerb, DlqVerb, FunctionVerb, Global, GroupVerb, MessageVerb, TimerVerb,
-    Top, TopicVerb, TxVerb, UserVerb,
+    Top, TopicVerb, TrashVerb, TxVerb, UserVerb,
 };
 use ringmq_terminal::failure::Failure;
 
@@ -55,6 +55,11 @@ pub fn timer(args: &TimerVerb, global: &Global) -> Result<(), Failure> {
 /// Runs `ringmq tx`.
 pub fn tx(args: &TxVerb, global: &Global) -> Result<(), Failure> {
     with_client(crate::transaction::run(args, global))
+}
+
+/// Runs `ringmq trash`.
+pub fn trash(args: &TrashVerb, global: &Global) -> Result<(), Failure> {
+    with_client(crate::trash::run(args, global))
 }
 
 /// Runs `ringmq group`.

@@ -12,6 +12,7 @@ use ringmq_terminal::output::{self, Form, count};
 use serde::Serialize;
 
 use super::away::Away;
+use super::trash::ChosenTrash;
 
 /// Queues that are purged at a time.
 const AT_ONCE: usize = 32;
@@ -42,7 +43,8 @@ pub(super) async fn run(topic: &str, admin: &Admin, global: &Global) -> Result<(
         "permanently removes {} from the topic {topic}, also those that groups have not consumed",
         count(stored, "message")
     );
-    confirm::destructive(&effect, global.yes)?;
+    let trash = ChosenTrash::of_topic(topic, admin).await?;
+    confirm::destructive(&trash.added_to(effect), global.yes)?;
     let purging = queues.iter().map(|queue| admin.purge(&queue.queue, queue.max_offset));
     let results: Vec<_> = stream::iter(purging).buffered(AT_ONCE).collect().await;
     let messages = results.iter().flatten().sum();
@@ -51,6 +53,7 @@ pub(super) async fn run(topic: &str, admin: &Admin, global: &Global) -> Result<(
         let message = format!("{}; {messages} of {stored} messages were purged", failure.message);
         return Err(Failure { message, ..failure });
     }
+    trash.empty(admin).await?;
     if global.output == Form::Json {
         return output::json("purged", &Purged { topic, messages });
     }

@@ -28,7 +28,9 @@ pub(super) async fn run(verb: &TopicVerb, global: &Global) -> Result<(), Failure
         TopicVerb::Ls { prefix, all } => ls(prefix, *all, &admin(global).await?, global).await,
         TopicVerb::Describe { topic } => with_queues(topic, &admin(global).await?, global).await,
         TopicVerb::Route { topic } => route(topic, &admin(global).await?, global).await,
-        TopicVerb::Rm { topic } => rm(topic, &admin(global).await?, global).await,
+        TopicVerb::Rm { topic, no_trash } => {
+            rm(topic, *no_trash, &admin(global).await?, global).await
+        }
         TopicVerb::Purge { topic } => super::purge::run(topic, &admin(global).await?, global).await,
         TopicVerb::Stats { topic } => stats(topic, &admin(global).await?, global).await,
         TopicVerb::Produce(args) => produce::run(args, global).await,
@@ -396,7 +398,7 @@ async fn route(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failur
     Ok(())
 }
 
-async fn rm(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
+async fn rm(topic: &str, no_trash: bool, admin: &Admin, global: &Global) -> Result<(), Failure> {
     // A fixed topic can be deleted while all brokers with its queues are offline.
     let is_online = admin.route(topic).await?.brokers.iter().any(|on| on.read_queues > 0);
     let queues = if is_online { admin.topic_stats(topic).await? } else { Vec::new() };
@@ -407,8 +409,14 @@ async fn rm(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> 
         output::count(queues.len() as u64, "queue")
     );
     Away::with(topic, admin).await?.warn("messages there are not counted, and are deleted later");
-    confirm::destructive(&effect, global.yes)?;
-    admin.delete_topic(topic).await?;
+    let trash = super::trash::ChosenTrash::of_topic(topic, admin).await?;
+    confirm::destructive(&trash.added_to(effect), global.yes)?;
+    if no_trash {
+        admin.delete_topic_without_trash(topic).await?;
+    } else {
+        admin.delete_topic(topic).await?;
+    }
+    trash.empty(admin).await?;
     if !global.quiet {
         eprintln!("deleted {topic}");
     }

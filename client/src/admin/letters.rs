@@ -120,7 +120,7 @@ impl Admin {
 
     /// Removes the messages of a queue before an offset, for good. Returns their number. Offsets
     /// continue, and consumers that are behind skip to the first message that is left. The offset
-    /// 0 changes nothing, and fails if another would.
+    /// 0 changes nothing, and fails if another would. The [trash](Admin::trash) is not affected.
     pub async fn purge(&self, queue: &Queue, before: u64) -> Result<u64> {
         let (operation, asker, routes) = ("purge", self.asker(), self.routes());
         let answer = asker.following(&routes, queue, |at| async move {

@@ -27,6 +27,7 @@ mod topic_updates;
 mod topics;
 mod trace;
 mod transactions;
+mod trash;
 mod types;
 mod upgrade;
 mod users;
@@ -47,6 +48,7 @@ pub use timers::{PendingMessage, PendingMessages};
 pub(crate) use topics::NewQueues;
 pub use trace::MessageTrace;
 pub use transactions::OpenTransaction;
+pub use trash::{Trash, TrashEntry};
 pub use types::{
     BrokerStatus, Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember,
     MessageType, OwnedQueue, Permission, QueueLag, QueueStats, ResetTo, RunningMessage,

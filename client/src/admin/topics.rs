@@ -215,15 +215,26 @@ impl Admin {
         }
     }
 
-    /// Deletes a topic and its messages on every broker.
+    /// Deletes a topic and its messages on every broker. One that is offline moves them to its
+    /// [trash](Admin::trash) when it returns, and keeps messages that it has accepted since.
     pub async fn delete_topic(&self, topic: &str) -> Result<()> {
+        self.send_deletion(topic, false).await
+    }
+
+    /// Like [`Admin::delete_topic`], but offline brokers keep none of the deleted messages in their trash.
+    pub async fn delete_topic_without_trash(&self, topic: &str) -> Result<()> {
+        self.check_feature(DELETE, ringmq_schema::frame::FEATURE_METADATA).await?;
+        self.send_deletion(topic, true).await
+    }
+
+    async fn send_deletion(&self, topic: &str, no_trash: bool) -> Result<()> {
         let operation = DELETE;
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
         let places: Vec<_> = route.masters().map(|m| &*m.broker).collect();
         let (opcode, name, spreads) = (Opcode::DeleteTopic, topic, true);
         self.ask_all(Change { opcode, operation, name, spreads }, &places, |fbb| {
             let name = Some(fbb.create_string(topic));
-            wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name })
+            wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash })
         })
         .await?;
         self.wait_visible(operation, topic, |route| route.brokers.is_empty()).await

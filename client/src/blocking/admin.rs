@@ -9,7 +9,7 @@ use crate::{
     LagBounds, MessageRef, MessageTrace, MovePlan, OpenTransaction, PendingMessages, Pulled, Queue,
     QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats, RecallHandle,
     Record, ResetTo, SeekTo, ShardStatus, StoredMessageId, TopicDescription, TopicFigures,
-    TopicRoute, TopicSpec,
+    TopicRoute, TopicSpec, Trash, TrashEntry,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -67,6 +67,9 @@ waiting! { Admin {
     fn fix_topic(self: &Self, topic: &str) -> Result<()>;
     fn grow_topic(self: &Self, topic: &str, factor: u32) -> Result<()>;
     fn delete_topic(self: &Self, topic: &str) -> Result<()>;
+    fn delete_topic_without_trash(self: &Self, topic: &str) -> Result<()>;
+    fn trash(self: &Self, broker: &BrokerStatus, name: Option<&str>) -> Result<Trash>;
+    fn empty_trash(self: &Self, entry: &TrashEntry) -> Result<u64>;
     fn topics(self: &Self, prefix: &str) -> Result<Vec<String>>;
     fn brokers_want_topics(self: &Self) -> Result<bool>;
     fn describe_topic(self: &Self, topic: &str) -> Result<Vec<TopicDescription>>;

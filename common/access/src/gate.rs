@@ -414,6 +414,7 @@ pub fn touched(
         | Opcode::ListGroups
         | Opcode::QueryTopics
         | Opcode::ListStored
+        | Opcode::ListTrash
         | Opcode::ListClients => check(Need::User),
         Opcode::QueryController => check(Need::Of(List, Cluster)),
         Opcode::QueryShard | Opcode::QueryBroker => check(Need::Of(Get, Cluster)),
@@ -579,6 +580,10 @@ pub fn touched(
         Opcode::PurgeQueue => {
             topic(check, Delete, read::<retry::PurgeQueue<'_>>(opcode, table)?.topic())
         }
+        Opcode::EmptyTrash => match read::<retry::EmptyTrash<'_>>(opcode, table)? {
+            request if request.is_group() => check(Need::Of(Delete, Group(request.name()))),
+            request => named(check, Delete, request.name()),
+        },
         // These send messages themselves.
         Opcode::GetMessage => match read::<consume::GetMessage<'_>>(opcode, table)?.topic() {
             // It finds only what the user may read.

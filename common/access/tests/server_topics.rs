@@ -65,7 +65,7 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
         let is_open = name == TRACE_TOPIC;
         let delete = table(|fbb| {
             let name = Some(fbb.create_string(name));
-            DeleteTopic::create(fbb, &DeleteTopicArgs { name })
+            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false })
         });
         let describe = table(|fbb| {
             let name = Some(fbb.create_string(name));

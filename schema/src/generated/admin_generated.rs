@@ -1795,6 +1795,7 @@ impl<'a> ::flatbuffers::Follow<'a> for DeleteTopic<'a> {
 
 impl<'a> DeleteTopic<'a> {
   pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_NO_TRASH: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1807,6 +1808,7 @@ impl<'a> DeleteTopic<'a> {
   ) -> ::flatbuffers::WIPOffset<DeleteTopic<'bldr>> {
     let mut builder = DeleteTopicBuilder::new(_fbb);
     if let Some(x) = args.name { builder.add_name(x); }
+    builder.add_no_trash(args.no_trash);
     builder.finish()
   }
 
@@ -1818,6 +1820,14 @@ impl<'a> DeleteTopic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(DeleteTopic::VT_NAME, None).unwrap()}
   }
+  /// Brokers that learn of the deletion from others keep nothing older in their trash.
+  #[inline]
+  pub fn no_trash(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(DeleteTopic::VT_NO_TRASH, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for DeleteTopic<'_> {
@@ -1827,18 +1837,21 @@ impl ::flatbuffers::Verifiable for DeleteTopic<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
+     .visit_field::<bool>("no_trash", Self::VT_NO_TRASH, false)?
      .finish();
     Ok(())
   }
 }
 pub struct DeleteTopicArgs<'a> {
     pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub no_trash: bool,
 }
 impl<'a> Default for DeleteTopicArgs<'a> {
   #[inline]
   fn default() -> Self {
     DeleteTopicArgs {
       name: None, // required field
+      no_trash: false,
     }
   }
 }
@@ -1851,6 +1864,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DeleteTopicBuilder<'a, 'b, A>
   #[inline]
   pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DeleteTopic::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_no_trash(&mut self, no_trash: bool) {
+    self.fbb_.push_slot::<bool>(DeleteTopic::VT_NO_TRASH, no_trash, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DeleteTopicBuilder<'a, 'b, A> {
@@ -1872,6 +1889,7 @@ impl ::core::fmt::Debug for DeleteTopic<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("DeleteTopic");
       ds.field("name", &self.name());
+      ds.field("no_trash", &self.no_trash());
       ds.finish()
   }
 }

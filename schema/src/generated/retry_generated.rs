@@ -1529,5 +1529,591 @@ impl ::core::fmt::Debug for RemovedAnswer<'_> {
       ds.finish()
   }
 }
+pub enum ListTrashOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Lists the trash of a shard, as far as the user may see its topics and groups.
+pub struct ListTrash<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ListTrash<'a> {
+  type Inner = ListTrash<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ListTrash<'a> {
+  pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_SKIP: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ListTrash { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ListTrashArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<ListTrash<'bldr>> {
+    let mut builder = ListTrashBuilder::new(_fbb);
+    builder.add_skip(args.skip);
+    if let Some(x) = args.name { builder.add_name(x); }
+    builder.finish()
+  }
+
+
+  /// Only the topic or group of this name.
+  #[inline]
+  pub fn name(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ListTrash::VT_NAME, None)}
+  }
+  /// Entries that earlier responses had.
+  #[inline]
+  pub fn skip(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ListTrash::VT_SKIP, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ListTrash<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, false)?
+     .visit_field::<u32>("skip", Self::VT_SKIP, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ListTrashArgs<'a> {
+    pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub skip: u32,
+}
+impl<'a> Default for ListTrashArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    ListTrashArgs {
+      name: None,
+      skip: 0,
+    }
+  }
+}
+
+pub struct ListTrashBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListTrashBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListTrash::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_skip(&mut self, skip: u32) {
+    self.fbb_.push_slot::<u32>(ListTrash::VT_SKIP, skip, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListTrashBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ListTrashBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ListTrash<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ListTrash<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ListTrash");
+      ds.field("name", &self.name());
+      ds.field("skip", &self.skip());
+      ds.finish()
+  }
+}
+pub enum TrashEntryOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// A topic or group can have several entries.
+pub struct TrashEntry<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for TrashEntry<'a> {
+  type Inner = TrashEntry<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> TrashEntry<'a> {
+  pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_IS_GROUP: ::flatbuffers::VOffsetT = 6;
+  pub const VT_REASON: ::flatbuffers::VOffsetT = 8;
+  pub const VT_MESSAGES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_OFFSETS: ::flatbuffers::VOffsetT = 12;
+  pub const VT_TRASHED_MS: ::flatbuffers::VOffsetT = 14;
+  pub const VT_EXPIRES_MS: ::flatbuffers::VOffsetT = 16;
+  pub const VT_IS_LOGGED: ::flatbuffers::VOffsetT = 18;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    TrashEntry { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args TrashEntryArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<TrashEntry<'bldr>> {
+    let mut builder = TrashEntryBuilder::new(_fbb);
+    builder.add_expires_ms(args.expires_ms);
+    builder.add_trashed_ms(args.trashed_ms);
+    builder.add_offsets(args.offsets);
+    builder.add_messages(args.messages);
+    if let Some(x) = args.reason { builder.add_reason(x); }
+    if let Some(x) = args.name { builder.add_name(x); }
+    builder.add_is_logged(args.is_logged);
+    builder.add_is_group(args.is_group);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn name(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(TrashEntry::VT_NAME, None).unwrap()}
+  }
+  #[inline]
+  pub fn is_group(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(TrashEntry::VT_IS_GROUP, Some(false)).unwrap()}
+  }
+  /// `moved`, `deleted` or `conflict`.
+  #[inline]
+  pub fn reason(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(TrashEntry::VT_REASON, None).unwrap()}
+  }
+  /// With delayed and half messages.
+  #[inline]
+  pub fn messages(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TrashEntry::VT_MESSAGES, Some(0)).unwrap()}
+  }
+  /// Number of committed offsets.
+  #[inline]
+  pub fn offsets(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TrashEntry::VT_OFFSETS, Some(0)).unwrap()}
+  }
+  /// When it was made and when it is freed, ms since the epoch. The greatest value: never.
+  #[inline]
+  pub fn trashed_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(TrashEntry::VT_TRASHED_MS, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn expires_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(TrashEntry::VT_EXPIRES_MS, Some(0)).unwrap()}
+  }
+  /// False: it is lost at a restart, and cannot be exported yet.
+  #[inline]
+  pub fn is_logged(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(TrashEntry::VT_IS_LOGGED, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for TrashEntry<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
+     .visit_field::<bool>("is_group", Self::VT_IS_GROUP, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("reason", Self::VT_REASON, true)?
+     .visit_field::<u64>("messages", Self::VT_MESSAGES, false)?
+     .visit_field::<u64>("offsets", Self::VT_OFFSETS, false)?
+     .visit_field::<i64>("trashed_ms", Self::VT_TRASHED_MS, false)?
+     .visit_field::<i64>("expires_ms", Self::VT_EXPIRES_MS, false)?
+     .visit_field::<bool>("is_logged", Self::VT_IS_LOGGED, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct TrashEntryArgs<'a> {
+    pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub is_group: bool,
+    pub reason: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub messages: u64,
+    pub offsets: u64,
+    pub trashed_ms: i64,
+    pub expires_ms: i64,
+    pub is_logged: bool,
+}
+impl<'a> Default for TrashEntryArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    TrashEntryArgs {
+      name: None, // required field
+      is_group: false,
+      reason: None, // required field
+      messages: 0,
+      offsets: 0,
+      trashed_ms: 0,
+      expires_ms: 0,
+      is_logged: false,
+    }
+  }
+}
+
+pub struct TrashEntryBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TrashEntryBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TrashEntry::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_is_group(&mut self, is_group: bool) {
+    self.fbb_.push_slot::<bool>(TrashEntry::VT_IS_GROUP, is_group, false);
+  }
+  #[inline]
+  pub fn add_reason(&mut self, reason: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TrashEntry::VT_REASON, reason);
+  }
+  #[inline]
+  pub fn add_messages(&mut self, messages: u64) {
+    self.fbb_.push_slot::<u64>(TrashEntry::VT_MESSAGES, messages, 0);
+  }
+  #[inline]
+  pub fn add_offsets(&mut self, offsets: u64) {
+    self.fbb_.push_slot::<u64>(TrashEntry::VT_OFFSETS, offsets, 0);
+  }
+  #[inline]
+  pub fn add_trashed_ms(&mut self, trashed_ms: i64) {
+    self.fbb_.push_slot::<i64>(TrashEntry::VT_TRASHED_MS, trashed_ms, 0);
+  }
+  #[inline]
+  pub fn add_expires_ms(&mut self, expires_ms: i64) {
+    self.fbb_.push_slot::<i64>(TrashEntry::VT_EXPIRES_MS, expires_ms, 0);
+  }
+  #[inline]
+  pub fn add_is_logged(&mut self, is_logged: bool) {
+    self.fbb_.push_slot::<bool>(TrashEntry::VT_IS_LOGGED, is_logged, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TrashEntryBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    TrashEntryBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TrashEntry<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, TrashEntry::VT_NAME,"name");
+    self.fbb_.required(o, TrashEntry::VT_REASON,"reason");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for TrashEntry<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("TrashEntry");
+      ds.field("name", &self.name());
+      ds.field("is_group", &self.is_group());
+      ds.field("reason", &self.reason());
+      ds.field("messages", &self.messages());
+      ds.field("offsets", &self.offsets());
+      ds.field("trashed_ms", &self.trashed_ms());
+      ds.field("expires_ms", &self.expires_ms());
+      ds.field("is_logged", &self.is_logged());
+      ds.finish()
+  }
+}
+pub enum ListTrashAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct ListTrashAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ListTrashAnswer<'a> {
+  type Inner = ListTrashAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ListTrashAnswer<'a> {
+  pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 4;
+  pub const VT_MORE: ::flatbuffers::VOffsetT = 6;
+  pub const VT_SURVIVORS: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ListTrashAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ListTrashAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<ListTrashAnswer<'bldr>> {
+    let mut builder = ListTrashAnswerBuilder::new(_fbb);
+    if let Some(x) = args.survivors { builder.add_survivors(x); }
+    if let Some(x) = args.entries { builder.add_entries(x); }
+    builder.add_more(args.more);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn entries(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashEntry<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashEntry>>>>(ListTrashAnswer::VT_ENTRIES, None)}
+  }
+  /// Ask again, with a greater `skip`.
+  #[inline]
+  pub fn more(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ListTrashAnswer::VT_MORE, Some(false)).unwrap()}
+  }
+  /// From the home shard, without `name`: up to 100 topics that were used here after their deletion elsewhere.
+  #[inline]
+  pub fn survivors(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(ListTrashAnswer::VT_SURVIVORS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ListTrashAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<TrashEntry>>>>("entries", Self::VT_ENTRIES, false)?
+     .visit_field::<bool>("more", Self::VT_MORE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("survivors", Self::VT_SURVIVORS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ListTrashAnswerArgs<'a> {
+    pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashEntry<'a>>>>>,
+    pub more: bool,
+    pub survivors: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+}
+impl<'a> Default for ListTrashAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    ListTrashAnswerArgs {
+      entries: None,
+      more: false,
+      survivors: None,
+    }
+  }
+}
+
+pub struct ListTrashAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ListTrashAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_entries(&mut self, entries: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<TrashEntry<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListTrashAnswer::VT_ENTRIES, entries);
+  }
+  #[inline]
+  pub fn add_more(&mut self, more: bool) {
+    self.fbb_.push_slot::<bool>(ListTrashAnswer::VT_MORE, more, false);
+  }
+  #[inline]
+  pub fn add_survivors(&mut self, survivors: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ListTrashAnswer::VT_SURVIVORS, survivors);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ListTrashAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ListTrashAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ListTrashAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ListTrashAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ListTrashAnswer");
+      ds.field("entries", &self.entries());
+      ds.field("more", &self.more());
+      ds.field("survivors", &self.survivors());
+      ds.finish()
+  }
+}
+pub enum EmptyTrashOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Frees the entries of a topic or group. `RemovedAnswer` follows when that is durable.
+pub struct EmptyTrash<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for EmptyTrash<'a> {
+  type Inner = EmptyTrash<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> EmptyTrash<'a> {
+  pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_IS_GROUP: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    EmptyTrash { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args EmptyTrashArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<EmptyTrash<'bldr>> {
+    let mut builder = EmptyTrashBuilder::new(_fbb);
+    if let Some(x) = args.name { builder.add_name(x); }
+    builder.add_is_group(args.is_group);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn name(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(EmptyTrash::VT_NAME, None).unwrap()}
+  }
+  #[inline]
+  pub fn is_group(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(EmptyTrash::VT_IS_GROUP, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for EmptyTrash<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
+     .visit_field::<bool>("is_group", Self::VT_IS_GROUP, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct EmptyTrashArgs<'a> {
+    pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub is_group: bool,
+}
+impl<'a> Default for EmptyTrashArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    EmptyTrashArgs {
+      name: None, // required field
+      is_group: false,
+    }
+  }
+}
+
+pub struct EmptyTrashBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> EmptyTrashBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EmptyTrash::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_is_group(&mut self, is_group: bool) {
+    self.fbb_.push_slot::<bool>(EmptyTrash::VT_IS_GROUP, is_group, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> EmptyTrashBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    EmptyTrashBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<EmptyTrash<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, EmptyTrash::VT_NAME,"name");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for EmptyTrash<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("EmptyTrash");
+      ds.field("name", &self.name());
+      ds.field("is_group", &self.is_group());
+      ds.finish()
+  }
+}
 }  // pub mod retry
 

@@ -258,6 +258,7 @@ fn no_request_is_answered_without_its_permission() {
         Opcode::ListTopics,
         Opcode::ListGroups,
         Opcode::ListStored,
+        Opcode::ListTrash,
         Opcode::ListProgress,
         Opcode::QueryTopics,
         Opcode::QueryRoute,

@@ -17,3 +17,4 @@ mod offline_topics;
 mod outages;
 mod peers;
 mod queue_moves;
+mod trash;

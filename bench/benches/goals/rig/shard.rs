@@ -213,6 +213,7 @@ impl LoneShard {
                     | Action::Topic(_)
                     | Action::User(_)
                     | Action::RaiseFormat(_)
+                    | Action::Discarded(_)
                     | Action::Settings(_)
                     | Action::WatchRoute { .. }
                     | Action::MemberLeft { .. }

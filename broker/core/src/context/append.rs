@@ -2,6 +2,7 @@
 
 use crate::config::FlushMode;
 use crate::context::Context;
+use crate::discard::Reason;
 use crate::format::Format;
 use crate::index::Entry;
 use crate::log::Put;
@@ -24,7 +25,8 @@ impl<M: Memory> Context<M> {
     /// Records that messages were purged or handled. Returns the end of the record.
     pub(crate) fn append_removals(&mut self, all: &[Removal], out: &mut Outbox<M::Block>) -> u64 {
         self.raise_format(Format::REMOVALS, out);
-        all.iter().for_each(|removal| self.state.remove(*removal));
+        let mut permit = self.figures.discarded.permit(Reason::Command);
+        all.iter().for_each(|removal| self.state.remove(*removal, &mut permit));
         self.log.append_state(Kind::Removal, &Removal::write_all(all), true, self.now, out)
     }
 

@@ -11,6 +11,7 @@ mod answers;
 pub(crate) mod append;
 pub(crate) mod catch_up;
 pub(crate) mod checks;
+pub(crate) mod discard;
 mod functions;
 pub(crate) mod indexes;
 pub(crate) mod pages;
@@ -18,6 +19,7 @@ pub(crate) mod rates;
 pub(crate) mod records;
 pub(crate) mod repairs;
 pub(crate) mod role;
+mod trash;
 pub(crate) mod waiting;
 
 use crate::attempts::RecentAttempts;
@@ -26,10 +28,12 @@ use crate::calls::runner::Runner;
 use crate::calls::share::Share;
 use crate::clock::Clock;
 use crate::config::{Figures, ShardConfig};
+use crate::context::discard::Deleter;
 use crate::context::indexes::Indexes;
 use crate::context::repairs::Repairs;
 use crate::context::role::Role;
 use crate::context::waiting::Waiting;
+use crate::discard::ObjectId;
 use crate::filter::Programs;
 use crate::format::Format;
 use crate::index::{Entry, PageCache};
@@ -46,7 +50,7 @@ use crate::state::sealing::Sealing;
 use ringmq_access::Caller;
 use ringmq_schema::build::FrameBuilder;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 /// See the module.
@@ -105,6 +109,10 @@ pub(crate) struct Context<M: Memory> {
     pub(crate) reader: Option<Caller>,
     pub(crate) holdings: Holdings,
     pub(crate) attempts: RecentAttempts,
+    /// The topics and groups that are being deleted.
+    pub(crate) deleters: BTreeMap<ObjectId, Deleter>,
+    /// The broker is drained or a topic is being deleted. Sends test only this flag.
+    pub(crate) restricts_sends: bool,
     /// Who left groups last.
     pub(crate) departures: Departures,
 }

@@ -47,6 +47,8 @@ pub(crate) enum Then {
     QueuesEnded(Debt),
     /// The beginning of a group is durable.
     GroupBegan(u32),
+    /// The trash entries of the deletion with this number are durable.
+    Trashed(u64),
     /// The new epoch is durable.
     Epoch,
     /// The record of the hole in the segment with this base is durable.

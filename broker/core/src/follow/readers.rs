@@ -19,6 +19,7 @@
 use crate::calls::runner::FunctionUsage;
 use crate::config::{Figures, ShardConfig};
 use crate::context::role::Role;
+use crate::discard::Permit;
 use crate::format::NEWER;
 use crate::hole::Hole;
 use crate::index::Entry;
@@ -286,7 +287,9 @@ impl<M: Memory> Readers<M> {
             Kind::Snapshot => self.take_slice(found.payload),
             Kind::Epoch | Kind::Half | Kind::TransactionEnd => {}
             _ if !self.has_state => {}
-            Kind::Timer if header.offset.get() == 0 => cx.state.delayed.set(queue),
+            Kind::Timer if header.offset.get() == 0 => {
+                cx.state.delayed.set(queue, header.store_ms.get());
+            }
             Kind::Timer => {}
             Kind::TimerEnd => {
                 let ended = state::read_timer(found.payload);
@@ -351,7 +354,7 @@ impl<M: Memory> Readers<M> {
                     *is_whole = *has_state;
                     return;
                 }
-                Item::Registry { .. } | Item::Change(_) => true,
+                Item::Registry { .. } | Item::Change(_) | Item::Trashed(_) | Item::Freed(_) => true,
                 Item::Recalled(_) | Item::Fired(_) | Item::Moved(..) | Item::Behind(..) => false,
                 Item::Half(..) | Item::Ended(..) | Item::Sent(..) | Item::Latest(..) => false,
                 _ => !was_whole,
@@ -367,7 +370,7 @@ impl<M: Memory> Readers<M> {
             let topics = state.queues.topics();
             let gone = topics.filter(|topic| state.registry.is_deleted(*topic));
             for topic in gone.collect::<BTreeSet<u32>>() {
-                shard.cx.woken.extend(state.forget_topic(topic));
+                shard.cx.woken.extend(state.forget_topic(topic, &mut Permit::replay()));
             }
             let slots = 0..state.queues.slots();
             slots.for_each(|slot| state.queues.at_mut(slot).begin_at_first());
@@ -411,7 +414,9 @@ impl<M: Memory> Readers<M> {
     fn expire(&mut self, hole: &Hole) {
         let cx = &mut self.shard.cx;
         if let Some(segment) = cx.log.segment_of(hole.base) {
-            hole.topics.iter().for_each(|topic| cx.expire_through(*topic, segment.number));
+            hole.topics.iter().for_each(|topic| {
+                cx.state.expire_through(*topic, segment.number, &mut Permit::replay());
+            });
         }
         let holes = &cx.state.holes;
         self.fenced.retain(|range| !holes.cover(range.from, range.to));

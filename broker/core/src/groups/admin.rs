@@ -178,32 +178,9 @@ impl Changes {
         let retry_topic = names::retry_topic(name);
         cx.check_unstaged(name)?;
         cx.check_unstaged(&retry_topic)?;
-        find_group(cx, name)?;
-        self.remove_group(cx, name, Some(asker), out);
-        Ok(())
-    }
-
-    /// Deletes a group and its retry topic, with the messages that wait for another attempt. Its
-    /// dead letters stay.
-    pub(crate) fn remove_group<M: Memory>(
-        &mut self,
-        cx: &mut Context<M>,
-        name: &str,
-        asker: Option<ReplyTo>,
-        out: &mut Outbox<M::Block>,
-    ) {
-        let Some(group) = cx.state.registry.group_named(name) else { return };
-        let (group, origin) = (Change::GroupDeleted { id: group.id }, group.origin);
-        let origin = cx.deletion(origin);
-        let retry_topic = cx.state.registry.topic_named(&names::retry_topic(name));
-        match retry_topic.map(|topic| (Change::TopicDeleted { id: topic.id }, topic.origin)) {
-            Some((topic, topic_origin)) => {
-                self.change(cx, origin, group, None, out);
-                let origin = cx.deletion(topic_origin);
-                self.change(cx, origin, topic, asker, out);
-            }
-            None => self.change(cx, origin, group, asker, out),
-        }
+        let found = find_group(cx, name).map(drop);
+        self.delete(cx, true, name, false, asker, out);
+        found
     }
 }
 

@@ -13,7 +13,7 @@
 use crate::context::Context;
 use crate::context::waiting::{Debt, Then};
 use crate::groups::heartbeat::{Groups, check_subscriptions};
-use crate::lookup::{Lookups, Time};
+use crate::lookup::{Lookups, SearchPurpose, Time};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
@@ -452,7 +452,7 @@ pub(crate) fn begin_here<M: Memory>(
         return queues_ended(cx, debt, &ends, out);
     }
     times.extend(ends.iter().map(|(id, end)| Time::known(*id, *end, Status::Ok)));
-    lookups.search_ends(cx, debt, times, out);
+    lookups.search_ends(cx, SearchPurpose::Group(debt), times, out);
 }
 
 /// Whether a group has committed or popped in a topic, as far as this shard knows.

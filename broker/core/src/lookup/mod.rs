@@ -18,10 +18,9 @@ mod probe;
 mod request;
 mod times;
 
-pub(crate) use times::Time;
+pub(crate) use times::{SearchPurpose, Time};
 
 use crate::context::Context;
-use crate::context::waiting::Debt;
 use crate::index::{Header, PAGE_BYTES, PageCache, Room};
 use crate::lookup::count::Count;
 use crate::lookup::find::Find;
@@ -46,8 +45,8 @@ pub(crate) struct Lookups<B> {
     /// Counts that wait for their turn, and when the next one has it.
     counting: VecDeque<u64>,
     count_due_us: u64,
-    /// Ends of queues that were found by time, for groups that begin.
-    ends: Vec<(Debt, Vec<(QueueId, u64)>)>,
+    /// Ends of queues that were found by time.
+    ends: Vec<(SearchPurpose, Vec<(QueueId, u64)>)>,
     next: u64,
 }
 
@@ -125,7 +124,7 @@ impl<B> Lookups<B> {
     }
 
     /// Returns the ends of queues that were found.
-    pub(crate) fn take_ends(&mut self) -> Vec<(Debt, Vec<(QueueId, u64)>)> {
+    pub(crate) fn take_ends(&mut self) -> Vec<(SearchPurpose, Vec<(QueueId, u64)>)> {
         std::mem::take(&mut self.ends)
     }
 

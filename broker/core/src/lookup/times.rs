@@ -30,12 +30,21 @@ const QUEUES_A_STEP: usize = 64;
 /// A request to find offsets.
 #[derive(Debug)]
 pub(crate) struct Times {
-    /// Gets the answer, unless the search is for a group that begins.
+    /// Gets the answer, unless the search has another purpose.
     pub(crate) asker: ReplyTo,
-    debt: Option<Debt>,
+    purpose: Option<SearchPurpose>,
     queues: Vec<Time>,
     begun: usize,
     waiting: usize,
+}
+
+/// What the shard itself needs the earlier ends of queues for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SearchPurpose {
+    /// A group begins there.
+    Group(Debt),
+    /// The deletion with this number covers the messages before them.
+    Deletion(u64),
 }
 
 /// One queue of a request.
@@ -112,20 +121,24 @@ impl<B: Block> Lookups<B> {
             return Ok(());
         }
         self.check_room_for_one(cx)?;
-        self.begin(cx, Job::Times(Times { asker, debt: None, queues, begun: 0, waiting: 0 }), out);
+        self.begin(
+            cx,
+            Job::Times(Times { asker, purpose: None, queues, begun: 0, waiting: 0 }),
+            out,
+        );
         Ok(())
     }
 
-    /// Searches for the ends that queues had when a group began, for a report to the group's shard.
+    /// Searches for the ends that queues had at an earlier time.
     pub(crate) fn search_ends<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,
-        debt: Debt,
+        purpose: SearchPurpose,
         queues: Vec<Time>,
         out: &mut Outbox<M::Block>,
     ) {
-        let debt = Some(debt);
-        let times = Times { asker: ReplyTo::NOBODY, debt, queues, begun: 0, waiting: 0 };
+        let purpose = Some(purpose);
+        let times = Times { asker: ReplyTo::NOBODY, purpose, queues, begun: 0, waiting: 0 };
         self.begin(cx, Job::Times(times), out);
     }
 
@@ -157,8 +170,8 @@ impl<B: Block> Lookups<B> {
         if times.waiting > 0 || times.begun < times.queues.len() {
             return false;
         }
-        match times.debt {
-            Some(debt) => self.found_ends(debt, &times.queues),
+        match times.purpose {
+            Some(purpose) => self.found_ends(purpose, &times.queues),
             None => answer_times(cx, times.asker, &times.queues, out),
         }
         true
@@ -188,13 +201,13 @@ impl<B: Block> Lookups<B> {
         }
     }
 
-    /// Notes the ends of queues. If a queue cannot be read, the group gets all of its messages.
-    fn found_ends(&mut self, debt: Debt, queues: &[Time]) {
+    /// Notes the ends of queues. If a queue cannot be read, all of its messages count as newer.
+    fn found_ends(&mut self, purpose: SearchPurpose, queues: &[Time]) {
         let end = |time: &Time| match time.found {
             Some((offset, Status::Ok)) => (time.id, offset),
             _ => (time.id, 0),
         };
-        self.ends.push((debt, queues.iter().map(end).collect()));
+        self.ends.push((purpose, queues.iter().map(end).collect()));
     }
 }
 

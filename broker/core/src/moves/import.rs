@@ -9,6 +9,7 @@ use super::export::SLICE_BYTES;
 use crate::context::Context;
 use crate::context::append::enter;
 use crate::context::checks::unknown_topic;
+use crate::discard::Permit;
 use crate::format::Format;
 use crate::peer::{Ownership, PeerMessage, QueueId};
 use crate::position::QueueOffset;
@@ -231,7 +232,7 @@ fn set_bounds<M: Memory>(
     continue_at(queue, QueueOffset(end));
     // No consumer sees the queue before this is durable.
     queue.visible = end;
-    queue.drop_before(min);
+    queue.drop_before(min, &mut Permit::replay());
     let mut slice = Slice::queues();
     slice.add_queue(&QueueState {
         id,

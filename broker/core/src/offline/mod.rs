@@ -13,9 +13,12 @@
 //!   own position.
 
 mod survey;
+mod trash;
 mod walk;
 
+pub use crate::state::trash::TrashEntry;
 pub use survey::{Loss, Report, SegmentCount, Survey, Verdict};
+pub use trash::TrashScan;
 pub use walk::{Check, Damage, Event, Log, Read, Walk};
 
 use crate::peer::Change;

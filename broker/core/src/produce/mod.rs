@@ -8,7 +8,9 @@ use crate::config::FlushMode;
 use crate::context::Context;
 use crate::context::append::enter;
 use crate::context::checks::{WRITE, check_open, unknown_topic};
+use crate::context::discard::Deleter;
 use crate::context::waiting::Produced;
+use crate::discard::ObjectId;
 use crate::peer::{QueueId, TopicSettings};
 use crate::produce::repeats::sequence_of;
 use crate::produce::types::check_type;
@@ -268,13 +270,8 @@ fn produced<M: Memory>(
 fn check_target<M: Memory>(cx: &Context<M>, id: QueueId) -> Result<&TopicSettings, Refuse> {
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
     let settings = &topic.settings;
-    if cx.state.registry.is_drained() && !settings.ignores_drain() {
-        let text = format!(
-            "broker {} is being drained and accepts no messages; run `ringmq cluster undrain` to \
-             resume",
-            cx.config.broker
-        );
-        return Err(refuse(Status::NotWritable, text));
+    if cx.restricts_sends {
+        check_restrictions(cx, id.topic, settings)?;
     }
     if settings.permission & WRITE == 0 {
         let text =
@@ -290,6 +287,23 @@ fn check_target<M: Memory>(cx: &Context<M>, id: QueueId) -> Result<&TopicSetting
         return Err(refuse(Status::UnknownQueue, text));
     }
     Ok(settings)
+}
+
+#[cold]
+fn check_restrictions<M: Memory>(cx: &Context<M>, topic: u32, settings: &TopicSettings) -> Handled {
+    if cx.state.registry.is_drained() && !settings.ignores_drain() {
+        let text = format!(
+            "broker {} is being drained and accepts no messages; run `ringmq cluster undrain` to \
+             resume",
+            cx.config.broker
+        );
+        return Err(refuse(Status::NotWritable, text));
+    }
+    if let Some(Deleter::Peer { .. }) = cx.deleters.get(&ObjectId::Topic(topic)) {
+        let text = format!("topic {} was deleted on another broker", settings.name);
+        return Err(Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) });
+    }
+    Ok(())
 }
 
 /// A half message is named by its place: it is sent alone.

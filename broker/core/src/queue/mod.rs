@@ -15,6 +15,7 @@ mod table;
 
 pub(crate) use table::Queues;
 
+use crate::discard::Permit;
 use crate::index::{Entry, QueueRows, SegmentRows, StretchRow};
 use crate::peer::QueueId;
 use crate::position::QueueOffset;
@@ -265,7 +266,7 @@ impl Queue {
 
     /// Takes over the state in a snapshot. Records after the snapshot may have been added before.
     pub(crate) fn restore(&mut self, state: &QueueState) {
-        self.drop_before(state.min);
+        self.drop_before(state.min, &mut Permit::replay());
         self.min = self.min.max(state.min);
         self.next = self.next.max(state.next);
         self.last_store_ms = self.last_store_ms.max(state.last_store_ms);
@@ -411,11 +412,11 @@ impl Queue {
     /// Moves `min` to the first record: nothing was lost, so the records before it have expired.
     pub(crate) fn begin_at_first(&mut self) {
         self.visible = self.next;
-        self.expire(0);
+        self.expire(0, &mut Permit::replay());
     }
 
     /// Removes the records of segments before `segment`. Returns whether `min` moved.
-    pub(crate) fn expire(&mut self, segment: u32) -> bool {
+    pub(crate) fn expire(&mut self, segment: u32, permit: &mut Permit<'_>) -> bool {
         while self.stretches.front().is_some_and(|stretch| stretch.segment < segment) {
             self.stretches.pop_front();
         }
@@ -425,16 +426,17 @@ impl Queue {
         let chunk = self.chunks.front().map_or(self.next, |chunk| chunk.first_offset);
         let first = self.stretches.front().map_or(chunk, |stretch| stretch.first_offset);
         // `min` also passes lost offsets before the first record that is left, but never `visible`.
-        self.drop_before(first.min(self.visible))
+        self.drop_before(first.min(self.visible), permit)
     }
 
     /// Moves `min` forwards, at most to the end. Returns whether it moved.
-    pub(crate) fn drop_before(&mut self, offset: u64) -> bool {
+    pub(crate) fn drop_before(&mut self, offset: u64, permit: &mut Permit<'_>) -> bool {
         let min = offset.min(self.next);
         let moved = min > self.min;
         if moved {
             let (gone, all) = (u128::from(min - self.min), u128::from(self.next - self.min));
             self.bytes -= (u128::from(self.bytes) * gone / all) as u64;
+            permit.count(min - self.min);
             self.min = min;
         }
         moved
@@ -509,11 +511,11 @@ mod tests {
         queue.indexed(0, std::iter::once(stretch));
         assert_eq!(queue.find(499), Some(Place::Disk(stretch, 499)));
         assert!(matches!(queue.find(500), Some(Place::Memory(1, _))));
-        assert!(queue.expire(1));
+        assert!(queue.expire(1, &mut Permit::replay()));
         assert_eq!((queue.min, queue.find(499)), (500, None));
-        assert!(queue.expire(2));
+        assert!(queue.expire(2, &mut Permit::replay()));
         assert_eq!(queue.min, 1000);
-        assert!(!queue.expire(2));
+        assert!(!queue.expire(2, &mut Permit::replay()));
     }
 
     #[test]

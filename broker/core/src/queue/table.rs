@@ -1,5 +1,6 @@
 //! All queues of a shard that have or had messages, by slot.
 
+use crate::discard::Permit;
 use crate::index::StretchRow;
 use crate::peer::QueueId;
 use crate::queue::{Queue, Stretch, Waiter};
@@ -120,12 +121,13 @@ impl Queues {
 
     /// Forgets the queues of a deleted topic, and returns their waiters. The slots stay, empty,
     /// because units under way and fetches name them.
-    pub(crate) fn forget_topic(&mut self, topic: u32) -> Vec<Waiter> {
+    pub(crate) fn forget_topic(&mut self, topic: u32, permit: &mut Permit<'_>) -> Vec<Waiter> {
         let mut waiting = Vec::new();
         for slot in self.of_topic.remove(&topic).unwrap_or_default() {
             let queue = self.at_mut(slot);
             let id = queue.id;
             waiting.append(&mut queue.waiting);
+            permit.count(queue.next - queue.min);
             *queue = Queue::new(id);
             self.by_id.remove(&key(id));
         }

@@ -29,6 +29,7 @@ impl<M: Memory> Shard<M> {
                 }
                 Then::QueuesEnded(debt) => self.cx.report_ends(debt, out),
                 Then::GroupBegan(group) => self.groups.group_began(&mut self.cx, group, out),
+                Then::Trashed(number) => self.cx.report_deletion(number, false, out),
                 Then::Epoch => self.epoch_began(out),
                 Then::Hole(base) => self.upkeep.punch(&mut self.cx, base, out),
                 Then::Snapshot { begin } => self.upkeep.snapshot_ended(&mut self.cx, begin, out),

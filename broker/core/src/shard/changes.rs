@@ -17,22 +17,25 @@ impl<M: Memory> Shard<M> {
         let Some(change) = self.cx.state.registry.unstage() else { return };
         assert_eq!(change.version, version, "changes become durable in order");
         let moves = self.moves_before(&change);
-        let applied = self.cx.state.change_registry(&change);
-        assert!(applied, "changes are taken in order");
+        let appended = self.cx.log.appended();
+        let (state, mut permit) = self.cx.discard_by(&change, out);
+        let woken = state.change_registry(&change, &mut permit);
+        self.cx.wake(woken.expect("changes are taken in order"));
+        self.cx.note_restrictions();
+        if self.cx.log.appended() != appended {
+            self.cx.log.pump(self.cx.now, out);
+        }
         self.follow_moves(moves, out);
         match &change.change {
             Change::Topic { settings, .. } => self.groups.topic_changed(&settings.name),
             Change::TopicDeleted { id } => {
                 self.poppers.forget_topic(*id);
-                let woken = self.cx.state.forget_topic(*id);
-                self.cx.wake(woken);
                 self.groups.topic_deleted(*id);
             }
             Change::Group { id, name, .. } => {
                 self.groups.group_created(&mut self.cx, *id, name, out)
             }
             Change::GroupDeleted { id } => {
-                self.cx.state.forget_group(*id);
                 self.poppers.forget_group(*id);
                 self.poppers.end_all(&mut self.cx, Some(*id), out);
                 self.groups.group_deleted(&mut self.cx, *id, out);
@@ -105,8 +108,12 @@ impl<M: Memory> Shard<M> {
     pub(super) fn restore_registry(&mut self, whole: &WholeRegistry, out: &mut Outbox<M::Block>) {
         let news: Vec<RegistryChange> = self.cx.state.registry.missing(whole).cloned().collect();
         let moves: Vec<_> = news.iter().map(|change| self.moves_before(change)).collect();
+        for change in &news {
+            let (state, mut permit) = self.cx.discard_by(change, out);
+            state.forget_departing(&change.change, &mut permit);
+        }
         self.cx.state.registry.restore_whole(whole, &news);
-        self.cx.state.forget_all_departed();
+        self.cx.note_restrictions();
         moves.into_iter().for_each(|moves| self.follow_moves(moves, out));
         for change in &news {
             match &change.change {

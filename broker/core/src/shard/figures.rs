@@ -44,6 +44,7 @@ impl<M: Memory> Shard<M> {
         let mut figures = Figures {
             moves,
             moves_failing,
+            trashed: self.cx.trashed(),
             move_left_bytes,
             is_in_set: self.replicas.is_in_set(),
             watermark: self.cx.log.watermark(),

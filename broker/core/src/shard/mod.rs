@@ -9,6 +9,7 @@ mod answers;
 mod calls;
 mod changes;
 mod client_list;
+mod deletions;
 mod figures;
 mod late;
 mod lifecycle;
@@ -39,7 +40,7 @@ use crate::groups::heartbeat::Groups;
 use crate::groups::lag::{Lags, query_lag};
 use crate::groups::progress::list_progress;
 use crate::groups::retry::retry_later;
-use crate::lookup::Lookups;
+use crate::lookup::{Lookups, SearchPurpose};
 use crate::peer::PeerMessage;
 use crate::pop::parked::Poppers;
 use crate::pop::receipts::ack;
@@ -55,6 +56,7 @@ use crate::timers::Timers;
 use crate::topics::admin::query_queues;
 use crate::topics::changes::{Changes, HomeState, registry_change, registry_whole};
 use crate::topics::stored::list_stored;
+use crate::topics::trash::{empty_trash, list_trash};
 use crate::transactions::Transacting;
 use crate::upkeep::Upkeep;
 use crate::users::admin::{find_access_key, list_users};
@@ -423,6 +425,8 @@ impl<M: Memory> Shard<M> {
             Opcode::DiscardLetters => discard_letters(&mut self.cx, asker, frame.table, out),
             Opcode::ListHandled => list_handled(&mut self.cx, asker, frame.table, out),
             Opcode::PurgeQueue => purge_queue(&mut self.cx, asker, frame.table, out),
+            Opcode::ListTrash => list_trash(&mut self.cx, asker, frame.table, out),
+            Opcode::EmptyTrash => empty_trash(&mut self.cx, asker, frame.table, out),
             Opcode::AwaitReplies => {
                 self.replies.await_replies(&mut self.cx, asker, frame.table, out)
             }
@@ -506,6 +510,7 @@ impl<M: Memory> Shard<M> {
                 self.cx.send(from, PeerMessage::RegistryWhole(whole), out);
             }
             PeerMessage::RegistryWhole(whole) => registry_whole(&mut self.cx, whole, out),
+            PeerMessage::Deletion(step) => self.take_deletion_step(*step, out),
             PeerMessage::Emptied { topic, version } => {
                 self.changes.queues_emptied(&mut self.cx, from, (topic, version), out);
             }
@@ -628,8 +633,11 @@ impl<M: Memory> Shard<M> {
         let appended = self.cx.log.appended();
         loop {
             self.handle_own_messages(out);
-            for (debt, ends) in self.lookups.take_ends() {
-                queues_ended(&mut self.cx, debt, &ends, out);
+            for (purpose, ends) in self.lookups.take_ends() {
+                match purpose {
+                    SearchPurpose::Group(debt) => queues_ended(&mut self.cx, debt, &ends, out),
+                    SearchPurpose::Deletion(number) => self.cx.purge_older(number, &ends, out),
+                }
             }
             self.groups.step_beginnings(&mut self.cx, out);
             self.groups.reconcile_all(&mut self.cx, out);
@@ -726,6 +734,7 @@ fn is_read_only(opcode: Opcode) -> bool {
             | Opcode::ListProgress
             | Opcode::ListStored
             | Opcode::ListHandled
+            | Opcode::ListTrash
             | Opcode::ListFunctions
     )
 }

@@ -53,7 +53,7 @@ use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_group};
 use ringmq_schema::record::Kind;
 use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 /// Lower bound for the index cache: the pages that one fetch reads at once must fit, whatever the
@@ -305,6 +305,8 @@ impl<M: Memory> Shard<M> {
                 now,
                 log,
                 indexes: Indexes::new(state.holes.iter().map(|hole| hole.base)),
+                deleters: BTreeMap::new(),
+                restricts_sends: state.registry.is_drained(),
                 state,
                 index_pages: PageCache::new(config.index_cache_bytes.max(INDEX_CACHE_BYTES_MIN)),
                 scratch: Vec::new(),

@@ -156,14 +156,14 @@ impl SegmentTopics {
     }
 
     /// A topic was deleted: it no longer owns anything.
-    pub(crate) fn forget(&mut self, topic: u32) {
+    pub(super) fn forget(&mut self, topic: u32) {
         for part in self.topics.remove(&topic).unwrap_or_default().parts {
             self.disown(part.segment, part.bytes);
         }
     }
 
     /// Forgets all deleted topics.
-    pub(crate) fn forget_if(&mut self, is_gone: impl Fn(u32) -> bool) {
+    pub(super) fn forget_if(&mut self, is_gone: impl Fn(u32) -> bool) {
         let gone: Vec<u32> = self.topics.keys().copied().filter(|topic| is_gone(*topic)).collect();
         gone.into_iter().for_each(|topic| self.forget(topic));
     }
@@ -245,7 +245,7 @@ impl SegmentTopics {
     }
 
     /// A topic has expired up to and including this segment.
-    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32) {
+    pub(super) fn expire_through(&mut self, topic: u32, segment: u32) {
         while let Some(parts) = self.topics.get_mut(&topic)
             && let Some(front) = parts.parts.pop_front_if(|front| front.segment <= segment)
         {

@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 /// See the module.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Delayed {
-    queues: BTreeMap<QueueId, u64>,
+    /// The count, and when the last message was sent; 0 if only a snapshot tells of it.
+    queues: BTreeMap<QueueId, (u64, i64)>,
     all: u64,
     /// How many belonged to topics that were deleted since the shard was opened.
     forgotten: u64,
@@ -20,7 +21,7 @@ pub(crate) struct Delayed {
 impl Delayed {
     /// How many wait for a queue.
     pub(crate) fn of(&self, queue: QueueId) -> u64 {
-        self.queues.get(&queue).copied().unwrap_or(0)
+        self.queues.get(&queue).map_or(0, |(count, _)| *count)
     }
 
     /// How many wait for all queues.
@@ -33,15 +34,22 @@ impl Delayed {
         self.forgotten
     }
 
+    /// When the last one was sent to a topic; `None`: none waits.
+    pub(crate) fn newest_ms(&self, topic: u32) -> Option<i64> {
+        let queues = QueueId { topic, queue: 0 }..=QueueId { topic, queue: u32::MAX };
+        self.queues.range(queues).map(|(_, (_, sent_ms))| *sent_ms).max()
+    }
+
     /// One more waits.
-    pub(crate) fn set(&mut self, queue: QueueId) {
-        *self.queues.entry(queue).or_default() += 1;
+    pub(crate) fn set(&mut self, queue: QueueId, sent_ms: i64) {
+        let entry = self.queues.entry(queue).or_default();
+        *entry = (entry.0 + 1, sent_ms);
         self.all += 1;
     }
 
     /// One was delivered or recalled.
     pub(crate) fn end(&mut self, queue: QueueId) {
-        let Some(count) = self.queues.get_mut(&queue) else { return };
+        let Some((count, _)) = self.queues.get_mut(&queue) else { return };
         *count -= 1;
         self.all -= 1;
         if *count == 0 {
@@ -51,7 +59,7 @@ impl Delayed {
 
     /// The counts of all queues from this one on, in order.
     pub(crate) fn from(&self, first: QueueId) -> impl Iterator<Item = (QueueId, u64)> + '_ {
-        self.queues.range(first..).map(|(queue, count)| (*queue, *count))
+        self.queues.range(first..).map(|(queue, (count, _))| (*queue, *count))
     }
 
     /// A slice of a snapshot begins, which has all counts of these queues.
@@ -62,14 +70,14 @@ impl Delayed {
     /// The slice has this count of a queue.
     pub(crate) fn restore(&mut self, queue: QueueId, count: u64) {
         if count > 0 {
-            let before = self.queues.insert(queue, count);
-            self.all = self.all + count - before.unwrap_or(0);
+            let before = self.queues.insert(queue, (count, 0));
+            self.all = self.all + count - before.map_or(0, |(count, _)| count);
         }
     }
 
     /// Another broker delivers them.
     pub(crate) fn forget_queue(&mut self, queue: QueueId) {
-        let count = self.queues.remove(&queue).unwrap_or(0);
+        let (count, _) = self.queues.remove(&queue).unwrap_or_default();
         self.all -= count;
         self.forgotten += count;
     }
@@ -86,7 +94,7 @@ impl Delayed {
 
     fn forget(&mut self, is_gone: impl Fn(QueueId) -> bool) {
         let all = &mut self.all;
-        self.queues.retain(|queue, count| {
+        self.queues.retain(|queue, (count, _)| {
             let gone = is_gone(*queue);
             *all -= if gone { *count } else { 0 };
             !gone
@@ -108,7 +116,7 @@ mod tests {
         let queue = |topic, queue| QueueId { topic, queue };
         let mut delayed = Delayed::default();
         for id in [queue(1, 0), queue(1, 0), queue(2, 5), queue(3, 0)] {
-            delayed.set(id);
+            delayed.set(id, 0);
         }
         delayed.end(queue(9, 9));
         delayed.clear(queue(1, 1), queue(2, u32::MAX));

@@ -4,6 +4,8 @@
 //! - a mark is for one *life* of a name: a topic or group created later under the same name is
 //!   another life and stays;
 //! - each mark has the version of the change that it stands for, and no two have the same;
+//! - of several deletions of one life, the latest counts. The first mark stays too, because peers
+//!   must read it before any successor;
 //! - there are at most [`MARKS_MAX`] marks: the oldest are forgotten first.
 
 use crate::peer::{Change, Origin, RegistryChange};
@@ -11,6 +13,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Most deletions that are remembered.
 const MARKS_MAX: usize = 100_000;
+
+/// A stamp has the time in ms since the epoch above this many bits. They tell changes of the same
+/// ms apart.
+pub(crate) const STAMP_BITS: u32 = 16;
+/// These bits of a deletion's stamp ask for no trash. There, every release stores and relays them.
+const NO_TRASH: u64 = (1 << STAMP_BITS) - 1;
+
+/// The stamp of a deletion. It goes by the wall clock, as the store times of messages do.
+pub(crate) fn deletion_stamp(wall_ms: i64, no_trash: bool) -> u64 {
+    u64::try_from(wall_ms).unwrap_or(0) << STAMP_BITS | if no_trash { NO_TRASH } else { 1 }
+}
+
+pub(crate) fn skips_trash(stamp: u64) -> bool {
+    stamp & NO_TRASH == NO_TRASH
+}
+
+/// The time of a stamp, ms since epoch.
+pub(crate) fn ms_of(stamp: u64) -> i64 {
+    (stamp >> STAMP_BITS) as i64
+}
 
 #[derive(Debug, Clone)]
 struct Mark {
@@ -23,14 +45,28 @@ struct Mark {
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     by_version: BTreeMap<u64, Mark>,
-    lives: BTreeSet<(bool, String, u64)>,
+    /// Versions of the first and the latest mark of each life.
+    lives: BTreeMap<(bool, String, u64), (u64, u64)>,
+    /// Names to which the shards are applying a peer's tombstone. They are not in the log.
+    pub(crate) in_progress: BTreeSet<String>,
 }
 
 impl Marks {
     /// Remembers the deletion that the change with this version made.
     pub(crate) fn add(&mut self, version: u64, is_group: bool, name: &str, origin: Origin) {
-        if !self.lives.insert((is_group, name.to_owned(), origin.life)) {
-            return;
+        let life = (is_group, name.to_owned(), origin.life);
+        let (first, latest) = self.lives.entry(life).or_insert((version, version));
+        // A snapshot may bring the first mark after a record has brought a later one.
+        let replaced = match self.by_version.get(latest) {
+            None => None,
+            Some(_) if version < *first => Some(std::mem::replace(first, version)),
+            Some(known) if origin.changed > known.origin.changed => {
+                Some(std::mem::replace(latest, version))
+            }
+            Some(_) => return,
+        };
+        if let Some(between) = replaced.filter(|it| it != first && it != latest) {
+            self.by_version.remove(&between);
         }
         self.by_version.insert(version, Mark { is_group, name: name.to_owned(), origin });
         if self.by_version.len() > MARKS_MAX
@@ -42,13 +78,19 @@ impl Marks {
 
     /// Whether this life of the name was deleted.
     pub(crate) fn has(&self, is_group: bool, name: &str, life: u64) -> bool {
-        self.lives.contains(&(is_group, name.to_owned(), life))
+        self.stamp(is_group, name, life).is_some()
+    }
+
+    /// The stamp of the latest deletion of this life.
+    pub(crate) fn stamp(&self, is_group: bool, name: &str, life: u64) -> Option<u64> {
+        let (_, latest) = self.lives.get(&(is_group, name.to_owned(), life))?;
+        Some(self.by_version.get(latest)?.origin.changed)
     }
 
     /// The newest deleted life of this name.
     pub(crate) fn last_life(&self, is_group: bool, name: &str) -> Option<u64> {
         let of_name = (is_group, name.to_owned(), 0)..=(is_group, name.to_owned(), u64::MAX);
-        self.lives.range(of_name).next_back().map(|(_, _, life)| *life)
+        self.lives.range(of_name).next_back().map(|((_, _, life), _)| *life)
     }
 
     /// Forgets deletions with an older stamp than this.
@@ -62,7 +104,10 @@ impl Marks {
 
     fn forget(&mut self, version: u64) {
         if let Some(mark) = self.by_version.remove(&version) {
-            self.lives.remove(&(mark.is_group, mark.name, mark.origin.life));
+            let life = (mark.is_group, mark.name, mark.origin.life);
+            if self.lives.get(&life).is_some_and(|(_, latest)| *latest == version) {
+                self.lives.remove(&life);
+            }
         }
     }
 
@@ -88,12 +133,15 @@ mod tests {
         marks.add(5, false, "t", origin(10, 20));
         marks.add(6, false, "t", origin(30, 40));
         marks.add(7, false, "t", origin(30, 50));
+        marks.add(8, false, "t", origin(30, 60));
+        marks.add(9, false, "t", origin(30, 55));
+        assert_eq!(marks.stamp(false, "t", 30), Some(60));
         assert!(marks.has(false, "t", 10) && !marks.has(false, "t", 11));
         assert!(!marks.has(true, "t", 10), "a group is no topic");
         assert_eq!((marks.last_life(false, "t"), marks.last_life(false, "u")), (Some(30), None));
-        assert!(marks.after(0).map(|change| change.version).eq([5, 6]));
-        assert_eq!(marks.after(5).count(), 1);
-        marks.forget_until(40);
+        assert!(marks.after(0).map(|change| change.version).eq([5, 6, 8]));
+        assert_eq!(marks.after(5).count(), 2);
+        marks.forget_until(60);
         assert!(!marks.has(false, "t", 10) && marks.has(false, "t", 30));
     }
 }

@@ -2,36 +2,61 @@
 
 use super::State;
 use super::removals::Removal;
+use crate::discard::Permit;
 use crate::peer::{Change, QueueId, RegistryChange};
+use crate::queue::Waiter;
 use crate::topic_moves::TopicMoves;
 use ringmq_schema::moves::Stage;
 use std::collections::BTreeSet;
 
 impl State {
-    /// Applies the next change of the registry; `false` if it is not the next one.
-    pub(crate) fn change_registry(&mut self, change: &RegistryChange) -> bool {
-        let Change::Topic { id, .. } = change.change else { return self.registry.apply(change) };
-        let before = self.registry.moves(id).cloned();
-        let is_applied = self.registry.apply(change);
-        self.forget_departed(id, before.as_deref());
-        is_applied
+    /// Applies the next change of the registry, and forgets what it removes. Returns the requests
+    /// that waited for a deleted topic; `None`: it is not the next change.
+    pub(crate) fn change_registry(
+        &mut self,
+        change: &RegistryChange,
+        permit: &mut Permit<'_>,
+    ) -> Option<Vec<Waiter>> {
+        self.forget_departing(&change.change, permit);
+        if !self.registry.apply(change) {
+            return None;
+        }
+        match change.change {
+            Change::TopicDeleted { id } => return Some(self.forget_topic(id, permit)),
+            Change::GroupDeleted { id } => self.forget_group(id, permit),
+            _ => {}
+        }
+        Some(Vec::new())
     }
 
-    /// After replay: slices of a snapshot may have brought back what a change had removed.
-    pub(crate) fn forget_all_departed(&mut self) {
-        let moved = self.registry.topics().filter(|topic| topic.settings.moves.is_some());
-        for topic in moved.map(|topic| topic.id).collect::<Vec<_>>() {
-            self.forget_departed(topic, None);
+    /// Forgets the queues that leave by a change which the registry is about to take.
+    pub(crate) fn forget_departing(&mut self, change: &Change, permit: &mut Permit<'_>) {
+        if let Change::Topic { id, settings } = change
+            && let Some(moves) = &settings.moves
+        {
+            let before = self.registry.moves(*id).cloned();
+            self.forget_departed(*id, moves, before.as_deref(), permit);
         }
     }
 
-    fn forget_departed(&mut self, topic: u32, before: Option<&TopicMoves>) {
-        let Some(moves) = self.registry.moves(topic).cloned() else { return };
+    /// After replay: slices of a snapshot may have brought back what a change had removed.
+    pub(super) fn forget_all_departed(&mut self) {
+        let moved =
+            self.registry.topics().filter_map(|it| Some((it.id, it.settings.moves.clone()?)));
+        for (topic, moves) in moved.collect::<Vec<_>>() {
+            self.forget_departed(topic, &moves, None, &mut Permit::replay());
+        }
+    }
+
+    fn forget_departed(
+        &mut self,
+        topic: u32,
+        moves: &TopicMoves,
+        before: Option<&TopicMoves>,
+        permit: &mut Permit<'_>,
+    ) {
         let reached = |stage: Stage| -> BTreeSet<QueueId> {
-            let has = |moves: &TopicMoves, number| moves.departure(number) >= Some(stage);
-            let new =
-                moves.closed().filter(|n| has(&moves, *n) && !before.is_some_and(|it| has(it, *n)));
-            new.map(|queue| QueueId { topic, queue }).collect()
+            moves.reached(stage, before).into_iter().map(|queue| QueueId { topic, queue }).collect()
         };
         for id in reached(Stage::Forwarding) {
             self.delayed.forget_queue(id);
@@ -49,7 +74,7 @@ impl State {
             let queue = self.queues.at_mut(slot);
             queue.visible = queue.next;
             let before = queue.next;
-            self.remove(Removal::Purged { queue: id, before });
+            self.remove(Removal::Purged { queue: id, before }, permit);
         }
     }
 }

@@ -306,6 +306,11 @@ impl Pops {
         self.opened_ms + ((now.mono_us - self.opened_us) / 1000) as i64
     }
 
+    /// The latest time that was noted.
+    pub(crate) fn logged_ms(&self) -> i64 {
+        self.clock_ms
+    }
+
     /// Notes the time of a record in the log.
     pub(crate) fn note_time(&mut self, at_ms: i64) {
         self.clock_ms = self.clock_ms.max(at_ms);

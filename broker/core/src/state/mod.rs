@@ -32,7 +32,9 @@ pub(crate) mod starts;
 pub(crate) mod timer_key;
 pub(crate) mod timer_marks;
 pub(crate) mod transactions;
+pub(crate) mod trash;
 
+use crate::discard::Permit;
 use crate::format::NEWER;
 use crate::hole::{Hole, Holes};
 use crate::leaps::{Leap, Leaps};
@@ -53,6 +55,7 @@ use crate::state::snapshot::Item;
 use crate::state::timer_key::Key;
 use crate::state::timer_marks::Marks;
 use crate::state::transactions::{End, Half, Outcome, Transactions};
+use crate::state::trash::Trash;
 use ringmq_schema::record::FLAG_MOVED;
 use ringmq_schema::record::{FLAG_DELAYED, FLAG_KEPT, FLAG_TRANSACTION, NO_OFFSET};
 use ringmq_schema::record::{Kind, RecordHeader, RecordRef};
@@ -84,6 +87,7 @@ pub(crate) struct State {
     pub(crate) leaps: Leaps,
     /// What sealed segments hold of each topic.
     pub(crate) contents: SegmentTopics,
+    pub(crate) trash: Trash,
     /// Epoch of the last change of topics or groups.
     changed_in: u32,
     gone: Gone,
@@ -124,6 +128,7 @@ impl State {
             holes: Holes::default(),
             leaps: Leaps::default(),
             contents: SegmentTopics::default(),
+            trash: Trash::default(),
             changed_in: 0,
             gone: Gone::default(),
         }
@@ -186,7 +191,7 @@ impl State {
             }
             Kind::Removal => {
                 let all = Removal::read_all(payload).ok_or(NEWER)?;
-                all.into_iter().for_each(|removal| self.remove(removal));
+                all.into_iter().for_each(|removal| self.remove(removal, &mut Permit::replay()));
             }
             Kind::Timer => self.apply_timer(header, log),
             Kind::TimerEnd => {
@@ -238,15 +243,13 @@ impl State {
             return Ok(());
         }
         self.registry.skip_to(change.version - 1);
-        self.change_registry(change);
+        self.change_registry(change, &mut Permit::replay());
         match change.change {
             Change::TopicDeleted { id } => {
                 self.gone.topics.insert(id);
-                self.forget_topic(id);
             }
             Change::GroupDeleted { id } => {
                 self.gone.groups.insert(id);
-                self.forget_group(id);
             }
             Change::GroupStart(ref start) => self.clear_offsets(start),
             Change::Topic { .. }
@@ -268,7 +271,8 @@ impl State {
             let base = within.filter(|(_, end)| position < **end).map(|(base, _)| *base);
             self.marks.append_again(base, Key { due_ms, position });
         } else {
-            self.delayed.set(QueueId { topic: header.topic.get(), queue: header.queue.get() });
+            let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
+            self.delayed.set(queue, header.store_ms.get());
         }
         let key = Key { due_ms, position: header.position.get() };
         self.marks.set(key, header.prefix.length.get());
@@ -312,7 +316,9 @@ impl State {
                     self.pops.apply(group, queue, op);
                 }
             }
-            Item::Removal(removal) => self.remove(removal),
+            Item::Removal(removal) => self.remove(removal, &mut Permit::replay()),
+            Item::Trashed(entry) => self.trash.insert(entry),
+            Item::Freed(key) => _ = self.trash.remove(key),
             Item::PopTime(at_ms) => self.pops.note_time(at_ms),
             Item::Half(first, half) => {
                 if !gone.topics.contains(&half.queue.topic) {
@@ -359,7 +365,7 @@ impl State {
     }
 
     /// Takes over a purge or handled letters, unless the topic was deleted.
-    pub(crate) fn remove(&mut self, removal: Removal) {
+    pub(crate) fn remove(&mut self, removal: Removal, permit: &mut Permit<'_>) {
         if self.is_gone(removal.queue().topic) {
             return;
         }
@@ -367,7 +373,7 @@ impl State {
         let Some(slot) = self.queues.slot(removal.queue()) else { return };
         let queue = self.queues.at_mut(slot);
         if let Removal::Purged { before, .. } = removal {
-            queue.drop_before(before);
+            queue.drop_before(before, permit);
         }
         self.removals.forget_expired(queue);
     }
@@ -437,9 +443,30 @@ impl State {
         self.delayed.end(queue);
     }
 
+    /// Numbers of the delayed and half messages of a topic. A queue may come more than once.
+    pub(crate) fn pending_of(&self, topic: u32) -> impl Iterator<Item = (QueueId, u64)> {
+        let is_of_topic = move |(id, _): &(QueueId, u64)| id.topic == topic;
+        let delayed = self.delayed.from(QueueId { topic, queue: 0 }).take_while(is_of_topic);
+        let halves = self.transactions.open_after(None).map(|(_, half)| (half.queue, 1));
+        delayed.chain(halves.filter(is_of_topic))
+    }
+
+    /// Forgets the messages of a topic that lie in this segment or before it.
+    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32, permit: &mut Permit<'_>) {
+        self.contents.expire_through(topic, segment);
+        for slot in self.queues.slots_of(topic).to_vec() {
+            let queue = self.queues.at_mut(slot);
+            let min = queue.min;
+            queue.expire(segment + 1, permit);
+            assert!(queue.min >= min, "the first offset never moves back");
+            assert!(queue.min <= queue.visible.max(min), "only visible messages expire");
+        }
+    }
+
     /// Forgets a deleted topic in all tables. Returns the fetches and pops that wait for its
     /// messages.
-    pub(crate) fn forget_topic(&mut self, topic: u32) -> Vec<Waiter> {
+    pub(crate) fn forget_topic(&mut self, topic: u32, permit: &mut Permit<'_>) -> Vec<Waiter> {
+        permit.count(self.pending_of(topic).map(|(_, count)| count).sum());
         self.offsets.forget_topic(topic);
         self.beginnings.forget_topic(topic);
         self.pops.forget_topic(topic);
@@ -449,7 +476,7 @@ impl State {
         self.transactions.forget_topic(topic);
         self.sequences.forget_topic(topic);
         self.latest.forget_topic(topic);
-        self.queues.forget_topic(topic)
+        self.queues.forget_topic(topic, permit)
     }
 
     /// Forgets where a group is in a topic, if this change deletes its offsets.
@@ -464,7 +491,7 @@ impl State {
     }
 
     /// Forgets a deleted group in all tables.
-    pub(crate) fn forget_group(&mut self, group: u32) {
+    fn forget_group(&mut self, group: u32, _: &mut Permit<'_>) {
         self.offsets.forget_group(group);
         self.beginnings.forget_group(group);
         self.pops.forget_group(group);

@@ -356,9 +356,8 @@ impl Registry {
         &self.marks
     }
 
-    /// Forgets deletions with an older stamp.
-    pub(crate) fn forget_marks(&mut self, stamp: u64) {
-        self.marks.forget_until(stamp);
+    pub(crate) fn marks_mut(&mut self) -> &mut Marks {
+        &mut self.marks
     }
 
     /// Returns the topics, groups and deletions that changed after `version`, in the order of their
@@ -521,6 +520,9 @@ impl Registry {
 
     /// Whether a change of this topic or group is on its way to the disk.
     pub(crate) fn is_staged(&self, name: &str) -> bool {
+        if self.marks.in_progress.contains(name) {
+            return true;
+        }
         self.staged.iter().any(|staged| match &staged.change {
             Change::Topic { settings, .. } => settings.name == name,
             Change::Group { name: group, .. } => group == name,

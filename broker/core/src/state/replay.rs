@@ -4,6 +4,7 @@
 //! offset of a lost message is never given to another one.
 
 use crate::config::ShardConfig;
+use crate::discard::Permit;
 use crate::format::NEWER;
 use crate::hole::Hole;
 use crate::index::{
@@ -131,7 +132,7 @@ impl Tables {
         let gone = |topic: &u32| self.state.registry.is_deleted(*topic);
         let topics: BTreeSet<u32> = self.state.queues.topics().filter(gone).collect();
         for topic in topics {
-            self.state.forget_topic(topic);
+            self.state.forget_topic(topic, &mut Permit::replay());
         }
         self.state.forget_all_departed();
         self.state.contents.forget_if(|topic| self.state.registry.is_deleted(topic));
@@ -178,7 +179,7 @@ impl Tables {
         }
         // What was purged is not lost.
         for removal in self.state.removals.after(None).collect::<Vec<_>>() {
-            self.state.remove(removal);
+            self.state.remove(removal, &mut Permit::replay());
         }
         fenced
     }
@@ -196,7 +197,7 @@ impl Tables {
                 for slot in self.state.queues.slots_of(*topic).to_vec() {
                     let queue = self.state.queues.at_mut(slot);
                     queue.visible = queue.next;
-                    queue.expire(segment.number + 1);
+                    queue.expire(segment.number + 1, &mut Permit::replay());
                 }
             }
             self.state.holes.insert(hole.clone());

@@ -20,6 +20,8 @@
 //! 10 Began    where groups began, each as its record has it
 //! 11 Leaps    all leaps of the wall clock, as their record has them
 //! 16 Removals purges and handled dead letters, each as its record has it; after Queues
+//! 17 Trash    entries of the trash; also outside snapshots, when they are made
+//! 18 Freed    the key of an entry that leaves the trash; only outside snapshots
 //! 20 Recalled (i64 due, u64 position)*, before Fired
 //! 21 Fired    i64 due, u64 position, then (u64 segment, i64 due, u64 position)*
 //! 22 Behind   (i64 due, u64 position, u32 bytes)*, after Fired
@@ -44,6 +46,7 @@ use crate::state::removals::Removal;
 use crate::state::sequences::Sent;
 use crate::state::timer_key::Key;
 use crate::state::transactions::{End, Half};
+use crate::state::trash::{TrashEntry, TrashKey};
 
 const VERSION: u8 = 1;
 
@@ -87,6 +90,10 @@ pub(crate) enum Item {
     Began(Began),
     /// A purge, or handled dead letters.
     Removal(Removal),
+    /// An entry of the trash.
+    Trashed(TrashEntry),
+    /// An entry leaves the trash.
+    Freed(TrashKey),
     /// Leaps of the wall clock.
     Leaps(Vec<Leap>),
     /// What a group has popped from a queue.
@@ -201,6 +208,20 @@ impl Slice {
         removal.write(&mut self.0);
     }
 
+    pub(crate) fn trash() -> Slice {
+        Slice::new(17)
+    }
+
+    pub(crate) fn add_trash(&mut self, entry: &TrashEntry) {
+        entry.write(&mut self.0);
+    }
+
+    pub(crate) fn freed(key: TrashKey) -> Slice {
+        let mut slice = Slice::new(18);
+        key.write(&mut slice.0);
+        slice
+    }
+
     pub(crate) fn recalled() -> Slice {
         Slice::new(20)
     }
@@ -231,6 +252,13 @@ impl Slice {
         if !ops.is_empty() {
             slice.0.extend_from_slice(&ops.finish());
         }
+        slice
+    }
+
+    /// A slice of pops that has nothing but its time.
+    pub(crate) fn pop_time(now_ms: i64) -> Slice {
+        let mut slice = Slice::new(30);
+        slice.0.extend_from_slice(&OpWriter::new(0, now_ms).finish());
         slice
     }
 
@@ -335,7 +363,7 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
             let at_ms = ops::read(ops, |group, queue, op| visit(Item::Pop(group, queue, op)))?;
             visit(Item::PopTime(at_ms));
         }
-        3..=5 | 8..=10 | 12..=16 | 20 | 22 => {
+        3..=5 | 8..=10 | 12..=18 | 20 | 22 => {
             while !reader.0.is_empty() {
                 visit(match part {
                     3 => {
@@ -363,6 +391,8 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
                     }
                     15 => read_latest(&mut reader)?,
                     16 => Item::Removal(Removal::read(&mut reader)?),
+                    17 => Item::Trashed(TrashEntry::read(&mut reader)?),
+                    18 => Item::Freed(TrashKey::read(&mut reader)?),
                     20 => Item::Recalled(read_timer(&mut reader)?),
                     22 => Item::Behind(read_timer(&mut reader)?, reader.u32()?),
                     _ => read_queue(&mut reader)?,

@@ -116,7 +116,7 @@ impl Timers {
             let key = Key { due_ms: found.header.deliver_ms.get(), position };
             self.set_timer(cx, key, found.header.prefix.length.get());
             let (topic, queue) = (found.header.topic.get(), found.header.queue.get());
-            cx.state.delayed.set(QueueId { topic, queue });
+            cx.state.delayed.set(QueueId { topic, queue }, now.wall_ms);
         }
         (first, end)
     }

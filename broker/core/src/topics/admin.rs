@@ -316,11 +316,9 @@ impl Changes {
         let request = read::<DeleteTopic<'_>>(table)?;
         self.check_home_for_relief(cx)?;
         cx.check_unstaged(request.name())?;
-        let topic = find_topic(cx, request.name())?;
-        let (id, origin) = (topic.id, topic.origin);
-        let origin = cx.deletion(origin);
-        self.change(cx, origin, Change::TopicDeleted { id }, Some(asker), out);
-        Ok(())
+        let found = find_topic(cx, request.name()).map(drop);
+        self.delete(cx, false, request.name(), request.no_trash(), asker, out);
+        found
     }
 
     pub(crate) fn describe_topic<M: Memory>(

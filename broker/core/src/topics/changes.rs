@@ -26,6 +26,7 @@ use crate::state::records as state;
 use crate::state::registry::Registry;
 use crate::state::snapshot::Slice;
 use crate::topics::closing::Emptied;
+use crate::topics::deletions::PeerDeletions;
 use ringmq_access::UserDefinition;
 use ringmq_schema::entries::{ENTRIES_BYTES_MAX, Entries};
 use ringmq_schema::error::Status;
@@ -52,6 +53,7 @@ pub(crate) struct HomeState {
     wanted_groups: BTreeSet<String>,
     pending: BTreeMap<u64, Pending>,
     pub(crate) emptied: Emptied,
+    pub(super) deletions: PeerDeletions,
 }
 
 /// Changes of topics and groups.
@@ -76,7 +78,7 @@ struct Pending {
 const SLICE_BYTES: usize = 16 << 10;
 /// A change that some shard has not confirmed after this time is answered `NotReady`. It continues
 /// all the same.
-const CONFIRM_TIMEOUT_US: u64 = 5_000_000;
+pub(super) const CONFIRM_TIMEOUT_US: u64 = 5_000_000;
 
 impl HomeState {
     pub(crate) fn new(shards: u16, registry: &Registry) -> HomeState {
@@ -90,6 +92,7 @@ impl HomeState {
             wanted_groups: BTreeSet::new(),
             pending: BTreeMap::new(),
             emptied: Emptied::new(),
+            deletions: PeerDeletions::default(),
         }
     }
 
@@ -457,6 +460,7 @@ impl Changes {
         cx: &mut Context<M>,
         out: &mut Outbox<M::Block>,
     ) {
+        self.expire_deletions(cx, out);
         let now = cx.now;
         let Some(home) = &mut self.home else { return };
         let late = |pending: &&mut Pending| now.mono_us > pending.since_us + CONFIRM_TIMEOUT_US;
@@ -519,6 +523,7 @@ fn topic_change<M: Memory>(cx: &Context<M>, change: &RegistryChange) -> Option<T
 /// Appends a change and stages it.
 fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut Outbox<M::Block>) {
     let now = cx.now;
+    cx.trash_departures(&change, out);
     let kind = match change.change {
         Change::Topic { .. } | Change::TopicDeleted { .. } => Kind::Topic,
         Change::Group { .. }
@@ -585,6 +590,9 @@ pub(crate) fn registry_whole<M: Memory>(
     if cx.config.shard == HOME_SHARD {
         // The version comes last, so that a crash in between makes it ask again.
         slices.rotate_left(1);
+    }
+    for change in cx.state.registry.missing(&whole).collect::<Vec<_>>() {
+        cx.trash_departures(change, out);
     }
     let mut end = 0;
     for slice in &slices {

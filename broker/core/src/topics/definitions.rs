@@ -21,6 +21,7 @@ use crate::format::Format;
 use crate::peer::{Change, FunctionModule, GroupSettings, Origin, RegistryChange, TopicSettings};
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
+use crate::state::deleted::STAMP_BITS;
 use crate::state::records as state;
 use crate::state::registry::Group;
 use crate::topics::admin::{read_topic, write_group, write_topic};
@@ -42,9 +43,6 @@ use std::sync::Arc;
 /// Most definitions in one answer, and most bytes that they take.
 const PAGE: usize = 1_000;
 const PAGE_BYTES: usize = 256 << 10;
-/// A stamp has the time in ms since the epoch above this many bits. They tell changes of the same
-/// ms apart.
-pub(super) const STAMP_BITS: u32 = 16;
 /// The stamp that a client gives a change may be this far ahead of the broker's clock, ms.
 const AHEAD_MS: u64 = 24 * 3_600_000;
 
@@ -145,7 +143,10 @@ impl Changes {
         self.check_home_for_relief(cx)?;
         let (mut changed, mut left, mut functions_left) = (0, 0, false);
         let mut declined = 0;
-        for definition in request.definitions().into_iter().flatten() {
+        // Tombstones go first: a deleted life that had merged with its successor would escape them.
+        let mut all = Vec::from_iter(request.definitions().into_iter().flatten());
+        all.sort_by_key(|it| it.deleted_topic().or(it.deleted_group()).is_none());
+        for definition in all {
             let taken = self.take_definition(cx, &definition, out);
             let function = definition.function_name().or(definition.deleted_function());
             functions_left |= function.is_some() && taken != Taken::Nothing;
@@ -238,20 +239,30 @@ impl Changes {
     fn take_topic<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        theirs: Definition<TopicSettings>,
+        mut theirs: Definition<TopicSettings>,
         places: &Places,
         out: &mut Outbox<M::Block>,
     ) -> Taken {
-        let name = &theirs.settings.name;
-        if cx.state.registry.marks().has(false, name, theirs.origin.life) {
-            return Taken::Nothing;
+        // An alter after the deletion counts at once: retention must not run without it.
+        while let Some(stamp) =
+            cx.state.registry.marks().stamp(false, &theirs.settings.name, theirs.origin.life)
+        {
+            if !theirs.is_altered_after(stamp) {
+                return Taken::Nothing;
+            }
+            theirs = theirs.surviving_topic(stamp);
         }
+        let name = &theirs.settings.name;
         if cx.state.registry.is_staged(name) {
             return Taken::Left;
         }
         let Some(topic) = cx.state.registry.topic_named(name) else {
             return self.take_new_topic(cx, theirs, places, out);
         };
+        // An earlier life may have been deleted. If not, its broker sends the places again with this life.
+        let is_current =
+            theirs.origin.life >= topic.origin.life && theirs.settings.layout.is_some();
+        let places = if is_current { places } else { &Places::default() };
         let id = topic.id;
         let present = topic.definition();
         let mut ours = present.clone();

@@ -6,7 +6,6 @@ use crate::format::Format;
 use crate::peer::QueueId;
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
-use crate::state::removals::Removal;
 use ringmq_schema::error::Status;
 use ringmq_schema::retry::{PurgeQueue, RemovedAnswer, RemovedAnswerArgs};
 
@@ -42,7 +41,7 @@ pub(crate) fn purge_queue<M: Memory>(
         return Ok(());
     }
     // Also if nothing is left to purge: an earlier request may not be durable yet.
-    let end = cx.append_removals(&[Removal::Purged { queue: id, before }], out);
+    let end = cx.purge(id.topic, &[(id.queue, before)].into(), None, out);
     cx.answer_at(end, true, asker, |fbb| RemovedAnswer::create(fbb, &args));
     Ok(())
 }

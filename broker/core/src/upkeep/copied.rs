@@ -1,20 +1,11 @@
 //! Upkeep of a slave's tables: only indexes are written. What expires is decided by the master.
 
 use crate::context::Context;
+use crate::discard::Permit;
 use crate::log::Segment;
 use crate::seam::{Memory, Outbox};
 use crate::timers::Timers;
 use crate::upkeep::Upkeep;
-
-impl<M: Memory> Context<M> {
-    /// Nobody reads the messages of a topic any more that lie in this segment or before it.
-    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32) {
-        self.state.contents.expire_through(topic, segment);
-        for slot in self.state.queues.slots_of(topic).to_vec() {
-            self.state.queues.at_mut(slot).expire(segment + 1);
-        }
-    }
-}
 
 impl Upkeep {
     /// Writes the indexes of full segments, and mends damaged ones.
@@ -48,7 +39,9 @@ impl Upkeep {
         let owners =
             contents.topics_after(None).filter(|topic| contents.owns(*topic, segment.number));
         let owners: Vec<u32> = owners.collect();
-        owners.into_iter().for_each(|topic| cx.expire_through(topic, segment.number));
+        owners.into_iter().for_each(|topic| {
+            cx.state.expire_through(topic, segment.number, &mut Permit::replay());
+        });
         timers.forget(cx, segment);
         cx.log.retire_first();
         cx.state.leaps.retire_below(segment.end());

@@ -32,7 +32,7 @@ const SNAPSHOT_BYTES_MIN: u64 = 32 << 10;
 
 impl<M: Memory> Context<M> {
     /// Whether the disk has too little space for messages.
-    pub(super) fn is_short_of_room(&self) -> bool {
+    pub(crate) fn is_short_of_room(&self) -> bool {
         !self.disk_has_room || self.log.lacks_segments().is_some()
     }
 }

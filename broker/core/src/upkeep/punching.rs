@@ -10,6 +10,7 @@
 //!   recovery might replay state;
 //! - a segment with pending timers gets no hole: they are first appended again, if that is worth
 //!   it;
+//! - a segment that the trash pins gets no hole;
 //! - one segment is handled at a time, a few pages of its index per step, and it gets a bounded
 //!   number of holes.
 
@@ -406,6 +407,12 @@ impl Punching {
         out: &mut Outbox<M::Block>,
     ) {
         let Look { segment, topics, units, .. } = look;
+        if cx.state.trash.pins(segment.base) {
+            // Pinned while its index was read.
+            self.looked_at.remove(&segment.base);
+            self.step = Step::Idle;
+            return;
+        }
         let ranges = units.finish(segment.end(), cx.config.holes_per_segment);
         let mut hole = Hole { base: segment.base, ranges, topics };
         let known = cx.state.holes.get(segment.base);
@@ -480,7 +487,9 @@ impl<M: Memory> Context<M> {
         // the gain.
         let punched = self.state.holes.get(segment.base).map_or(0, Hole::bytes);
         let gain = gone.saturating_sub(punched);
-        gone >= segment.bytes / 4 && gain >= (segment.bytes / 16).max(self.config.hole_bytes_min)
+        gone >= segment.bytes / 4
+            && gain >= (segment.bytes / 16).max(self.config.hole_bytes_min)
+            && !self.state.trash.pins(segment.base)
     }
 }
 

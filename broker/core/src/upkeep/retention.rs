@@ -184,19 +184,6 @@ impl<M: Memory> Context<M> {
         firsts.map(|(segment, ..)| segment).min()
     }
 
-    /// Consumers see no more messages of a topic that lie in this segment or before it.
-    fn hide_through(&mut self, topic: u32, segment: u32) {
-        for slot in self.state.queues.slots_of(topic).to_vec() {
-            let queue = self.state.queues.at_mut(slot);
-            let min = queue.min;
-            if queue.expire(segment + 1) {
-                self.figures.expired_messages += queue.min - min;
-            }
-            assert!(queue.min >= min, "the first offset never moves back");
-            assert!(queue.min <= queue.visible.max(min), "only visible messages expire");
-        }
-    }
-
     /// Gives up the segments in which a topic has only purged messages.
     fn expire_purged(&mut self, topic: u32) {
         let purged_at = *self.state.removals.purged_at.get_or_insert(self.log.appended());
@@ -217,8 +204,7 @@ impl<M: Memory> Context<M> {
         while let Some(segment) = self.state.contents.first_of(topic)
             && segment < first_needed
         {
-            self.state.contents.expire_through(topic, segment);
-            self.hide_through(topic, segment);
+            self.expire_through(topic, segment);
         }
     }
 
@@ -253,7 +239,7 @@ impl Retention {
         let may_expire = |number| is_visible(number) && kept_from.is_none_or(|kept| number < kept);
         let expired = contents.expire(topic, keep, may_expire, present_ms);
         if let Some(last) = expired {
-            cx.hide_through(topic, last);
+            cx.expire_through(topic, last);
         }
     }
 
@@ -281,8 +267,7 @@ impl Retention {
                 self.wants_renewal.get_or_insert(Task { topic, range });
                 return;
             }
-            cx.state.contents.expire_through(topic, segment.number);
-            cx.hide_through(topic, segment.number);
+            cx.expire_through(topic, segment.number);
         }
     }
 }
@@ -299,9 +284,11 @@ fn look_at_clock<M: Memory>(cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
     }
 }
 
-/// Whether no message of a segment is held back any more, for a time or by a transaction.
+/// Whether no message of a segment is held back any more, for a time, by a transaction or by the trash.
 pub(super) fn is_free<M: Memory>(cx: &Context<M>, timers: &Timers, segment: &Segment) -> bool {
-    timers.are_clear_of(cx, segment) && cx.is_clear_of_halves(segment)
+    !cx.state.trash.pins(segment.base)
+        && timers.are_clear_of(cx, segment)
+        && cx.is_clear_of_halves(segment)
 }
 
 /// Has the messages appended again that are held back, so that their segment becomes free.
@@ -380,6 +367,9 @@ impl Upkeep {
             return;
         }
         self.retention.looks_soon = false;
+        if is_due {
+            cx.step_trash(day_ms, out);
+        }
         self.retire_segments(cx, timers, out);
         self.relieve(cx, timers, day_ms, out);
         if is_due {

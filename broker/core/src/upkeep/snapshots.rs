@@ -16,6 +16,7 @@ use crate::state::records::Began;
 use crate::state::removals::Removal;
 use crate::state::snapshot::Slice;
 use crate::state::timer_key::Key;
+use crate::state::trash::TrashKey;
 use crate::topics::changes::Changes;
 use crate::upkeep::early_roll::relief_bytes;
 use ringmq_schema::record::Kind;
@@ -48,6 +49,7 @@ enum Next {
     Queues(u32),
     Removals(Option<Removal>),
     Holes(Option<u64>),
+    Trash(Option<TrashKey>),
     /// Open transactions after this one.
     Halves(Option<u64>),
     /// Ended transactions after this one.
@@ -262,7 +264,15 @@ impl Snapshots {
             Next::Holes(after) => {
                 let all = cx.state.holes.after(after);
                 let (slice, last) = fill(Slice::holes(), all, |slice, hole| slice.add_hole(hole));
-                (slice, last.map_or(Next::Halves(None), |hole| Next::Holes(Some(hole.base))))
+                let has_trash = cx.state.trash.after(None).next().is_some();
+                let then = if has_trash { Next::Trash(None) } else { Next::Halves(None) };
+                (slice, last.map_or(then, |hole| Next::Holes(Some(hole.base))))
+            }
+            Next::Trash(after) => {
+                let all = cx.state.trash.after(after).filter(|entry| entry.is_logged);
+                let (slice, last) =
+                    fill(Slice::trash(), all, |slice, entry| slice.add_trash(entry));
+                (slice, last.map_or(Next::Halves(None), |entry| Next::Trash(Some(entry.key))))
             }
             // One that ends meanwhile is named by the slices of ended ones.
             Next::Halves(after) => {
@@ -375,6 +385,10 @@ fn pop_slice<M: Memory>(
         if ops.len() >= SLICE_BYTES {
             return (Slice::pops(ops), Next::Pops((group, queue), Some(u64::MAX)));
         }
+    }
+    if ops.is_empty() && cx.state.delayed.all() > 0 {
+        // A peer's tombstone is compared with this time: the delayed messages were sent before it.
+        return (Slice::pop_time(cx.state.pops.now_ms(now)), Next::End);
     }
     (Slice::pops(ops), Next::End)
 }

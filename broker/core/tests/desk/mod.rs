@@ -91,6 +91,8 @@ pub struct Desk {
     pub asks: Vec<(String, u64, u32)>,
     /// What it found out about damage.
     pub findings: Vec<Finding>,
+    /// What it logged of destroyed data.
+    pub discards: Vec<ringmq_core::discard::DiscardEvent>,
     /// Formats that the data directory was to record.
     pub formats: Vec<ringmq_core::Format>,
     /// Why members left their groups.
@@ -239,6 +241,7 @@ impl Desk {
             peers: Vec::new(),
             asks: Vec::new(),
             findings: Vec::new(),
+            discards: Vec::new(),
             formats: Vec::new(),
             left: Vec::new(),
             full: false,
@@ -435,6 +438,7 @@ impl Desk {
                         self.files.write(position, block.bytes());
                         next.push(Input::Mended { result: Ok(()) });
                     }
+                    Action::Discarded(event) => self.discards.push(*event),
                     Action::Report(finding) => self.findings.push(finding),
                     Action::RaiseFormat(format) => self.formats.push(format),
                     Action::Topic(_)
@@ -609,7 +613,7 @@ impl Desk {
     pub fn delete_topic(&mut self, name: &str) {
         let answer = self.call(Opcode::DeleteTopic, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            DeleteTopic::create(fbb, &DeleteTopicArgs { name })
+            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false })
         });
         assert_eq!(answer.status, Status::Ok);
     }

@@ -83,6 +83,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
         Noun::Mirror(args) => with_client(mirror::run(&args, &global)),
         Noun::Dlq(verb) => nouns::dlq(&verb, &global),
         Noun::Timer(verb) => nouns::timer(&verb, &global),
+        Noun::Trash(verb) => nouns::trash(&verb, &global),
         Noun::Tx(verb) => nouns::tx(&verb, &global),
         Noun::Group(verb) => nouns::group(&verb, &global),
         Noun::Function(verb) => nouns::function(&verb, &global),

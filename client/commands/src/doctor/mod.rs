@@ -79,10 +79,11 @@ async fn examine(
     check_host: HostCheck,
     global: &Global,
 ) -> Result<(Vec<Finding>, usize), Failure> {
-    let (cluster, name_servers, ordered, unready) = tokio::join!(
+    let (cluster, name_servers, ordered, survivors, unready) = tokio::join!(
         look(admin),
         name_servers(servers, global),
         Survey::of(admin),
+        super::trash::surviving_topics(admin),
         access::unready(admin)
     );
     let cluster = cluster?;
@@ -96,6 +97,7 @@ async fn examine(
     findings.extend(rules::of_cluster(&cluster));
     let is_upgrading = findings.iter().any(|finding| finding.kind == Kind::Versions);
     findings.extend(topics::findings(&ordered, is_upgrading));
+    findings.extend(survivors);
     findings.extend(unready.findings());
     findings.extend(host(&cluster, check_host));
     findings.sort_by_key(|finding| finding.urgency);

@@ -34,6 +34,9 @@ pub struct Upkeep {
     pub(crate) unrepaired_bytes: u64,
     pub(crate) queues_set_back: u64,
     pub(crate) truncated_files: u64,
+    /// Messages in its trash, by reason.
+    pub(crate) trashed_conflicts: u64,
+    pub(crate) trashed_deletions: u64,
     /// Moves of queues whose last attempt failed.
     pub(crate) failing_moves: u64,
 }
@@ -47,6 +50,10 @@ impl Upkeep {
     pub(super) fn read(report: &BrokerReport) -> Upkeep {
         let figures = Figures::read(&report.metrics);
         let sum = |name| figures.sum(name) as u64;
+        let trashed = |reason: &str| {
+            let samples = figures.all("ringmq_trash_messages");
+            samples.filter(|it| it.label("reason") == reason).map(|it| it.value).sum::<f64>() as u64
+        };
         let seconds = |name| Duration::try_from_secs_f64(figures.max(name)).unwrap_or_default();
         let setting = |key: &str| {
             let found = report.settings.iter().find(|setting| setting.key == key);
@@ -73,6 +80,8 @@ impl Upkeep {
             unrepaired_bytes: sum("ringmq_unrepaired_bytes"),
             queues_set_back: sum("ringmq_queues_set_back_total"),
             truncated_files: sum("ringmq_truncated_files"),
+            trashed_conflicts: trashed("conflict"),
+            trashed_deletions: trashed("deleted"),
             failing_moves: sum("ringmq_moves_failing"),
         }
     }

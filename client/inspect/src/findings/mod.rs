@@ -12,6 +12,7 @@ mod groups;
 mod peers;
 mod sets;
 mod topics;
+mod trash;
 
 use crate::cluster::{Health, Snapshot};
 use ringmq_units::{Precision, format_age, format_bytes};
@@ -60,6 +61,12 @@ pub enum Kind {
     MessagesLost,
     /// A replica has saved messages that it truncated.
     MessagesTruncated,
+    /// A broker has messages of deleted topics in its trash.
+    MessagesTrashed,
+    /// A broker has messages in its trash that may exist nowhere else.
+    TrashConflict,
+    /// A deleted topic exists on a broker where it was used afterwards.
+    TopicSurvived,
     /// Queues cannot be moved away from a broker.
     MovesFailing,
     /// An operator accepted a loss at the last election.
@@ -175,6 +182,7 @@ pub fn of_brokers(health: &Health) -> Vec<Finding> {
     sets::check(&health.roster, &mut found);
     brokers::check(health, &mut found);
     peers::check(health, &mut found);
+    trash::check(health, &mut found);
     found.sort_by_key(|finding| finding.urgency);
     found
 }

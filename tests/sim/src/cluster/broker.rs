@@ -210,7 +210,7 @@ pub(super) fn carry_out<'a>(
             Input::PageWritten { result: Ok(()) }
         }
         Action::Retire { base } => return run(Op::Retire { base }).map(|_| None),
-        Action::RaiseFormat(_) | Action::Settings(_) => return Ok(None),
+        Action::RaiseFormat(_) | Action::Discarded(_) | Action::Settings(_) => return Ok(None),
         _ => return violation("an action that no single broker with a healthy disk needs"),
     }))
 }

@@ -156,6 +156,7 @@ impl World {
             Action::Topic(_)
             | Action::User(_)
             | Action::RaiseFormat(_)
+            | Action::Discarded(_)
             | Action::WatchRoute { .. }
             | Action::MemberLeft { .. } => Ok(()),
             Action::Stopped | Action::Reopen { .. } | Action::Settings(_) => Ok(()),

@@ -327,7 +327,7 @@ impl Words {
     pub fn delete(&mut self, topic: usize, name: &str) -> Request {
         self.request(Opcode::DeleteTopic, 0, false, &[], Intent::Delete { topic }, |fbb| {
             let name = Some(fbb.create_string(name));
-            admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name })
+            admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name, no_trash: false })
         })
     }
 

@@ -138,7 +138,7 @@ impl World {
                 Ok(())
             }
             Action::MemberLeft { .. } | Action::Report(_) | Action::User(_) => Ok(()),
-            Action::RaiseFormat(_) | Action::Settings(_) => Ok(()),
+            Action::RaiseFormat(_) | Action::Discarded(_) | Action::Settings(_) => Ok(()),
             // This broker has no slaves, and is none.
             Action::WritePage { .. }
             | Action::ToMaster { .. }

@@ -12,6 +12,7 @@ mod repair;
 mod salvage;
 mod scan;
 mod shard_copy;
+mod trash;
 mod truncated;
 mod verify;
 
@@ -29,6 +30,7 @@ pub(super) fn run(verb: &LogVerb, global: &Global) -> Result<(), Failure> {
         LogVerb::Diff { first, second } => diff::run(first, second, global),
         LogVerb::Repair { dir, from } => with_client(repair::run(dir, from, global)),
         LogVerb::Dump(args) => dump::run(args, global),
+        LogVerb::Trash(args) => trash::run(args, global),
         LogVerb::Truncated(args) => with_client(truncated::run(args, global)),
     }
 }

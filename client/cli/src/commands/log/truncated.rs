@@ -94,7 +94,11 @@ pub(super) async fn run(args: &Truncated, global: &Global) -> Result<(), Failure
     let rows: Vec<Row> = rows.into_values().collect();
     let shown = match &args.export {
         // Without the names, a topic that is not found may have messages all the same.
-        Some(topic) => summarize(&rows, topic, args.kind).map_err(|it| unreachable.unwrap_or(it)),
+        Some(topic) => {
+            let of_topic = rows.iter().filter(|row| row.is_of(topic));
+            let found: Vec<_> = of_topic.map(|row| (row.kind, row.messages)).collect();
+            summarize(&found, "truncated", topic, args.kind).map_err(|it| unreachable.unwrap_or(it))
+        }
         None => output::list(global.output, "truncated", &rows, COLUMNS),
     };
     if corrupt.is_empty() {
@@ -115,7 +119,7 @@ fn unnamed(topic_id: u32) -> String {
     format!("id:{topic_id}")
 }
 
-fn kind_of(record: &RecordRef<'_>) -> Option<TruncatedKind> {
+pub(super) fn kind_of(record: &RecordRef<'_>) -> Option<TruncatedKind> {
     match Kind::from_code(record.header.prefix.kind)? {
         Kind::Message => Some(TruncatedKind::Normal),
         Kind::Timer => Some(TruncatedKind::Delayed),
@@ -124,7 +128,7 @@ fn kind_of(record: &RecordRef<'_>) -> Option<TruncatedKind> {
     }
 }
 
-fn name_of(kind: TruncatedKind) -> &'static str {
+pub(super) fn name_of(kind: TruncatedKind) -> &'static str {
     match kind {
         TruncatedKind::Normal => "normal",
         TruncatedKind::Delayed => "delayed",
@@ -218,7 +222,7 @@ fn intact(bytes: &[u8]) -> Vec<RecordRef<'_>> {
     all
 }
 
-fn export(
+pub(super) fn export(
     out: &mut impl Write,
     queue: Queue,
     shard: u16,
@@ -241,22 +245,27 @@ fn export(
 }
 
 /// Says what an export has left out of its topic, and fails if that is everything.
-fn summarize(rows: &[Row], topic: &str, kind: TruncatedKind) -> Result<(), Failure> {
+/// `found` has the numbers of its messages by kind.
+pub(super) fn summarize(
+    found: &[(&str, u64)],
+    state: &str,
+    topic: &str,
+    kind: TruncatedKind,
+) -> Result<(), Failure> {
     let exported = name_of(kind);
     if kind != TruncatedKind::Normal {
         note(&format!(
             "`ringmq topic produce` delivers {exported} messages at once, as normal ones"
         ));
     }
-    let of_topic = || rows.iter().filter(|row| row.is_of(topic));
-    for Row { kind, messages, .. } in of_topic().filter(|row| row.kind != exported) {
+    for (kind, messages) in found.iter().filter(|(kind, _)| *kind != exported) {
         let messages = output::count(*messages, &format!("{kind} message"));
         note(&format!("not exported without --kind {kind}: {messages}"));
     }
-    if of_topic().any(|row| row.kind == exported) {
+    if found.iter().any(|(kind, _)| *kind == exported) {
         return Ok(());
     }
-    let message = format!("found no truncated {exported} message of {}", output::line(topic, 140));
+    let message = format!("found no {state} {exported} message of {}", output::line(topic, 140));
     Err(Failure::not_found(message, "the same command without --export lists topics and kinds"))
 }
 

@@ -1,0 +1,186 @@
+//! Why messages and offsets are destroyed, and the permit that the tables demand for it.
+//!
+//! Invariant: a queue drops messages only against a [`Permit`], which counts them under its reason.
+//! `context/discard.rs` issues the permits of a master, writes the log line and fills the trash.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Queues or committed offsets that one log line names.
+const SHOWN_MAX: usize = 32;
+
+/// Why data is destroyed. The trash stores the numbers, and frees lower ones first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// A user's request to this broker.
+    Command = 0,
+    /// The retention of the topic.
+    Retention = 1,
+    /// The incomplete copy of a queue whose move was cancelled.
+    Cancelled = 2,
+    /// The queue has moved to another broker.
+    Moved = 3,
+    /// Another broker reported a deletion.
+    Deleted = 4,
+    /// Another broker's metadata removes messages that may exist nowhere else.
+    Conflict = 5,
+}
+
+impl Reason {
+    /// All reasons, by number.
+    pub const ALL: [Reason; 6] = {
+        use Reason::{Cancelled, Command, Conflict, Deleted, Moved, Retention};
+        [Command, Retention, Cancelled, Moved, Deleted, Conflict]
+    };
+
+    /// Its name in metrics, log lines and responses.
+    pub fn label(self) -> &'static str {
+        ["command", "retention", "cancelled", "moved", "deleted", "conflict"][self as usize]
+    }
+
+    /// Whether the data goes to the trash.
+    pub fn is_trashed(self) -> bool {
+        self >= Reason::Moved
+    }
+}
+
+/// Numbers of messages, by [`Reason`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReasonCounts(pub(crate) [u64; Reason::ALL.len()]);
+
+impl ReasonCounts {
+    /// The number for one reason.
+    pub fn of(&self, reason: Reason) -> u64 {
+        self.0[reason as usize]
+    }
+
+    pub(crate) fn permit(&mut self, reason: Reason) -> Permit<'_> {
+        Permit(Some(&mut self.0[reason as usize]))
+    }
+}
+
+/// Allows the tables to forget messages or offsets.
+#[derive(Debug)]
+pub(crate) struct Permit<'a>(Option<&'a mut u64>);
+
+impl Permit<'_> {
+    /// For recovery and replication, which repeat what a master has decided and counted.
+    pub(crate) fn replay() -> Permit<'static> {
+        Permit(None)
+    }
+
+    pub(crate) fn count(&mut self, messages: u64) {
+        if let Some(counter) = &mut self.0 {
+            **counter = counter.saturating_add(messages);
+        }
+    }
+}
+
+/// A topic or a group of this broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObjectId {
+    /// A topic, by id.
+    Topic(u32),
+    /// A consumer group, by id.
+    Group(u32),
+}
+
+impl ObjectId {
+    /// Whether it is a group.
+    pub fn is_group(self) -> bool {
+        matches!(self, ObjectId::Group(_))
+    }
+}
+
+/// What one shard discards of a topic or group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Discarded {
+    /// The topic or group.
+    pub object: ObjectId,
+    /// Its name.
+    pub name: String,
+    /// Why.
+    pub reason: Reason,
+    /// The messages, without queues that have none.
+    pub queues: Vec<DiscardedQueue>,
+    /// The committed offsets at that time.
+    pub offsets: Vec<DiscardedOffset>,
+}
+
+/// The discarded messages of one queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiscardedQueue {
+    /// Its number on this broker.
+    pub queue: u32,
+    /// Offsets of the messages.
+    pub offsets: Range<u64>,
+    /// Delayed and half messages, which have no offset yet.
+    pub pending: u64,
+}
+
+/// How far a group had consumed a queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiscardedOffset {
+    /// The group if a topic is discarded, and the topic if a group is.
+    pub name: String,
+    /// Number of the queue on this broker.
+    pub queue: u32,
+    /// The first offset that was not consumed.
+    pub offset: u64,
+}
+
+impl Discarded {
+    /// Number of messages, with delayed and half ones.
+    pub fn messages(&self) -> u64 {
+        let counts = self.queues.iter().map(|it| [it.offsets.end - it.offsets.start, it.pending]);
+        counts.flatten().fold(0, u64::saturating_add)
+    }
+}
+
+impl fmt::Display for Discarded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", if self.object.is_group() { "group" } else { "topic" }, self.name)?;
+        for DiscardedQueue { queue, offsets, .. } in self.queues.iter().take(SHOWN_MAX) {
+            write!(f, ", queue {queue} offsets {offsets:?}")?;
+        }
+        for DiscardedOffset { name, queue, offset } in self.offsets.iter().take(SHOWN_MAX) {
+            write!(f, ", committed {name}/{queue} at {offset}")?;
+        }
+        if self.queues.len().max(self.offsets.len()) > SHOWN_MAX {
+            f.write_str(", and more")?;
+        }
+        Ok(())
+    }
+}
+
+/// One line of the broker's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiscardEvent {
+    /// The data.
+    pub what: Discarded,
+    /// What happened to it.
+    pub action: &'static str,
+    /// The user who asked for it, with access control.
+    pub user: Option<Arc<str>>,
+}
+
+/// Between the shards of a broker; `topics/deletions.rs` has the protocol.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum DeletionMessage {
+    /// To all shards: a user deletes this name, so its trash is emptied.
+    Requested { is_group: bool, name: String, object: Option<ObjectId>, user: Option<Arc<str>> },
+    /// To all shards: a peer's deletion of this topic wants no trash. Only conflicts stay there.
+    Erased { name: String },
+    /// To all shards: stop sends to these objects, and look for data newer than the stamp.
+    Check { number: u64, objects: Vec<ObjectId>, stamp: u64 },
+    /// To all shards: the objects will be deleted. Put their data into the trash.
+    TrashAll { number: u64, reason: Reason },
+    /// To all shards: the topic survives. Put its older messages into the trash.
+    TrashOlder { number: u64 },
+    /// To all shards: the objects stay, and sends resume.
+    Resume { number: u64 },
+    /// To the home shard: `Check` is done, or the trash is durable.
+    Done { number: u64, has_newer: bool },
+}

@@ -1,0 +1,178 @@
+//! The trash: data that the tables have forgotten, and whose segments are kept for a while.
+//!
+//! An entry pins whole segments, by position. It cannot rely on indexes: one that is written after a
+//! deletion has no rows of the topic, and none says whose a delayed or half message is.
+//!
+//! ```text
+//! key    u8 is group, u32 id, u64 event, u32 part
+//! entry  key, u8 reason, i64 trashed at, u64 keep ms, u64 first pinned, u64 end of pinned, name,
+//!        u32 count, (u32 queue, u64 first offset, u64 end, u64 pending)*,
+//!        u32 count, (name, u32 queue, u64 committed)*
+//! name   u16 bytes, UTF-8
+//! ```
+//!
+//! Invariants:
+//! - an entry replaces the one with its key, so a step that is repeated after a crash adds nothing;
+//! - an entry fits into a slice of a snapshot; what is larger has several parts.
+
+use crate::discard::{Discarded, DiscardedOffset, DiscardedQueue, ObjectId, Reason};
+use crate::reader::Reader;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
+
+/// Queues, and committed offsets, in one part: at most 20 KiB with the longest names.
+pub(crate) const PART_ROWS_MAX: usize = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TrashKey {
+    pub(crate) object: ObjectId,
+    /// The stamp of the deletion, or the version of the change by which queues departed.
+    pub(crate) event: u64,
+    pub(crate) part: u32,
+}
+
+/// Discarded data that can still be exported.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TrashEntry {
+    pub(crate) key: TrashKey,
+    /// The data.
+    pub what: Discarded,
+    /// When it was discarded, ms since epoch.
+    pub at_ms: i64,
+    /// It is kept this long if that exceeds `deletion_grace`.
+    pub(crate) keep_ms: u64,
+    /// Positions of the segments that are neither deleted nor punched.
+    pub pinned: Range<u64>,
+    /// False while the format or a full disk keeps it out of the log.
+    pub(crate) is_logged: bool,
+}
+
+/// The trash of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Trash {
+    entries: BTreeMap<TrashKey, TrashEntry>,
+    /// How many entries pin each range. Most share theirs with others.
+    pins: BTreeMap<(u64, u64), usize>,
+}
+
+impl Trash {
+    pub(crate) fn insert(&mut self, entry: TrashEntry) {
+        self.remove(entry.key);
+        *self.pins.entry((entry.pinned.start, entry.pinned.end)).or_default() += 1;
+        self.entries.insert(entry.key, entry);
+    }
+
+    pub(crate) fn remove(&mut self, key: TrashKey) -> Option<TrashEntry> {
+        let entry = self.entries.remove(&key)?;
+        let range = (entry.pinned.start, entry.pinned.end);
+        if let Some(count @ 2..) = self.pins.remove(&range) {
+            self.pins.insert(range, count - 1);
+        }
+        Some(entry)
+    }
+
+    pub(crate) fn get(&self, key: TrashKey) -> Option<&TrashEntry> {
+        self.entries.get(&key)
+    }
+
+    /// The entries after this key, in order.
+    pub(crate) fn after(&self, last: Option<TrashKey>) -> impl Iterator<Item = &TrashEntry> {
+        self.entries.range((last.map_or(Unbounded, Excluded), Unbounded)).map(|(_, entry)| entry)
+    }
+
+    /// Whether the segment with this base must stay as it is.
+    pub(crate) fn pins(&self, base: u64) -> bool {
+        self.pins.range(..=(base, u64::MAX)).any(|((_, end), _)| base < *end)
+    }
+}
+
+impl TrashKey {
+    pub(super) fn write(self, out: &mut Vec<u8>) {
+        let (ObjectId::Topic(id) | ObjectId::Group(id)) = self.object;
+        out.push(u8::from(self.object.is_group()));
+        out.extend_from_slice(&id.to_le_bytes());
+        out.extend_from_slice(&self.event.to_le_bytes());
+        out.extend_from_slice(&self.part.to_le_bytes());
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Option<TrashKey> {
+        let object = match reader.u8()? {
+            0 => ObjectId::Topic(reader.u32()?),
+            1 => ObjectId::Group(reader.u32()?),
+            _ => return None,
+        };
+        Some(TrashKey { object, event: reader.u64()?, part: reader.u32()? })
+    }
+}
+
+impl TrashEntry {
+    /// When it is freed, ms since epoch; `i64::MAX`: never.
+    pub(crate) fn deadline_ms(&self, grace_ms: u64) -> i64 {
+        self.at_ms.saturating_add_unsigned(self.keep_ms.max(grace_ms))
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        let Discarded { name, reason, queues, offsets, .. } = &self.what;
+        assert!(queues.len().max(offsets.len()) <= PART_ROWS_MAX, "it was split into parts");
+        self.key.write(out);
+        out.push(*reason as u8);
+        for number in [self.at_ms as u64, self.keep_ms, self.pinned.start, self.pinned.end] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        write_name(name, out);
+        out.extend_from_slice(&(queues.len() as u32).to_le_bytes());
+        for queue in queues {
+            out.extend_from_slice(&queue.queue.to_le_bytes());
+            for number in [queue.offsets.start, queue.offsets.end, queue.pending] {
+                out.extend_from_slice(&number.to_le_bytes());
+            }
+        }
+        out.extend_from_slice(&(offsets.len() as u32).to_le_bytes());
+        for offset in offsets {
+            write_name(&offset.name, out);
+            out.extend_from_slice(&offset.queue.to_le_bytes());
+            out.extend_from_slice(&offset.offset.to_le_bytes());
+        }
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Option<TrashEntry> {
+        let key = TrashKey::read(reader)?;
+        let reason = *Reason::ALL.get(usize::from(reader.u8()?))?;
+        let at_ms = reader.u64()? as i64;
+        let keep_ms = reader.u64()?;
+        let pinned = read_range(reader)?;
+        let name = read_name(reader)?;
+        let queues = read_rows(reader, |row| {
+            Some(DiscardedQueue {
+                queue: row.u32()?,
+                offsets: read_range(row)?,
+                pending: row.u64()?,
+            })
+        })?;
+        let offsets = read_rows(reader, |row| {
+            Some(DiscardedOffset { name: read_name(row)?, queue: row.u32()?, offset: row.u64()? })
+        })?;
+        let what = Discarded { object: key.object, name, reason, queues, offsets };
+        Some(TrashEntry { key, what, at_ms, keep_ms, pinned, is_logged: true })
+    }
+}
+
+fn write_name(name: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(&(name.len() as u16).to_le_bytes());
+    out.extend_from_slice(name.as_bytes());
+}
+
+fn read_name(reader: &mut Reader<'_>) -> Option<String> {
+    let bytes = reader.u16()?;
+    String::from_utf8(reader.take(bytes.into())?.to_vec()).ok()
+}
+
+fn read_range(reader: &mut Reader<'_>) -> Option<Range<u64>> {
+    Some(reader.u64()?..reader.u64()?).filter(|range| range.start <= range.end)
+}
+
+fn read_rows<T>(reader: &mut Reader<'_>, read: fn(&mut Reader<'_>) -> Option<T>) -> Option<Vec<T>> {
+    let count = reader.u32().filter(|count| *count as usize <= PART_ROWS_MAX)?;
+    (0..count).map(|_| read(reader)).collect()
+}

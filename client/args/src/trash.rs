@@ -1,0 +1,24 @@
+//! `trash`.
+
+use clap::Subcommand;
+
+/// `trash`.
+#[derive(Debug, Subcommand)]
+pub enum TrashVerb {
+    /// List the trash of all brokers; `ringmq log trash` exports it
+    Ls {
+        /// List only the topic or group of this name
+        name: Option<String>,
+    },
+    /// Permanently remove a topic or group from the trash
+    Rm {
+        /// The topic or group
+        name: String,
+        /// NAME is a consumer group
+        #[arg(long)]
+        group: bool,
+        /// Only on this broker
+        #[arg(long, value_name = "NAME")]
+        broker: Option<String>,
+    },
+}
