@@ -2,11 +2,15 @@
 //!
 //! Invariant: the starts of one group in one topic are totally ordered, so brokers agree on one in
 //! whatever order they hear of them.
+//!
+//! Starts are not entries of the group's definition, which is logged whole and is limited in size: a
+//! group may consume 10 000 topics.
 
 use crate::reader::Reader;
 use ringmq_schema::admin;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 /// The start of a group in a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +26,8 @@ pub struct GroupStart {
     pub(crate) at_ms: Option<i64>,
     /// The topic's id if this change deletes the group's offsets on this broker, otherwise 0.
     pub(crate) cleared_topic: u32,
+    /// The user who deletes them, for each shard's log line. It is not stored.
+    pub(crate) cleared_by: Option<Arc<str>>,
 }
 
 impl GroupStart {
@@ -61,6 +67,6 @@ impl GroupStart {
         let name_bytes = reader.u32()? as usize;
         let group_name = str::from_utf8(reader.take(name_bytes)?).ok()?.to_owned();
         let topic = str::from_utf8(reader.0).ok()?.to_owned();
-        Some(GroupStart { group, group_name, topic, epoch, at_ms, cleared_topic })
+        Some(GroupStart { group, group_name, topic, epoch, at_ms, cleared_topic, cleared_by: None })
     }
 }

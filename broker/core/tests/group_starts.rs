@@ -95,6 +95,8 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     tell(&mut a, &mut b);
     consume(&mut b, on_b);
     assert_eq!(delete_offsets(&mut a), Status::Ok);
+    let lines: Vec<_> = a.discards.iter().map(|it| format!("{}: {}", it.action, it.what)).collect();
+    assert_eq!(lines, ["discarded: group g, committed t/0 at 0"]);
     tell(&mut b, &mut a);
     let mut a = a.reopened();
     assert_eq!(starts(&mut a), [None]);

@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::discard::{
     DiscardEvent, Discarded, DiscardedOffset, DiscardedQueue, ObjectId, Permit, Reason,
 };
-use crate::peer::{Change, QueueId, RegistryChange};
+use crate::peer::{Change, GroupStart, QueueId, RegistryChange};
 use crate::seam::{Action, Memory, Outbox};
 use crate::state::State;
 use crate::state::deleted::skips_trash;
@@ -85,6 +85,18 @@ impl<M: Memory> Context<M> {
         removals.iter().for_each(|removal| state.remove(*removal, &mut permit));
         let records = removals.chunks(PART_ROWS_MAX);
         records.fold(0, |_, record| self.append_removals(record, out))
+    }
+
+    /// Deletes a group's offsets in a topic, if this change is a user's request for that.
+    pub(crate) fn discard_offsets(&mut self, start: &GroupStart, out: &mut Outbox<M::Block>) {
+        if start.cleared_topic == 0 {
+            return;
+        }
+        let what = self.state.data_of(ObjectId::Group(start.group), Reason::Command, |id| {
+            id.topic == start.cleared_topic && self.state.offsets.get(start.group, id).owner == 0
+        });
+        let (state, mut permit) = self.discard(what, None, start.cleared_by.clone(), out);
+        state.clear_offsets(start, &mut permit);
     }
 
     /// Fills the trash before the record of a change is appended.

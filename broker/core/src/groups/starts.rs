@@ -182,7 +182,8 @@ impl Changes {
             return Ok(());
         }
         let epoch = known.map_or(0, |known| known.epoch).saturating_add(1);
-        let start = GroupStart { cleared_topic, ..without_time(group, topic, epoch) };
+        let cleared_by = cx.requester();
+        let start = GroupStart { cleared_topic, cleared_by, ..without_time(group, topic, epoch) };
         self.change(cx, Origin::default(), Change::GroupStart(Arc::new(start)), Some(asker), out);
         Ok(())
     }
@@ -196,6 +197,7 @@ fn without_time(group: &Group, topic: &str, epoch: u64) -> GroupStart {
         epoch,
         at_ms: None,
         cleared_topic: 0,
+        cleared_by: None,
     }
 }
 

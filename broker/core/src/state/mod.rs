@@ -251,7 +251,7 @@ impl State {
             Change::GroupDeleted { id } => {
                 self.gone.groups.insert(id);
             }
-            Change::GroupStart(ref start) => self.clear_offsets(start),
+            Change::GroupStart(ref start) => self.clear_offsets(start, &mut Permit::replay()),
             Change::Topic { .. }
             | Change::Group { .. }
             | Change::DeletedElsewhere { .. }
@@ -480,7 +480,7 @@ impl State {
     }
 
     /// Forgets where a group is in a topic, if this change deletes its offsets.
-    pub(crate) fn clear_offsets(&mut self, start: &GroupStart) {
+    pub(crate) fn clear_offsets(&mut self, start: &GroupStart, _: &mut Permit<'_>) {
         if start.cleared_topic != 0 {
             let is_cleared =
                 |group, queue: QueueId| group == start.group && queue.topic == start.cleared_topic;

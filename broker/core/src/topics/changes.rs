@@ -540,7 +540,7 @@ fn take_change<M: Memory>(cx: &mut Context<M>, change: RegistryChange, out: &mut
     cx.waiting.push(end, true, Then::Registry { version: change.version });
     if let Change::GroupStart(start) = &change.change {
         // Offsets change in the order of the log, so replay gives the same.
-        cx.state.clear_offsets(start);
+        cx.discard_offsets(start, out);
     }
     cx.state.registry.stage(change);
 }
