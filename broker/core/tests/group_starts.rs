@@ -23,16 +23,21 @@ fn broker(log_id: u64) -> (Desk, u32) {
 
 /// How many messages a consumer of `g` with the default start gets.
 fn consume(desk: &mut Desk, topic: u32) -> usize {
-    let id = group(desk, "g");
+    Asked { start: BEGUN, ..Asked::new(begin(desk, "g"), topic) }.take(desk).len()
+}
+
+/// Begins a group in `t`, and returns its id.
+fn begin(desk: &mut Desk, name: &str) -> u32 {
+    let id = group(desk, name);
     let answer = desk.call(Opcode::BeginGroup, &[], |fbb| {
         let topic = Some(fbb.create_string("t"));
         let topic = BeginTopic::create(fbb, &BeginTopicArgs { topic, since_ms: 0 });
         let topics = Some(fbb.create_vector(&[topic]));
-        let group = Some(fbb.create_string("g"));
+        let group = Some(fbb.create_string(name));
         BeginGroup::create(fbb, &BeginGroupArgs { group, topics, only_ask: false })
     });
     assert_eq!(answer.status, Status::Ok);
-    Asked { start: BEGUN, ..Asked::new(id, topic) }.take(desk).len()
+    id
 }
 
 /// The times of all starts that a broker offers to others.
@@ -78,12 +83,16 @@ fn groups_of_an_upgraded_broker_get_their_starts_when_it_is_finalized() {
     for name in (1..150).map(|n| format!("g{n}")).chain(["g".to_owned()]) {
         Asked::new(group(&mut desk, &name), topic).take(&mut desk);
     }
+    desk.advance(1000);
+    begin(&mut desk, "idle");
     assert_eq!(starts(&mut desk), []);
     assert_eq!(delete_offsets(&mut desk), Status::Unsupported);
     let mut desk = Desk::open_at(config(), desk.files.deep_copy(), desk.now);
     (0..6).for_each(|_| desk.advance(1000));
-    assert_eq!(starts(&mut desk), [Some(0); 150]);
+    assert_eq!(starts(&mut desk).into_iter().flatten().count(), 151);
     desk.delete_topic("t");
+    desk.create_topic("t", 1);
+    (0..4).for_each(|_| desk.advance(1000));
     assert_eq!(starts(&mut desk), []);
 }
 

@@ -89,6 +89,29 @@ fn stopped_groups_of_an_empty_topic_miss_nothing_after_a_retirement() {
 }
 
 #[test]
+fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
+    let mut site = site(&["a"], &[]);
+    site.stop(0);
+    std::fs::remove_file(site.options[0].data_dir.join("format-max")).unwrap();
+    site.restart(0);
+    site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("t")).await.unwrap();
+        consume(&client, "g", "t", 0).await;
+    });
+    site.add_broker(site.broker_options("c", IDLE));
+    site.run(async |_| {});
+    let refused = ringmq(&site.namesrv(), "cluster retire a --yes");
+    assert!(refused.code == Some(1) && refused.err.contains("cluster finalize"), "{refused:?}");
+    run(&site, "cluster finalize --yes");
+    run(&site, "cluster retire a --yes");
+    site.stop(0);
+    site.run(async |client| {
+        send(&client, "t", 20).await;
+        consume(&client, "g", "t", 20).await;
+    });
+}
+
+#[test]
 fn dead_letters_that_left_their_topic_behind_can_be_read_and_retried() {
     let mut site = site(&["a"], &[TopicSpec::new("t")]);
     site.run(async |client| {

@@ -19,6 +19,8 @@ pub(crate) struct CatchUpState {
     pub(crate) is_serving: bool,
     /// Other brokers need not wait for this one. Only on the home shard.
     pub(crate) is_retired: bool,
+    /// Until then, shards may report starts of groups that the registry lacks; `Now::mono_us`.
+    pub(crate) starts_due_us: u64,
     /// When the lease ends or has ended, in `Now::mono_us`. `None`: it needs none.
     until_us: Option<u64>,
     version: u64,

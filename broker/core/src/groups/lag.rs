@@ -16,6 +16,8 @@ use crate::groups::standing::{AFTER_QUEUES, Spot, Standings, recorded_from};
 use crate::peer::{GroupStart, PeerMessage, QueueId, member_id};
 use crate::request::{Handled, ReplyTo, check_count, nothing, read};
 use crate::seam::{Memory, Outbox};
+use crate::state::beginnings::name_of;
+use crate::state::deleted::ms_of;
 use crate::state::flights::Flights;
 use crate::timers::Timers;
 use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagAnswerArgs, QueueLag};
@@ -140,7 +142,11 @@ impl Lags {
                 self.step_groups(cx, (0, QueueId { topic: 0, queue: 0 }), out);
             }
             Next::Groups(last) => self.step_groups(cx, last, out),
-            Next::Letters(first, found) => self.step_letters(cx, timers, first, found),
+            Next::Letters(first, found) => {
+                let mut begun = Vec::new();
+                self.step_letters(cx, timers, first, found, &mut begun);
+                begun.into_iter().for_each(|(group, topic)| cx.report_start(group, topic, out));
+            }
         }
     }
 
@@ -214,12 +220,14 @@ impl Lags {
         self.standings.learn(pair) || is_due && recorded_from(cx, pair) == Some(pair)
     }
 
+    /// Adds to `begun` the groups and topics whose start is not recorded.
     fn step_letters<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
         timers: &mut Timers,
         first: u32,
         mut found: u64,
+        begun: &mut Vec<(u32, u32)>,
     ) {
         let queues = &cx.state.queues;
         let mut seen = 0;
@@ -231,6 +239,13 @@ impl Lags {
             seen += 1;
             for start in cx.state.registry.starts().of_topic(&topic.settings.name) {
                 self.start_changed(cx, start);
+                seen += 1;
+            }
+            for (group, at_ms) in cx.state.beginnings.groups_in(name_of(&topic.settings.name)) {
+                // The groups of a deleted topic do not lag in its successor.
+                if at_ms >= ms_of(topic.origin.life) && !cx.has_start(group, topic.id) {
+                    begun.push((group, topic.id));
+                }
                 seen += 1;
             }
             if topic.settings.name.starts_with(DEAD_LETTER_PREFIX) {

@@ -28,8 +28,21 @@ use std::sync::Arc;
 const STAGED_MAX: usize = 128;
 /// A start by another broker's clock counts as this much earlier.
 const CLOCK_MARGIN_MS: u64 = 1000;
+/// Within this time, the rounds of `lag.rs` repeat a report.
+const REPEAT_US: u64 = 3_000_000;
 
 impl<M: Memory> Context<M> {
+    /// Notes that the next round reports starts that could not be recorded so far.
+    pub(crate) fn expect_starts(&mut self) {
+        self.catch_up.starts_due_us = self.now.mono_us + REPEAT_US;
+    }
+
+    /// Whether other brokers can read the starts of all groups here, so that this one may retire.
+    pub(crate) fn has_all_starts(&self) -> bool {
+        self.now.mono_us >= self.catch_up.starts_due_us
+            && self.state.registry.staged_starts().next().is_none()
+    }
+
     /// Whether a group consumes a topic on some broker.
     pub(super) fn has_start(&self, group: u32, topic: u32) -> bool {
         let registry = &self.state.registry;
@@ -88,7 +101,9 @@ impl Changes {
         out: &mut Outbox<M::Block>,
     ) {
         if start.at_ms.is_some() {
-            self.merge_start(cx, *start, out);
+            if self.merge_start(cx, *start, out) == Taken::Left {
+                cx.expect_starts();
+            }
             return;
         }
         // Only groups that start at the last message have a time. It is on the clock of pops.

@@ -557,7 +557,10 @@ impl<M: Memory> Shard<M> {
             PeerMessage::Held { user, bytes, delayed } => {
                 self.cx.holdings.learn(user, from, Held { bytes, delayed });
             }
-            PeerMessage::Finalized => self.cx.config.format_max = crate::format::Format::NEWEST,
+            PeerMessage::Finalized => {
+                self.cx.config.format_max = crate::format::Format::NEWEST;
+                self.cx.expect_starts();
+            }
             PeerMessage::Owned(ownership) => self.groups.owned(&mut self.cx, &ownership),
         }
     }

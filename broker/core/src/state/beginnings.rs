@@ -20,8 +20,8 @@ use std::ops::Bound::{Excluded, Unbounded};
 pub(crate) struct Beginnings {
     /// Ends of this shard's queues, until the group commits an offset in the queue.
     ends: BTreeMap<(u32, QueueId), u64>,
-    /// When groups of this shard began, by group and the hash of the topic's name.
-    topics: BTreeMap<(u32, u64), i64>,
+    /// When groups of this shard began, by the hash of the topic's name and group.
+    topics: BTreeMap<(u64, u32), i64>,
     /// Above this number of entries in `topics`, deleted topics are forgotten.
     topics_max: usize,
 }
@@ -40,7 +40,7 @@ impl Beginnings {
                 _ = self.ends.entry((group, queue)).or_insert(end)
             }
             Began::Topic { group, name, at_ms } => {
-                self.topics.entry((group, name)).or_insert(at_ms);
+                self.topics.entry((name, group)).or_insert(at_ms);
             }
         }
     }
@@ -52,7 +52,12 @@ impl Beginnings {
 
     /// When a group of this shard began in a topic.
     pub(crate) fn topic(&self, group: u32, name: u64) -> Option<i64> {
-        self.topics.get(&(group, name)).copied()
+        self.topics.get(&(name, group)).copied()
+    }
+
+    /// The groups of this shard that have begun in a topic, and when.
+    pub(crate) fn groups_in(&self, name: u64) -> impl Iterator<Item = (u32, i64)> {
+        self.topics.range((name, 0)..=(name, u32::MAX)).map(|(&(_, group), &at_ms)| (group, at_ms))
     }
 
     /// The group has committed an offset in a queue: the recorded end is not needed any more.
@@ -68,8 +73,9 @@ impl Beginnings {
 
     /// All topics after this group and name, in order.
     pub(crate) fn topics_after(&self, last: Option<(u32, u64)>) -> impl Iterator<Item = Began> {
+        let last = last.map(|(group, name)| (name, group));
         let topics = self.topics.range((last.map_or(Unbounded, Excluded), Unbounded));
-        topics.map(|(&(group, name), &at_ms)| Began::Topic { group, name, at_ms })
+        topics.map(|(&(name, group), &at_ms)| Began::Topic { group, name, at_ms })
     }
 
     /// Forgets deleted topics if there are more than `most`, and more than twice as many as were
@@ -79,7 +85,7 @@ impl Beginnings {
             return;
         }
         let there: BTreeSet<u64> = topics.map(name_of).collect();
-        self.topics.retain(|(_, name), _| there.contains(name));
+        self.topics.retain(|(name, _), _| there.contains(name));
         self.topics_max = 2 * self.topics.len();
     }
 
@@ -88,7 +94,7 @@ impl Beginnings {
         self.ends.retain(|(group, queue), _| {
             *group != start.group || queue.topic != start.cleared_topic
         });
-        self.topics.remove(&(start.group, name_of(&start.topic)));
+        self.topics.remove(&(name_of(&start.topic), start.group));
     }
 
     pub(crate) fn forget_queues(&mut self, gone: &BTreeSet<QueueId>) {
@@ -101,7 +107,7 @@ impl Beginnings {
 
     pub(crate) fn forget_group(&mut self, group: u32) {
         self.ends.retain(|(id, _), _| *id != group);
-        self.topics.retain(|(id, _), _| *id != group);
+        self.topics.retain(|(_, id), _| *id != group);
     }
 }
 

@@ -120,7 +120,7 @@ impl Changes {
         let more = news.len() == PAGE || news.len() < found;
         let version = news.last().filter(|_| more).map_or(last, |change| change.version);
         let functions_confirmed = cx.has_confirmed_functions();
-        let retired = cx.catch_up.is_retired;
+        let retired = cx.catch_up.is_retired && cx.has_all_starts();
         cx.answer(asker, out, |fbb| {
             let list: Vec<_> = news.iter().map(|change| write(fbb, change)).collect();
             let definitions = Some(fbb.create_vector(&list));

@@ -67,6 +67,7 @@ pub(super) struct Host {
     pub(super) status: BrokerStatus,
     is_drained: bool,
     has_failed: bool,
+    is_finalized: bool,
     /// With offline ones, and only those that are in sync.
     pub(super) replicas: (usize, usize),
     /// What each online replica can still store, by its id.
@@ -164,6 +165,8 @@ impl Admin {
         balance.evacuate(at, |topic| {
             queues[topic].iter().any(|it| names::is_of_servers(&it.queue.topic))
         });
+        let is_finalized =
+            hosts.iter().all(|it| it.is_finalized || it.status.cluster != source.status.cluster);
         if survey.moving.iter().any(|it| it.to == broker) {
             survey.refuse(
                 format!("queues are moving to {broker}: wait for them, or cancel their moves"),
@@ -172,7 +175,16 @@ impl Admin {
         }
         let plan =
             MovePlan { retires: Some(broker.to_owned()), ..survey.plan(&queues, &balance.topics) };
-        let plan = plan.with_running(&survey.moving, |it| it.from == broker);
+        let mut plan = plan.with_running(&survey.moving, |it| it.from == broker);
+        if !is_finalized && !self.groups("").await?.is_empty() {
+            let text = "the upgrade is not finalized, so stopped consumer groups could skip \
+                        messages: upgrade all brokers, and run `ringmq cluster finalize`";
+            plan.obstacles.push(Obstacle {
+                reason: text.to_owned(),
+                can_be_forced: true,
+                is_loss: false,
+            });
+        }
         self.with_terms(plan, &survey.hosts).await
     }
 
@@ -269,6 +281,7 @@ impl Admin {
                 1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
                 1 + in_sync.unwrap_or(0),
             ),
+            is_finalized: report.is_finalized == Some(true),
             rooms,
             name_servers: report.name_servers,
             pending: used
