@@ -243,6 +243,7 @@ fn topics_and_settings_for_one_broker_stay_there() {
     tell(&mut a, &mut b);
     assert_eq!(topics(&mut b)[0].2, 0);
     // A later change on all brokers applies there too.
+    b.advance(1);
     ask(&mut b, Opcode::AlterTopic, &Made { retention_ms: 9, ..made("both") });
     tell(&mut b, &mut a);
     let both = topics(&mut a).into_iter().find(|(name, ..)| name == "both");
