@@ -25,7 +25,7 @@ impl Admin {
             let text = "the offsets of a group's retry topic can only be reset";
             return Err(Error::invalid(OPERATION, text).on(topic));
         }
-        self.route_to_queues(OPERATION, topic).await?;
+        self.check_all_online(topic).await?;
         let mut retry = RetryDeadline::new(self.asker().limit);
         loop {
             self.check_unsubscribed(group, topic).await?;
@@ -49,12 +49,23 @@ impl Admin {
                 error
             })?;
             if !self.consumed_topics(group).await?.contains(topic) {
-                return Ok(());
+                // A broker that has stopped meanwhile was left out.
+                return self.check_all_online(topic).await;
             }
             let mut error = Error::of_status(OPERATION, Status::NotReady).on(group);
             error.say(format!("a consumer still has queues of {topic}, which keep their offsets"));
             retry.after(error).await?;
         }
+    }
+
+    async fn check_all_online(&self, topic: &str) -> Result<()> {
+        let route = self.route_to_queues(OPERATION, topic).await?;
+        let queues = route.queues();
+        let Some(queue) = queues.iter().find(|it| route.master(it.host()).is_none()) else {
+            return Ok(());
+        };
+        let text = format!("broker {} is offline, and would keep its offsets", queue.host());
+        Err(Error::new(ErrorKind::Unreachable, OPERATION, text).on(topic))
     }
 
     async fn check_unsubscribed(&self, group: &str, topic: &str) -> Result<()> {

@@ -184,7 +184,7 @@ fn deleting_the_offsets_of_a_dropped_topic_ends_its_lag_and_keeps_the_others() {
         send(&client, "kept", 3).await;
     });
     site.kill(1);
-    assert_ne!(ringmq(&site.namesrv(), "group offset-delete g -t kept -y").code, Some(0));
+    assert_eq!(ringmq(&site.namesrv(), "group offset-delete g -t kept -y").code, Some(5));
     site.restart(1);
     site.run(async |client| {
         assert_eq!(lag(&client, "g", "dropped").await, None);
