@@ -44,11 +44,12 @@ const JMS_PRIORITIES: u32 = 10;
 
 async fn create(args: &Create, admin: &Admin, global: &Global) -> Result<(), Failure> {
     let mut spec = TopicSpec::new(args.topic.as_str());
-    if args.settings.kind == Some(ringmq_args::Kind::Priority) {
+    let was_there = admin.topics(&args.topic).await?.contains(&args.topic);
+    // An existing topic is compared only with what the user has named.
+    if !was_there && args.settings.kind == Some(ringmq_args::Kind::Priority) {
         spec = spec.queues(JMS_PRIORITIES);
     }
     spec = with_settings(spec, &args.settings, 0);
-    let was_there = admin.topics(&args.topic).await?.contains(&args.topic);
     if was_there && args.settings.fixed && args.settings.brokers.is_empty() {
         // Bringing the topic to further brokers first would move its message groups.
         let present = admin.describe_topic(&args.topic).await?.into_iter();
