@@ -26,6 +26,7 @@ pub(crate) struct ProcessDriver {
     topics: BTreeSet<Topic>,
     commands: u32,
     has_administrator: bool,
+    has_released_directory: bool,
     /// Only then can the oracle need the trash, whose export costs a process for each broker.
     has_deleted_or_restored: bool,
     /// The messages that the current step reports.
@@ -71,6 +72,7 @@ impl ProcessDriver {
             topics: BTreeSet::new(),
             commands: 0,
             has_administrator: false,
+            has_released_directory: false,
             has_deleted_or_restored: false,
             reported: Vec::new(),
         }
@@ -80,6 +82,7 @@ impl ProcessDriver {
     fn perform(&mut self, step: &Step) -> Fallible<Status> {
         match *step {
             Step::Start { broker, released } => {
+                self.has_released_directory |= released;
                 self.servers.start(broker, released)?;
                 if self.servers.setup.access_control && !self.has_administrator {
                     self.run("user create root --administrator yes --no-password")?;
@@ -208,10 +211,10 @@ impl ProcessDriver {
                 std::fs::create_dir(&disk)?;
                 return Ok(Some(disk.display().to_string()));
             }
-            // A move out of the replica set loses a replica, and an old broker cannot check a move.
+            // A move out of the replica set loses a replica, and an older format lacks what a move checks.
             Step::Rebalance { .. } | Step::Retire { .. } => {
                 let forces =
-                    self.servers.setup.replica_set.is_some() || !self.servers.released.is_empty();
+                    self.servers.setup.replica_set.is_some() || self.has_released_directory;
                 return Ok(Some(if forces { "--force" } else { "" }.to_owned()));
             }
             Step::Alter { .. } => {

@@ -33,7 +33,7 @@ pub(crate) struct Servers {
     pub(crate) address: SocketAddr,
     pub(crate) stopped: BTreeSet<Broker>,
     /// Those that last started with the last release.
-    pub(crate) released: BTreeSet<Broker>,
+    released: BTreeSet<Broker>,
     running: BTreeMap<Replica, Process>,
     name_server: Option<Process>,
     folder: tempfile::TempDir,
