@@ -38,6 +38,8 @@ pub(super) enum Phase {
     Closing {
         drain_until: Instant,
         until: Instant,
+        /// The deadlines are those of a drop, and a shutdown replaces them.
+        is_provisional: bool,
     },
     Closed(Result<()>),
 }
@@ -111,8 +113,11 @@ impl Reader {
     }
 
     fn begin_closing(&self, drain_until: Instant, until: Instant) {
-        let closing = Phase::Closing { drain_until, until };
-        self.advance(|phase| matches!(phase, Phase::Draining(_)).then_some(closing));
+        let closing = Phase::Closing { drain_until, until, is_provisional: false };
+        self.advance(|phase| match phase {
+            Phase::Draining(_) | Phase::Closing { is_provisional: true, .. } => Some(closing),
+            _ => None,
+        });
     }
 
     fn publish(&self, result: Result<()>) {
@@ -126,6 +131,18 @@ impl Reader {
         let reserve = deadline::after(DROP_LIMIT) - own;
         let drain_until = self.begin_draining(own);
         self.begin_closing(drain_until, drain_until.max(own) + reserve);
+    }
+
+    /// Like `stop`, but running calls get the limit of a shutdown that follows.
+    pub(super) fn stop_provisionally(&self) {
+        if !self.is_running() {
+            return self.stop();
+        }
+        self.feed.stop();
+        let until = deadline::after(DROP_LIMIT);
+        let closing =
+            Phase::Closing { drain_until: drain_until(DROP_LIMIT), until, is_provisional: true };
+        self.advance(|phase| matches!(phase, Phase::Running).then_some(closing));
     }
 
     /// Ends the consumer, and waits for this for at most `limit`.
@@ -169,7 +186,7 @@ impl Reader {
     async fn wait_closing(&self) -> (Instant, Instant) {
         let closing = || {
             self.wait_phase(|phase| match phase {
-                Phase::Closing { drain_until, until } => Some((*drain_until, *until)),
+                Phase::Closing { drain_until, until, .. } => Some((*drain_until, *until)),
                 _ => None,
             })
         };
@@ -186,8 +203,17 @@ impl Reader {
     }
 
     async fn end(&self, mut workers: Workers) {
-        let (drain_until, until) = self.wait_closing().await;
-        let is_idle = self.wait_drained(drain_until).await;
+        let (is_idle, until) = loop {
+            let (drain_until, until) = self.wait_closing().await;
+            let replaced = self.wait_phase(move |phase| match phase {
+                Phase::Closing { until: current, .. } if *current == until => None,
+                _ => Some(()),
+            });
+            tokio::select! {
+                is_idle = self.wait_drained(drain_until) => break (is_idle, until),
+                () = replaced => {}
+            }
+        };
         workers.cancel(is_idle);
         let mut keeps_queues = false;
         if !is_idle {
@@ -290,6 +316,10 @@ impl Reader {
 impl Closing for Reader {
     fn drain(&self, until: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            self.advance(|phase| match phase {
+                Phase::Closing { is_provisional: true, .. } => Some(Phase::Draining(until)),
+                _ => None,
+            });
             self.begin_draining(until);
             self.polls.interrupt_own(&self.feed);
             tokio::select! {

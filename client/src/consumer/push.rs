@@ -56,7 +56,7 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.reader.stop();
+        self.reader.stop_provisionally();
     }
 }
 

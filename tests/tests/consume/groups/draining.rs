@@ -95,6 +95,22 @@ fn a_shutdown_by_another_task_waits_for_the_next_poll() {
 }
 
 #[test]
+fn the_limit_of_a_shutdown_applies_to_a_consumer_that_was_just_dropped() {
+    with_site(async |site, observer| {
+        let client = site.client().await;
+        let gate = Arc::new(Semaphore::new(0));
+        drop(overtaken(&client, 1, &gate).await);
+        let opening = async {
+            // Longer than a drop waits for calls.
+            a_moment(Duration::from_secs(4)).await;
+            gate.add_permits(1);
+        };
+        tokio::join!(biased; client.shutdown(PATIENCE), opening).0.unwrap();
+        assert_eq!(committed(observer, "g").await, 11);
+    });
+}
+
+#[test]
 fn a_shutdown_waits_for_received_messages() {
     with_site(async |site, observer| {
         fill(observer, 1, 2).await;
