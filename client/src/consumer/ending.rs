@@ -3,10 +3,11 @@
 //!
 //! Invariants:
 //! - the result is `Ok` only if the application has finished all that was delivered, and that is
-//!   committed if the consumer commits by itself;
+//!   committed if the consumer commits by itself. Otherwise, the last `commit_async` is;
 //! - heartbeats continue while it drains, and while an orderly call runs that cannot be cancelled;
 //! - nobody waits for itself: neither a listener that closes its consumer, nor the polling task.
 
+use super::feed::Commit;
 use super::lease::SESSION_TIMEOUT_MAX;
 use super::listener::{self, LEASE_CHECK, Workers};
 use super::reader::Reader;
@@ -249,8 +250,16 @@ impl Reader {
         }
     }
 
-    /// Commits if the consumer does so by itself, and then leaves the group if asked to. A broker
-    /// that is offline delays only its own queues.
+    /// What must be committed before the consumer ends.
+    fn last_commits(&self) -> Vec<Commit> {
+        match self.settings.commit_interval {
+            Some(_) => self.feed.to_commit(None),
+            None => self.feed.pending_commits(),
+        }
+    }
+
+    /// Commits, and then leaves the group if asked to. A broker that is offline delays only its own
+    /// queues.
     async fn commit_last(&self, until: Instant, leaves: bool) -> Result<()> {
         let mut sessions = std::collections::HashMap::new();
         if leaves {
@@ -259,7 +268,7 @@ impl Reader {
         }
         // Queues that the user named are held without a session.
         let mut brokers: BTreeSet<Arc<str>> = sessions.keys().map(Arc::clone).collect();
-        brokers.extend(self.feed.to_commit(None).into_iter().map(|it| it.holding.place.broker));
+        brokers.extend(self.last_commits().into_iter().map(|it| it.holding.place.broker));
         let ending = brokers.iter().map(async |broker| {
             let committed = timeout_at(until.into(), self.commit_until_done(broker, until)).await;
             if let Some(session) = sessions.get(broker) {
@@ -274,15 +283,16 @@ impl Reader {
     /// Commits, and repeats the commit if that can help: a connection may have ended, or a broker
     /// may be restarting.
     async fn commit_until_done(&self, broker: &str, until: Instant) -> Result<()> {
-        if self.settings.commit_interval.is_none() {
-            return Ok(());
-        }
+        let is_auto = self.settings.commit_interval.is_some();
         loop {
-            let mut commits = self.feed.to_commit(None);
+            let mut commits = self.last_commits();
             commits.retain(|commit| &*commit.holding.place.broker == broker);
             let Err(error) = self.commit_these(commits).await else {
-                return self.feed.check_lost_while_draining();
+                return if is_auto { self.feed.check_lost_while_draining() } else { Ok(()) };
             };
+            if !is_auto && error.kind() == ErrorKind::Fenced {
+                return Err(error);
+            }
             if error.status() == Some(Status::Fenced) && !self.settings.subscriptions.is_empty() {
                 // The queue is dropped, and the next round reports what is lost with it.
                 continue;

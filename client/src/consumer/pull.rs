@@ -475,6 +475,7 @@ impl PullConsumer {
         self.finish_returned();
         self.reader.polls.check_uninterrupted(&self.reader.settings.group)?;
         let committed = self.reader.commit_patiently().await;
+        self.reader.feed.set_pending_commits(&[]);
         if committed.as_ref().is_err_and(|error| error.kind() != ErrorKind::Fenced) {
             return committed;
         }
@@ -484,12 +485,14 @@ impl PullConsumer {
     }
 
     /// Like `commit`, but returns at once. If it fails, the next call of `commit_async`, `poll` or
-    /// `close` returns the error, unless a `commit` has succeeded since.
+    /// `close` returns the error, unless a `commit` has succeeded since. [`Client::shutdown`]
+    /// completes the last one, or fails.
     pub fn commit_async(&mut self) -> Result<()> {
         self.check_group()?;
         self.finish_returned();
         let earlier = self.earlier_error();
         let (reader, commits) = (Arc::clone(&self.reader), self.reader.feed.to_commit(None));
+        reader.feed.set_pending_commits(&commits);
         let committing = async move { reader.commit_these(commits).await };
         self.committing.spawn_on(committing, &self.reader.background);
         earlier
@@ -539,6 +542,8 @@ impl PullConsumer {
             let text = format!("no response within {limit:?}");
             earlier = earlier.and(Err(Error::new(ErrorKind::Unknown, "commit", text)));
         }
+        // `earlier` has their results.
+        self.reader.feed.set_pending_commits(&[]);
         let left = deadline.saturating_duration_since(tokio::time::Instant::now());
         let closed = self.reader.close(left).await;
         // With auto-commit, closing covers the earlier commits.

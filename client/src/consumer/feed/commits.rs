@@ -109,12 +109,24 @@ impl Feed {
             .collect()
     }
 
+    /// Replaces the commits that the application has requested without waiting for them.
+    pub(in crate::consumer) fn set_pending_commits(&self, commits: &[Commit]) {
+        self.lock().pending_commits = commits.iter().map(|it| (it.id, it.clone())).collect();
+    }
+
+    pub(in crate::consumer) fn pending_commits(&self) -> Vec<Commit> {
+        self.lock().pending_commits.values().cloned().collect()
+    }
+
     pub(in crate::consumer) fn committed(&self, commit: &Commit) {
         let Commit { id, at, holding: Holding { queue, .. }, .. } = commit;
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(id) {
             held.committed = Some(*at);
             held.committed_to = held.committed_to.max(at.offset);
+        }
+        if state.pending_commits.get(id).is_some_and(|pending| pending.at.offset <= at.offset) {
+            state.pending_commits.remove(id);
         }
         if state.lost.get(queue).is_some_and(|lost| lost.delivered_to <= at.offset) {
             state.lost.remove(queue);

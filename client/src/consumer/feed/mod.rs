@@ -87,6 +87,8 @@ struct State {
     running: BTreeMap<HeldId, (Holding, usize)>,
     /// Queues that were dropped with delivered records that are not committed.
     lost: BTreeMap<Arc<Queue>, commits::LostQueue>,
+    /// The positions of the last `commit_async` that no broker has confirmed.
+    pending_commits: BTreeMap<HeldId, Commit>,
     /// Identifies the poll whose records the application is processing.
     open_poll: Option<u64>,
     /// The sum of the bytes of the held queues.

@@ -1,8 +1,10 @@
 //! What close, shutdown and drop wait for, and what is committed then.
 
 use super::leases::{fill, push, with_site};
-use super::{CLOSING, Seen, a_moment, committed, numbered, poll_all, topic};
-use ringmq::{Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, PushConsumer, Record};
+use super::{CLOSING, Seen, a_moment, committed, numbered, poll_all, polling, topic};
+use ringmq::{
+    Client, ConsumeFrom, ErrorKind, Filter, Message, PullConsumer, PushConsumer, Record, SeekTo,
+};
 use ringmq_tests::site::{Site, send_all};
 use ringmq_tests::wait::{PATIENCE, eventually, until};
 use std::convert::Infallible;
@@ -107,6 +109,27 @@ fn the_limit_of_a_shutdown_applies_to_a_consumer_that_was_just_dropped() {
         };
         tokio::join!(biased; client.shutdown(PATIENCE), opening).0.unwrap();
         assert_eq!(committed(observer, "g").await, 11);
+    });
+}
+
+#[test]
+fn a_shutdown_completes_the_last_asynchronous_commit_or_fails() {
+    with_site(async |site, observer| {
+        let queue = &fill(observer, 1, 5).await[0];
+        // The broker rejects an offset beyond the end of the queue.
+        for (offset, is_valid) in [(3, true), (99, false)] {
+            let client = site.client().await;
+            let mut consumer = polling(&client, "g", "t").await;
+            consumer.pause(queue);
+            consumer.seek(queue, SeekTo::Offset(offset)).await.unwrap();
+            consumer.commit_async().unwrap();
+            consumer.seek(queue, SeekTo::Offset(5)).await.unwrap();
+            if is_valid {
+                drop(consumer);
+            }
+            assert_eq!(client.shutdown(PATIENCE).await.is_ok(), is_valid);
+            assert_eq!(committed(observer, "g").await, 3);
+        }
     });
 }
 
