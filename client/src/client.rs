@@ -195,6 +195,8 @@ impl Client {
     ///
     /// Returns the first failure. That includes failed messages as for
     /// [`Producer::close`](crate::Producer::close), also those of producers that were dropped.
+    ///
+    /// If a listener calls this, its own message is not committed, and is delivered again.
     pub async fn shutdown(&self, limit: Duration) -> Result<()> {
         self.close(limit, Mode::Graceful).await
     }

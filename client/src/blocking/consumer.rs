@@ -81,7 +81,8 @@ impl PushConsumerBuilder {
     /// Starts the consumer. It calls the listener on threads of the client, where the listener may
     /// use the client. A call that takes longer than [`PushConsumerBuilder::listener_timeout`] has
     /// failed, but counts towards the concurrency and blocks its message group until it returns. At
-    /// most 512 calls of a client run at the same time.
+    /// most 512 calls of a client run at the same time. Closing waits for a call that has timed out
+    /// only if it is orderly.
     /// See [`ringmq::PushConsumerBuilder::listen`](crate::PushConsumerBuilder::listen).
     pub fn listen<L, E>(self, listener: L) -> Result<PushConsumer>
     where
