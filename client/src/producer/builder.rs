@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::message::Flush;
 use crate::record::Record;
 use crate::transaction::Resolution;
+use ringmq_schema::limits::BODY_BYTES_MAX;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -128,9 +129,10 @@ impl ProducerBuilder {
         self
     }
 
-    /// Size at which a batch is sent without waiting for more messages. Default: 128 KiB.
+    /// Size at which a batch is sent without waiting for more messages, at most 4 MiB.
+    /// Default: 128 KiB.
     pub fn batch_bytes(mut self, bytes: usize) -> ProducerBuilder {
-        self.settings.batch_bytes = bytes;
+        self.settings.batch_bytes = bytes.min(BODY_BYTES_MAX);
         self
     }
 

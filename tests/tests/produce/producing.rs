@@ -3,8 +3,9 @@
 
 use ringmq::{Compression, ErrorKind, Message, TopicSpec};
 use ringmq_tests::site::{Site, bounds, read_topic};
-use ringmq_tests::wait::until;
+use ringmq_tests::wait::{PATIENCE, until};
 use std::sync::mpsc;
+use std::time::Duration;
 
 #[test]
 fn a_send_is_awaited_or_calls_back_or_is_not_acknowledged() {
@@ -69,6 +70,21 @@ fn a_batch_has_one_topic_and_at_most_four_mebibytes() {
         }
         let stored = read_topic(&client, "orders").await;
         assert_eq!(stored.values().map(Vec::len).sum::<usize>(), 4, "all or none");
+    });
+    site.end();
+}
+
+#[test]
+fn no_setting_makes_a_batch_larger_than_brokers_accept() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["broker-a"], &["--segment-bytes=16 MiB"]);
+    site.run(async |client| {
+        client.admin().create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
+        let builder = client.producer("p").topic("t").timeout(PATIENCE).batch_bytes(usize::MAX);
+        let builder = builder.linger(Duration::from_millis(500)).compression(Compression::None);
+        let producer = builder.build().await.unwrap();
+        let send = || producer.send(Message::new("t", vec![0; 2_000_000]));
+        let _receipts = tokio::try_join!(send(), send(), send()).unwrap();
     });
     site.end();
 }
