@@ -75,6 +75,23 @@ fn another_broker_begins_a_group_as_of_its_start_even_by_a_clock_that_is_ahead()
 }
 
 #[test]
+fn snapshots_keep_a_start_that_only_a_peer_knew() {
+    let (mut a, on_a) = broker(1);
+    let often = ShardConfig { snapshot_bytes: 64 << 10, snapshot_pause_ms: 0, ..config() };
+    let mut b = Desk::open(often, Files::default());
+    let other = b.create_topic("other", 1);
+    consume(&mut a, on_a);
+    tell(&mut a, &mut b);
+    let has_snapshots = (0..200).any(|_| {
+        produce(&mut b, other, 0, 200);
+        b.advance(100);
+        b.shard.figures().snapshots > 2
+    });
+    assert!(has_snapshots);
+    assert!(matches!(starts(&mut b.reopened())[..], [Some(_)]));
+}
+
+#[test]
 fn groups_of_an_upgraded_broker_get_their_starts_when_it_is_finalized() {
     let upgraded = ShardConfig { format_max: Format::MOVES, ..config() };
     let mut desk = Desk::open(upgraded, Files::default());
