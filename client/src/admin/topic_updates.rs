@@ -75,17 +75,17 @@ impl Admin {
             return self.send_settings(first.clone(), route).await;
         }
         // A change for all brokers would give them all the settings of one.
-        if spec.brokers.is_empty() {
-            tracing::warn!(
-                topic = spec.name,
-                "the topic's settings differ between brokers, of which some are older than 0.4.0: \
-                 offline and new brokers do not get this change"
-            );
-        }
         for (on, spec) in present.into_iter().zip(completed) {
             self.send_settings(TopicSpec { brokers: vec![on.broker], ..spec }, route).await?;
         }
-        Ok(())
+        let mut offline = route.away.iter().filter(|on| route.master(&on.broker).is_none());
+        let Some(missed) = offline.find(|on| spec.is_for(&on.broker)) else { return Ok(()) };
+        let text = format!(
+            "done on the online brokers; {} is offline and needs the same command again, because the \
+             topic's settings differ between brokers and some are older than 0.4.0",
+            missed.broker
+        );
+        Err(Error::new(ErrorKind::Unreachable, ALTER, text).on(spec.name.as_str()))
     }
 
     fn send_settings<'a>(
