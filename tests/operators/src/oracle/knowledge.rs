@@ -17,6 +17,8 @@ pub(super) struct Knowledge {
     informed: Vec<Brokers>,
     /// The last step that may have deleted each object, or offsets of a group.
     deletions: BTreeMap<Object, usize>,
+    /// The steps that may have begun an incarnation of each topic or group that is not deleted.
+    incarnations: BTreeMap<Object, Vec<usize>>,
     /// The brokers that the name servers remember.
     listed: Brokers,
     /// The brokers that each one waits for before it applies retention.
@@ -35,6 +37,7 @@ impl Knowledge {
 
     pub(super) fn apply(&mut self, event: &Event<'_>) {
         let online = self.topology.online.clone();
+        self.note_incarnations(event);
         match *event.step {
             Step::Start { broker, .. } => {
                 // A drained broker does not pass on topics that it lacks.
@@ -68,6 +71,37 @@ impl Knowledge {
         }
         self.informed.push(if event.is_certain { online } else { Brokers::new() });
         self.topology.apply(event.step, &event.outcome.status);
+    }
+
+    fn note_incarnations(&mut self, event: &Event<'_>) {
+        for object in event.step.objects() {
+            let creates = match (event.step, object) {
+                (_, Object::User | Object::Function) => continue,
+                (Step::Delete { .. }, _) if event.is_certain => {
+                    self.incarnations.remove(&object);
+                    continue;
+                }
+                (Step::Create { .. }, _) | (_, Object::Group(_)) => true,
+                _ => false,
+            };
+            // What outlives its deletion is another incarnation too.
+            if creates && !self.are_known(object).any(|it| it) || self.is_stale(object) {
+                self.incarnations.entry(object).or_default().push(event.index);
+            }
+        }
+    }
+
+    /// For each incarnation of an object, whether an online broker knows it.
+    fn are_known(&self, object: Object) -> impl Iterator<Item = bool> {
+        let steps = self.incarnations.get(&object).into_iter().flatten();
+        steps.map(|index| !self.informed[*index].is_disjoint(&self.topology.online))
+    }
+
+    /// Whether a step deletes a name under which offline brokers may have another incarnation. That
+    /// one stays.
+    pub(super) fn deletes_in_part(&self, step: &Step) -> bool {
+        let Step::Delete { object, .. } = step else { return false };
+        !self.all_online() && !self.are_known(*object).all(|it| it)
     }
 
     pub(super) fn all_online(&self) -> bool {

@@ -52,7 +52,7 @@ struct Event<'a> {
     index: usize,
     step: &'a Step,
     outcome: &'a Outcome,
-    /// It has succeeded, and no restore has undone it.
+    /// It has succeeded in whole, and no restore has undone it.
     is_certain: bool,
 }
 
@@ -71,7 +71,9 @@ impl Oracle {
         let mut groups = Groups::default();
         let undone = undone_by_restores(journal);
         for (index, (step, outcome)) in journal.iter().enumerate() {
-            let is_certain = outcome.status == Status::Done && !undone.contains(&index);
+            let is_certain = outcome.status == Status::Done
+                && !undone.contains(&index)
+                && !knowledge.deletes_in_part(step);
             let event = Event { index, step, outcome, is_certain };
             knowledge.apply(&event);
             definitions.apply(&event, &knowledge);
