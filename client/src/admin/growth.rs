@@ -24,7 +24,8 @@ impl Admin {
     ///
     /// Message groups change their queues. So a FIFO topic must be read-only, and its consumer groups
     /// must have no lag. Compacted and priority topics cannot grow. The topic's brokers must be online,
-    /// none of its queues may be moving, and all servers must be of 0.4.0 or later.
+    /// none of its queues may be moving, and all servers must be of 0.4.0 or later. With access control,
+    /// only an administrator may call this.
     ///
     /// After an error, repeat the call only if [`TopicRoute::layout`] has not grown.
     pub async fn grow_topic(&self, topic: &str, factor: u32) -> Result<()> {

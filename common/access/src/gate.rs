@@ -432,10 +432,8 @@ pub fn touched(
         Opcode::BeginMoves | Opcode::CancelMoves => check(Need::Of(Alter, Cluster)),
         // The response names users with their limits.
         Opcode::QueryProfile => check(Need::Of(Alter, Cluster)),
-        Opcode::GrowTopic => {
-            let request = read::<ringmq_schema::moves::GrowTopic<'_>>(opcode, table)?;
-            named(check, Alter, request.topic())
-        }
+        // The client checks the lag of all groups first, and only an administrator sees them all.
+        Opcode::GrowTopic => check(Need::Administrator),
         Opcode::ListMoves => check(Need::Of(Get, Cluster)),
         Opcode::FinalizeFormat => check(Need::Of(Alter, Cluster)),
         Opcode::ForgetPeer => check(Need::Of(Delete, Cluster)),

@@ -146,3 +146,13 @@ fn a_move_that_would_take_a_user_to_its_limit_is_refused() {
     cluster.ok(&["user", "alter", "alpha", "--max-stored-bytes=60KiB"]);
     cluster.ok(&["cluster", "retire", "a"]);
 }
+
+#[test]
+fn only_an_administrator_grows_a_topic() {
+    let (_brokers, cluster) = start(&["a"]);
+    cluster.ok(&["topic", "alter", "alpha-orders", "--fixed"]);
+    let grow = ["topic", "grow", "alpha-orders"];
+    let (code, _, error) = cluster.run("alpha", &grow);
+    assert!(code != Some(0) && error.contains("administrator"), "{error}");
+    cluster.ok(&grow);
+}
