@@ -31,6 +31,8 @@ pub enum MoveRisk {
     Size = 32,
     /// A user reaches a limit on the target.
     Quota = 64,
+    /// The topic is compacted on only one of the two brokers.
+    Compaction = 128,
 }
 
 /// How a broker stores some topics, summed over its shards.
@@ -240,6 +242,13 @@ pub fn objections(
             object(MoveRisk::Retention, target, &text);
         }
     }
+    if before.is_some_and(|it| it.is_compacted != after.is_compacted) {
+        let text = format!(
+            "and {from} differ in whether {topic} is compacted, so its messages or keys would be \
+             lost: the topic was created twice"
+        );
+        object(MoveRisk::Compaction, target, &text);
+    }
     let bytes = after.bytes.saturating_add(arriving.get(topic).map_or(0, |it| it.bytes));
     if bytes > policy.retention_bytes && !after.is_compacted {
         let text = format!(
@@ -290,7 +299,8 @@ mod tests {
 
     #[test]
     fn accepting_one_risk_accepts_no_other() {
-        let changes: [fn(&mut BrokerProfile); 7] = [
+        let changes: [fn(&mut BrokerProfile); 8] = [
+            |it| it.topics.values_mut().for_each(|topic| topic.is_compacted = true),
             |it| it.in_sync = None,
             |it| it.in_sync = Some(1),
             |it| it.min_in_sync = 1,
