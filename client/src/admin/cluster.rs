@@ -111,7 +111,7 @@ impl Admin {
         Ok(older)
     }
 
-    /// Fails if a broker lacks a feature of 0.3.0.
+    /// Fails if a broker lacks a feature.
     pub(super) async fn check_feature(&self, operation: &'static str, feature: u64) -> Result<()> {
         let older = Vec::from_iter(self.without_feature(feature).await?).join(", ");
         if older.is_empty() {
@@ -121,8 +121,10 @@ impl Admin {
             Some(address) => format!("name server {address}"),
             None => format!("a replica of {older}"),
         };
+        let is_newest = feature == ringmq_schema::frame::FEATURE_METADATA;
+        let release = if is_newest { "0.4.0" } else { "0.3.0" };
         let text = format!(
-            "this needs RingMQ 0.3.0 on all brokers and name servers, and {server} is older"
+            "this needs RingMQ {release} on all brokers and name servers, and {server} is older"
         );
         Err(Error::new(ErrorKind::Unsupported, operation, text))
     }
