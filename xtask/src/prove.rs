@@ -34,7 +34,7 @@ enum Kind {
     Histories,
 }
 
-const SUITES: [Suite; 8] = [
+const SUITES: [Suite; 9] = [
     Suite {
         title: "simulated brokers",
         program: "sim",
@@ -98,6 +98,14 @@ const SUITES: [Suite; 8] = [
         prefix: "histories: ",
         batch: 40,
         kind: Kind::Histories,
+    },
+    Suite {
+        title: "simulated histories",
+        program: "sim",
+        test: "simulated_histories_are_clean",
+        prefix: "operators: ",
+        batch: 500,
+        kind: Kind::Simulation,
     },
 ];
 
@@ -343,6 +351,7 @@ generated applications: 200 seeds, 199 clean, 1 failed; failures: 1
 generated histories: 40 seeds, 39 clean, 1 failed, 4 mixed; failures: 1
   seed 3: Lost
     replay: RINGMQ_OPS_SEED=3 cargo test --workspace --test operators generated_histories_are_clean -- --nocapture
+simulated histories: 0 seeds; failures: 0
 ";
         assert_eq!(report(&tallies), expected);
     }

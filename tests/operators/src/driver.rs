@@ -38,6 +38,9 @@ pub struct Setup {
     pub released_client: bool,
     /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
     pub clock_skew: bool,
+    /// Disks are full at times, which empties the trash and ends the wait for offline brokers. Only a
+    /// driver sets this.
+    pub full_disks: bool,
 }
 
 /// How a step ended.

@@ -9,7 +9,7 @@
 //! - [`replicas`]: another world, of a master and its slaves, with a judge of its own;
 //! - [`cluster`]: a third, of brokers that are drained, added and killed under ordered traffic;
 //!   [`cluster::functions`] deploys filter functions on such brokers, and [`cluster::moves`] moves
-//!   queues between replica sets.
+//!   queues between replica sets. [`cluster::operators`] runs generated histories of operators' commands.
 //!
 //! What a run is about follows from the last digit of its seed: see [`plan::Scene`].
 //!

@@ -45,7 +45,7 @@ pub struct Failure {
     /// For the operator.
     pub reason: String,
     /// The terms under which the attempt would have continued.
-    pub(super) needs: Option<MoveTerms>,
+    pub needs: Option<MoveTerms>,
 }
 
 pub(super) type Attempt<T> = Result<T, Failure>;

@@ -75,7 +75,7 @@ impl Definitions {
     /// The lowest limit that a broker may apply now.
     pub(super) fn limit(&self, topic: Topic, field: Field, knowledge: &Knowledge) -> Option<u64> {
         let definition = self.0.get(&Object::Topic(topic))?;
-        if knowledge.has_unknown_peers {
+        if knowledge.has_unknown_peers || knowledge.topology.setup.full_disks {
             return definition.named.iter().find(|it| it.0 == field).map(|it| it.1);
         }
         definition.fields.get(&field)?.iter().flatten().copied().filter(|it| *it > 0).min()

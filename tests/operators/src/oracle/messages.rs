@@ -144,6 +144,7 @@ impl Messages {
             Step::Retire { wait, .. } => self.move_queues(&Topic::ALL, wait, event, knowledge),
             _ => {}
         }
+        self.lose_trash(|_| knowledge.topology.setup.full_disks);
         self.expire(knowledge, definitions);
     }
 

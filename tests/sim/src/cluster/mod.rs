@@ -10,7 +10,9 @@
 mod broker;
 pub mod functions;
 pub mod moves;
+pub mod operators;
 mod topic;
+mod wire;
 
 use crate::disk::CrashKind;
 use crate::random::Random;

@@ -9,11 +9,11 @@ mod clients;
 mod planted;
 mod replicas;
 mod set;
-mod wire;
 
 pub use planted::Bug;
 
 use super::broker::whole;
+use super::wire::{Call, Wire};
 use crate::clock::Clock;
 use crate::random::Random;
 use crate::{Verdict, Violation, violation};
@@ -32,7 +32,6 @@ use set::Set;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
-use wire::{Call, Wire};
 
 const ORDERS: &str = "orders";
 /// A compacted topic with a short retention.

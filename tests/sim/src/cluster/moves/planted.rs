@@ -1,7 +1,7 @@
 //! Bugs that the world must notice. They are planted between the cores and their disks or network.
 
 use super::super::broker::whole;
-use super::wire::Call;
+use super::super::wire::Call;
 use super::{World, request};
 use crate::Verdict;
 use crate::memory::SimBlock;

@@ -1,8 +1,8 @@
 //! Stops the slave of a target while a queue switches, and checks that the switch waits for it.
 
 use super::super::broker::whole;
+use super::super::wire::Call;
 use super::World;
-use super::wire::Call;
 use crate::{Verdict, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;

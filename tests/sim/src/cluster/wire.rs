@@ -1,4 +1,4 @@
-//! The network and the clock of the movers. The world decides what becomes of each request.
+//! The network and the clock of movers and exchanges. The world decides what becomes of each request.
 
 use ringmq_core::moves::Link;
 use std::cell::{Cell, RefCell};
@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 type Response = Result<Vec<u8>, String>;
+pub(super) type ResponseSlot = Rc<Cell<Option<Response>>>;
 
 /// A request on its way.
 #[derive(Clone)]
@@ -14,7 +15,7 @@ pub(super) struct Call {
     pub(super) to: String,
     pub(super) shard: u16,
     pub(super) frame: Vec<u8>,
-    pub(super) response: Rc<Cell<Option<Response>>>,
+    pub(super) response: ResponseSlot,
 }
 
 #[derive(Clone, Default)]
