@@ -3,7 +3,9 @@
 
 use crate::desk::{Answer, Desk, Files, Random, numbered_body, numbers};
 use ringmq_core::{DiskError, FlushMode, Input, ShardConfig};
-use ringmq_schema::admin::{DescribeTopic, DescribeTopicArgs, TopicAnswer};
+use ringmq_schema::admin::{
+    AlterTopic, AlterTopicArgs, DescribeTopic, DescribeTopicArgs, Topic, TopicAnswer, TopicArgs,
+};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::client::{RegisterClients, RegisterClientsArgs, Registration, RegistrationArgs};
 use ringmq_schema::connection::Refusal;
@@ -633,4 +635,34 @@ fn an_end_that_names_another_message_decides_nothing() {
     assert_eq!(end_of(6, Outcome::RolledBack), Status::NotFound);
     assert_eq!(end_of(7, Outcome::Committed), Status::Ok);
     assert_eq!(fetch(&mut desk, topic, 0), [7]);
+}
+
+#[test]
+fn a_surplus_queue_stays_open_for_its_open_transaction() {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", 2);
+    let (body, mut run) = (numbered_body(7, 100), Vec::new());
+    let spec = MessageSpec { body: &body, half_of: Some("shop"), ..Default::default() };
+    RecordBuilder::new().append(&mut run, topic, 1, &spec).unwrap();
+    desk.produce(topic, 1, &run, 1, Flush::Sync);
+    desk.handle(Input::TurnEnd);
+    let altered = desk.call(Opcode::AlterTopic, &[], |fbb| {
+        let name = Some(fbb.create_string("orders"));
+        let args = TopicArgs {
+            name,
+            read_queues: 2,
+            write_queues: 1,
+            closes_from: 1,
+            ..Default::default()
+        };
+        let topic = Some(Topic::create(fbb, &args));
+        AlterTopic::create(fbb, &AlterTopicArgs { topic })
+    });
+    assert_eq!(altered.status, Status::Ok);
+    (0..5).for_each(|_| desk.advance(1_000));
+    let (open, _) = list(&mut desk, 10)[0];
+    assert_eq!(end(&mut desk, open, Outcome::Committed), Ok((Outcome::Committed, 0)));
+    let fetched = desk.fetch(&[FetchQueue::new(topic, 1, 0, 0, 0, 0)], 0);
+    desk.handle(Input::TurnEnd);
+    assert_eq!(numbers(&desk.take(fetched).unwrap().run), [7]);
 }

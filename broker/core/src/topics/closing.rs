@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::peer::{Change, PeerMessage, QueueId, TopicSettings};
 use crate::seam::{Memory, Outbox};
 use crate::topics::changes::Changes;
-use ringmq_schema::placement::{HOME_SHARD, shard_of_queue};
+use ringmq_schema::placement::HOME_SHARD;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Shards whose part of the closing queues is empty, by topic and the version of its last change.
@@ -66,12 +66,11 @@ impl Changes {
     }
 }
 
+/// Delayed messages and open transactions will yet be appended to their queues.
 fn is_emptied<M: Memory>(cx: &Context<M>, topic: u32, settings: &TopicSettings) -> bool {
-    (settings.closes_from..settings.read_queues)
-        .filter(|queue| shard_of_queue(topic, *queue, cx.config.shards) == cx.config.shard)
-        .map(|queue| QueueId { topic, queue })
-        .all(|id| {
-            let is_empty = cx.state.queues.get(id).is_none_or(|queue| queue.min == queue.next);
-            is_empty && cx.state.delayed.of(id) == 0
-        })
+    let closing = settings.closes_from..settings.read_queues;
+    let mut queues =
+        closing.clone().filter_map(|queue| cx.state.queues.get(QueueId { topic, queue }));
+    queues.all(|queue| queue.min == queue.next)
+        && !cx.state.pending_of(topic).any(|(id, count)| count > 0 && closing.contains(&id.queue))
 }
