@@ -271,7 +271,7 @@ impl Changes {
             let known = ours.settings.places();
             if ours.settings.layout.as_ref() != Some(&layout) || known.merged(places) != known {
                 ours.settings =
-                    with_places(cx, ours.settings.fixed(layout, &cx.config.broker), places);
+                    with_places(cx, id, ours.settings.fixed(layout, &cx.config.broker), places);
             }
         }
         let merged = ours.merged(&theirs, &cx.config);
@@ -294,9 +294,10 @@ impl Changes {
         if !belongs_here || names::check_new_topic(&theirs.settings.name).is_err() {
             return Taken::Nothing;
         }
+        let id = cx.state.registry.next_topic_id();
         if let Some(layout) = theirs.settings.layout.take() {
             let empty = TopicSettings { read_queues: 0, closes_from: 0, ..theirs.settings };
-            theirs.settings = with_places(cx, empty.fixed(layout, &cx.config.broker), places);
+            theirs.settings = with_places(cx, id, empty.fixed(layout, &cx.config.broker), places);
         }
         let mut ours = theirs.derived(&cx.config);
         // The other broker's surplus queues have no messages here.
@@ -309,7 +310,6 @@ impl Changes {
         if self.check_home(cx).is_err() {
             return Taken::Left;
         }
-        let id = cx.state.registry.next_topic_id();
         Taken::of(self.define_topic(cx, id, ours, None, out))
     }
 
@@ -436,11 +436,17 @@ impl Changes {
 
 fn with_places<M: Memory>(
     cx: &Context<M>,
+    id: u32,
     settings: TopicSettings,
     theirs: &Places,
 ) -> TopicSettings {
     let mut moves = settings.moves_on(&cx.config.broker);
     moves.places = moves.places.merged(theirs);
+    // After a restore, only the source of a move may know that this broker was its target.
+    let arrived = moves.places.moved().filter(|(_, place)| place.host == moves.broker);
+    if let Some(first) = arrived.map(|(_, place)| place.number).min() {
+        moves.places = moves.places.with_own(&moves.broker, settings.read_queues.min(first), id);
+    }
     settings.with_moves(moves)
 }
 
