@@ -93,6 +93,13 @@ impl Runner<'_> {
         for broker in self.topology.stopped.clone() {
             self.perform(Step::Start { broker, released: false })?;
         }
+        // A broker that was offline during a retirement waits for the retired one until it is told.
+        for broker in self.topology.decommissioned.clone() {
+            let mut later = self.journal.iter().skip_while(|it| it.0 != Step::Decommission(broker));
+            if later.any(|it| matches!(it.0, Step::Start { .. })) {
+                self.perform(Step::Forget(broker))?;
+            }
+        }
         for broker in self.topology.drained.clone() {
             self.perform(Step::Undrain(broker))?;
         }

@@ -30,6 +30,8 @@ struct Definition {
     named: BTreeSet<(Field, u64)>,
     /// A layout may decide the number of queues.
     may_be_fixed: bool,
+    /// The last alter of the number of queues.
+    queues_named: Option<usize>,
 }
 
 #[derive(Default)]
@@ -100,6 +102,11 @@ impl Definition {
         match event.step {
             Step::Create { fields, .. } => {
                 let is_new = self.existence == Existence::Absent && !is_stale;
+                let may_begin = self.existence != Existence::Present
+                    || knowledge.may_begin(object, event.index);
+                if !is_new && may_begin {
+                    self.merge_defaults(fields);
+                }
                 self.create(object, fields, is_certain && (is_new || object == Object::Function));
                 if is_certain && !is_stale {
                     self.existence = Existence::Present;
@@ -111,7 +118,14 @@ impl Definition {
                     _ => is_stale && !is_revivable,
                 };
                 for (field, value) in fields {
-                    self.set(*field, *value, *only_on, is_certain && !may_go_whole);
+                    if *field == Field::Queues {
+                        self.queues_named = Some(event.index);
+                    }
+                    // An offline broker may have a layout, which overrules the number of queues.
+                    let may_yield = *field == Field::Queues
+                        && self.may_be_fixed
+                        && (is_stale || !knowledge.all_online());
+                    self.set(*field, *value, *only_on, is_certain && !may_go_whole && !may_yield);
                 }
             }
             Step::Delete { .. } if is_certain => {
@@ -121,6 +135,9 @@ impl Definition {
             Step::Delete { .. } => {
                 self.existence = Existence::Unknown;
                 self.may_reset();
+                if is_revivable {
+                    self.may_revive();
+                }
             }
             Step::Consume { .. } | Step::Reset { .. } if matches!(object, Object::Group(_)) => {
                 self.may_exist()
@@ -129,7 +146,18 @@ impl Definition {
                 self.may_be_fixed = true;
                 self.set(Field::Queues, 0, None, false);
             }
-            Step::Fix(_) | Step::Rebalance { .. } | Step::Retire { .. } => self.may_be_fixed = true,
+            Step::Fix(_) | Step::Rebalance { .. } | Step::Retire { .. } => {
+                self.may_be_fixed = true;
+                // The layout has the numbers that the online brokers know.
+                if self.queues_named.is_some_and(|index| !knowledge.unaware_of(index).is_empty()) {
+                    self.set(Field::Queues, 0, None, false);
+                }
+                // With moved queues, a deleted incarnation goes with its later alters.
+                if is_stale && matches!(object, Object::Topic(_)) {
+                    self.may_reset();
+                    self.may_revive();
+                }
+            }
             _ => {}
         }
     }
@@ -148,6 +176,21 @@ impl Definition {
             self.named.insert((*field, *value));
             if !has_safer {
                 self.set(*field, *value, None, replaces);
+            }
+        }
+    }
+
+    /// A second creation relies on the defaults that it does not replace. They apply if they are safer.
+    fn merge_defaults(&mut self, named: &Fields) {
+        let less_safe = [
+            (Field::Retention, SHORT_RETENTION_S),
+            (Field::RetentionBytes, u64::MAX),
+            (Field::Flush, 1),
+        ];
+        for (field, up_to) in less_safe {
+            let is_less_safe = self.values(field).iter().flatten().any(|it| *it <= up_to);
+            if is_less_safe && named.iter().all(|it| it.0 != field) {
+                self.values(field).iter_mut().for_each(|values| _ = values.insert(0));
             }
         }
     }

@@ -19,6 +19,8 @@ pub(super) struct Knowledge {
     deletions: BTreeMap<Object, usize>,
     /// The steps that may have begun an incarnation of each topic or group that is not deleted.
     incarnations: BTreeMap<Object, Vec<usize>>,
+    /// The groups that each broker has created on first use. Gossip makes them one incarnation.
+    auto_created: BTreeSet<Object>,
     /// The brokers that the name servers remember.
     listed: Brokers,
     /// The brokers that each one waits for before it applies retention.
@@ -79,6 +81,7 @@ impl Knowledge {
                 (_, Object::User | Object::Function) => continue,
                 (Step::Delete { .. }, _) if event.is_certain => {
                     self.incarnations.remove(&object);
+                    self.auto_created.remove(&object);
                     continue;
                 }
                 (Step::Create { .. }, _) | (_, Object::Group(_)) => true,
@@ -87,6 +90,9 @@ impl Knowledge {
             // What outlives its deletion is another incarnation too.
             if creates && !self.are_known(object).any(|it| it) || self.is_stale(object) {
                 self.incarnations.entry(object).or_default().push(event.index);
+                if creates && !matches!(event.step, Step::Create { .. }) {
+                    self.auto_created.insert(object);
+                }
             }
         }
     }
@@ -101,7 +107,18 @@ impl Knowledge {
     /// one stays.
     pub(super) fn deletes_in_part(&self, step: &Step) -> bool {
         let Step::Delete { object, .. } = step else { return false };
-        !self.all_online() && !self.are_known(*object).all(|it| it)
+        // Several become one only when their brokers have read each other.
+        let is_one = match self.incarnations.get(object).map_or(&[][..], Vec::as_slice) {
+            [] => true,
+            [only] => self.unaware_of(*only).is_empty() && !self.auto_created.contains(object),
+            _ => false,
+        };
+        !self.all_online() && !is_one
+    }
+
+    /// Whether this step may have begun an incarnation of the object.
+    pub(super) fn may_begin(&self, object: Object, index: usize) -> bool {
+        self.incarnations.get(&object).is_some_and(|steps| steps.contains(&index))
     }
 
     pub(super) fn all_online(&self) -> bool {

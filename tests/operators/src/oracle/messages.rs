@@ -49,9 +49,15 @@ pub(super) struct Messages {
     bytes: BTreeMap<Topic, u64>,
     /// The topics whose moves may go on.
     moving: BTreeSet<Topic>,
+    /// Those deleted with `--no-trash` by a clock that may be ahead, which covers later messages too.
+    erased_ahead: BTreeSet<Topic>,
 }
 
 impl SentMessage {
+    pub(super) fn may_be_gone(&self) -> bool {
+        self.fate >= Fate::Unknown
+    }
+
     fn weaken(&mut self, fate: Fate) {
         self.fate = self.fate.max(fate);
     }
@@ -92,6 +98,7 @@ impl Messages {
         match *event.step {
             Step::Send(ref batch) => self.send(batch, event, knowledge),
             Step::Delete { object: Object::Topic(topic), no_trash } => {
+                self.erased_ahead.extend((no_trash && knowledge.has_skew()).then_some(topic));
                 for message in self.of(topic) {
                     message.weaken(removed_if(event.is_certain && !knowledge.has_skew()));
                     message.backups.retain(|_| !no_trash);
@@ -114,7 +121,11 @@ impl Messages {
                 self.lose_trash(|message| message.hosts.contains(&broker))
             }
             Step::Discard(_) => {
-                self.reported(event).for_each(|it| it.weaken(removed_if(event.is_certain)))
+                // A restore reopens what has been delivered and has moved since.
+                let fate = removed_if(
+                    event.is_certain && (!knowledge.has_restored || knowledge.moved.is_empty()),
+                );
+                self.reported(event).for_each(|it| it.weaken(fate))
             }
             Step::Salvage { .. } => self.reported(event).for_each(|it| it.weaken(Fate::Unknown)),
             Step::Commit => self.reported(event).for_each(|it| it.is_pending &= !event.is_certain),
@@ -144,7 +155,8 @@ impl Messages {
             Step::Retire { wait, .. } => self.move_queues(&Topic::ALL, wait, event, knowledge),
             _ => {}
         }
-        self.lose_trash(|_| knowledge.topology.setup.full_disks);
+        let erased = self.erased_ahead.clone();
+        self.lose_trash(|it| knowledge.topology.setup.full_disks || erased.contains(&it.topic));
         self.expire(knowledge, definitions);
     }
 

@@ -69,8 +69,14 @@ impl World {
         for shard in self.all_shards() {
             if topic == Topic::Transaction {
                 numbers.extend(self.open_transactions(shard)?.iter().map(|it| it.0));
-            } else if topic == Topic::Delay {
-                let args = timer::ListTimersArgs { max: LISTED_MAX, ..Default::default() };
+            } else if topic == Topic::Delay
+                && let Some(known) = self.nodes[shard.0].topics.get(&topic.to_string())
+            {
+                let args = timer::ListTimersArgs {
+                    topic: known.id,
+                    max: LISTED_MAX,
+                    ..Default::default()
+                };
                 let response = self
                     .ask(shard, Opcode::ListTimers, |fbb| timer::ListTimers::create(fbb, &args))?;
                 let timers = response.read::<timer::ListTimersAnswer<'_>>().timers();
