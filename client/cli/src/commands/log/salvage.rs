@@ -4,7 +4,7 @@ use ringmq_args::{Global, SalvageShards};
 use ringmq_broker::Salvage;
 use ringmq_terminal::failure::Failure;
 
-const MANUAL: &str = "see docs/operating/operations.md#salvage-the-other-disks";
+const MANUAL: &str = "see docs/operating/disks.md#salvage-the-other-disks";
 
 pub(super) fn run(args: &SalvageShards, global: &Global) -> Result<(), Failure> {
     let failure = |error| Failure::new(format!("{error:#}"), MANUAL);
