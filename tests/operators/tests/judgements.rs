@@ -14,7 +14,7 @@ const SEND: Step =
 const DELETE: Step = Step::Delete { object: OBJECT, no_trash: false };
 const CONSUME: Step = Step::Consume { group: Group::Latest, topic: TOPIC, max: 1, reject: false };
 
-/// Every step succeeds, and there is only message 0.
+/// There is only message 0.
 #[derive(Default)]
 struct GivenCluster {
     /// `None`: the topic does not exist.
@@ -22,10 +22,14 @@ struct GivenCluster {
     is_readable: bool,
     is_trashed: bool,
     delivers: bool,
+    refuses: Option<Step>,
 }
 
 impl Driver for GivenCluster {
     fn apply(&mut self, step: &Step) -> Outcome {
+        if self.refuses.as_ref() == Some(step) {
+            return Status::Failed(String::new()).into();
+        }
         let reports = *step == SEND || self.delivers && matches!(step, Step::Consume { .. });
         Outcome { status: Status::Done, messages: Vec::from_iter(reports.then_some((0, Some(A)))) }
     }
@@ -65,6 +69,14 @@ fn only_a_later_command_or_a_current_retention_excuses_a_loss() {
     assert_eq!(broken(&[Step::Purge(TOPIC), SEND], empty(0)), [Rule::Lost]);
     assert_eq!(broken(&[retain(1), SEND, retain(999)], empty(999)), []);
     assert_eq!(broken(&[retain(1), retain(999), SEND], empty(999)), [Rule::Lost]);
+}
+
+#[test]
+fn a_failed_alter_may_have_applied_but_a_failed_repeated_create_has_not() {
+    let create = Step::Create { object: OBJECT, fields: vec![(Field::Retention, 1)] };
+    let refusing = |step: &Step| GivenCluster { refuses: Some(step.clone()), ..empty(0) };
+    assert_eq!(broken(&[SEND, retain(1)], refusing(&retain(1))), []);
+    assert_eq!(broken(&[SEND, create.clone()], refusing(&create)), [Rule::Lost]);
 }
 
 #[test]

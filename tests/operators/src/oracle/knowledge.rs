@@ -28,6 +28,8 @@ pub(super) struct Knowledge {
     /// A broker may have run without waiting for another, which it did not know or was told to forget.
     pub(super) has_unknown_peers: bool,
     pub(super) has_restored: bool,
+    /// A drained broker takes no new topics.
+    has_drained: bool,
     /// The topics whose queues may have moved.
     pub(super) moved: BTreeSet<Topic>,
 }
@@ -73,6 +75,7 @@ impl Knowledge {
         }
         self.informed.push(if event.is_certain { online } else { Brokers::new() });
         self.topology.apply(event.step, &event.outcome.status);
+        self.has_drained |= !self.topology.drained.is_empty();
     }
 
     fn note_incarnations(&mut self, event: &Event<'_>) {
@@ -114,6 +117,22 @@ impl Knowledge {
             _ => false,
         };
         !self.all_online() && !is_one
+    }
+
+    /// Whether a step creates a topic that all online brokers have, or deletes one that none has.
+    pub(super) fn changes_nothing(&self, step: &Step) -> bool {
+        let [object @ Object::Topic(_)] = step.objects()[..] else { return false };
+        let incarnations = self.incarnations.get(&object).map_or(&[][..], Vec::as_slice);
+        let is_repeated = match (step, incarnations) {
+            (Step::Create { .. }, [only]) => self.unaware_of(*only).is_empty() && !self.has_drained,
+            (Step::Delete { .. }, []) => true,
+            _ => false,
+        };
+        is_repeated
+            && !self.is_stale(object)
+            && !self.has_restored
+            && !self.has_skew()
+            && !self.topology.setup.full_disks
     }
 
     /// Whether this step may have begun an incarnation of the object.

@@ -71,6 +71,9 @@ impl Oracle {
         let mut groups = Groups::default();
         let undone = undone_by_restores(journal);
         for (index, (step, outcome)) in journal.iter().enumerate() {
+            // The refusal of a repeated command must excuse no later loss.
+            let is_void = outcome.status != Status::Done && knowledge.changes_nothing(step);
+            let step = if is_void { &Step::Wait { ms: 0 } } else { step };
             let is_certain = outcome.status == Status::Done
                 && !undone.contains(&index)
                 && !knowledge.deletes_in_part(step);
