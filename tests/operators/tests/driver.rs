@@ -269,6 +269,10 @@ impl ProcessDriver {
                 }
             }
         });
+        if result.is_err() && !stops_slave && !self.servers.setup.controller {
+            // A slave that was behind refuses. The demoted master has every message.
+            let _ = self.run(&format!("cluster promote {broker} --number {} --force", 1 - id));
+        }
         if stops_controller {
             self.servers.start_name_server(true)?;
         }

@@ -31,8 +31,20 @@ const WHOLE_SEEDS: u64 = 500;
 const CLUSTERS_PER_CPU: u64 = 5;
 /// The seed does not fix the scheduling, so a history can pass by chance.
 const SHRINK_ATTEMPTS: usize = 3;
-/// The short form. Release 0.3.0 fails each of these seeds in another way.
-const REGRESSIONS: [u64; 1] = [1];
+/// The short form: seeds that have found bugs. A change of the generator needs new ones.
+const REGRESSIONS: [u64; 11] = [
+    1,   // An alter on a stale broker reverts a size limit.
+    5,   // A repeated create of a priority topic compares the default number of queues.
+    6,   // Parallel commands overwrite each other's ACLs.
+    58,  // A missed deletion takes newer messages of a topic that has moved.
+    271, // A retirement loses the position of a group in an empty topic.
+    298, // A topic cannot be created again once its first broker is retired.
+    444, // After an alter on one broker, a later one misses an offline broker.
+    467, // A restored broker deletes a queue that has moved since the backup.
+    586, // A missed deletion takes newer messages.
+    722, // A restored broker deletes a topic that was deleted since the backup.
+    776, // A skewed topic is cut below its size limit.
+];
 
 #[test]
 fn generated_histories_are_clean() {
