@@ -56,17 +56,12 @@ struct Generator {
 impl History {
     /// The history of a seed.
     pub fn draw(seed: u64) -> History {
-        History::draw_with(seed, &Topic::ALL)
-    }
-
-    /// A history that has only these types of topic.
-    pub fn draw_with(seed: u64, types: &[Topic]) -> History {
-        Generator::new(seed, types).generate()
+        Generator::new(seed).generate()
     }
 
     /// A history with servers or clients of the last release, and with upgrades and rollbacks.
     pub fn draw_mixed(seed: u64) -> History {
-        let mut generator = Generator::new(seed, &Topic::ALL);
+        let mut generator = Generator::new(seed);
         let Generator { random, topology, released_percent, .. } = &mut generator;
         *released_percent = *random.pick(&[0, 50, 50, 50]);
         topology.setup.released_client = *released_percent == 0 || random.percent(30);
@@ -76,7 +71,7 @@ impl History {
 }
 
 impl Generator {
-    fn new(seed: u64, types: &[Topic]) -> Generator {
+    fn new(seed: u64) -> Generator {
         let mut random = Random::new(seed);
         let replica_set = random.percent(10).then(|| Broker(random.below(2) as u8));
         let setup = Setup {
@@ -87,7 +82,7 @@ impl Generator {
             ..Setup::default()
         };
         let count = if random.percent(25) { 2 } else { 1 };
-        let mut topics: Vec<Topic> = (0..count).map(|_| *random.pick(types)).collect();
+        let mut topics: Vec<Topic> = (0..count).map(|_| *random.pick(&Topic::ALL)).collect();
         topics.dedup();
         Generator {
             groups: (0..random.between(1, 2)).map(|_| *random.pick(&Group::ALL)).collect(),
@@ -132,7 +127,28 @@ impl Generator {
         while self.steps.len() < count {
             self.random.pick(&actions)(&mut self);
         }
+        self.follow_up();
         History { setup, steps: self.steps }
+    }
+
+    /// Adds commands that succeed only after certain others, and so rarely by chance.
+    fn follow_up(&mut self) {
+        let key = |value| Step::Alter {
+            object: Object::User,
+            fields: vec![(Field::AccessKey(0), value)],
+            only_on: None,
+        };
+        if self.steps.contains(&key(1)) && self.random.percent(50) {
+            self.push(key(0));
+        }
+        let moves = |step: &Step| matches!(step, Step::Rebalance { .. } | Step::Retire { .. });
+        // An emptied trash would excuse what these lose.
+        let needs_trash = |step: &Step| matches!(step, Step::Delete { .. } | Step::Restore(_));
+        if self.steps.iter().any(moves) && !self.steps.iter().any(needs_trash) {
+            let topic = self.topic();
+            self.start_all();
+            self.push_one_of(&[Step::EmptyTrash(topic), Step::Grow(topic)]);
+        }
     }
 
     fn push(&mut self, step: Step) {
