@@ -96,9 +96,18 @@ fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
     site.restart(0);
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t")).await.unwrap();
-        consume(&client, "g", "t", 0).await;
+        client.admin().create_topic(TopicSpec::new("used")).await.unwrap();
+        consume(&client, "other", "used", 0).await;
+        send(&client, "used", 1).await;
     });
     site.add_broker(site.broker_options("c", IDLE));
+    site.run(async |client| {
+        let plan = client.admin().plan_retirement("a", &[]).await.unwrap();
+        assert!(plan.obstacles.is_empty(), "these offsets move with their queues: {plan:?}");
+    });
+    site.stop(1);
+    site.run(async |client| consume(&client, "g", "t", 0).await);
+    site.restart(1);
     site.run(async |_| {});
     let refused = ringmq(&site.namesrv(), "cluster retire a --yes");
     assert!(refused.code == Some(1) && refused.err.contains("cluster finalize"), "{refused:?}");

@@ -151,6 +151,16 @@ impl Admin {
                 }
             }
         };
+        let is_finalized =
+            hosts.iter().all(|it| it.is_finalized || it.status.cluster != source.status.cluster);
+        // Offsets move with their queues. In other topics a group needs its start, which needs format 8.
+        let needs_start = |topic: &str| {
+            let moves = source.topics.get(topic).is_some_and(|it| is_needed(&it));
+            !topic.starts_with(names::RETRY_PREFIX) && (!moves || names::is_per_shard(topic))
+        };
+        let progress =
+            if is_finalized { Vec::new() } else { self.progress(&source.status, None).await? };
+        let at_risk = progress.into_iter().find(|it| needs_start(&it.queue.topic));
         let names = source.topics.values().filter(is_needed).map(|it| &*it.name).collect();
         let queues = self.queues_of(&survey, names).await?;
         let is_named = |host: &Host| {
@@ -165,8 +175,6 @@ impl Admin {
         balance.evacuate(at, |topic| {
             queues[topic].iter().any(|it| names::is_of_servers(&it.queue.topic))
         });
-        let is_finalized =
-            hosts.iter().all(|it| it.is_finalized || it.status.cluster != source.status.cluster);
         if survey.moving.iter().any(|it| it.to == broker) {
             survey.refuse(
                 format!("queues are moving to {broker}: wait for them, or cancel their moves"),
@@ -176,14 +184,13 @@ impl Admin {
         let plan =
             MovePlan { retires: Some(broker.to_owned()), ..survey.plan(&queues, &balance.topics) };
         let mut plan = plan.with_running(&survey.moving, |it| it.from == broker);
-        if !is_finalized && !self.groups("").await?.is_empty() {
-            let text = "the upgrade is not finalized, so stopped consumer groups could skip \
-                        messages: upgrade all brokers, and run `ringmq cluster finalize`";
-            plan.obstacles.push(Obstacle {
-                reason: text.to_owned(),
-                can_be_forced: true,
-                is_loss: false,
-            });
+        if let Some(progress) = at_risk {
+            let reason = format!(
+                "the upgrade is not finalized, so group {} could skip messages of {}: upgrade all \
+                 brokers, and run `ringmq cluster finalize`",
+                progress.group, progress.queue.topic
+            );
+            plan.obstacles.push(Obstacle { reason, can_be_forced: true, is_loss: false });
         }
         self.with_terms(plan, &survey.hosts).await
     }
