@@ -34,6 +34,10 @@
 //! `log-format-7-moves` is of 0.3.0. The queue of `orders` came from the retired broker `first`, with the messages 0 to 9, of
 //! which `billing` has consumed four. It is about to move back.
 //!
+//! `log-format-8-metadata` is of 0.4.0. A snapshot has the trash with 4 messages of `gone`, the starts of `billing` and `audit` in
+//! `orders`, and definitions with single altered fields. After it, `audit` lost its offsets, `orders` got a second rate limit, and a
+//! queue of `moving` began to move.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -298,6 +302,26 @@ fn a_directory_with_moved_queues_opens_whole() {
             matches!(&moves[..], [one] if one.queue == queue && one.to == "first"),
             "{moves:?}"
         );
+    });
+}
+
+#[test]
+fn a_directory_with_a_trash_and_merged_definitions_opens_whole() {
+    opens_whole("log-format-8-metadata", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "orders").await;
+        let trash = admin.trash(&admin.brokers().await.unwrap()[0], None).await.unwrap().entries;
+        assert!(matches!(&trash[..], [it] if it.name == "gone" && it.messages == 4), "{trash:?}");
+        let orders = &admin.describe_topic("orders").await.unwrap()[0];
+        assert_eq!((orders.max_send_rate, orders.max_consume_rate), (Some(500), Some(600)));
+        assert_eq!(admin.describe_group("billing").await.unwrap().settings.max_attempts, 4);
+        assert_eq!(admin.users("shop").await.unwrap()[0].rules.len(), 2);
+        let queue = ringmq::Queue::new("orders", "sample", 0);
+        let records = admin.pull(&queue, 0, 99).await.unwrap().records;
+        assert_eq!(records.iter().map(text).collect::<String>(), "0123456789");
+        assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
+        assert_eq!(client.group_access("audit").committed(&queue).await.unwrap(), None);
+        assert_eq!(admin.moves().await.unwrap()[0].to, "other");
     });
 }
 
