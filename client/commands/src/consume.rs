@@ -31,6 +31,8 @@ use ringmq_terminal::failure::{Exit, Failure};
 use ringmq_terminal::interrupt::Interrupt;
 use ringmq_terminal::output::{Form, count};
 
+/// How long a frozen broker can delay the check of the other members' subscriptions.
+const MEMBERS_LIMIT: Duration = Duration::from_secs(2);
 /// How long a poll waits. An interrupt ends it at once.
 const POLL: Duration = Duration::from_millis(500);
 /// Printed messages are committed this often, and whenever a poll returns nothing.
@@ -416,8 +418,10 @@ async fn member(
 /// Brokers would take another subscription for a rolling deploy, and revoke the members' queues.
 async fn check_subscription(client: &Client, group: &str, args: &Consume) -> Result<(), Failure> {
     let own = [(args.topic.clone(), filter(args).expression())];
+    let admin = client.admin();
     // A new group is not found, and joining it reports any other error.
-    let members = client.admin().describe_group(group).await.map_or(Vec::new(), |it| it.members);
+    let described = tokio::time::timeout(MEMBERS_LIMIT, admin.describe_group(group)).await;
+    let members = described.ok().and_then(Result::ok).map_or(Vec::new(), |it| it.members);
     match members.iter().find(|member| member.subscriptions != own) {
         None => Ok(()),
         Some(member) => Err(Failure::new(
