@@ -176,21 +176,27 @@ fn far_timers_lie_in_the_log_and_arrive_in_order() {
     desk = reopen(desk, config(), true);
     assert_eq!(desk.shard.figures().timers_pending, 6_000);
     let (mut next, mut arrived) = (0, Vec::new());
+    let (mut last_due, mut before_copies) = (0, None);
     for round in 0..12 {
         let left = begin + 100_000 - desk.now.wall_ms;
         pass(&mut desk, if round == 0 { left as u64 } else { 500 });
+        if desk.shard.figures().timers_moved > 0 {
+            before_copies.get_or_insert(arrived.len());
+        }
         if round % 4 == 2 {
             desk = reopen(desk, config(), round % 8 == 2);
         }
         for (number, due, stored) in fetch(&mut desk, topic, &mut next) {
             assert!(stored >= due && stored - due < 100, "{number}: due {due}, stored {stored}");
+            assert!(std::mem::replace(&mut last_due, due) <= due, "in the order of time");
             arrived.push(number);
         }
     }
     // At the end, few are left in the first segments. They are copied, and then come after others
     // that are due at the same time.
-    let first = expected.iter().take(4_000);
-    assert!(first.eq(arrived.iter().take(4_000)), "in the order of time and position");
+    let count = before_copies.unwrap();
+    assert!(count > 1_000, "only {count} arrived before the first copy");
+    assert!(expected[..count] == arrived[..count], "in the order of time and position");
     arrived.sort_unstable();
     expected.sort_unstable();
     assert!(arrived == expected);
