@@ -285,8 +285,7 @@ impl PeerDeletion {
             }
         };
         // Compaction rewrites old keys as new messages, and moved queues need the layout.
-        let can_survive =
-            topic.is_none_or(|it| !it.latest_per_key && it.moves.is_none() && it.read_queues > 0);
+        let can_survive = topic.is_none_or(|it| !it.latest_per_key && it.moves.is_none());
         let survives = can_survive && (self.has_newer || is_altered);
         self.survives = Some(survives);
         if survives {
@@ -332,6 +331,7 @@ impl Definition<TopicSettings> {
         let mut next = self.surviving(stamp);
         next.settings.layout = None;
         next.settings.write_queues = next.settings.write_queues.max(1);
+        next.settings.read_queues = next.settings.read_queues.max(1);
         next
     }
 }
