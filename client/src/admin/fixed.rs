@@ -10,6 +10,7 @@ use super::together::Change;
 use super::types::TopicSpec;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
+use crate::retry::RetryDeadline;
 use crate::route::{TopicRoute, no_master};
 use ringmq_schema::admin as wire;
 use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
@@ -41,25 +42,39 @@ impl Admin {
         to_move: bool,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let route = self.route(topic).await.map_err(|error| error.during(FIX))?;
-            let layout = match route.layout.clone() {
-                Some(layout) => layout,
-                None => {
-                    let unheard =
-                        self.routes().unheard(Instant::now() + self.asker().limit).await?;
-                    if !unheard.is_empty() {
-                        let text =
-                            format!("{}, and may have queues of the topic", no_master(&unheard));
-                        return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
-                    }
-                    present_layout(&route, to_move)?
-                }
+            let Some(route) = self.unfixed_route(topic).await.map_err(|error| error.during(FIX))?
+            else {
+                return Ok(());
             };
+            let unheard = self.routes().unheard(Instant::now() + self.asker().limit).await?;
+            if !unheard.is_empty() {
+                let text = format!("{}, and may have queues of the topic", no_master(&unheard));
+                return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
+            }
+            let layout = present_layout(&route, to_move)?;
             self.check_feature(FIX, FEATURE_FIXED_TOPICS).await.map_err(|error| error.on(topic))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
             self.send_layout((Opcode::AlterTopic, FIX), topic, &layout, &brokers).await?;
             self.wait_visible(FIX, topic, |route| route.layout.is_some()).await
         })
+    }
+
+    /// The route of a topic without a layout. `None`: it is fixed on all online brokers. If only some have
+    /// a layout, it may be that of a deleted incarnation, and only the brokers can tell.
+    async fn unfixed_route(&self, topic: &str) -> Result<Option<TopicRoute>> {
+        let mut retry = RetryDeadline::new(self.asker().limit);
+        loop {
+            let route = self.route(topic).await?;
+            if route.layout.is_none() {
+                return Ok(Some(route));
+            }
+            if self.describe_topic(topic).await?.iter().all(|on| on.fixed) {
+                return Ok(None);
+            }
+            let text =
+                "it is fixed on only some brokers: start those that are offline, and try again";
+            retry.after(Error::new(ErrorKind::Unreachable, FIX, text).on(topic)).await?;
+        }
     }
 
     /// Fixes a topic that was just created on these brokers, if all servers

@@ -2,7 +2,7 @@
 
 use super::World;
 use super::requests::{Fallible, fail};
-use super::routes::RoutedQueue;
+use super::routes::{Route, RoutedQueue};
 use ringmq_core::Shard;
 use ringmq_operators::Topic;
 use ringmq_schema::error::Status;
@@ -15,9 +15,21 @@ const PATIENCE_MS: u64 = 20_000;
 
 impl World {
     pub(super) fn fix(&mut self, topic: Topic) -> Fallible {
+        let agrees = |world: &World, route: Route| {
+            let mut layouts = route
+                .masters
+                .iter()
+                .map(|at| &world.nodes[*at].topics[&topic.to_string()].settings.layout);
+            layouts.all(|it| it.is_some() == route.layout.is_some())
+        };
+        if !self.wait_until(PATIENCE_MS, |world| {
+            world.route(topic).ok().is_none_or(|it| agrees(world, it))
+        }) {
+            return fail("it is fixed on only some brokers");
+        }
         let route = self.route(topic)?;
-        match &route.layout {
-            Some(layout) => self.send_layout(topic, layout, &route.masters),
+        match route.layout {
+            Some(_) => Ok(()),
             None if route.has_offline => fail("a broker of the topic is offline"),
             None if route.hosts().is_empty() => self.fix_on(topic, &route.masters, &route.masters),
             None => self.fix_on(topic, &route.hosts(), &route.masters),
@@ -30,10 +42,6 @@ impl World {
             Some((node.name.clone(), node.topics.get(&topic.to_string())?.settings.write_queues))
         });
         let layout = Layout::new(counts.collect()).or_else(|error| fail(error.to_string()))?;
-        self.send_layout(topic, &layout, brokers)
-    }
-
-    fn send_layout(&mut self, topic: Topic, layout: &Layout, brokers: &[usize]) -> Fallible {
         let sent = self.ask_all(brokers, Opcode::AlterTopic, Status::Ok, |fbb| {
             let args = admin::TopicArgs {
                 name: Some(fbb.create_string(&topic.to_string())),
