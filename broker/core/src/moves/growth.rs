@@ -23,6 +23,7 @@ use ringmq_schema::limits::{MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::moves::GrowTopic;
 use ringmq_schema::names;
 use ringmq_schema::places::Place;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Changes {
@@ -84,13 +85,15 @@ fn with_new_queues(
     }
     let mut missing = Vec::new();
     for (broker, count) in before.brokers() {
-        let ids = places.own(broker).unwrap_or(u32::MAX)..after.queues_of(broker);
+        let ids = places.own(broker).unwrap_or(u32::MAX).max(*count)..after.queues_of(broker);
         let unplaced = ids.filter(|id| places.place(broker, *id).generation == 0);
         missing.extend(unplaced.map(|id| (broker, id, id % count)).take(MOVED_QUEUES_MAX + 1));
     }
     // The queues of the other hosts count too.
     check_size(&moves, missing.len(), &settings.name)?;
-    missing.retain(|(broker, _, parent)| places.place(broker, *parent).host == moves.broker);
+    // A queue whose place this broker has not heard yet only seems to be here.
+    let hosted = BTreeSet::from_iter(places.hosted(&moves.broker, 0).map(|(_, name)| name));
+    missing.retain(|(broker, _, parent)| hosted.contains(&(Arc::clone(broker), *parent)));
     if moves.next_number as usize + missing.len() > QUEUES_PER_TOPIC_MAX as usize {
         let text = format!(
             "topic {} would use more than {QUEUES_PER_TOPIC_MAX} queue numbers of the broker",
