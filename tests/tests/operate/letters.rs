@@ -234,7 +234,7 @@ fn handled_letters_stay_handled_after_a_failover() {
     assert_eq!(set.runtime.block_on(consumed(&client)), sorted(&ids[1..]));
     for replica in 0..3 {
         let file = set.directory(Server::Replica(replica)).join("ringmq.toml");
-        assert!(std::fs::read_to_string(file).unwrap().contains("format = 3"), "{replica}");
+        assert!(std::fs::read_to_string(file).unwrap().contains("format = 8"), "{replica}");
     }
 }
 
