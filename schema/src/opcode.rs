@@ -48,7 +48,7 @@ macro_rules! opcodes {
         pub enum Opcode { $($(#[$doc])* $name = $code,)* }
 
         impl Opcode {
-            /// Every opcode, in the order of their numbers.
+            /// Every opcode, grouped by subject.
             pub const ALL: &'static [Opcode] = &[$(Opcode::$name,)*];
 
             /// Returns the opcode with this number.
@@ -334,9 +334,8 @@ mod tests {
 
     #[test]
     fn numbers_are_unique_and_round_trip() {
-        for pair in Opcode::ALL.windows(2) {
-            assert!(pair[0].code() < pair[1].code());
-        }
+        let codes = std::collections::BTreeSet::from_iter(Opcode::ALL.iter().map(|it| it.code()));
+        assert_eq!(codes.len(), Opcode::ALL.len());
         for opcode in Opcode::ALL {
             assert_eq!(Opcode::from_code(opcode.code()), Some(*opcode));
         }

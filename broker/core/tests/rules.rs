@@ -44,11 +44,19 @@ fn random_user(random: &mut Random, name: &str) -> User {
             sources: (random.below(8) == 0).then(|| source.parse().unwrap()).into_iter().collect(),
         }
     };
+    // Brokers store equal rules once, and errors name rules by number.
+    let mut rules = Vec::new();
+    for _ in 0..random.below(4) {
+        let rule = rule(random);
+        if !rules.contains(&rule) {
+            rules.push(rule);
+        }
+    }
     User {
         name: name.to_owned(),
         keys: Keys::of_nobody(b"", name),
         is_administrator: name == "ann",
-        rules: (0..random.below(4)).map(|_| rule(random)).collect(),
+        rules,
         quotas: Quotas::default(),
         access_keys: Vec::new(),
         limits: Default::default(),

@@ -274,6 +274,8 @@ mod tests {
                 attempts: Default::default(),
             }])
         };
+        let offline = BTreeSet::from(["other".to_owned()]);
+        *shared.roster.peers() = ringmq_core::exchange::Peers::new(&offline, true, 0);
         shared.publish_lags(0, lag(3, 0));
         shared.publish_functions(0, vec![FunctionUsage::default()]);
         shared.publish_lags(1, lag(4, i64::MAX));

@@ -75,8 +75,9 @@ fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
 
 #[test]
 fn whole_users_with_one_stamp_agree_without_a_promotion() {
+    let user = new_user();
     let [a, b] = [true, false].map(|is_administrator| {
-        UserDefinition::whole(Some(Arc::new(User { is_administrator, ..new_user() })), 100)
+        UserDefinition::whole(Some(Arc::new(User { is_administrator, ..user.clone() })), 100)
     });
     assert_eq!(a.merged("shop", &b), b.merged("shop", &a));
     assert_eq!(a.merged("shop", &b).unwrap().user, b.user);
