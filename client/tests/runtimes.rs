@@ -65,6 +65,31 @@ fn a_send_does_not_time_out_while_its_runtime_is_blocked() {
 }
 
 #[test]
+fn sends_do_not_time_out_while_many_calls_block_between_two_polls_of_the_sockets() {
+    let (_servers, fake) = servers();
+    let runtime = Builder::new_current_thread().event_interval(1000).enable_all().build().unwrap();
+    let client = runtime.block_on(fake.client());
+    let application = runtime.spawn(async move {
+        let producer = client.producer("p").timeout(TIMEOUT).build().await.unwrap();
+        producer.send(message()).await.unwrap();
+        let mut sends = Vec::new();
+        for _ in 0..24 {
+            std::thread::sleep(TIMEOUT / 10);
+            let producer = producer.clone();
+            sends.push(tokio::spawn(async move { producer.send(message()).await }));
+            // Unlike a yield, these let the producer's driver run without a poll of the sockets.
+            for _ in 0..3 {
+                tokio::spawn(async {}).await.unwrap();
+            }
+        }
+        for send in sends {
+            send.await.unwrap().unwrap();
+        }
+    });
+    runtime.block_on(application).unwrap();
+}
+
+#[test]
 fn calls_name_a_runtime_that_has_ended() {
     let (_servers, fake) = servers();
     let (client, producer, delivery) = run(async {

@@ -24,7 +24,10 @@ impl Engine {
         state.driver_due = now;
         let stalled_since = |since: Instant| now - since.max(due);
         // A part counts, so that sends to a dead broker fail even if one stall follows another.
-        let counted = self.settings.timeout / STALL_CHECKS;
+        // Stalls without a poll of the sockets between them are one: no response could be read.
+        let is_new = !std::mem::replace(&mut state.awaits_io_poll, true);
+        state.to_await_io_poll |= is_new;
+        let counted = self.settings.timeout / STALL_CHECKS * u32::from(is_new);
         let postpone = |batch: &mut Batch| {
             batch.deadline += stalled_since(batch.opened).saturating_sub(counted);
         };

@@ -26,6 +26,7 @@ struct Errands {
     connect: Vec<(Key, usize)>,
     refresh: Vec<Arc<str>>,
     route: Vec<(Client, Arc<str>)>,
+    await_io_poll: bool,
     /// When the next turn is due.
     next: Option<Instant>,
     done: bool,
@@ -55,6 +56,13 @@ impl Engine {
             }
             for (client, topic) in errands.route {
                 jobs.spawn(Arc::clone(&self).route(client, topic));
+            }
+            if errands.await_io_poll {
+                let engine = Arc::clone(&self);
+                jobs.spawn(async move {
+                    tokio::task::yield_now().await;
+                    engine.lock().awaits_io_poll = false;
+                });
             }
             if errands.done {
                 break;
@@ -99,6 +107,7 @@ impl Engine {
         errands.refresh = std::mem::take(&mut state.to_refresh);
         errands.refresh.dedup();
         errands.route = std::mem::take(&mut state.to_route);
+        errands.await_io_poll = std::mem::take(&mut state.to_await_io_poll);
         let drained = state.is_drained();
         if !drained || is_busy {
             errands.next = Some(errands.next.map_or(*sweep_at, |next| next.min(*sweep_at)));

@@ -93,6 +93,10 @@ pub(super) struct State {
     pub(super) linger_ended: Option<Instant>,
     /// The driver runs again by then, unless it is idle or stalled.
     pub(super) driver_due: Instant,
+    /// The runtime has not polled its sockets since the last stall.
+    pub(super) awaits_io_poll: bool,
+    /// The driver has yet to start the task that notices that poll.
+    pub(super) to_await_io_poll: bool,
     /// From then on `enqueue` yields, because the driver has not run for a time slice.
     pub(super) yield_at: Instant,
     /// The driver sleeps until it is woken, so nothing checks the deadlines.
@@ -131,6 +135,8 @@ impl State {
             to_route: Vec::new(),
             linger_ended: None,
             driver_due: Instant::now(),
+            awaits_io_poll: false,
+            to_await_io_poll: false,
             yield_at: Instant::now(),
             rests: false,
             batches_swept: 0,
