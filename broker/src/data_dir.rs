@@ -443,9 +443,9 @@ mod tests {
         assert!(error.contains("belongs to broker \"b\""), "{error}");
         let error = DataDir::open(dir.path(), OWNER, 2, Some(4)).unwrap_err().to_string();
         assert!(error.contains("has 2 shards"), "{error}");
-        fs::write(dir.path().join(IDENTITY), "format = 9\nnew = 1\n").unwrap();
+        fs::write(dir.path().join(IDENTITY), "format = 10\nnew = 1\n").unwrap();
         let error = DataDir::open(dir.path(), OWNER, 2, None).unwrap_err().to_string();
-        assert!(error.contains("format 9"), "{error}");
+        assert!(error.contains("format 10"), "{error}");
         fs::remove_file(dir.path().join(IDENTITY)).unwrap();
         let error = DataDir::open(dir.path(), OWNER, 2, None).unwrap_err().to_string();
         assert!(error.contains("identity is lost"), "{error}");

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a directory keeps its format until a record needs a newer one, so an upgrade can be rolled back;
-//! - ordinary commands would need format 8, so an upgraded directory gets it only when an operator
+//! - ordinary commands would need formats 8 and 9, so an upgraded directory gets them only when an operator
 //!   finalizes the upgrade ([`ShardConfig::format_max`](crate::ShardConfig::format_max));
 //! - the directory names the newer format durably before such a record is written, on a master and
 //!   on a slave ([`Action::RaiseFormat`](crate::Action::RaiseFormat));
@@ -31,8 +31,10 @@ impl Format {
     pub const MOVES: Format = Format(7);
     /// Also definitions that merge per field, the trash, and the terms of moves.
     pub const METADATA: Format = Format(8);
+    /// Also the staging ring, whose acknowledged messages an older broker would ignore.
+    pub const STAGING: Format = Format(9);
     /// The newest that this version reads.
-    pub const NEWEST: Format = Format::METADATA;
+    pub const NEWEST: Format = Format::STAGING;
     /// The newest that an upgraded directory gets before the upgrade is finalized.
     pub const UNFINALIZED_MAX: Format = Format::MOVES;
 

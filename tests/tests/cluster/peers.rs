@@ -146,7 +146,7 @@ fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     for replica in [1, 0] {
         ok(&site, "cluster finalize --yes");
         let identity = file(&site, replica, "ringmq.toml");
-        assert!(identity.starts_with("format = 8\noldest_release = \"0.4.0\""), "{identity}");
+        assert!(identity.starts_with("format = 9\noldest_release = \"0.4.0\""), "{identity}");
     }
     doctor_says(&site, "not_finalized", false);
 }
