@@ -8,7 +8,7 @@ use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupAccess, PullConsumer, Queue, Record, Result, SeekTo,
     SimpleConsumer, SimpleConsumerBuilder,
 };
-use ringmq_gateway_base::corrupt;
+use ringmq_gateway_base::drops::Protocol;
 use ringmq_gateway_base::users::Agent;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -237,7 +237,10 @@ impl Browsing {
             let pulling = self.access.pull(queue, &self.filter, *next, max, Duration::ZERO);
             let (records, next_offset) = match pulling.await {
                 Ok(pulled) => (pulled.records, pulled.next_offset),
-                Err(error) => (Vec::new(), corrupt::skip(queue, error)?),
+                Err(error) => (
+                    Vec::new(),
+                    self.amqp.figures.drops.skip_corrupt(Protocol::Amqp, queue, error)?,
+                ),
             };
             let (from, until) = (*next, *end);
             *next = next_offset.max(from + 1);

@@ -11,7 +11,7 @@
 //! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
 //! | `compacted.rs`, `homes.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
 //! | `kv_config.rs` | a few values that all brokers have |
-//! | `invisible.rs`, `corrupt.rs` | messages that are with a client, and those that cannot be read |
+//! | `invisible.rs`, `drops.rs` | messages that are with a client; the one place where a message is dropped |
 //! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
 //! | `expressions.rs` | names in the SQL expressions of other systems |
 //! | `time.rs` | times in milliseconds since 1970 |
@@ -23,7 +23,7 @@ pub mod accounts;
 mod cluster;
 pub mod compacted;
 mod config;
-pub mod corrupt;
+pub mod drops;
 pub mod expressions;
 pub mod homes;
 pub mod invisible;

@@ -1,11 +1,12 @@
 //! Figures of a gateway, and the listener for metrics and health checks.
 
 use super::Base;
+use super::drops::{Drops, Protocol};
 use super::readiness::Readiness;
 use super::stalls::Stalls;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -33,8 +34,6 @@ pub struct Figures {
     pub mqtt_refused: AtomicU64,
     /// Messages sent to MQTT clients.
     pub mqtt_out: AtomicU64,
-    /// Messages that a client did not get.
-    pub mqtt_dropped: AtomicU64,
     /// Messages that were read from the log for clients that resumed a session or lagged.
     pub mqtt_reread: AtomicU64,
     /// Messages that have no name for MQTT clients.
@@ -49,6 +48,7 @@ pub struct Figures {
     pub amqp_out: AtomicU64,
     /// When the certificate expires, in seconds since 1970.
     certificate_expiry: AtomicU64,
+    pub drops: Drops,
     pub stalls: Stalls,
 }
 
@@ -69,8 +69,8 @@ impl Figures {
     }
 }
 
-/// Numbers, with the protocol that each is about.
-type Values = Vec<(Option<&'static str>, u64)>;
+/// Numbers with their labels.
+type Values = Vec<(Vec<(&'static str, &'static str)>, u64)>;
 
 /// A metric of gateways.
 pub struct Metric {
@@ -80,7 +80,7 @@ pub struct Metric {
     pub help: &'static str,
     /// Whether it only grows.
     pub is_counter: bool,
-    /// Its value, or one for each protocol.
+    /// Its value, or one for each set of labels.
     values: fn(&Figures) -> Values,
 }
 
@@ -99,82 +99,96 @@ pub const METRICS: &[Metric] = &[
         values: |figures| {
             let Figures { remoting, grpc, mqtt, amqp, .. } = figures;
             let all = [("remoting", remoting), ("grpc", grpc), ("mqtt", mqtt), ("amqp", amqp)];
-            all.map(|(protocol, count)| (Some(protocol), count.load(Relaxed))).to_vec()
+            all.map(|(protocol, count)| (vec![("protocol", protocol)], count.load(Relaxed)))
+                .to_vec()
         },
     },
     Metric {
         name: "ringmq_certificate_expiry_seconds",
         help: "Expiry time of tls_certificate as a Unix timestamp; 0 if there is none.",
         is_counter: false,
-        values: |figures| vec![(None, figures.certificate_expiry.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.certificate_expiry.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_longest_stall_microseconds",
         help: "Longest time for which a connection or a request held a thread of the runtime, in the \
                last one to two minutes. Other clients wait meanwhile.",
         is_counter: false,
-        values: |figures| vec![(None, figures.stalls.longest(Instant::now()).as_micros() as u64)],
+        values: |figures| vec![(vec![], figures.stalls.longest(Instant::now()).as_micros() as u64)],
+    },
+    Metric {
+        name: "ringmq_gateway_messages_dropped",
+        help: "Messages that the gateway dropped, by protocol and reason: expired, deleted (before the \
+               client read them), corrupt, too_large or unrepresentable (for the client), slow_client \
+               or no_member (MQTT with QoS 0), or rejected (and the producer cannot be told).",
+        is_counter: true,
+        values: |figures| {
+            let labelled = |(protocol, reason, count)| {
+                (vec![("protocol", protocol), ("reason", reason)], count)
+            };
+            figures.drops.counts().map(labelled).collect()
+        },
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_in",
         help: "Messages from MQTT clients that were stored.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_in.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.mqtt_in.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_refused",
         help: "Messages from MQTT clients that were rejected or could not be stored.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_refused.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.mqtt_refused.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_out",
         help: "Messages sent to MQTT clients.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_out.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.mqtt_out.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_dropped",
-        help: "Messages not delivered to an MQTT client: expired, too large for the client, with \
-               a control character in the topic, or QoS 0 while the client was lagging.",
+        help: "Messages not delivered to an MQTT client; ringmq_gateway_messages_dropped_total has the \
+               reasons.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_dropped.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.drops.undelivered(Protocol::Mqtt))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_reread",
         help: "Messages read from the log for MQTT clients that resumed a session or were lagging.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_reread.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.mqtt_reread.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_messages_unnamed",
         help: "Messages not visible to MQTT clients because their tag does not match mqtt_topics.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_unnamed.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.mqtt_unnamed.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_mqtt_sessions_resumed",
         help: "MQTT sessions resumed on a new connection.",
         is_counter: true,
-        values: |figures| vec![(None, figures.mqtt_resumed.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.mqtt_resumed.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_amqp_messages_in",
         help: "Messages from AMQP clients that were stored.",
         is_counter: true,
-        values: |figures| vec![(None, figures.amqp_in.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.amqp_in.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_amqp_messages_refused",
         help: "Messages from AMQP clients that were rejected or could not be stored.",
         is_counter: true,
-        values: |figures| vec![(None, figures.amqp_refused.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.amqp_refused.load(Relaxed))],
     },
     Metric {
         name: "ringmq_gateway_amqp_messages_out",
         help: "Messages sent to AMQP clients.",
         is_counter: true,
-        values: |figures| vec![(None, figures.amqp_out.load(Relaxed))],
+        values: |figures| vec![(vec![], figures.amqp_out.load(Relaxed))],
     },
 ];
 
@@ -186,16 +200,16 @@ impl Collector for All {
         for Metric { name, help, is_counter, values } in METRICS {
             let kind = if *is_counter { MetricType::Counter } else { MetricType::Gauge };
             let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
-            for (protocol, value) in values(&self.0) {
-                let Some(protocol) = protocol else {
-                    match is_counter {
-                        true => ConstCounter::new(value).encode(metric)?,
-                        false => ConstGauge::new(value as i64).encode(metric)?,
-                    }
+            let write = |value: u64, metric: MetricEncoder<'_>| match is_counter {
+                true => ConstCounter::new(value).encode(metric),
+                false => ConstGauge::new(value as i64).encode(metric),
+            };
+            for (labels, value) in values(&self.0) {
+                if labels.is_empty() {
+                    write(value, metric)?;
                     break;
-                };
-                let labels = [("protocol", protocol)];
-                ConstGauge::new(value as i64).encode(metric.encode_family(&labels)?)?;
+                }
+                write(value, metric.encode_family(&labels)?)?;
             }
         }
         Ok(())

@@ -20,6 +20,7 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt, Join, OptionFuture, Ready, join, ready};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use ringmq::ErrorKind;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::listing::Listed;
 use ringmq_gateway_base::login::Login;
 use ringmq_gateway_base::socket::{self, INPUT_BYTES, SMALL_BYTES, Visitor, read, write};
@@ -350,11 +351,20 @@ impl Client {
                     session.release_unsent(id);
                 }
             }
-            // Clients end the connection at such a name, and would get it again on the next one.
-            let Some(properties) = properties.filter(|_| names::is_text(&delivery.name)) else {
-                shared::left_out(waiting.done, figures);
+            // It counts as consumed, so that it does not come again for ever.
+            let discard = |reason, done| {
+                figures.drops.record(Protocol::Mqtt, reason, 1, &delivery.name);
+                shared::finish(done);
+            };
+            let Some(properties) = properties else {
+                discard(DropReason::Expired, waiting.done);
                 continue;
             };
+            // Clients end the connection at such a name.
+            if !names::is_text(&delivery.name) {
+                discard(DropReason::Unrepresentable, waiting.done);
+                continue;
+            }
             let outgoing = Outgoing {
                 name: &delivery.name,
                 body: &delivery.body,
@@ -368,7 +378,7 @@ impl Client {
             login.iter().for_each(|login| login.charge(delivery.name.len() + delivery.body.len()));
             match session.send(&outgoing, &mut waiting.done) {
                 Ok(()) => drop(figures.mqtt_out.fetch_add(1, Relaxed)),
-                Err(TooLarge) => shared::left_out(waiting.done, figures),
+                Err(TooLarge) => discard(DropReason::TooLarge, waiting.done),
             }
         }
         if mailbox.take_changed() || is_noted || must_save.get() && self.noting.is_empty() {

@@ -15,11 +15,11 @@ use super::packet::{Reason, Refusal, Wanted};
 use super::record::{self, Place, Places};
 use super::shared::{self, Done, Feeder};
 use ringmq::Queue;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::metrics::Figures;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::ops::{Bound, Range};
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -276,7 +276,9 @@ impl Mailbox {
             (Offered::Taken, _) => self.came.notify_one(),
             (Offered::Unwanted, _) => {}
             // Nobody promised that it arrives.
-            (Offered::Full, 0) => drop(figures.mqtt_dropped.fetch_add(1, Relaxed)),
+            (Offered::Full, 0) => {
+                figures.drops.record(Protocol::Mqtt, DropReason::SlowClient, 1, &self.client)
+            }
             (Offered::Full, _) => {
                 inner.at.insert(delivery.queue.clone(), At::Behind(delivery.offset));
                 if let Some(resumed) = inner.resumed.get_mut(&delivery.queue) {

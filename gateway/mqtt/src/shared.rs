@@ -18,11 +18,9 @@ use ring::digest::{SHA256, digest};
 use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received, SimpleConsumer};
 use ringmq_gateway_base::NAME;
 use ringmq_gateway_base::invisible::{INVISIBLE, until_settled};
-use ringmq_gateway_base::metrics::Figures;
 use ringmq_gateway_base::users::Identity;
 use ringmq_schema::error::Status;
 use std::collections::HashMap;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -286,12 +284,6 @@ pub(crate) fn finish(done: Option<Done>) {
         }
         None => {}
     }
-}
-
-/// A message that its client cannot get is consumed, so that it does not come again for ever.
-pub(crate) fn left_out(done: Option<Done>, figures: &Figures) {
-    figures.mqtt_dropped.fetch_add(1, Relaxed);
-    finish(done);
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use super::start::{MARGIN, Since, Start};
 use futures_util::future::try_join_all;
 use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
 use ringmq_gateway_base::Base;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::time::unix_ms;
 use ringmq_gateway_base::users::Identity;
 use std::collections::hash_map::Entry;
@@ -534,6 +535,7 @@ impl Mqtt {
         }
         // The semaphore is never closed.
         let _place = mqtt.catching_up.acquire().await;
+        let drops = &mqtt.figures.drops;
         let (records, (next_offset, end), dropped) =
             match ringmq::gateway::pull_limited(&mqtt.admin, queue, offset, count).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -542,7 +544,7 @@ impl Mqtt {
                     return Ok(());
                 }
                 Err(error) => {
-                    let next = ringmq_gateway_base::corrupt::skip(queue, error)?;
+                    let next = drops.skip_corrupt(Protocol::Mqtt, queue, error)?;
                     (Vec::new(), (next, u64::MAX), next - offset)
                 }
                 Ok(None) => {
@@ -551,14 +553,15 @@ impl Mqtt {
                 }
                 Ok(Some(pulled)) => {
                     let offsets = (pulled.next_offset, pulled.max_offset);
-                    (pulled.records, offsets, pulled.min_offset.saturating_sub(offset))
+                    let deleted = pulled.min_offset.saturating_sub(offset);
+                    drops.record(Protocol::Mqtt, DropReason::Deleted, deleted, queue);
+                    (pulled.records, offsets, deleted)
                 }
             };
         if is_renewed() {
             return Ok(());
         }
         mailbox.pass(queue, offset..offset + dropped);
-        mqtt.figures.mqtt_dropped.fetch_add(dropped, Relaxed);
         mqtt.figures.mqtt_reread.fetch_add(records.len() as u64, Relaxed);
         let mut delivery = mqtt.deliveries();
         let named = |record: &Record| Some(delivery(record, mqtt.name(record)?));

@@ -20,11 +20,11 @@ use mqtt_protocol_core::mqtt::result_code::{
 use mqtt_protocol_core::mqtt::{Connection, Version, role};
 use ringmq::Queue;
 use ringmq_gateway_base::Config;
+use ringmq_gateway_base::drops::Protocol;
 use ringmq_gateway_base::metrics::Figures;
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// A client and its session.
@@ -550,7 +550,7 @@ fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
     assert_eq!((taken(4), mailbox.behind()), (vec![8, 9, 10, 11], None));
     (10..14).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
     assert_eq!(taken(4), [12, 13]);
-    assert_eq!(figures.mqtt_dropped.load(Relaxed), 0);
+    assert_eq!(figures.drops.undelivered(Protocol::Mqtt), 0);
 }
 
 #[test]
@@ -567,7 +567,7 @@ fn overlapping_subscriptions_give_one_copy_with_the_highest_quality() {
     // What nobody promised is dropped while there is no room.
     assert!(mailbox.unsubscribe("a/#") && !mailbox.unsubscribe("a/#"));
     (1..4).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
-    assert_eq!((figures.mqtt_dropped.load(Relaxed), mailbox.behind()), (2, None));
+    assert_eq!((figures.drops.undelivered(Protocol::Mqtt), mailbox.behind()), (2, None));
     // A client may leave out its own messages.
     mailbox.next(|_| true).unwrap();
     mailbox.subscribe(Wanted { no_local: true, ..wanted("a/+", 1, 1) }).unwrap();

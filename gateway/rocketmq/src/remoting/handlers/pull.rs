@@ -8,7 +8,7 @@ use crate::codec::fields::Fields;
 use crate::filters::filter;
 use ringmq::gateway::Fetched;
 use ringmq::{ErrorKind, Filter, Pulled, Queue, Record};
-use ringmq_gateway_base::corrupt;
+use ringmq_gateway_base::drops::Protocol;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -101,7 +101,8 @@ pub(super) async fn messages(call: &Call) -> Answered {
             }
             Err(error) => {
                 let range = error.readable_offsets().unwrap_or_default();
-                let next = corrupt::skip(&queue, error)?;
+                let next =
+                    rocketmq.figures.drops.skip_corrupt(Protocol::Remoting, &queue, error)?;
                 return Ok(answered(answer::PULL_RETRY_IMMEDIATELY, next, range));
             }
             Ok(Fetched::Records(pulled)) => break pulled,
