@@ -1,8 +1,10 @@
 //! Settings: flags win over the environment, the environment over a file, and a file over the
 //! defaults.
 
+mod delay_levels;
 mod value;
 
+pub use delay_levels::DelayLevels;
 pub use value::MqttOrder;
 
 use ringmq::Tls;
@@ -145,6 +147,9 @@ ringmq_service::settings! {
     /// Maximum number of messages in a queue for a new consumer group to start at offset 0,
     /// provided that no message has expired yet
     young_queue_messages: u64 = 1_000_000;
+    /// Delays of RocketMQ's delay levels, as in its setting messageDelayLevel; must be the same on all
+    /// gateways
+    delay_levels: DelayLevels = DelayLevels::default();
     /// Mapping of MQTT topic filters to RingMQ topics, such as
     /// orders/#=orders;devices/+/cmd=commands;#=mqtt
     mqtt_topics: String as Trimmed = "#=mqtt".to_owned();

@@ -29,9 +29,12 @@ pub(crate) const PRODUCER_GROUP: &str = "PGROUP";
 pub(crate) const RECEIPT: &str = "POP_CK";
 pub(crate) const PRIORITY: &str = ringmq_schema::priority::PROPERTY;
 pub(crate) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
+pub(crate) const LITE_TOPIC: &str = "__LITE_TOPIC";
+pub(crate) const MULTI_DISPATCH: &str = "INNER_MULTI_DISPATCH";
+pub(crate) const TIMER_DELETE: &str = "TIMER_DEL_UNIQKEY";
 
 /// Names without a constant that RocketMQ keeps for itself, too.
-const OTHERS: [&str; 22] = [
+const OTHERS: [&str; 21] = [
     "REAL_TOPIC",
     "REAL_QID",
     "RECONSUME_TIME",
@@ -47,7 +50,6 @@ const OTHERS: [&str; 22] = [
     "ARRIVE_TIME",
     "PUSH_REPLY_TIME",
     "1ST_POP_TIME",
-    "INNER_MULTI_DISPATCH",
     "INNER_MULTI_QUEUE_OFFSET",
     "DLQ_ORIGIN_TOPIC",
     "DLQ_ORIGIN_MESSAGE_ID",
@@ -93,6 +95,9 @@ pub(crate) fn is_reserved(name: &str) -> bool {
         RECEIPT,
         PRIORITY,
         TRACE_CONTEXT,
+        LITE_TOPIC,
+        MULTI_DISPATCH,
+        TIMER_DELETE,
     ];
     known.contains(&name) || OTHERS.contains(&name) || name.starts_with("RMQ_SYS_")
 }

@@ -13,7 +13,6 @@ use crate::queue;
 use ringmq::gateway::Return;
 use ringmq::{ErrorKind, MessageId};
 use ringmq_access::Action;
-use ringmq_schema::limits::DELAY_LEVELS_MS;
 use ringmq_schema::names::RETRY_PREFIX;
 use std::time::Duration;
 
@@ -56,7 +55,7 @@ pub(super) async fn later(call: &Call) -> Answered {
     let max: i32 = fields.number_or("maxReconsumeTimes", -1)?;
     let consumed_again = record.delivery_attempt().saturating_sub(1) as i32;
     let is_dead = (level < 0 || max >= 0).then_some(level < 0 || consumed_again >= max);
-    let how = Return { pause: pause(level), is_dead, error: ERROR };
+    let how = Return { pause: pause(call, level), is_dead, error: ERROR };
     call.consumer(group).foreign.return_message(&record, how).await?;
     Ok(Answer::default())
 }
@@ -76,9 +75,8 @@ async fn returned(call: &Call, number: u64) -> Result<ringmq::Record, Refusal> {
 }
 
 /// The pause of a delay level. Level 0 leaves it to the group's settings.
-fn pause(level: i32) -> Option<Duration> {
-    let level = usize::try_from(level).unwrap_or(0).min(DELAY_LEVELS_MS.len());
-    level.checked_sub(1).map(|at| Duration::from_millis(DELAY_LEVELS_MS[at]))
+fn pause(call: &Call, level: i32) -> Option<Duration> {
+    call.rocketmq.config.delay_levels.delay(u64::try_from(level).ok()?)
 }
 
 /// A client sends a message to its retry topic by itself: returning it failed before, or an orderly
@@ -121,7 +119,7 @@ pub(super) async fn sent_again(call: &Call, header: &Header<'_>) -> Answered {
     let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
     let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
     let copy = (&message, u32::try_from(attempts).unwrap_or(0));
-    let how = Return { pause: pause(level), is_dead, error: ERROR };
+    let how = Return { pause: pause(call, level), is_dead, error: ERROR };
     call.consumer(group).foreign.return_copy(copy, (&queue, offset), how).await?;
     let place = call.place(queue.host()).await?;
     let id =

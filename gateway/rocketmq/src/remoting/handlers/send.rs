@@ -149,34 +149,60 @@ fn plain(call: &Call, queue: &Queue, body: Bytes, (flag, born): (i32, SystemTime
 }
 
 /// Adds the properties of RocketMQ to a message, and delays it as they say.
-fn with_properties(mut message: Message, properties: &str) -> Result<Message, Refusal> {
+fn with_properties(
+    call: &Call,
+    mut message: Message,
+    properties: &str,
+) -> Result<Message, Refusal> {
+    let mut has_delay = false;
     for (key, value) in names::read(properties) {
-        // As in RocketMQ, what is negative is due at once.
-        let number = || match value.parse::<i64>() {
-            Ok(number) => Ok(number.max(0) as u64),
-            Err(_) => {
-                let text = format!("the property {key} is {value:.40}, which is not a number");
-                Err(Refusal::new(answer::MESSAGE_ILLEGAL, text))
+        match key {
+            names::DELAY | names::DELAY_SEC | names::DELAY_MS | names::DELIVER_MS => {
+                has_delay = true;
             }
-        };
-        message = match key {
-            names::DELAY => {
-                let level = number()?.min(u8::MAX.into());
-                message.delay_level(level as u8).property(key, value)
+            names::LITE_TOPIC | names::MULTI_DISPATCH | names::TIMER_DELETE => {
+                return Err(unsupported(key));
             }
-            names::DELAY_SEC | names::DELAY_MS => {
-                let unit = if key == names::DELAY_SEC { 1000 } else { 1 };
-                let delay = Duration::from_millis(number()?.saturating_mul(unit));
-                message.deliver_after(delay).property(key, value)
-            }
-            names::DELIVER_MS => {
-                let at = UNIX_EPOCH + Duration::from_millis(number()?);
-                message.deliver_at(at).property(key, value)
-            }
-            _ => names::add(message, key, value),
-        };
+            _ => {}
+        }
+        message = names::add(message, key, value);
     }
-    Ok(message)
+    if has_delay { delayed(call, message, properties) } else { Ok(message) }
+}
+
+#[cold]
+fn unsupported(property: &str) -> Refusal {
+    let reason = match property {
+        names::TIMER_DELETE => "recall a delayed message by its recall handle",
+        _ => "RingMQ has neither lite topics nor light message queues",
+    };
+    let text = format!("the property {property} is not supported: {reason}");
+    Refusal::new(answer::MESSAGE_ILLEGAL, text)
+}
+
+/// Delays a message by the first of these that it has, as RocketMQ does: a level above 0, seconds,
+/// milliseconds, a timestamp. The order on the wire is that of a hash table.
+fn delayed(call: &Call, message: Message, properties: &str) -> Result<Message, Refusal> {
+    let number = |key: &str| {
+        let Some(value) = names::get(properties, key) else { return Ok(None) };
+        // As in RocketMQ, what is negative is due at once.
+        value.parse::<i64>().map(|number| Some(number.max(0) as u64)).map_err(|_| {
+            let text = format!("the property {key} is {value:.40}, which is not a number");
+            Refusal::new(answer::MESSAGE_ILLEGAL, text)
+        })
+    };
+    let level = number(names::DELAY)?.unwrap_or(0);
+    Ok(if let Some(delay) = call.rocketmq.config.delay_levels.delay(level) {
+        message.deliver_after(delay)
+    } else if let Some(seconds) = number(names::DELAY_SEC)? {
+        message.deliver_after(Duration::from_millis(seconds.saturating_mul(1000)))
+    } else if let Some(ms) = number(names::DELAY_MS)? {
+        message.deliver_after(Duration::from_millis(ms))
+    } else if let Some(ms) = number(names::DELIVER_MS)? {
+        message.deliver_at(UNIX_EPOCH + Duration::from_millis(ms))
+    } else {
+        message
+    })
 }
 
 pub(super) async fn message(call: &Call) -> Answered {
@@ -195,12 +221,12 @@ pub(super) async fn message(call: &Call) -> Answered {
     let message = match reply::request_of(header.properties(), &call.header.language) {
         Some(request) => {
             let expected = Box::pin(Expected::open(call, &header, &queue, request)).await?;
-            let message = with_properties(message, &expected.properties)?;
+            let message = with_properties(call, message, &expected.properties)?;
             // Also if the send fails: the request may be stored.
             expected.wait(call);
             message
         }
-        None => with_properties(message, header.properties())?,
+        None => with_properties(call, message, header.properties())?,
     };
     if header.flags()? & TRANSACTION == HALF {
         return Box::pin(half(call, &header, message)).await;
@@ -310,7 +336,7 @@ pub(super) async fn batch(call: &Call) -> Answered {
             .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
         let properties = std::str::from_utf8(&properties)
             .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
-        messages.push(with_properties(plain(call, &queue, body, (flag, born)), properties)?);
+        messages.push(with_properties(call, plain(call, &queue, body, (flag, born)), properties)?);
     }
     let receipts = call.agent().untyped.send_batch(messages).await?;
     sent(call, &receipts, "").await

@@ -7,7 +7,6 @@ use super::super::{Answered, Call};
 use crate::codec::frame::VERSION;
 use ringmq::{Message, ShardStatus, SlaveStatus};
 use ringmq_gateway_base::time::unix_ms;
-use ringmq_schema::limits::DELAY_LEVELS_MS;
 use ringmq_schema::names::TRACE_TOPIC;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -152,16 +151,6 @@ pub(super) async fn figures(call: &Call) -> Answered {
     Ok(json!({ "table": table(&before, &now, begun.elapsed()) }).into())
 }
 
-/// Pauses of delay levels, as in `1s 5s 10s`.
-fn delay_levels() -> String {
-    let written = |ms: &u64| match ms / 1000 {
-        seconds if seconds.is_multiple_of(3600) => format!("{}h", seconds / 3600),
-        seconds if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
-        seconds => format!("{seconds}s"),
-    };
-    DELAY_LEVELS_MS.iter().map(written).collect::<Vec<_>>().join(" ")
-}
-
 /// What is known of a broker's settings, under the names of RocketMQ.
 pub(super) async fn settings(call: &Call) -> Answered {
     let (broker, admin) = (call.broker().await?, &call.agent().admin);
@@ -181,7 +170,7 @@ pub(super) async fn settings(call: &Call) -> Answered {
         ("flushDiskType", String::new()),
         ("listenPort", place.host.port().to_string()),
         ("maxMessageSize", Message::BODY_BYTES_MAX.to_string()),
-        ("messageDelayLevel", delay_levels()),
+        ("messageDelayLevel", call.rocketmq.config.delay_levels.to_string()),
         ("msgTraceTopicName", TRACE_TOPIC.to_owned()),
         ("slaveReadEnable", "false".to_owned()),
         ("traceOn", "true".to_owned()),
@@ -255,10 +244,5 @@ mod tests {
         // The exporter cuts it at blanks.
         let words: Vec<&str> = table["commitLogDirCapacity"].split(' ').collect();
         assert_eq!((words[2], words[6]), ("8000", "6000"));
-    }
-
-    #[test]
-    fn delay_levels_are_written_as_in_rocketmq() {
-        assert_eq!(delay_levels(), "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h");
     }
 }
