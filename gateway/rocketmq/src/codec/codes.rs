@@ -12,7 +12,7 @@ pub mod request {
     pub const GET_ALL_TOPIC_CONFIG: i32 = 21;
     pub(crate) const UPDATE_BROKER_CONFIG: i32 = 25;
     pub const GET_BROKER_CONFIG: i32 = 26;
-    pub(crate) const GET_BROKER_RUNTIME_INFO: i32 = 28;
+    pub const GET_BROKER_RUNTIME_INFO: i32 = 28;
     pub const SEARCH_OFFSET_BY_TIMESTAMP: i32 = 29;
     pub const GET_MAX_OFFSET: i32 = 30;
     pub const GET_MIN_OFFSET: i32 = 31;
@@ -31,6 +31,7 @@ pub mod request {
     pub const GET_ALL_DELAY_OFFSET: i32 = 45;
     pub(crate) const CHECK_CLIENT_CONFIG: i32 = 46;
     pub const GET_TIMER_CHECK_POINT: i32 = 60;
+    pub const GET_TIMER_METRICS: i32 = 61;
     pub(crate) const PUT_KV_CONFIG: i32 = 100;
     pub(crate) const GET_KV_CONFIG: i32 = 101;
     pub(crate) const DELETE_KV_CONFIG: i32 = 102;
@@ -67,7 +68,7 @@ pub mod request {
     pub(crate) const CLONE_GROUP_OFFSET: i32 = 314;
     pub(crate) const VIEW_BROKER_STATS: i32 = 315;
     pub(crate) const CLEAN_UNUSED_TOPIC: i32 = 316;
-    pub(crate) const GET_BROKER_CONSUME_STATS: i32 = 317;
+    pub const GET_BROKER_CONSUME_STATS: i32 = 317;
     pub(crate) const UPDATE_NAMESRV_CONFIG: i32 = 318;
     pub(crate) const GET_NAMESRV_CONFIG: i32 = 319;
     pub(crate) const SEND_BATCH_MESSAGE: i32 = 320;
@@ -76,7 +77,7 @@ pub mod request {
     pub(crate) const SEND_REPLY_MESSAGE_V2: i32 = 325;
     pub(crate) const PUSH_REPLY_MESSAGE: i32 = 326;
     pub(crate) const ADD_WRITE_PERM_OF_BROKER: i32 = 327;
-    pub(crate) const GET_ALL_PRODUCERS: i32 = 328;
+    pub const GET_ALL_PRODUCERS: i32 = 328;
     pub(crate) const DELETE_EXPIRED_COMMITLOG: i32 = 329;
     pub(crate) const GET_TOPICS_OF_CONSUMER: i32 = 343;
     pub(crate) const GET_SUBSCRIPTION_OF_CONSUMER: i32 = 345;

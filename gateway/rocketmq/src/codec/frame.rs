@@ -39,7 +39,7 @@ pub struct Header {
     pub opaque: i32,
     pub flag: i32,
     /// Release of the sender.
-    pub(crate) version: i32,
+    pub version: i32,
     /// Programming language of the sender, by name.
     pub(crate) language: Text,
     /// Text for people.

@@ -1,5 +1,6 @@
 //! RocketMQ's remoting protocol as bytes and texts, without I/O.
 
+pub mod batch;
 pub(crate) mod binary;
 pub mod codes;
 pub mod compressed;

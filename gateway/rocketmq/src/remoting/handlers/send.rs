@@ -3,6 +3,7 @@
 use super::reply::{self, Expected};
 use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, retry};
+use crate::codec::batch::next_of_batch;
 use crate::codec::codes::{answer, request};
 use crate::codec::compressed::{COMPRESSED, unpack};
 use crate::codec::fields::Fields;
@@ -361,22 +362,6 @@ fn is_light(mut batch: Bytes) -> bool {
     let bytes = batch.len();
     let bodies = std::iter::from_fn(|| next_of_batch(&mut batch)).map(|(body, ..)| body.len());
     bytes <= LIGHT_BATCH_BYTES && bytes - bodies.sum::<usize>() <= LARGE_BYTES
-}
-
-/// Body, flag and properties of the next message.
-fn next_of_batch(rest: &mut Bytes) -> Option<(Bytes, i32, Bytes)> {
-    let size = usize::try_from(rest.try_get_u32().ok()?.checked_sub(4)?).ok()?;
-    if size > rest.len() {
-        return None;
-    }
-    let mut message = rest.split_to(size);
-    let (_magic, _crc) = (message.try_get_i32().ok()?, message.try_get_i32().ok()?);
-    let flag = message.try_get_i32().ok()?;
-    let mut part = |bytes: usize| (bytes <= message.len()).then(|| message.split_to(bytes));
-    let body_bytes = part(4)?.get_u32();
-    let body = part(body_bytes as usize)?;
-    let properties_bytes = part(2)?.get_u16();
-    Some((body, flag, part(properties_bytes.into())?))
 }
 
 /// Begins a transaction.
