@@ -182,7 +182,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         if mqtt_port.is_some() {
             mqtt::spawn(&protocols.mqtt, &mut tasks);
         }
-        if base.config.access {
+        if base.config.access || mqtt_port.is_some() {
             let base = Arc::clone(&base);
             tasks.spawn(async move { base.accounts.follow(&base.admin).await });
         }

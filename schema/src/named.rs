@@ -101,6 +101,8 @@ pub mod user {
     pub const PASSWORD: u8 = 9;
     /// Only as a key: one access key.
     pub const ACCESS_KEY: u8 = 10;
+    /// Only as a key: `created`, unless it is 0.
+    pub const CREATED: u8 = 11;
     /// All that a request can name.
     pub const ALL: super::FieldSet = super::FieldSet((1 << 9) - 1);
 }

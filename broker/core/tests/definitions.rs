@@ -312,6 +312,7 @@ fn change_user(desk: &mut Desk, name: &str, administrator: Option<bool>, creates
                 quotas,
                 limits: Default::default(),
                 access_keys,
+                created: 0,
             };
             user.write(fbb, true)
         });

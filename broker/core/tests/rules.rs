@@ -59,6 +59,7 @@ fn random_user(random: &mut Random, name: &str) -> User {
         rules,
         quotas: Quotas::default(),
         access_keys: Vec::new(),
+        created: 0,
         limits: Default::default(),
     }
 }

@@ -17,7 +17,7 @@ use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::frame::FEATURE_USER_LIMITS;
 use ringmq_schema::named::user as field;
 use ringmq_schema::opcode::Opcode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The next broker is asked for the users too after this time: revoking access must not wait for one
 /// that is frozen.
@@ -36,6 +36,8 @@ enum UserRequest {
 pub struct ChangedUsers {
     /// Names, each with the stamp of its change, and its user unless that was deleted.
     pub users: Vec<(String, u64, Option<ringmq_access::User>)>,
+    /// Deleted topics, each with the time of its deletion.
+    pub deleted_topics: Vec<(String, SystemTime)>,
     /// The next page is after this version.
     pub version: u64,
     /// The next page is there already.
@@ -276,6 +278,7 @@ impl Admin {
         let answer = answer.await.map_err(|error| error.on(broker))?;
         let page = answer.read::<admin::Definitions<'_>>(operation)?;
         let mut users = Vec::new();
+        let mut deleted_topics = Vec::new();
         for definition in page.definitions().into_iter().flatten() {
             if let Some(name) = definition.deleted_user() {
                 users.push((name.to_owned(), definition.changed(), None));
@@ -283,9 +286,12 @@ impl Admin {
                 let user = ringmq_access::User::from_bytes(bytes.bytes());
                 let user = user.map_err(|error| Error::protocol(operation, error))?;
                 users.push((user.name.clone(), definition.changed(), Some(user)));
+            } else if let Some(name) = definition.deleted_topic() {
+                let since_1970 = Duration::from_millis(definition.changed() >> 16);
+                deleted_topics.push((name.to_owned(), SystemTime::UNIX_EPOCH + since_1970));
             }
         }
-        Ok(ChangedUsers { users, version: page.version(), has_more: page.more() })
+        Ok(ChangedUsers { users, deleted_topics, version: page.version(), has_more: page.more() })
     }
 
     async fn change_user(
@@ -305,6 +311,7 @@ impl Admin {
             limits: spec.limits,
             // Brokers keep those that the user has.
             access_keys: Vec::new(),
+            created: 0,
         };
         let invalid = |error| Error::invalid(operation, error).on(&*spec.name);
         user.check().map_err(invalid)?;

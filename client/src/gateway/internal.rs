@@ -21,6 +21,11 @@ pub fn lenient(message: Message) -> Message {
     Message { lenient: true, ..message }
 }
 
+/// About the size of a message's record before compression.
+pub fn estimated_bytes(message: &Message) -> usize {
+    crate::producer::estimate(message)
+}
+
 /// Says whether the producer of a message would not learn of an error, so that no rate limit may reject it.
 pub fn unattended(message: Message, unattended: bool) -> Message {
     Message { unattended, ..message }

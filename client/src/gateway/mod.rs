@@ -34,7 +34,7 @@ pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
 pub use internal::{
     acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms, drain,
-    end_transaction, fenced, group_ids, known_queues, lenient, ordered_topics, ping, placed_by,
-    pull_limited, raise, routed_topic_id, shutdown, silent_brokers, stored_record, topic_id,
-    topic_ids, unattended,
+    end_transaction, estimated_bytes, fenced, group_ids, known_queues, lenient, ordered_topics,
+    ping, placed_by, pull_limited, raise, routed_topic_id, shutdown, silent_brokers, stored_record,
+    topic_id, topic_ids, unattended,
 };

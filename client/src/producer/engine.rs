@@ -568,7 +568,7 @@ fn slot_of(message: &Message) -> Slot {
 }
 
 /// Estimates the size of a message's record.
-pub(super) fn estimate(message: &Message) -> usize {
+pub(crate) fn estimate(message: &Message) -> usize {
     let properties: usize = message.properties.iter().map(|(k, v)| k.len() + v.len() + 32).sum();
     let keys: usize = message.keys.iter().map(|key| key.len() + 12).sum();
     let texts =

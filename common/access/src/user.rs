@@ -62,6 +62,8 @@ pub struct User {
     pub limits: Limits,
     /// With which its clients of RocketMQ sign requests.
     pub access_keys: Vec<AccessKey>,
+    /// The stamp of its creation, which tells it from earlier users of its name. 0: unknown.
+    pub created: u64,
 }
 
 /// A user that cannot be.
@@ -115,6 +117,7 @@ impl User {
             quotas,
             limits,
             access_keys,
+            created: 0,
         }
     }
 
@@ -151,6 +154,7 @@ impl User {
             (field::DELAYED, self.limits.delayed),
         ]
         .into_iter()
+        .chain((self.created > 0).then_some((field::CREATED, self.created)))
     }
 
     /// Sets one of these fields. `None`: it is unknown, or the number does not fit.
@@ -164,6 +168,7 @@ impl User {
             field::GROUPS => self.limits.groups = number.try_into().ok()?,
             field::STORED_BYTES => self.limits.stored_bytes = number,
             field::DELAYED => self.limits.delayed = number,
+            field::CREATED => self.created = number,
             _ => return None,
         }
         Some(())
@@ -244,6 +249,7 @@ impl User {
             administrator: self.is_administrator,
             rules: (!rules.is_empty()).then(|| fbb.create_vector(&rules)),
             access_keys,
+            created: self.created,
         };
         wire::User::create(fbb, &args)
     }
@@ -280,7 +286,9 @@ impl User {
             delayed: limits.delayed(),
         });
         let name = name.to_owned();
-        let user = User { name, keys, is_administrator, rules, quotas, limits, access_keys };
+        let created = user.created();
+        let user =
+            User { name, keys, is_administrator, rules, quotas, limits, access_keys, created };
         user.check()?;
         Ok(user)
     }

@@ -102,6 +102,7 @@ fn a_hundred_thousand_policies_agree_with_the_model() {
             quotas,
             limits: Default::default(),
             access_keys,
+            created: 0,
         };
         for _ in 0..4 {
             let kind = random.below(4);
@@ -160,6 +161,7 @@ fn users_are_read_as_they_were_written_and_damage_does_not_panic() {
         keys: Keys::new("secret"),
         is_administrator: true,
         access_keys: Vec::new(),
+        created: 0,
         rules: vec![rule, mqtt.clone(), groups, cluster, mqtt],
         limits: ringmq_access::Limits { topics: 1, groups: 2, stored_bytes: 1 << 40, delayed: 4 },
         quotas: Quotas { connections: 3, bytes_in: 1 << 40, bytes_out: 5 },

@@ -51,6 +51,7 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
         ],
         quotas: Quotas::default(),
         access_keys: Vec::new(),
+        created: 0,
         limits: Default::default(),
     };
     let send = table(|fbb| {

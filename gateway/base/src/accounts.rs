@@ -1,4 +1,4 @@
-//! The users of the cluster: a copy for all protocols, which follows one broker at a time.
+//! The users and deleted topics of the cluster: a copy for all protocols, which follows one broker at a time.
 //!
 //! Invariants:
 //! - while a broker responds, the copy is at most `PAUSE` old, and `ANSWER` more when one falls silent;
@@ -6,13 +6,14 @@
 //! - the newest change of a user counts, as at brokers and name servers. So a broker that has missed a
 //!   deletion does not undo it.
 
+use super::owners::Owner;
 use ringmq::Admin;
 use ringmq_access::User;
 use ringmq_access::quotas::Usages;
 use ringmq_access::signing::{Sealer, SigningKey};
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -43,6 +44,8 @@ struct Users {
     by_access_key: HashMap<String, (Arc<User>, SigningKey)>,
     /// Of the last change of each name, deletions too.
     stamps: HashMap<String, u64>,
+    /// When each topic name was last deleted.
+    deleted_topics: HashMap<String, SystemTime>,
 }
 
 /// The gateway's copy of all users, and what each takes of it.
@@ -52,6 +55,7 @@ pub struct Accounts {
     /// When the last request began that brought all changes.
     asked: watch::Sender<Option<Instant>>,
     wanted: Notify,
+    endings: watch::Sender<()>,
     /// What each user takes of this gateway.
     pub usages: Usages,
 }
@@ -66,7 +70,7 @@ impl Accounts {
     pub fn new(cluster_key: Option<&str>) -> Accounts {
         let (users, wanted, usages) = Default::default();
         let (sealer, asked) = (cluster_key.map(Sealer::new), watch::Sender::new(None));
-        Accounts { users, sealer, asked, wanted, usages }
+        Accounts { users, sealer, asked, wanted, endings: watch::Sender::new(()), usages }
     }
 
     fn users(&self) -> RwLockReadGuard<'_, Users> {
@@ -81,6 +85,34 @@ impl Accounts {
     pub fn changes(&self, name: &str) -> Changes {
         let known = self.users().by_name.get(name).map(watch::Sender::subscribe);
         known.unwrap_or_else(|| watch::channel(None).1)
+    }
+
+    /// The owner of what is stored for a user from now on. `None`: the name is unknown.
+    pub fn owner(&self, name: &str) -> Option<Owner> {
+        let users = self.users();
+        // What a deleted user's connection still stores has ended already.
+        let is_deleted = !users.by_name.contains_key(name);
+        let stamp = users.stamps.get(name)?.saturating_sub(is_deleted.into());
+        Some(Owner { user: name.into(), stamp })
+    }
+
+    /// Whether this owner is known to be deleted, even if another user has its name.
+    pub fn has_ended(&self, owner: &Owner) -> bool {
+        let users = self.users();
+        match users.by_name.get(&*owner.user) {
+            Some(user) => user.borrow().as_ref().is_some_and(|user| user.created > owner.stamp),
+            None => users.stamps.get(&*owner.user).is_some_and(|deleted| *deleted > owner.stamp),
+        }
+    }
+
+    /// Whether a topic is known to have been deleted after this time of a broker's clock.
+    pub fn was_deleted(&self, topic: &str, after: SystemTime) -> bool {
+        self.users().deleted_topics.get(topic).is_some_and(|deleted| *deleted > after)
+    }
+
+    /// Changes when [`Accounts::has_ended`] or [`Accounts::was_deleted`] may have a new result.
+    pub fn endings(&self) -> watch::Receiver<()> {
+        self.endings.subscribe()
     }
 
     /// Follows the time from before which the copy has every change.
@@ -161,6 +193,9 @@ impl Accounts {
             for (name, stamp, user) in page.users {
                 self.put(name, stamp, user.map(Arc::new));
             }
+            for (topic, at) in page.deleted_topics {
+                self.put_deletion(topic, at);
+            }
             source.after = page.version;
             if !page.has_more {
                 return Ok(());
@@ -168,7 +203,15 @@ impl Accounts {
         }
     }
 
-    fn put(&self, name: String, stamp: u64, user: Option<Arc<User>>) {
+    fn put_deletion(&self, topic: String, at: SystemTime) {
+        let mut users = self.users.write().expect("nothing panics with it locked");
+        if users.deleted_topics.get(&topic).is_none_or(|known| *known < at) {
+            users.deleted_topics.insert(topic, at);
+            self.endings.send_replace(());
+        }
+    }
+
+    pub(crate) fn put(&self, name: String, stamp: u64, user: Option<Arc<User>>) {
         let earlier = self.user(&name);
         let mut users = self.users.write().expect("nothing panics with it locked");
         let known = users.stamps.entry(name.clone()).or_default();
@@ -176,6 +219,9 @@ impl Accounts {
             return;
         }
         *known = stamp;
+        if earlier.as_ref().zip(user.as_ref()).is_none_or(|(old, new)| old.created != new.created) {
+            self.endings.send_replace(());
+        }
         if earlier == user {
             return;
         }

@@ -12,6 +12,7 @@
 //! (`homes.rs`), the table continues in a new topic, empty.
 
 use super::homes::{self, Home};
+use super::owners::Owner;
 use super::seek::{Seek, seek};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -19,7 +20,7 @@ use ringmq::{
     Admin, Client, ConsumeFrom, Filter, Flush, Message, Producer, PullConsumer, Queue, Record,
     Result, SeekTo,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -86,8 +87,18 @@ pub struct Found<T = Bytes> {
     pub value: T,
 }
 
+/// What the values of one user take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TableUsage {
+    pub keys: usize,
+    pub bytes: u64,
+}
+
 struct Entry<T> {
     value: T,
+    /// The name of its owner, or empty.
+    user: Arc<str>,
+    bytes: u64,
     /// Its place in [`State::queues`].
     queue: usize,
     offset: u64,
@@ -96,6 +107,8 @@ struct Entry<T> {
 
 struct State<T> {
     entries: BTreeMap<Arc<str>, Entry<T>>,
+    /// The sums of `entries`, by user.
+    usages: HashMap<Arc<str>, TableUsage>,
     /// The topic's queues, and the next offset of each. Also those of a broker that is offline: without
     /// them, keys would seem to be missing.
     queues: Vec<(Queue, u64)>,
@@ -223,6 +236,16 @@ impl<T: Value> Table<T> {
         self.state().entries.len()
     }
 
+    /// What the values take that were charged to a user, at any gateway. Empty: those without an owner.
+    pub fn usage(&self, user: &str) -> TableUsage {
+        self.state().usages.get(user).copied().unwrap_or_default()
+    }
+
+    /// The bytes that a user is charged for the value of a key.
+    pub fn charged(&self, key: &str, user: &str) -> u64 {
+        self.state().entries.get(key).filter(|it| *it.user == *user).map_or(0, |it| it.bytes)
+    }
+
     /// Keys that begin with `prefix`, in alphabetical order, from the one after `after` on. `most` of them are
     /// looked at, and those that `wanted` refuses are left out. If there are more, the last one that was looked
     /// at comes back, too.
@@ -256,7 +279,8 @@ impl<T: Value> Table<T> {
 
     /// Forgets values that count no more. Their records stay.
     pub fn forget(&self, is_over: impl Fn(&T) -> bool) {
-        self.state().entries.retain(|_, entry| !is_over(&entry.value));
+        let State { entries, usages, .. } = &mut *self.state();
+        entries.extract_if(.., |_, it| is_over(&it.value)).for_each(|(_, it)| it.refund(usages));
     }
 
     /// Sets the value of a key. An empty one deletes the key.
@@ -362,7 +386,14 @@ impl<T: Value> Table<T> {
                     value.as_ref(),
                 );
             }
-            let entry = |value| Entry { value, queue, offset, stored_at: record.stored_at() };
+            let entry = |value| Entry {
+                value,
+                user: Owner::of(record).map(|owner| owner.user).unwrap_or_default(),
+                bytes: record.stored_bytes().max(record.body().len()) as u64,
+                queue,
+                offset,
+                stored_at: record.stored_at(),
+            };
             let is_followed = self.changes.receiver_count() > 0;
             let told = value.clone().filter(|_| is_followed);
             let both = state.entries.get(&key).zip(value.as_ref());
@@ -383,10 +414,22 @@ impl<T: Value> Table<T> {
     }
 }
 
+impl<T> Entry<T> {
+    fn refund(self, usages: &mut HashMap<Arc<str>, TableUsage>) {
+        match usages.get_mut(&self.user) {
+            Some(usage) if usage.keys > 1 => {
+                usage.keys -= 1;
+                usage.bytes -= self.bytes;
+            }
+            _ => _ = usages.remove(&self.user),
+        }
+    }
+}
+
 impl<T: Clone> State<T> {
     fn new(queues: Vec<Queue>) -> State<T> {
         let queues = queues.into_iter().map(|queue| (queue, 0)).collect();
-        State { entries: BTreeMap::new(), queues }
+        State { entries: BTreeMap::new(), usages: HashMap::new(), queues }
     }
 
     /// The number of a queue here.
@@ -421,9 +464,17 @@ impl<T: Clone> State<T> {
         if known.is_some_and(|known| known.queue != queue && known.stored_at > at) {
             return false;
         }
-        match entry {
-            Some(entry) => drop(self.entries.insert(Arc::clone(key), entry)),
-            None => drop(self.entries.remove(key)),
+        let replaced = match entry {
+            Some(entry) => {
+                let usage = self.usages.entry(Arc::clone(&entry.user)).or_default();
+                usage.keys += 1;
+                usage.bytes += entry.bytes;
+                self.entries.insert(Arc::clone(key), entry)
+            }
+            None => self.entries.remove(key),
+        };
+        if let Some(replaced) = replaced {
+            replaced.refund(&mut self.usages);
         }
         true
     }
@@ -485,9 +536,19 @@ mod tests {
         let key = "k".into();
         let mut set = |queue, seconds, value: Option<u32>| {
             let stored_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-            let entry = value.map(|value| Entry { value, queue, offset: 0, stored_at });
+            let entry = value.map(|value| Entry {
+                value,
+                user: "ann".into(),
+                bytes: value.into(),
+                queue,
+                offset: 0,
+                stored_at,
+            });
             let counts = state.set(&key, queue, stored_at, entry);
-            (counts, state.entries.get(&key).map(|entry| entry.value))
+            let value = state.entries.get(&key).map(|entry| entry.value);
+            let usage = value.map(|value| TableUsage { keys: 1, bytes: value.into() });
+            assert_eq!(state.usages.get("ann").copied(), usage);
+            (counts, value)
         };
         assert_eq!(set(0, 5, Some(1)), (true, Some(1)));
         // Clocks may step back, and the order in a queue counts.

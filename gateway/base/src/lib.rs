@@ -8,6 +8,7 @@
 //! | `cluster.rs` | the client of the cluster, and the signal to stop |
 //! | `users.rs`, `passwords.rs` | who a client is, and how its requests get to brokers with the rights of that user |
 //! | `accounts.rs`, `login.rs` | the users of the cluster; a connection that ends with its user, and its quotas |
+//! | `owners.rs` | charges users for what a gateway stores for them, and says when that ends |
 //! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
 //! | `compacted.rs`, `homes.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
 //! | `kv_config.rs` | a few values that all brokers have |
@@ -31,6 +32,7 @@ pub mod kv_config;
 pub mod listing;
 pub mod login;
 pub mod metrics;
+pub mod owners;
 pub mod passwords;
 pub mod readiness;
 pub mod seek;

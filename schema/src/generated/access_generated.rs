@@ -872,6 +872,7 @@ impl<'a> User<'a> {
   pub const VT_ACCESS_KEYS: ::flatbuffers::VOffsetT = 14;
   pub const VT_LIMITS: ::flatbuffers::VOffsetT = 16;
   pub const VT_MQTT_RULES: ::flatbuffers::VOffsetT = 18;
+  pub const VT_CREATED: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -883,6 +884,7 @@ impl<'a> User<'a> {
     args: &'args UserArgs<'args>
   ) -> ::flatbuffers::WIPOffset<User<'bldr>> {
     let mut builder = UserBuilder::new(_fbb);
+    builder.add_created(args.created);
     if let Some(x) = args.mqtt_rules { builder.add_mqtt_rules(x); }
     if let Some(x) = args.limits { builder.add_limits(x); }
     if let Some(x) = args.access_keys { builder.add_access_keys(x); }
@@ -958,6 +960,14 @@ impl<'a> User<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule>>>>(User::VT_MQTT_RULES, None)}
   }
+  /// The `change` that created it, which tells it from earlier users of its name. 0: unknown. Ignored in requests.
+  #[inline]
+  pub fn created(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(User::VT_CREATED, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for User<'_> {
@@ -974,6 +984,7 @@ impl ::flatbuffers::Verifiable for User<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<AccessKey>>>>("access_keys", Self::VT_ACCESS_KEYS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Limits>>("limits", Self::VT_LIMITS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Rule>>>>("mqtt_rules", Self::VT_MQTT_RULES, false)?
+     .visit_field::<u64>("created", Self::VT_CREATED, false)?
      .finish();
     Ok(())
   }
@@ -987,6 +998,7 @@ pub struct UserArgs<'a> {
     pub access_keys: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<AccessKey<'a>>>>>,
     pub limits: Option<::flatbuffers::WIPOffset<Limits<'a>>>,
     pub mqtt_rules: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Rule<'a>>>>>,
+    pub created: u64,
 }
 impl<'a> Default for UserArgs<'a> {
   #[inline]
@@ -1000,6 +1012,7 @@ impl<'a> Default for UserArgs<'a> {
       access_keys: None,
       limits: None,
       mqtt_rules: None,
+      created: 0,
     }
   }
 }
@@ -1042,6 +1055,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> UserBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(User::VT_MQTT_RULES, mqtt_rules);
   }
   #[inline]
+  pub fn add_created(&mut self, created: u64) {
+    self.fbb_.push_slot::<u64>(User::VT_CREATED, created, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> UserBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     UserBuilder {
@@ -1068,6 +1085,7 @@ impl ::core::fmt::Debug for User<'_> {
       ds.field("access_keys", &self.access_keys());
       ds.field("limits", &self.limits());
       ds.field("mqtt_rules", &self.mqtt_rules());
+      ds.field("created", &self.created());
       ds.finish()
   }
 }

@@ -630,6 +630,7 @@ mod tests {
             quotas,
             limits: Default::default(),
             access_keys,
+            created: 0,
         }
     }
 

@@ -68,6 +68,8 @@ impl Changes {
                 let mut user = User::read(&user, None).map_err(|error| bad_user(&error))?;
                 // Only requests of their own concern access keys.
                 user.access_keys.clear();
+                // Brokers may raise the stamp differently, and this must exceed none of them.
+                user.created = given.min(stamp);
                 UserDefinition::whole(Some(Arc::new(user)), stamp)
             }
             (Some(present), Some(_)) => {

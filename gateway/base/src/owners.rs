@@ -1,0 +1,129 @@
+//! What a gateway stores for a user in its own topics. Users have no rights there, so brokers see only the
+//! gateway, which has to apply the user's quota and limit itself.
+//!
+//! Invariants:
+//! - such a message passes [`Accounts::charge`], and names its owner;
+//! - it ends only by a deletion that a broker has reported ([`Accounts::has_ended`],
+//!   [`Accounts::was_deleted`]). An unknown user or topic is not a deleted one.
+
+use super::accounts::Accounts;
+use super::login::now_us;
+use ringmq::{Message, Record};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The property that names the owner of a message, as `USER/STAMP`.
+pub const OWNER: &str = "RMQ_SYS_OWNER";
+/// Longest wait for a user's quota.
+const QUOTA_WAIT: Duration = Duration::from_secs(30);
+
+/// A user, as distinct from later users of the same name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Owner {
+    pub user: Arc<str>,
+    /// The stamp of some change of the user, so two owners with different stamps may be the same user.
+    pub stamp: u64,
+}
+
+impl Owner {
+    /// The owner that was charged for a record.
+    pub fn of(record: &Record) -> Option<Owner> {
+        let (user, stamp) = record.property(OWNER)?.split_once('/')?;
+        Some(Owner { user: user.into(), stamp: stamp.parse().ok()? })
+    }
+}
+
+/// A user may store no more.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "user {user} has reached its limit of {limit} in topic {topic}. An administrator can raise it: \
+     `ringmq user alter {user} {option} SIZE`"
+)]
+pub struct OverLimit {
+    user: String,
+    limit: String,
+    topic: String,
+    option: &'static str,
+}
+
+impl Accounts {
+    /// Charges a message to a user who has `stored_bytes` in its topic, and names the user as its owner.
+    /// Waits for the user's quota. A message that begins within the limit is accepted whole.
+    pub async fn charge(
+        &self,
+        user: &str,
+        stored_bytes: u64,
+        message: Message,
+    ) -> Result<Message, OverLimit> {
+        let Some(owner) = self.owner(user) else { return Ok(message) };
+        let over = |limit, option| OverLimit {
+            user: user.to_owned(),
+            limit,
+            topic: message.topic().to_owned(),
+            option,
+        };
+        let begun = Instant::now();
+        // The user's limits may change during the wait.
+        while let Some(current) = self.user(user) {
+            let most = current.limits.stored_bytes;
+            if most > 0 && stored_bytes >= most {
+                return Err(over(format!("{most} stored bytes"), "--max-stored-bytes"));
+            }
+            let usage = self.usages.of(&owner.user, current.quotas);
+            let Some(pause_ms) = usage.sent.pause_ms(now_us()) else {
+                usage.sent.take(ringmq::gateway::estimated_bytes(&message), now_us());
+                break;
+            };
+            if begun.elapsed() >= QUOTA_WAIT {
+                let limit = format!("{} bytes a second", current.quotas.bytes_in);
+                return Err(over(limit, "--max-bytes-in"));
+            }
+            tokio::time::sleep(Duration::from_millis(pause_ms.into())).await;
+        }
+        Ok(message.property(OWNER, format!("{user}/{}", owner.stamp)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use ringmq_access::User;
+    use ringmq_access::scram::Keys;
+
+    fn ann(created: u64) -> User {
+        User { created, ..User::new("ann", Keys::of_nobody(b"", "ann")) }
+    }
+
+    #[test]
+    fn an_owner_ends_only_with_the_deletion_of_its_user() {
+        let has_ended = |stamp, user: Option<User>| {
+            let accounts = Accounts::new(None);
+            let owner = Owner { user: "ann".into(), stamp: 20 };
+            assert!(!accounts.has_ended(&owner), "unknown is not deleted");
+            accounts.put("ann".to_owned(), stamp, user.map(Arc::new));
+            accounts.has_ended(&owner)
+        };
+        assert!(has_ended(30, None) && has_ended(40, Some(ann(40))));
+        assert!(!has_ended(30, Some(ann(20))), "it was altered");
+        assert!(!has_ended(30, Some(ann(0))), "an older broker has altered it");
+        assert!(!has_ended(10, None), "its predecessor was deleted");
+    }
+
+    #[tokio::test]
+    async fn a_user_is_held_to_its_limit_and_its_quota() {
+        let accounts = Accounts::new(None);
+        let mut user = ann(1);
+        user.limits.stored_bytes = 100;
+        user.quotas.bytes_in = 1;
+        accounts.put("ann".to_owned(), 1, Some(Arc::new(user)));
+        let charge = |user, stored| {
+            accounts.charge(user, stored, Message::new("t", vec![0; 1_000])).now_or_never()
+        };
+        assert!(charge("ann", 100).unwrap().unwrap_err().to_string().contains("100 stored bytes"));
+        let record = Record::from_message(charge("ann", 99).unwrap().unwrap()).unwrap();
+        assert_eq!(Owner::of(&record), accounts.owner("ann"));
+        assert!(charge("ann", 0).is_none(), "it waits for its quota");
+        assert!(charge("", u64::MAX).unwrap().is_ok());
+    }
+}
