@@ -45,13 +45,17 @@ pub(crate) async fn yield_to_io() {
     }
 }
 
+/// Counts against Tokio's budget of the task, and never yields.
+#[inline]
+pub(crate) fn spend_one_operation() {
+    let mut context = Context::from_waker(Waker::noop());
+    let _ = coop::poll_proceed(&mut context).map(|operation| operation.made_progress());
+}
+
 /// Uses up the operations that Tokio allows the task before it must yield. Returns whether there is
 /// such a budget, which Tokio counts in a byte.
 fn spend_budget() -> bool {
-    let mut context = Context::from_waker(Waker::noop());
-    for _ in (0..u8::MAX).take_while(|_| coop::has_budget_remaining()) {
-        let _ = coop::poll_proceed(&mut context).map(|operation| operation.made_progress());
-    }
+    (0..u8::MAX).take_while(|_| coop::has_budget_remaining()).for_each(|_| spend_one_operation());
     !coop::has_budget_remaining()
 }
 

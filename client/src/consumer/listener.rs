@@ -2,7 +2,8 @@
 //! a batch of records from one queue; that of a listener for single records is a batch of one.
 //!
 //! Invariants:
-//! - nothing is awaited between checking a queue's lease and starting the call;
+//! - nothing is awaited between checking a queue's lease and starting the call, or between the end
+//!   of a call and finishing its records;
 //! - an orderly call is cancelled when its lease expires, and loses no attempt by that;
 //! - a call that cannot be cancelled keeps its worker, and its message groups, until it returns.
 
@@ -10,7 +11,7 @@ use super::feed::HeldId;
 use super::held::{Taken, Ticket, Unreadable, Waiting};
 use super::reader::Reader;
 use super::retry::Returned;
-use crate::pacing::Pacer;
+use crate::pacing::{Pacer, spend_one_operation};
 use crate::record::Record;
 use crate::replies::REQUESTER_GONE;
 use crate::telemetry;
@@ -24,7 +25,7 @@ use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, coop};
 use tracing::Instrument;
 
 /// How often a running orderly call checks whether its lease was shortened.
@@ -128,35 +129,47 @@ impl Worker {
         E: Display,
     {
         let mut pacer = Pacer::new();
+        // Between calls it holds the consumed records, which the feed has not finished yet.
         let mut batch = Vec::new();
         loop {
             let now = Instant::now();
-            if pacer.is_due(now) {
+            // Tokio's budget lets fetches run between fast calls, long before the pacer does.
+            if pacer.is_due(now) || !coop::has_budget_remaining() {
+                self.finish(&mut batch);
                 pacer.pace().await;
-            } else if !self.fill(&mut batch, now) {
+                coop::consume_budget().await;
+                continue;
+            }
+            spend_one_operation();
+            if !self.refill(&mut batch, now) {
                 self.reader.feed.ready.notified().await;
                 pacer = Pacer::new();
-            } else if !batch.is_empty() {
-                self.call(&*listener, &batch, now).await;
+            } else if !batch.is_empty() && !self.call(&*listener, &batch, now).await {
                 batch.clear();
-                // Fast calls let fetches run long before the pacer does.
-                tokio::task::coop::consume_budget().await;
             }
         }
     }
 
-    /// Takes the records of the next call. Returns `false` if none can be delivered.
-    fn fill(&self, batch: &mut Vec<Delivery>, now: Instant) -> bool {
+    /// Replaces the consumed records with those of the next call. Returns `false` if none can be
+    /// delivered.
+    fn refill(&self, batch: &mut Vec<Delivery>, now: Instant) -> bool {
         let feed = &self.reader.feed;
         if self.settings.records_max == 1 {
-            return feed.take(now).map(|taken| self.admit(batch, taken)).is_some();
+            let consumed = batch.pop().map(|delivery| delivery.ticket);
+            return feed.take(consumed, now).map(|taken| self.admit(batch, taken)).is_some();
         }
+        self.finish(batch);
         let bytes_max = feed.limits.budget_bytes / self.reader.settings.listeners;
         let taken = feed.take_batch(now, self.settings.records_max, bytes_max);
         let has_taken = taken.len() > 0;
         taken.for_each(|taken| self.admit(batch, taken));
         CALLER.with(|caller| caller.record_count.set(batch.len()));
         has_taken
+    }
+
+    fn finish(&self, batch: &mut Vec<Delivery>) {
+        self.reader.feed.finish_all(batch.iter().map(|delivery| delivery.ticket));
+        batch.clear();
     }
 
     #[inline]
@@ -184,7 +197,8 @@ impl Worker {
         self.reader.send_back(Returned { ticket, waiting, dead_letter: true, error });
     }
 
-    async fn call<L, F, E>(&self, listener: &L, batch: &[Delivery], now: Instant)
+    /// Returns whether the records are consumed. Otherwise their retries are scheduled.
+    async fn call<L, F, E>(&self, listener: &L, batch: &[Delivery], now: Instant) -> bool
     where
         L: Fn(&[Delivery]) -> F,
         F: Future<Output = Result<(), E>>,
@@ -213,16 +227,20 @@ impl Worker {
             if let Some(traces) = traces {
                 self.end_traces(batch, traces, &result, interrupt);
             }
-            if interrupt.is_some() && self.settings.is_blocking {
+            if let Err(error) = &result
+                && interrupt.is_some()
+                && self.settings.is_blocking
+            {
                 if !self.reader.feed.orderly {
-                    self.settle(batch, result, interrupt);
-                    return drop(calling.await);
+                    self.retry_all(batch, error, interrupt);
+                    drop(calling.await);
+                    return false;
                 }
                 drop(calling.await);
             }
             result
         };
-        self.settle(batch, result, interrupt);
+        result.map_err(|error| self.retry_all(batch, &error, interrupt)).is_ok()
     }
 
     async fn interrupted(&self, id: HeldId, started_at: Instant) -> Interrupt {
@@ -253,19 +271,16 @@ impl Worker {
         }
     }
 
-    fn settle(&self, batch: &[Delivery], result: Result<(), String>, interrupt: Option<Interrupt>) {
+    fn retry_all(&self, batch: &[Delivery], error: &str, interrupt: Option<Interrupt>) {
         let feed = &self.reader.feed;
-        let Err(error) = result else {
-            return feed.finish_all(batch.iter().map(|delivery| delivery.ticket));
-        };
-        let is_final = is_abandoned_request(batch, &error);
+        let is_final = is_abandoned_request(batch, error);
         for Delivery { ticket, record } in batch {
             if interrupt == Some(Interrupt::LeaseExpired) {
                 let queue = record.queue();
                 tracing::warn!(%queue, offset = ticket.offset, error, "a call is cancelled");
                 feed.again(*ticket, Waiting::Again(Box::new(record.clone())), Duration::ZERO);
             } else {
-                self.retry(*ticket, record.clone(), error.clone(), is_final);
+                self.retry(*ticket, record.clone(), error.to_owned(), is_final);
             }
         }
     }

@@ -70,9 +70,15 @@ impl State {
 }
 
 impl Feed {
-    /// Returns the next record, from each queue in turn.
-    pub(in crate::consumer) fn take(&self, now: Instant) -> Option<Taken> {
+    /// Returns the next record, from each queue in turn. It first finishes the caller's `consumed`
+    /// record, so that workers contend for the lock only once for each message.
+    pub(in crate::consumer) fn take(
+        &self,
+        consumed: Option<Ticket>,
+        now: Instant,
+    ) -> Option<Taken> {
         let mut state = self.lock();
+        self.finish_locked(&mut state, consumed);
         let next = state.next(now)?;
         self.leave_rest(state);
         Some(next.open())
@@ -131,16 +137,18 @@ impl Feed {
 
     /// Notes that records were consumed, or are left out.
     pub(in crate::consumer) fn finish_all(&self, tickets: impl IntoIterator<Item = Ticket>) {
-        let mut state = self.lock();
+        self.finish_locked(&mut self.lock(), tickets);
+    }
+
+    fn finish_locked(&self, state: &mut State, tickets: impl IntoIterator<Item = Ticket>) {
         let mut wake = false;
         for ticket in tickets {
-            wake |= self.finish_one(&mut state, ticket);
+            wake |= self.finish_one(state, ticket);
         }
         if state.awaits_budget && self.limits.admits(0, state.usage()) {
             state.awaits_budget = false;
             state.held.values().for_each(|held| held.fetcher.notify_one());
         }
-        drop(state);
         if wake {
             self.changed.notify_waiters();
         }

@@ -84,7 +84,7 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
         let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
         feed.answered(&plan, &answer(0..3)).expect("a good answer");
         let taken: Vec<_> = std::iter::from_fn(|| {
-            let taken = feed.take(Instant::now())?;
+            let taken = feed.take(None, Instant::now())?;
             feed.finish(taken.ticket);
             Some(taken.ticket.id)
         })
@@ -95,7 +95,7 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
 
         feed.revoke(id);
         feed.answered(&plan, &answer(3..6)).expect("a good answer");
-        assert!(feed.take(Instant::now()).is_none(), "a revoked queue gives nothing out");
+        assert!(feed.take(None, Instant::now()).is_none(), "a revoked queue gives nothing out");
         let commits = feed.to_commit(Some(id));
         // promise: at-least-once. No listener had more than the first three.
         assert_eq!(commits.iter().map(|commit| commit.at.offset).collect::<Vec<_>>(), [3]);
@@ -127,7 +127,7 @@ fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
     let plan = feed.plan(&broker, 0).expect("there is a queue to fetch");
     feed.answered(&plan, &answer(0..2)).expect("a good answer");
     assert!(feed.to_commit(None).is_empty(), "nothing was consumed");
-    let taken = feed.take(Instant::now()).expect("the first");
+    let taken = feed.take(None, Instant::now()).expect("the first");
     let message = first_record().on_attempt(4);
     feed.again(taken.ticket, Waiting::Again(Box::new(message)), Duration::from_secs(60));
     let commits = feed.to_commit(None);
@@ -155,17 +155,17 @@ fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() 
         feed.answered(&plan, &answer(0..2)).expect("a good answer");
     };
     fill();
-    let first = feed.take(Instant::now()).expect("the first");
+    let first = feed.take(None, Instant::now()).expect("the first");
     feed.drop_held(first.ticket.id);
     let start = Position::new(0);
     feed.hold(holding(), 0, start, Some(start), Arc::new(Notify::new()));
     fill();
-    assert!(feed.take(Instant::now()).is_none(), "one message at a time");
+    assert!(feed.take(None, Instant::now()).is_none(), "one message at a time");
     assert!(!feed.is_idle(None), "the call still runs");
     feed.finish(first.ticket);
-    let again = feed.take(Instant::now()).expect("the first once more");
+    let again = feed.take(None, Instant::now()).expect("the first once more");
     assert_eq!(again.ticket.offset, 0);
-    assert!(feed.take(Instant::now()).is_none(), "one message at a time");
+    assert!(feed.take(None, Instant::now()).is_none(), "one message at a time");
     feed.finish(again.ticket);
-    assert!(feed.take(Instant::now()).is_some());
+    assert!(feed.take(None, Instant::now()).is_some());
 }
