@@ -48,7 +48,7 @@ macro_rules! opcodes {
         pub enum Opcode { $($(#[$doc])* $name = $code,)* }
 
         impl Opcode {
-            /// Every opcode, grouped by subject.
+            /// Every opcode, in the order of their numbers.
             pub const ALL: &'static [Opcode] = &[$(Opcode::$name,)*];
 
             /// Returns the opcode with this number.
@@ -282,10 +282,6 @@ opcodes! {
     ExportTimers = 91, Peer, Shard, true;
     /// `ImportRun` + run → `ImportRunAnswer`.
     ImportRun = 92, Peer, Shard, true;
-    /// `QueryProfile` → `QueryProfileAnswer`: how a shard stores some topics.
-    QueryProfile = 121, Get, Shard, true;
-    /// `GrowTopic` → `TopicAnswer`: adds queues to a fixed topic.
-    GrowTopic = 122, Update, Home, true;
     // controller.fbs
     /// `RegisterReplica` → `SetEntry`: a broker joins its set.
     RegisterReplica = 96, Peer, NameServer, true;
@@ -317,6 +313,12 @@ opcodes! {
     ForgetPeer = 119, Delete, Connection, true;
     /// `PeerName` → empty: a broker introduces itself to another.
     AddPeer = 120, Peer, Connection, true;
+    // moves.fbs
+    /// `QueryProfile` → `QueryProfileAnswer`: how a shard stores some topics.
+    QueryProfile = 121, Get, Shard, true;
+    /// `GrowTopic` → `TopicAnswer`: adds queues to a fixed topic.
+    GrowTopic = 122, Update, Home, true;
+    // admin.fbs
     /// `DeleteOffsets` → empty.
     DeleteOffsets = 125, Delete, Home, true;
 }
@@ -334,8 +336,9 @@ mod tests {
 
     #[test]
     fn numbers_are_unique_and_round_trip() {
-        let codes = std::collections::BTreeSet::from_iter(Opcode::ALL.iter().map(|it| it.code()));
-        assert_eq!(codes.len(), Opcode::ALL.len());
+        for pair in Opcode::ALL.windows(2) {
+            assert!(pair[0].code() < pair[1].code());
+        }
         for opcode in Opcode::ALL {
             assert_eq!(Opcode::from_code(opcode.code()), Some(*opcode));
         }
