@@ -571,10 +571,11 @@ fn a_transaction_of_another_shard_is_refused_and_its_shard_named() {
 #[test]
 fn a_half_message_that_came_during_a_leap_of_the_clock_deletes_nothing() {
     // At the end of a segment or in a snapshot, the one write in flight is not the half message.
-    assert!((1_000..1_010).any(crash_with_a_half_message_after));
+    let written = (1_000..1_010).filter(|count| crash_with_a_half_message_after(*count));
+    assert!(written.count() > 0);
 }
 
-/// Returns whether the unacknowledged half message was recovered.
+/// Returns whether the unacknowledged half message was written before the crash.
 fn crash_with_a_half_message_after(count: u64) -> bool {
     const DAY: i64 = 86_400_000;
     let config = ShardConfig {
@@ -594,10 +595,13 @@ fn crash_with_a_half_message_after(count: u64) -> bool {
     desk.hold_writes = true;
     desk.produce(topic, 0, &record(topic, count, Some("shop"), 0), 1, Flush::Sync);
     desk.handle(Input::TurnEnd);
+    let names_group = |file: &Vec<u8>| file.windows(5).any(|bytes| bytes == b"shop\0");
+    let is_written = desk.files.0.borrow().values().rev().take(4).any(names_group);
     desk = desk.reopened();
     pass(&mut desk, 60_000);
     assert_eq!(fetch(&mut desk, topic, 0).len() as u64, count);
-    list(&mut desk, 10).len() == 1
+    assert_eq!(list(&mut desk, 10).len(), usize::from(is_written));
+    is_written
 }
 
 #[test]

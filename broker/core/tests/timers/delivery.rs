@@ -154,14 +154,29 @@ fn a_message_that_is_neither_durable_nor_in_memory_is_recalled() {
 
 #[test]
 fn far_timers_lie_in_the_log_and_arrive_in_order() {
+    assert_eq!(deliver_far_timers(true), None, "no timer is copied");
+}
+
+#[test]
+fn far_timers_that_are_copied_arrive_in_the_order_of_time() {
+    assert!(deliver_far_timers(false).is_some());
+}
+
+/// Returns how many timers arrived before the first was copied. With `pins_segments`, each segment
+/// also has a plain message, so that copying would free nothing.
+fn deliver_far_timers(pins_segments: bool) -> Option<usize> {
     let mut desk = Desk::open(config(), Files::default());
     let topic = desk.create_topic("orders", 1);
+    let plain = desk.create_topic("plain", 1);
     let begin = desk.now.wall_ms;
     let mut model = BTreeMap::new();
     for n in 0..6_000_u64 {
         let due = begin + 100_000 + (mix(n) % 5_000) as i64;
         let position = send(&mut desk, topic, &[(n, due)], 60)[0];
         model.insert((due, position), n);
+        if pins_segments {
+            desk.produce(plain, 0, &run(plain, 0, n, 1, 60), 1, Flush::Async);
+        }
     }
     assert!(desk.files.0.borrow().len() > 100);
     let mut expected: Vec<u64> = model.values().copied().collect();
@@ -192,15 +207,15 @@ fn far_timers_lie_in_the_log_and_arrive_in_order() {
             arrived.push(number);
         }
     }
-    // At the end, few are left in the first segments. They are copied, and then come after others
-    // that are due at the same time.
-    let count = before_copies.unwrap();
+    // A copy comes after other timers that are due at the same time.
+    let count = before_copies.unwrap_or(expected.len());
     assert!(count > 1_000, "only {count} arrived before the first copy");
     assert!(expected[..count] == arrived[..count], "in the order of time and position");
     arrived.sort_unstable();
     expected.sort_unstable();
     assert!(arrived == expected);
     assert_eq!(desk.shard.figures().timers_pending, 0);
+    before_copies
 }
 
 /// After a restart, delivery and lists continue wherever the first pending message is in its index,
