@@ -31,8 +31,6 @@ use ringmq_terminal::failure::{Exit, Failure};
 use ringmq_terminal::interrupt::Interrupt;
 use ringmq_terminal::output::{Form, count};
 
-/// How long a frozen broker can delay the check of the other members' subscriptions.
-const MEMBERS_LIMIT: Duration = Duration::from_secs(2);
 /// How long a poll waits. An interrupt ends it at once.
 const POLL: Duration = Duration::from_millis(500);
 /// Printed messages are committed this often, and whenever a poll returns nothing.
@@ -404,29 +402,14 @@ async fn member(
             format!("run `ringmq group reset {group} --topic {} --to OFFSET` first", args.topic),
         ));
     }
-    check_subscription(client, group, args).await?;
     if args.from.is_some() {
         note_ignored_start(&client.admin(), group, &args.topic).await;
     }
     let losses = losses.clone();
     // So that another member that gets a queue does not print the same messages.
     let builder = client.pull_consumer(group).from(beginning(from)).commit_before_release();
+    // A mistyped filter must not revoke the queues of a live application.
+    let builder = builder.require_same_subscriptions();
     let builder = builder.on_missed(move |missed| losses.add(missed));
     Ok(builder.subscribe(args.topic.as_str(), filter(args)).build().await?)
-}
-
-/// Brokers would take another subscription for a rolling deploy, and revoke the members' queues.
-async fn check_subscription(client: &Client, group: &str, args: &Consume) -> Result<(), Failure> {
-    let own = [(args.topic.clone(), filter(args).expression())];
-    let admin = client.admin();
-    // A new group is not found, and joining it reports any other error.
-    let described = tokio::time::timeout(MEMBERS_LIMIT, admin.describe_group(group)).await;
-    let members = described.ok().and_then(Result::ok).map_or(Vec::new(), |it| it.members);
-    match members.iter().find(|member| member.subscriptions != own) {
-        None => Ok(()),
-        Some(member) => Err(Failure::new(
-            format!("member {} of group {group} has other subscriptions", member.client),
-            "`ringmq group members GROUP` shows them; use the same one, or another --group",
-        )),
-    }
 }

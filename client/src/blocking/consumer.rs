@@ -169,6 +169,7 @@ settings! { PullConsumerBuilder {
     fn max_poll_interval(interval: Duration);
     fn auto_commit(interval: Duration);
     fn commit_before_release();
+    fn require_same_subscriptions();
     fn on_missed(listener: impl Fn(&Missed) + Send + Sync + 'static);
 } }
 

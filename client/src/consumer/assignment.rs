@@ -201,6 +201,7 @@ impl Reader {
                     held: Some(fbb.create_vector(&listed)),
                     longest: longest.as_ref(),
                     blocked_bytes,
+                    requires_same_subscriptions: self.settings.requires_same_subscriptions,
                 };
                 wire::GroupHeartbeat::create(fbb, &args)
             })

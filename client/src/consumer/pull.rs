@@ -44,6 +44,7 @@ pub struct PullConsumerBuilder {
     auto_commit: Option<Duration>,
     poll_interval_max: Duration,
     release_committed: bool,
+    requires_same_subscriptions: bool,
     on_missed: OnMissed,
 }
 
@@ -96,6 +97,7 @@ impl PullConsumerBuilder {
             auto_commit: None,
             poll_interval_max: Duration::MAX,
             release_committed: false,
+            requires_same_subscriptions: false,
             on_missed: OnMissed::default(),
         }
     }
@@ -185,6 +187,14 @@ impl PullConsumerBuilder {
         self
     }
 
+    /// Fails with [`SubscriptionMismatch`](crate::ErrorKind::SubscriptionMismatch) if a connected
+    /// member has other subscriptions. Default: brokers take that for a rolling deploy, in which the
+    /// other members can lose their queues.
+    pub fn require_same_subscriptions(mut self) -> PullConsumerBuilder {
+        self.requires_same_subscriptions = true;
+        self
+    }
+
     /// Calls this listener for messages that the consumer cannot get: they expired before they were
     /// read, or are corrupt on the broker's disk. The call comes as soon as they are to be fetched,
     /// before earlier messages are consumed, and comes again if their queue is read again. The
@@ -222,6 +232,7 @@ impl PullConsumerBuilder {
                 commit_interval: self.auto_commit,
                 poll_interval_max: self.poll_interval_max,
                 release_committed: self.release_committed,
+                requires_same_subscriptions: self.requires_same_subscriptions,
                 session_timeout: SessionTimeout::DEFAULT,
                 listeners: 0,
                 retry_topic: None,

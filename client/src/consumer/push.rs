@@ -289,6 +289,7 @@ impl PushConsumerBuilder {
             commit_interval: Some(self.commit_interval),
             poll_interval_max: Duration::MAX,
             release_committed: false,
+            requires_same_subscriptions: false,
             session_timeout: self.session_timeout,
             listeners: self.concurrency,
             retry_topic: local.is_none().then_some(retry_topic),

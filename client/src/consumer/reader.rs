@@ -67,6 +67,7 @@ pub(super) struct ReaderSettings {
     /// A queue is given back only after the user has committed its position, or after
     /// [`RELEASE_LIMIT`].
     pub(super) release_committed: bool,
+    pub(super) requires_same_subscriptions: bool,
     pub(super) session_timeout: SessionTimeout,
     /// A member leaves its group while the user does not poll for this long.
     pub(super) poll_interval_max: Duration,

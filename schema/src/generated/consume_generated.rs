@@ -6535,6 +6535,7 @@ impl<'a> GroupHeartbeat<'a> {
   pub const VT_HELD: ::flatbuffers::VOffsetT = 20;
   pub const VT_LONGEST: ::flatbuffers::VOffsetT = 22;
   pub const VT_BLOCKED_BYTES: ::flatbuffers::VOffsetT = 24;
+  pub const VT_REQUIRES_SAME_SUBSCRIPTIONS: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6556,6 +6557,7 @@ impl<'a> GroupHeartbeat<'a> {
     if let Some(x) = args.client { builder.add_client(x); }
     if let Some(x) = args.member { builder.add_member(x); }
     if let Some(x) = args.group { builder.add_group(x); }
+    builder.add_requires_same_subscriptions(args.requires_same_subscriptions);
     builder.add_model(args.model);
     builder.finish()
   }
@@ -6644,6 +6646,14 @@ impl<'a> GroupHeartbeat<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupHeartbeat::VT_BLOCKED_BYTES, Some(0)).unwrap()}
   }
+  /// It is refused instead of joining members that have other subscriptions.
+  #[inline]
+  pub fn requires_same_subscriptions(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupHeartbeat::VT_REQUIRES_SAME_SUBSCRIPTIONS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupHeartbeat<'_> {
@@ -6663,6 +6673,7 @@ impl ::flatbuffers::Verifiable for GroupHeartbeat<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, OwnedQueue>>>("held", Self::VT_HELD, false)?
      .visit_field::<RunningMessage>("longest", Self::VT_LONGEST, false)?
      .visit_field::<u64>("blocked_bytes", Self::VT_BLOCKED_BYTES, false)?
+     .visit_field::<bool>("requires_same_subscriptions", Self::VT_REQUIRES_SAME_SUBSCRIPTIONS, false)?
      .finish();
     Ok(())
   }
@@ -6679,6 +6690,7 @@ pub struct GroupHeartbeatArgs<'a> {
     pub held: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, OwnedQueue>>>,
     pub longest: Option<&'a RunningMessage>,
     pub blocked_bytes: u64,
+    pub requires_same_subscriptions: bool,
 }
 impl<'a> Default for GroupHeartbeatArgs<'a> {
   #[inline]
@@ -6695,6 +6707,7 @@ impl<'a> Default for GroupHeartbeatArgs<'a> {
       held: None,
       longest: None,
       blocked_bytes: 0,
+      requires_same_subscriptions: false,
     }
   }
 }
@@ -6749,6 +6762,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupHeartbeatBuilder<'a, 'b,
     self.fbb_.push_slot::<u64>(GroupHeartbeat::VT_BLOCKED_BYTES, blocked_bytes, 0);
   }
   #[inline]
+  pub fn add_requires_same_subscriptions(&mut self, requires_same_subscriptions: bool) {
+    self.fbb_.push_slot::<bool>(GroupHeartbeat::VT_REQUIRES_SAME_SUBSCRIPTIONS, requires_same_subscriptions, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupHeartbeatBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupHeartbeatBuilder {
@@ -6778,6 +6795,7 @@ impl ::core::fmt::Debug for GroupHeartbeat<'_> {
       ds.field("held", &self.held());
       ds.field("longest", &self.longest());
       ds.field("blocked_bytes", &self.blocked_bytes());
+      ds.field("requires_same_subscriptions", &self.requires_same_subscriptions());
       ds.finish()
   }
 }

@@ -621,6 +621,7 @@ fn read_heartbeat<M: Memory>(
         longest: request.longest().copied(),
         blocked_bytes: request.blocked_bytes(),
         subscriptions: listed,
+        requires_same_subscriptions: request.requires_same_subscriptions(),
         session_timeout_us: timeout.clamp(SESSION_TIMEOUT_MS_MIN, longest) * 1000,
         known_version: request.known_version(),
         wait_us: u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,

@@ -47,6 +47,7 @@ pub(crate) struct Heartbeat {
     pub(super) blocked_bytes: u64,
     /// Sorted by topic.
     pub(super) subscriptions: Vec<Subscription>,
+    pub(super) requires_same_subscriptions: bool,
     pub(super) session_timeout_us: u64,
     pub(super) known_version: u64,
     pub(crate) wait_us: u64,
@@ -275,6 +276,20 @@ impl GroupState {
                 state.client,
                 listed(&state.subscriptions),
                 heartbeat.group,
+            )));
+        }
+        if heartbeat.requires_same_subscriptions
+            && !self.members.contains_key(&heartbeat.member)
+            && let Some(other) = self.members.values().find(|other| {
+                other.closed_us.is_none() && other.subscriptions != heartbeat.subscriptions
+            })
+        {
+            return Err(Refused::Mismatch(format!(
+                "member {} of group {} subscribes to {}, and not to {}",
+                other.client,
+                heartbeat.group,
+                listed(&other.subscriptions),
+                listed(&heartbeat.subscriptions),
             )));
         }
         if !self.subscribers.admits(&heartbeat.subscriptions) {

@@ -230,6 +230,7 @@ impl Words {
                 held,
                 longest: None,
                 blocked_bytes: 0,
+                requires_same_subscriptions: false,
             };
             consume::GroupHeartbeat::create(fbb, &args)
         });

@@ -42,3 +42,22 @@ fn retries_of_an_added_topic_reach_only_the_new_version() {
     });
     site.end();
 }
+
+#[test]
+fn a_member_that_requires_the_same_subscriptions_starts_no_rollout() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    site.run(async |client| {
+        topic(&client, "orders", 2).await;
+        let join = |filter| {
+            let builder = client.pull_consumer("billing").require_same_subscriptions();
+            builder.subscribe("orders", filter).build()
+        };
+        let _first = join(Filter::all()).await.unwrap();
+        let refused = join(Filter::tag("paid")).await.err().unwrap();
+        assert_eq!(refused.kind(), ErrorKind::SubscriptionMismatch);
+        let _second = join(Filter::all()).await.unwrap();
+        assert_eq!(client.admin().describe_group("billing").await.unwrap().members.len(), 2);
+    });
+    site.end();
+}

@@ -21,6 +21,7 @@ fn heartbeat(member: Member, known_version: u64, held: &[(QueueId, u32)]) -> Hea
         model: 0,
         longest: None,
         blocked_bytes: 0,
+        requires_same_subscriptions: false,
         subscriptions: vec![Subscription { topic, kind: 0, expression: "*".to_owned() }],
         session_timeout_us: 10_000_000,
         known_version,

@@ -71,6 +71,7 @@ impl World {
             model: 0,
             longest: None,
             blocked_bytes: 0,
+            requires_same_subscriptions: false,
             subscriptions: vec![Subscription { topic, kind: 0, expression: "*".to_owned() }],
             session_timeout_us: 10_000_000,
             known_version,
