@@ -8,7 +8,7 @@
 
 use super::engine::Engine;
 use super::lane::Batch;
-use super::state::{InFlight, State};
+use super::state::{InFlight, IoPoll, State};
 use crate::deadline::{self, STALL_CHECKS};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +25,10 @@ impl Engine {
         let stalled_since = |since: Instant| now - since.max(due);
         // A part counts, so that sends to a dead broker fail even if one stall follows another.
         // Stalls without a poll of the sockets between them are one: no response could be read.
-        let is_new = !std::mem::replace(&mut state.awaits_io_poll, true);
-        state.to_await_io_poll |= is_new;
+        let is_new = state.io_poll == IoPoll::Done;
+        if is_new {
+            state.io_poll = IoPoll::Needed;
+        }
         let counted = self.settings.timeout / STALL_CHECKS * u32::from(is_new);
         let postpone = |batch: &mut Batch| {
             batch.deadline += stalled_since(batch.opened).saturating_sub(counted);

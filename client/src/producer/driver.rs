@@ -6,7 +6,7 @@
 
 use super::engine::Engine;
 use super::settle::LATE;
-use super::state::State;
+use super::state::{IoPoll, State};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::Result;
@@ -61,7 +61,7 @@ impl Engine {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     tokio::task::yield_now().await;
-                    engine.lock().awaits_io_poll = false;
+                    engine.lock().io_poll = IoPoll::Done;
                 });
             }
             if errands.done {
@@ -107,7 +107,10 @@ impl Engine {
         errands.refresh = std::mem::take(&mut state.to_refresh);
         errands.refresh.dedup();
         errands.route = std::mem::take(&mut state.to_route);
-        errands.await_io_poll = std::mem::take(&mut state.to_await_io_poll);
+        if state.io_poll == IoPoll::Needed {
+            state.io_poll = IoPoll::Awaited;
+            errands.await_io_poll = true;
+        }
         let drained = state.is_drained();
         if !drained || is_busy {
             errands.next = Some(errands.next.map_or(*sweep_at, |next| next.min(*sweep_at)));

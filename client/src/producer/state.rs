@@ -93,16 +93,22 @@ pub(super) struct State {
     pub(super) linger_ended: Option<Instant>,
     /// The driver runs again by then, unless it is idle or stalled.
     pub(super) driver_due: Instant,
-    /// The runtime has not polled its sockets since the last stall.
-    pub(super) awaits_io_poll: bool,
-    /// The driver has yet to start the task that notices that poll.
-    pub(super) to_await_io_poll: bool,
+    pub(super) io_poll: IoPoll,
     /// From then on `enqueue` yields, because the driver has not run for a time slice.
     pub(super) yield_at: Instant,
     /// The driver sleeps until it is woken, so nothing checks the deadlines.
     pub(super) rests: bool,
     /// Value of `batches` when the driver last checked the deadlines.
     pub(super) batches_swept: u64,
+}
+
+/// The runtime's first poll of its sockets after a stall.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IoPoll {
+    Done,
+    /// The driver has yet to start the task that notices it.
+    Needed,
+    Awaited,
 }
 
 impl State {
@@ -135,8 +141,7 @@ impl State {
             to_route: Vec::new(),
             linger_ended: None,
             driver_due: Instant::now(),
-            awaits_io_poll: false,
-            to_await_io_poll: false,
+            io_poll: IoPoll::Done,
             yield_at: Instant::now(),
             rests: false,
             batches_swept: 0,
