@@ -41,7 +41,7 @@ pub struct Entry {
     pub value: Vec<u8>,
     /// Stamp of the command.
     pub stamp: u64,
-    /// See the module.
+    /// It supersedes all older entries of its key within its scope, whatever their values.
     pub is_strong: bool,
 }
 
@@ -78,7 +78,7 @@ impl Entries {
         stamp > DEFAULT_STAMP && self.iter().any(|entry| entry.stamp == stamp)
     }
 
-    /// See the module.
+    /// The union of both, without superseded entries.
     #[must_use]
     pub fn merged(&self, other: &Entries) -> Entries {
         self.iter().chain(other.iter()).cloned().collect()

@@ -33,7 +33,7 @@ pub(crate) trait Fields: Clone {
     }
 }
 
-/// See the module.
+/// The settings of a topic or group, with the entries that they are derived from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Definition<S> {
     pub(crate) origin: Origin,

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-/// See the module.
+/// Shares the broker's peers between threads, and stores their names.
 #[derive(Debug)]
 pub(crate) struct Roster {
     clock: Clock,

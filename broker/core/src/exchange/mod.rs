@@ -68,7 +68,7 @@ pub struct Unmerged {
     declined: bool,
 }
 
-/// See the module.
+/// Polls each peer for the definitions that changed since its last response.
 #[derive(Debug)]
 pub struct Exchange<L> {
     broker: String,

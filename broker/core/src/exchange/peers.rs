@@ -67,7 +67,7 @@ pub(super) struct PeerRead {
     pub(super) is_retired: bool,
 }
 
-/// See the module. The default waits for nobody.
+/// The other brokers, and which of them this one must catch up with. The default waits for nobody.
 #[derive(Debug, Default)]
 pub struct Peers {
     all: BTreeMap<String, Peer>,
