@@ -11,7 +11,7 @@ name: ringmq
 
 x-ringmq: &ringmq
   image: ringmq
-  build: ..
+  pull_policy: never
   restart: unless-stopped
 
 x-names: &names
@@ -26,7 +26,10 @@ x-broker: &broker
   command: [ringmq-broker, --data-dir, /data, --listen, 0.0.0.0, --http-listen, "0.0.0.0:5557", --insecure, --namesrv, "names-1:9876;names-2:9876"]
 
 services:
-  names-1: *names
+  # Only one service builds the image: parallel builds of one tag can fail.
+  names-1:
+    <<: *names
+    build: ..
   names-2: *names
 
   a-0:

@@ -88,6 +88,20 @@ def check_hook_time(chart: Path) -> None:
         assert f"seq {seconds}" in broker["lifecycle"]["postStart"]["exec"]["command"][-1]
 
 
+def check_hook_network(objects: list[Object]) -> None:
+    """A network policy admits a pod by its address, which only an init container publishes before postStart."""
+    specs = [pod["spec"] for pod in pods(objects).values()]
+    hooked = [spec for spec in specs if "postStart" in spec["containers"][0].get("lifecycle", {})]
+    assert hooked and all(spec.get("initContainers") for spec in hooked)
+
+
+def check_compose(path: Path) -> None:
+    services = yaml.safe_load(path.read_text())["services"].values()
+    own = [service for service in services if service["image"] == "ringmq"]
+    assert sum("build" in service for service in own) == 1
+    assert all(service["pull_policy"] == "never" for service in own)
+
+
 def check_placement(objects: list[Object]) -> None:
     templates = pods(objects)
     for name, pod in templates.items():
@@ -165,4 +179,6 @@ def check(chart: Path) -> None:
     objects = render(chart, EVERYTHING, PRODUCTION)
     check_placement(objects)
     check_network(objects)
+    check_hook_network(objects)
     check_schemas(objects)
+    check_compose(Path(__file__).resolve().parents[2] / "deploy/compose.yaml")

@@ -23,6 +23,14 @@ spec:
       {{- include "ringmq.pod" (dict "root" . "values" $brokers "spread" (dict "app" $name)) | nindent 6 }}
       # The time to drain, and to stop.
       terminationGracePeriodSeconds: {{ add $brokers.stopSeconds 15 }}
+      {{- if (.Values.networkPolicy).enabled }}
+      # The policy admits postStart's requests only once the pod's address is published. Without an init container,
+      # the kubelet publishes it after postStart (kubernetes/kubernetes#85966).
+      initContainers:
+        - name: publish-address
+          command: [ringmq, --version]
+          {{- include "ringmq.container" (list . $brokers) | nindent 10 }}
+      {{- end }}
       containers:
         - name: broker
           command: [{{ include "ringmq.brokerCommand" . }}]
