@@ -28,7 +28,7 @@ groups:
       - alert: RingmqSilent
         expr: |-
           up == 0 and on (job, instance)
-            last_over_time({__name__=~"ringmq_connections|ringmq_namesrv_connections"}[1d])
+            last_over_time({__name__=~"ringmq_connections|ringmq_namesrv_connections|ringmq_gateway_connections"}[1d])
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -1,6 +1,7 @@
 //! The alerts for Prometheus, with its own tool.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::{BrokerOptions, Process, binary};
 use ringmq_tests::wait::eventually_ok;
 use std::process::Command;
@@ -29,6 +30,7 @@ fn alerts_use_the_metrics_that_servers_have() {
     let mut options = BrokerOptions::new("broker-a", &folder.path().join("broker"));
     options.namesrv = vec![names.address()];
     let broker = options.start();
+    let gateway = gateway(&names.address().to_string(), &["--http-listen=127.0.0.1:0"]);
     let rules =
         Command::new(binary("ringmq")).args(["generate", "prometheus-rules"]).output().unwrap();
     let rules = String::from_utf8(rules.stdout).unwrap();
@@ -37,7 +39,7 @@ fn alerts_use_the_metrics_that_servers_have() {
     let metrics: Vec<&str> = metrics.map(|word| word.trim_end_matches("_bucket")).collect();
     assert!(metrics.len() >= 14, "{metrics:?}");
     eventually_ok("all metrics are there", || {
-        let text = [broker.http("/metrics").1, names.http("/metrics").1].concat();
+        let text = [&broker, &names, &gateway].map(|server| server.http("/metrics").1).concat();
         // Some have no sample before there are groups.
         let missing = |metric: &&&str| !text.contains(&format!("# TYPE {metric} "));
         metrics.iter().find(missing).map_or(Ok(()), |missing| Err((*missing).to_owned()))

@@ -219,3 +219,16 @@ tests:
               manual: docs/runbook.md#ringmqfunctionmissing
       - {eval_time: 20m, alertname: RingmqFunctionFaults}
       - {eval_time: 20m, alertname: RingmqFunctionMissing}
+  - interval: 30s
+    input_series:
+      - {series: 'ringmq_gateway_connections{instance="g",job="ringmq",protocol="mqtt"}', values: '3x10'}
+      - {series: 'up{instance="g",job="ringmq"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RingmqSilent}
+      - eval_time: 14m
+        alertname: RingmqSilent
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: g, job: ringmq}
+            exp_annotations:
+              summary: "g cannot be scraped: it is down or unreachable."
+              manual: docs/runbook.md#ringmqsilent
