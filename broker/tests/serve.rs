@@ -67,6 +67,15 @@ fn segments_roll_and_old_messages_come_from_the_disk() {
 
 #[test]
 fn the_memory_of_a_grown_tail_cache_goes_back_to_the_system() {
+    // Blocks of less and of more than a huge page.
+    std::thread::scope(|scope| {
+        scope.spawn(|| grows_and_shrinks(900_000));
+        grows_and_shrinks(3_000_000);
+    });
+}
+
+#[allow(clippy::unwrap_used)] // A failure here is the test's.
+fn grows_and_shrinks(body_bytes: usize) {
     let folder = Process::folder();
     let more = [
         "--shards=1",
@@ -82,7 +91,8 @@ fn the_memory_of_a_grown_tail_cache_goes_back_to_the_system() {
         kib.unwrap().parse::<u64>().unwrap() >> 10
     };
     let mut wire = Wire::connect(&broker.address, 0);
-    let (topic, body) = (wire.create_topic("orders", 1), vec![7; 900_000]);
+    let (topic, body) = (wire.create_topic("orders", 1), vec![7; body_bytes]);
+    wire.subscribe("billing", topic);
     let (before, mut sent) = (used_mib(), 0);
     while used_mib() < before + 64 {
         assert!(sent < 1000, "the cache does not grow: are 1.5 GiB of memory available?");

@@ -16,7 +16,8 @@
 //! ```
 //!
 //! Invariants:
-//! - a block lies in one chunk, which is one huge page if the system grants it;
+//! - a block lies in one chunk, which is one huge page if the system grants it. A larger block
+//!   is several whole chunks;
 //! - blocks smaller than a chunk's slot are pages of larger ones, and each thread has its own of
 //!   those;
 //! - everything else comes from the system's allocator, also when no block can be had. The address
@@ -56,9 +57,9 @@ static NEEDS_UPKEEP: Condvar = Condvar::new();
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BlockAllocator;
 
-/// Whether such memory is a block. Larger sizes are rare.
+/// Whether such memory is a block.
 fn is_block(layout: Layout) -> bool {
-    layout.align() == ALIGNMENT && layout.size() <= CHUNK_BYTES
+    layout.align() == ALIGNMENT
 }
 
 fn pool() -> MutexGuard<'static, Pool> {
@@ -83,13 +84,28 @@ fn lanes() -> impl Iterator<Item = MutexGuard<'static, Pages>> {
 fn take(bytes: usize) -> Option<*mut u8> {
     if bytes < SLOT_BYTES {
         lanes().next()?.take(bytes, || take_slots(SLAB_BYTES))
-    } else {
+    } else if bytes <= CHUNK_BYTES {
         take_slots(bytes)
+    } else {
+        take_chunks(bytes.div_ceil(CHUNK_BYTES))
     }
+}
+
+/// The system's allocator would keep such a block after it is freed, and a mapping of its own would
+/// be fresh memory each time.
+fn take_chunks(count: usize) -> Option<*mut u8> {
+    let empty = change_pool(|pool| pool.take_empty(count));
+    let block = pool::join(&empty, count)?;
+    pool().add_used(block, count);
+    Some(block)
 }
 
 /// Returns `false` if it is not a block, but memory from the system's allocator.
 fn give_back(block: *mut u8, bytes: usize) -> bool {
+    if bytes > CHUNK_BYTES {
+        let mut chunks = (0..bytes).step_by(CHUNK_BYTES).map(|at| block.wrapping_add(at));
+        return change_pool(|pool| chunks.all(|chunk| pool.give_back(chunk, CHUNK_BYTES)));
+    }
     if bytes >= SLOT_BYTES {
         return change_pool(|pool| pool.give_back(block, bytes));
     }
@@ -119,9 +135,9 @@ pub fn has_reserve() -> bool {
     pool().has_reserve()
 }
 
-/// Keeps this many bytes of empty blocks ready, however many are in use: a separate thread takes
-/// them from the system and touches them. If a process calls this several times, the largest value
-/// counts.
+/// Keeps up to this many bytes of empty blocks ready, however many are in use: when half of them are
+/// taken, a separate thread takes more from the system and touches them. If a process calls this
+/// several times, the largest value counts.
 ///
 /// Why: the first touch of a huge page waits until the system has cleared it, and on a virtual
 /// machine until the host has found memory for it. An executor would serve nothing meanwhile.
@@ -229,7 +245,7 @@ mod tests {
         let (mut seed, mut held) = (7u64, Vec::new());
         for step in 0..20_000u64 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let layout = layout(((seed >> 33) % (5 << 19)) as usize + 1);
+            let layout = layout(((seed >> 33) % (5 << 20)) as usize + 1);
             // SAFETY: the layout has a size.
             let memory = unsafe { ALLOCATOR.alloc(layout) };
             assert_eq!(memory as usize % ALIGNMENT, 0);

@@ -36,7 +36,7 @@ pub(super) struct Pool {
     gaps: Vec<u8>,
     /// Addresses of empty chunks. The last one was used last.
     empty: Vec<usize>,
-    /// At least this many of these should exist.
+    /// When half of this many are left, they are refilled to this many.
     pub(super) ready_min: usize,
     /// Upkeep was already asked for.
     has_asked: bool,
@@ -96,7 +96,9 @@ impl Pool {
 
     /// Whether fewer or more chunks are ready than should be.
     pub(super) fn needs_upkeep(&mut self) -> bool {
-        self.has_asked = self.empty.len() < self.ready_min || self.has_surplus();
+        // A light load stays within the first half, so no memory is touched while it is served.
+        let is_refilled = self.has_asked || 2 * self.empty.len() <= self.ready_min;
+        self.has_asked = is_refilled && self.empty.len() < self.ready_min || self.has_surplus();
         self.has_asked
     }
 
@@ -110,9 +112,9 @@ impl Pool {
         if self.has_surplus() { self.empty.pop() } else { None }
     }
 
-    /// Whether at least half of the chunks are ready that should be.
+    /// Whether at least a quarter of the chunks are ready that should be.
     pub(super) fn has_reserve(&self) -> bool {
-        2 * self.empty.len() >= self.ready_min
+        4 * self.empty.len() >= self.ready_min
     }
 
     /// Whether to ask for upkeep, which is done once.
@@ -123,6 +125,18 @@ impl Pool {
     /// Adds a chunk of [`map_touched`].
     pub(super) fn add(&mut self, chunk: *mut u8) {
         self.empty.push(chunk as usize);
+    }
+
+    /// Takes at most `count` empty chunks for [`join`]. Those of a freed block keep their order.
+    pub(super) fn take_empty(&mut self, count: usize) -> Vec<usize> {
+        self.empty.split_off(self.empty.len().saturating_sub(count))
+    }
+
+    /// Adds the chunks of a block of [`join`].
+    pub(super) fn add_used(&mut self, block: *mut u8, count: usize) {
+        for index in 0..count {
+            self.insert(Chunk { address: block as usize + index * CHUNK_BYTES, used: u64::MAX });
+        }
     }
 
     fn insert(&mut self, chunk: Chunk) {
@@ -152,7 +166,7 @@ impl Pool {
             self.gaps[at] = longest_gap(chunk.used);
             return Some((chunk.address + slot as usize * SLOT_BYTES) as *mut u8);
         }
-        let address = self.empty.pop().or_else(|| map().map(|chunk| chunk as usize))?;
+        let address = self.empty.pop().or_else(|| map(CHUNK_BYTES).map(|chunk| chunk as usize))?;
         self.insert(Chunk { address, used: wanted });
         Some(address as *mut u8)
     }
@@ -175,34 +189,55 @@ impl Pool {
     }
 }
 
-/// Takes a new chunk from the system.
-fn map() -> Option<*mut u8> {
+/// Returns `count` adjacent chunks, which have the pages of these empty ones as far as they last.
+pub(super) fn join(empty: &[usize], count: usize) -> Option<*mut u8> {
+    if empty.len() == count && empty.is_sorted_by(|a, b| a + CHUNK_BYTES == *b) {
+        return empty.first().map(|first| *first as *mut u8);
+    }
+    let unmap_all = |chunks: &[usize]| chunks.iter().for_each(|chunk| unmap(*chunk, CHUNK_BYTES));
+    let Some(block) = map(count * CHUNK_BYTES) else {
+        unmap_all(empty);
+        return None;
+    };
+    for (index, chunk) in empty.iter().enumerate() {
+        let from = *chunk as *mut libc::c_void;
+        let to = block.wrapping_add(index * CHUNK_BYTES);
+        let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED;
+        // SAFETY: `map` mapped both chunks, and no block lies in either.
+        if unsafe { libc::mremap(from, CHUNK_BYTES, CHUNK_BYTES, flags, to) } == libc::MAP_FAILED {
+            // The kernel may have unmapped the target and given it to another thread, so it is left.
+            unmap(block as usize, index * CHUNK_BYTES);
+            unmap(to as usize + CHUNK_BYTES, (count - index - 1) * CHUNK_BYTES);
+            unmap_all(&empty[index..]);
+            return None;
+        }
+    }
+    Some(block)
+}
+
+/// Takes this many bytes of new, adjacent chunks from the system.
+fn map(bytes: usize) -> Option<*mut u8> {
     let (access, kind) =
         (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // Twice as much holds an aligned chunk wherever it lies; the rest goes back.
+    // With one chunk more, aligned ones fit wherever it lies; the rest goes back.
     // SAFETY: new memory wherever the kernel likes; nothing that is in use changes.
-    let mapped = unsafe { libc::mmap(null_mut(), 2 * CHUNK_BYTES, access, kind, -1, 0) };
+    let mapped = unsafe { libc::mmap(null_mut(), bytes + CHUNK_BYTES, access, kind, -1, 0) };
     if mapped == libc::MAP_FAILED {
         return None;
     }
     let begin = mapped as usize;
     let chunk = begin.next_multiple_of(CHUNK_BYTES);
-    let (before, after) = (chunk - begin, begin + CHUNK_BYTES - chunk);
-    if before > 0 {
-        unmap(begin, before);
-    }
-    if after > 0 {
-        unmap(chunk + CHUNK_BYTES, after);
-    }
+    unmap(begin, chunk - begin);
+    unmap(chunk + bytes, begin + CHUNK_BYTES - chunk);
     // Advice: where there are no huge pages these are ordinary ones.
     // SAFETY: the chunk was mapped above, and advice changes nothing that it holds.
-    unsafe { libc::madvise(chunk as *mut libc::c_void, CHUNK_BYTES, libc::MADV_HUGEPAGE) };
+    unsafe { libc::madvise(chunk as *mut libc::c_void, bytes, libc::MADV_HUGEPAGE) };
     Some(chunk as *mut u8)
 }
 
-/// Does the same, and touches every page.
+/// Takes a new chunk, and touches every page.
 pub(super) fn map_touched() -> Option<*mut u8> {
-    let chunk = map()?;
+    let chunk = map(CHUNK_BYTES)?;
     for page in (0..CHUNK_BYTES).step_by(PAGE_BYTES) {
         // SAFETY: within what was mapped for nobody else; volatile, for nobody reads it.
         unsafe { chunk.add(page).write_volatile(0) };
@@ -212,8 +247,10 @@ pub(super) fn map_touched() -> Option<*mut u8> {
 
 /// Returns memory of [`map`] to the system.
 pub(super) fn unmap(address: usize, bytes: usize) {
-    // SAFETY: `map` mapped it, and no block lies in it.
-    unsafe { libc::munmap(address as *mut libc::c_void, bytes) };
+    if bytes > 0 {
+        // SAFETY: `map` mapped it, and no block lies in it.
+        unsafe { libc::munmap(address as *mut libc::c_void, bytes) };
+    }
 }
 
 #[cfg(test)]
@@ -309,5 +346,37 @@ mod tests {
         assert_eq!((pool.chunks.len(), pool.empty.len()), (1, SPARE_CHUNKS_MAX - 1));
         pool.give_back(block, SLOT_BYTES);
         unmap_all(&mut pool);
+    }
+
+    #[test]
+    fn ready_chunks_are_refilled_only_when_half_are_taken() {
+        let mut pool = Pool::new();
+        pool.ready_min = 8;
+        for _ in 0..2 {
+            while pool.needs_upkeep() {
+                pool.add(map(CHUNK_BYTES).unwrap());
+            }
+            assert_eq!(pool.empty.len(), 8);
+            let asks = [(); 4].map(|()| pool.take(CHUNK_BYTES).is_some() && pool.asks());
+            assert_eq!(asks, [false, false, false, true]);
+            assert!(pool.has_reserve());
+        }
+        unmap_all(&mut pool);
+    }
+
+    #[test]
+    fn a_large_block_has_the_pages_of_empty_chunks() {
+        let empty = [7, 8].map(|mark| {
+            let chunk = map(CHUNK_BYTES).unwrap();
+            // SAFETY: mapped above.
+            unsafe { chunk.write(mark) };
+            chunk as usize
+        });
+        let block = join(&empty, 3).unwrap();
+        let chunks = [0, 1, 2].map(|index| block as usize + index * CHUNK_BYTES);
+        // SAFETY: within the block.
+        assert_eq!(chunks.map(|chunk| unsafe { (chunk as *const u8).read() }), [7, 8, 0]);
+        assert_eq!(join(&chunks, 3), Some(block), "adjacent chunks stay where they are");
+        unmap(block as usize, 3 * CHUNK_BYTES);
     }
 }

@@ -141,7 +141,7 @@ fn count(
     }
 }
 
-fn group(desk: &mut Desk, name: &str) -> u32 {
+pub(crate) fn group(desk: &mut Desk, name: &str) -> u32 {
     let answer = desk.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string(name));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
@@ -320,7 +320,7 @@ fn join(desk: &mut Desk) -> (u32, u32) {
     (table.group(), owned.map_or(0, |owned| owned.generation()))
 }
 
-fn commit(desk: &mut Desk, group: u32, topic: u32, (offset, generation): (u64, u32)) {
+pub(crate) fn commit(desk: &mut Desk, group: u32, topic: u32, (offset, generation): (u64, u32)) {
     let answer = desk.call(Opcode::CommitOffsets, &[], |fbb| {
         let entry = CommitEntry::new(topic, 0, offset, generation, 0, 0);
         let entries = Some(fbb.create_vector(&[entry]));

@@ -1,7 +1,9 @@
 //! The tail cache grows into spare memory and gives it back. Consumers do not notice.
 
 use crate::desk::{Desk, Files, config, numbers, run};
-use ringmq_core::{Input, SpareMemory};
+use crate::lag::{commit, group};
+use crate::replicas::{Slave, master};
+use ringmq_core::{Input, ShardConfig, SpareMemory};
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::produce::Flush;
 
@@ -15,14 +17,29 @@ fn spare(desk: &mut Desk, mib: usize) -> u64 {
     desk.shard.figures().tail_bytes.div_ceil(1 << 20)
 }
 
-fn filled(spare_mib: usize, batch: u32) -> (Desk, u32) {
-    let mut desk = Desk::open(config(), Files::default());
-    let topic = desk.create_topic("orders", 1);
-    spare(&mut desk, spare_mib);
+/// Creates a consumer group that stands at the start of the topic.
+fn subscribe(desk: &mut Desk, topic: u32) -> u32 {
+    let group = group(desk, "billing");
+    commit(desk, group, topic, (0, 0));
+    desk.advance(2000);
+    group
+}
+
+/// Calls `after` with the end of the queue after each batch.
+fn fill(desk: &mut Desk, topic: u32, batch: u32, mut after: impl FnMut(&mut Desk, u64)) {
     for first in (0..MESSAGES).step_by(batch as usize) {
         desk.produce(topic, 0, &run(topic, 0, first, batch.into(), 4096), batch, Flush::Sync);
         desk.handle(Input::TurnEnd);
+        after(desk, first + u64::from(batch));
     }
+}
+
+fn filled(spare_mib: usize, batch: u32) -> (Desk, u32) {
+    let mut desk = Desk::open(config(), Files::default());
+    let topic = desk.create_topic("orders", 1);
+    subscribe(&mut desk, topic);
+    spare(&mut desk, spare_mib);
+    fill(&mut desk, topic, batch, |_, _| {});
     (desk, topic)
 }
 
@@ -55,4 +72,45 @@ fn it_shrinks_when_memory_is_short_or_its_time_is_over() {
     desk.advance(2000);
     assert_eq!(spare(&mut desk, 64), 0);
     assert_all_are_read(&mut desk, topic);
+}
+
+#[test]
+fn it_does_not_grow_for_messages_that_nobody_waits_for() {
+    for has_group in [false, true] {
+        let mut desk = Desk::open(config(), Files::default());
+        let topic = desk.create_topic("orders", 1);
+        let group = has_group.then(|| subscribe(&mut desk, topic));
+        spare(&mut desk, 64);
+        fill(&mut desk, topic, 20, |desk, end| {
+            if let Some(group) = group {
+                commit(desk, group, topic, (end, 0));
+            }
+        });
+        assert_eq!(spare(&mut desk, 64), 1, "with a group: {has_group}");
+        assert_all_are_read(&mut desk, topic);
+    }
+}
+
+#[test]
+fn it_grows_for_a_slave_that_is_behind() {
+    let mut master = master();
+    let topic = master.create_topic("orders", 1);
+    Slave::open(Files::default(), master.now).link(&mut master);
+    spare(&mut master, 64);
+    fill(&mut master, topic, 20, |_, _| {});
+    assert_eq!(spare(&mut master, 64), 7);
+}
+
+#[test]
+fn single_messages_recycle_a_part_of_it_unless_a_group_is_behind() {
+    for (has_group, mib) in [(false, 8), (true, 10)] {
+        let config = ShardConfig { tail_cache_bytes: 10 << 20, ..config() };
+        let mut desk = Desk::open(config, Files::default());
+        let topic = desk.create_topic("orders", 1);
+        if has_group {
+            subscribe(&mut desk, topic);
+        }
+        fill(&mut desk, topic, 1, |_, _| {});
+        assert_eq!(spare(&mut desk, 64), mib);
+    }
 }

@@ -197,9 +197,9 @@ ringmq_service::settings! {
     /// Size of the per-shard cache for the most recently written log data (auto: 64 MiB, less on
     /// hosts with little memory).
     tail_cache_bytes: Option<Bytes> = None;
-    /// Maximum growth of each shard's tail cache during bulk writes; 0 disables growth. Together
-    /// they grow by at most a fifth of the available memory beyond 1 GiB (auto: 4 GiB, or 0 if
-    /// tail_cache_bytes is set).
+    /// Maximum growth of each shard's tail cache for bulk writes that a consumer group or slave has
+    /// not read; 0 disables growth. Together they grow by at most a fifth of the available memory
+    /// beyond 1 GiB (auto: 4 GiB, or 0 if tail_cache_bytes is set).
     tail_cache_growth_bytes: Option<Bytes> = None;
     /// How long a grown tail cache keeps log data before it returns the memory.
     tail_cache_growth_time: Duration = Duration::from_secs(60);

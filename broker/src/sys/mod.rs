@@ -44,7 +44,7 @@ pub(crate) fn direct_io_alignment(path: &Path) -> io::Result<Option<(u32, u32)>>
     Ok(says.then_some((found.stx_dio_mem_align, found.stx_dio_offset_align)))
 }
 
-/// Makes the allocator keep freed blocks of the log instead of returning them to the system: each
+/// Makes the allocator keep freed buffers of requests instead of returning them to the system: each
 /// fresh block of 1 MiB from the kernel costs 256 page faults.
 pub(crate) fn keep_freed_blocks() {
     #[cfg(target_env = "gnu")]

@@ -1,10 +1,16 @@
 //! A small blocking client, which shares only the schema with the broker, and broker processes.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicAnswer, TopicArgs};
+use ringmq_schema::admin::{
+    CreateGroup, CreateGroupArgs, CreateTopic, CreateTopicArgs, GroupAnswer, Topic, TopicAnswer,
+    TopicArgs,
+};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
 use ringmq_schema::connection::{Hello, HelloArgs, Refusal};
-use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
+use ringmq_schema::consume::{
+    CommitEntry, CommitOffsets, CommitOffsetsArgs, Fetch, FetchAnswer, FetchArgs, FetchQueue,
+    MemberId,
+};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD, Frame, HEADER_BYTES};
@@ -128,6 +134,24 @@ impl Wire {
         let answer = answer.ok();
         let table = frame::read_table::<TopicAnswer<'_>>(answer.frame().table).unwrap();
         table.topic().unwrap().id()
+    }
+
+    /// Makes a consumer group that stands at the start of the topic's first queue, on shard 0.
+    pub fn subscribe(&mut self, name: &str, topic: u32) {
+        let answer = self.request(Opcode::CreateGroup, ANY_SHARD, &[], |fbb| {
+            let name = Some(fbb.create_string(name));
+            CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
+        });
+        let answer = answer.ok();
+        let table = frame::read_table::<GroupAnswer<'_>>(answer.frame().table).unwrap();
+        let group = table.group().unwrap().id();
+        let committed = self.request(Opcode::CommitOffsets, 0, &[], |fbb| {
+            let entries = Some(fbb.create_vector(&[CommitEntry::new(topic, 0, 0, 0, 0, 0)]));
+            let member = Some(&MemberId([7; 16]));
+            let args = CommitOffsetsArgs { group, member, entries, ..Default::default() };
+            CommitOffsets::create(fbb, &args)
+        });
+        committed.ok();
     }
 
     /// Sends a batch to a queue. Returns the offset of its first message, or the refusal.

@@ -5,7 +5,7 @@ use crate::index::{Coverage, NO_QUEUE};
 use crate::log::ends::Ends;
 use crate::log::{Log, Put, Segment, note};
 use crate::position::LogPosition;
-use crate::seam::Memory;
+use crate::seam::{Block, Memory};
 use ringmq_schema::record::RecordRef;
 use std::rc::Rc;
 
@@ -46,6 +46,8 @@ impl<M: Memory> Log<M> {
         (position, next): (LogPosition, LogPosition),
         block: &Rc<M::Block>,
     ) {
-        self.tail.push((position.0, next.0), block, next.0, next.0);
+        // A slave has no spare memory, so this ends at the usual size.
+        self.tail.grow(block.bytes().len(), true, || false);
+        self.tail.push((position.0, next.0), block, None, next.0, next.0);
     }
 }

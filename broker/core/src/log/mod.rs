@@ -599,7 +599,14 @@ impl<M: Memory> Log<M> {
         // Short units mean a slow writer: the disk serves its backlog faster than it was written.
         let is_bulk = bytes >= self.limits.small_unit_bytes / 4;
         self.tail.grow(bytes, is_bulk, || self.memory.has_reserve());
-        self.tail.push((unit.position, next), &block, self.ends.flushed().0, self.ends.written().0);
+        let sample = unit.touched.last().copied();
+        self.tail.push(
+            (unit.position, next),
+            &block,
+            sample,
+            self.ends.flushed().0,
+            self.ends.written().0,
+        );
         self.units.push_back(unit);
     }
 

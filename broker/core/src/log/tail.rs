@@ -4,11 +4,23 @@
 //! - units lie in the order of their positions;
 //! - a unit is evicted only after the device has taken it and, while a reader holds the cache, only
 //!   after it was flushed;
-//! - the cache grows beyond its usual size only into [`SpareMemory`], and gives that back.
+//! - fresh memory stalls requests, so the cache grows only for a reason: beyond [`RECYCLED_BYTES`]
+//!   for bulk writes or for unread records, and beyond its usual size for both together;
+//! - the latter takes only [`SpareMemory`], and gives that back.
 
+use crate::log::Touched;
 use crate::seam::{Block, Slice, SpareMemory};
 use std::collections::VecDeque;
 use std::rc::Rc;
+
+/// Short units that nobody waits for recycle this much: a quarter of what an executor keeps ready.
+const RECYCLED_BYTES: usize = 8 << 20;
+/// Readers are checked each time that this much was added.
+const CHECK_BYTES: usize = 256 << 10;
+/// They are checked for a unit at most this far from eviction, which is more than a turn adds.
+const CHECK_AHEAD_BYTES: usize = 4 << 20;
+/// Most units that a check searches for a message.
+const CHECK_UNITS_MAX: usize = 16;
 
 #[derive(Debug)]
 struct Kept<B> {
@@ -18,6 +30,8 @@ struct Kept<B> {
     next: u64,
     /// The time of the last [`Tail::fit`] before it was added.
     added_us: u64,
+    /// Its last message, which stands for all of them.
+    sample: Option<Touched>,
 }
 
 /// See the module.
@@ -25,7 +39,7 @@ struct Kept<B> {
 pub(crate) struct Tail<B> {
     units: VecDeque<Kept<B>>,
     bytes: usize,
-    /// From `usual_bytes` to that and `spare_bytes` together.
+    /// At most `usual_bytes` and `spare_bytes` together.
     limit: usize,
     usual_bytes: usize,
     spare_bytes: usize,
@@ -40,6 +54,10 @@ pub(crate) struct Tail<B> {
     paused_until_us: u64,
     /// Readers that wait for records to be flushed, and then want them from memory.
     held: usize,
+    /// Added since the last [`Tail::set_unread`].
+    unchecked_bytes: usize,
+    /// A consumer group or a slave has not read what is evicted next.
+    is_unread: bool,
 }
 
 impl<B: Block> Tail<B> {
@@ -47,7 +65,7 @@ impl<B: Block> Tail<B> {
         Tail {
             units: VecDeque::new(),
             bytes: 0,
-            limit,
+            limit: limit.min(RECYCLED_BYTES),
             usual_bytes: limit,
             spare_bytes: 0,
             short_bytes_left: 0,
@@ -55,6 +73,8 @@ impl<B: Block> Tail<B> {
             grown_until: 0,
             paused_until_us: 0,
             held: 0,
+            unchecked_bytes: 0,
+            is_unread: false,
         }
     }
 
@@ -76,9 +96,31 @@ impl<B: Block> Tail<B> {
         self.paused_until_us = now_us + 1_000_000;
     }
 
-    /// Makes space for a unit of this length without evicting another, as far as memory is spare.
+    /// Whether [`Tail::set_unread`] is due.
+    pub(crate) fn needs_check(&self) -> bool {
+        self.unchecked_bytes >= CHECK_BYTES
+    }
+
+    /// A message that is evicted soon, with the position of its unit.
+    pub(crate) fn next_evicted(&self) -> Option<(u64, Touched)> {
+        let from = self.start()? + (self.bytes / 8).min(CHECK_AHEAD_BYTES) as u64;
+        let first = self.units.partition_point(|unit| unit.next <= from);
+        let mut units = self.units.range(first..).take(CHECK_UNITS_MAX);
+        units.find_map(|unit| Some((unit.position, unit.sample?)))
+    }
+
+    /// Notes whether a reader still needs [`Tail::next_evicted`].
+    pub(crate) fn set_unread(&mut self, is_unread: bool) {
+        self.unchecked_bytes = 0;
+        self.is_unread = is_unread;
+    }
+
+    /// Makes space for a unit of this length without evicting another, if that is worth fresh memory.
     pub(crate) fn grow(&mut self, bytes: usize, is_bulk: bool, is_ready: impl FnOnce() -> bool) {
-        if self.fitted_us < self.paused_until_us {
+        if is_bulk || self.is_unread {
+            self.limit = self.limit.max(self.usual_bytes.min(self.bytes + bytes));
+        }
+        if !self.is_unread || self.fitted_us < self.paused_until_us {
             return;
         }
         if is_bulk {
@@ -102,7 +144,7 @@ impl<B: Block> Tail<B> {
         }
         self.limit = self.limit.min(self.usual_bytes.saturating_add(spare.bytes));
         self.evict(now_us.saturating_sub(spare.keep_us), flushed, written);
-        self.limit = self.limit.min(self.bytes).max(self.usual_bytes);
+        self.limit = self.limit.min(self.bytes).max(self.usual_bytes.min(RECYCLED_BYTES));
     }
 
     /// Adds the newest unit, and evicts old ones. Normally a unit may be evicted before it is
@@ -112,15 +154,18 @@ impl<B: Block> Tail<B> {
         &mut self,
         (position, next): (u64, u64),
         block: &Rc<B>,
+        sample: Option<Touched>,
         flushed: u64,
         written: u64,
     ) {
         self.bytes += block.bytes().len();
+        self.unchecked_bytes += block.bytes().len();
         self.units.push_back(Kept {
             position,
             block: Rc::clone(block),
             next,
             added_us: self.fitted_us,
+            sample,
         });
         if self.limit > self.usual_bytes {
             self.grown_until = next;
@@ -180,6 +225,7 @@ mod tests {
     #[test]
     fn the_cache_does_not_grow_during_an_import() {
         let (mut tail, spare) = (Tail::<Bytes>::new(10), SpareMemory { bytes: 100, keep_us: 0 });
+        tail.set_unread(true);
         tail.pause_growth(5);
         for (now_us, limit) in [(1_000_000, 10), (2_000_000, 50)] {
             tail.fit(spare, now_us, 0, 0);

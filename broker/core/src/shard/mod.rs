@@ -17,6 +17,7 @@ pub(crate) mod open;
 mod reading;
 mod settings;
 mod stalled;
+mod tail_readers;
 
 pub use crate::groups::lag::GroupLag;
 use crate::groups::letters::{discard_letters, list_handled, retry_letter};
@@ -661,6 +662,9 @@ impl<M: Memory> Shard<M> {
         self.lookups.step(&mut self.cx, out);
         self.upkeep.step(&mut self.cx, &mut self.timers, &self.changes, out);
         self.end_held_reads(out);
+        if self.cx.log.tail.needs_check() {
+            self.check_tail_readers();
+        }
         self.replicas.step(&mut self.cx, out);
         let wanted = self.cx.sync_wanted > self.cx.log.flushed() || self.cx.stopping;
         self.cx.log.sync_if_due(wanted, now, out);
