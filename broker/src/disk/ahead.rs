@@ -25,6 +25,8 @@ use std::time::{Duration, Instant};
 const CHUNK_BYTES: u64 = 512 << 10;
 /// A plain write gains from zeros up to this length. Beside a longer one, the conversion is short.
 const SHORT_BYTES: u64 = 8 << 10;
+/// The same for a durable write, which also waits for the journal.
+const SHORT_DURABLE_BYTES: u64 = 32 << 10;
 /// Gap between the log's end and the first zeros, so that they rarely meet.
 const GAP_BYTES: u64 = 128 << 10;
 /// Above this the log runs at the speed of the disk, and zeros are expensive.
@@ -70,7 +72,7 @@ impl Ahead {
     pub(crate) fn log_writes(&self, position: u64, bytes: u64, durable: bool) {
         let end = (position + bytes).max(self.end.get());
         self.end.set(end);
-        if durable || bytes <= SHORT_BYTES {
+        if bytes <= SHORT_BYTES || durable && bytes <= SHORT_DURABLE_BYTES {
             self.gaining_end.set(Some(end));
             if !self.stopped.get() && self.zeroed.get() < end + self.bytes {
                 self.signal.set();
@@ -208,13 +210,15 @@ mod tests {
     use std::path::PathBuf;
 
     #[test]
-    fn zeros_run_ahead_of_durable_or_short_writes_alone() {
+    fn zeros_run_ahead_of_short_writes_alone() {
         let file = SegmentFile { base: 0, bytes: 8 << 20 };
         let segments = Segments::new(PathBuf::new(), &[file], Vec::new());
         let ahead = Ahead::new(2 << 20);
         assert_eq!(ahead.next(&segments), None, "nothing was written");
         ahead.log_writes(0, 1 << 20, false);
         assert_eq!(ahead.next(&segments), None, "a sync finds written blocks no faster");
+        ahead.log_writes(0, SHORT_DURABLE_BYTES + 4096, true);
+        assert_eq!(ahead.next(&segments), None, "zeros would double the bytes of bulk writes");
         ahead.log_writes(1 << 20, 4096, true);
         let first = (1 << 20) + 4096 + GAP_BYTES;
         assert_eq!(ahead.next(&segments), Some(first..first + CHUNK_BYTES));
