@@ -44,13 +44,13 @@ const FAULTS: &[(u64, &str)] = &[
 const SEEDS_PER_BUG: u64 = 480;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
 const HINTS: [(Bug, u64); 7] = [
-    (Bug::BelievesMaster, 81),
-    (Bug::CutIsReused, 46),
-    (Bug::EmptyIsPromoted, 38),
-    (Bug::EpochIdsIgnored, 62),
-    (Bug::LeadsUnrepaired, 71),
-    (Bug::PromiseIsForgotten, 73),
-    (Bug::SkipsWhileOffline, 229),
+    (Bug::BelievesMaster, 68),
+    (Bug::CutIsReused, 301),
+    (Bug::EmptyIsPromoted, 52),
+    (Bug::EpochIdsIgnored, 13),
+    (Bug::LeadsUnrepaired, 13),
+    (Bug::PromiseIsForgotten, 159),
+    (Bug::RestartIsUnnoticed, 165),
 ];
 
 #[test]
@@ -87,6 +87,7 @@ fn sets_of_replicas_lose_nothing() {
     }
     ringmq_sim::say(format_args!("replicas: {count} seeds, {} failed, {total:?}", failures.len()));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
+    assert!(count < 80 || !total.overtaken.contains(&0), "no slave was ahead of its master");
 }
 
 /// A judge that never condemned anything proves nothing.

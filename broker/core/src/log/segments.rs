@@ -25,6 +25,13 @@ impl<M: Memory> Log<M> {
         self.segments.get(index).copied().filter(|s| position < s.end())
     }
 
+    /// Where the log continues after the closed units whose segments exist. A segment that is only
+    /// planned may still be shortened, and a restart would not find it.
+    pub(crate) fn closed_to(&self) -> LogPosition {
+        let planned = self.segments.iter().rev().take_while(|segment| !segment.ready).last();
+        self.ends.next().min(planned.map_or(LogPosition::MAX, |segment| LogPosition(segment.base)))
+    }
+
     /// First position that the log still has.
     pub(crate) fn first(&self) -> u64 {
         self.segments.front().map_or(self.ends.next().0, |segment| segment.base)

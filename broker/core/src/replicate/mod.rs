@@ -7,7 +7,8 @@
 //! they saw is on every replica that may lead next.
 //!
 //! Invariants:
-//! - only what the device has taken is sent, so a master that is killed still has what it sent;
+//! - a unit is sent when it is closed, so a slave can be ahead of its master's disk. That part is above
+//!   the watermark: after a crash the master takes it back (`scrub/tail.rs`), or the slave truncates it;
 //! - the watermark never falls. A slave that has nearly everything holds it until it has the rest,
 //!   and only then becomes a member;
 //! - the master sends nothing that was not asked for: each request of a slave is worth one answer;
@@ -390,7 +391,7 @@ impl Replicas {
             return Ok(());
         }
         let epochs = Epochs::read(request.epochs().iter().flatten().copied());
-        let (first, end) = (LogPosition(cx.log.first()), cx.log.written_to());
+        let (first, end) = (LogPosition(cx.log.first()), cx.log.closed_to());
         let common = self.epochs.common(end, &epochs, LogPosition(request.end()));
         let common = common.filter(|common| *common >= first);
         let (from, anew) = (common.unwrap_or(first), common.is_none());
@@ -402,7 +403,7 @@ impl Replicas {
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
         let (epochs, waits) = (self.epochs.sent().collect::<Vec<_>>(), cx.config.replication.waits);
-        let (from, end) = (from.0, end.0);
+        let (from, end) = (from.0, send::send_end(cx).max(from).0);
         cx.answer(asker, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let args =
@@ -475,7 +476,7 @@ impl Replicas {
             let text = "a slave must send ReplicateEpochs first";
             return Err(refuse(Status::EpochMismatch, text));
         };
-        let (has, end) = (LogPosition(request.flushed()), cx.log.written_to());
+        let (has, end) = (LogPosition(request.flushed()), cx.log.closed_to());
         if has > end {
             let text = format!("the slave's log ends at {has}, the master's at {end}");
             return Err(refuse(Status::EpochMismatch, text));

@@ -33,6 +33,15 @@ impl<B> Part<B> {
     }
 }
 
+/// Up to where slaves get the log. They write a unit while the master does.
+pub(super) fn send_end<M: Memory>(cx: &Context<M>) -> LogPosition {
+    // A restart must find the epoch of whatever a slave has.
+    match cx.epoch_is_durable && cx.log.failed().is_none() {
+        true => cx.log.closed_to(),
+        false => cx.log.written_to(),
+    }
+}
+
 impl Slave {
     /// Sends what the slave has asked for and does not have, and a sign of life if there is nothing.
     pub(super) fn send<M: Memory>(
@@ -41,10 +50,7 @@ impl Slave {
         next_read: &mut u64,
         out: &mut Outbox<M::Block>,
     ) {
-        while !self.credits.is_empty()
-            && self.read.is_none()
-            && self.cursor < cx.log.ends().written()
-        {
+        while !self.credits.is_empty() && self.read.is_none() && self.cursor < send_end(cx) {
             let part = part_in_memory(cx, self.cursor).or_else(|| part_in_hole(cx, self.cursor));
             let Some(part) = part else {
                 self.read_on(cx, next_read, out);
@@ -69,8 +75,7 @@ impl Slave {
         }
         let ReplyTo { connection, correlation, opcode, .. } = asker;
         assert!(part.next >= self.cursor, "a slave gets the log in order");
-        let is_written = part.slices.is_empty() || self.cursor < cx.log.ends().written();
-        assert!(is_written, "only what the device has taken is sent");
+        assert!(part.slices.is_empty() || self.cursor < send_end(cx), "only closed units are sent");
         let segment = cx.log.segment_of(self.cursor.0);
         let args = ReplicateFetchAnswerArgs {
             position: self.cursor.0,
@@ -78,7 +83,7 @@ impl Slave {
             segment_bytes: segment.map_or(0, |segment| segment.bytes),
             gap_bytes: part.gap,
             first: cx.log.first(),
-            end: cx.log.written_to().0,
+            end: send_end(cx).max(self.cursor).0,
             watermark: cx.common_end().0,
             sent_us: cx.now.mono_us,
             format: self.format_to_tell(cx),
@@ -110,7 +115,7 @@ impl Slave {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(segment) = cx.log.segment_of(self.cursor.0) else { return };
-        if cx.now.mono_us < self.retry_us {
+        if cx.now.mono_us < self.retry_us || self.cursor >= cx.log.ends().written() {
             return;
         }
         let end = segment.range().end.min(cx.log.ends().written());
@@ -160,23 +165,16 @@ impl Slave {
     }
 }
 
-/// The units from `cursor` on that are in memory and that the device has taken.
+/// The units from `cursor` on that are in memory. Those that the device has not taken always are.
 fn part_in_memory<M: Memory>(cx: &Context<M>, cursor: LogPosition) -> Option<Part<M::Block>> {
-    let (segment, written) = (cx.log.segment_of(cursor.0)?, cx.log.ends().written());
+    let end = cx.log.segment_of(cursor.0)?.range().end.min(send_end(cx));
     let mut part = Part::nothing(cursor);
     let mut bytes = 0;
     for (position, block, next) in cx.log.tail.units_from(cursor.0) {
         let (position, next) = (LogPosition(position), LogPosition(next));
         let length = block.bytes().len() as u64;
         let is_full = bytes > 0 && bytes + length > SEND_BYTES;
-        if position != part.next
-            || position >= segment.range().end
-            || position >= written
-            || is_full
-        {
-            break;
-        }
-        if position + length > written {
+        if position != part.next || position + length > end || is_full {
             break;
         }
         part.slices.push(Slice { block: Rc::clone(block), range: 0..length as u32 });

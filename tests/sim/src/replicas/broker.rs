@@ -44,6 +44,8 @@ pub(super) struct Broker {
     pub(super) is_replaced: bool,
     /// After this many actions it dies.
     pub(super) dies_in: Option<u64>,
+    /// A write has failed in this life.
+    pub(super) has_failed: bool,
     clock: Clock,
     /// How fast its clock runs, in thousandths.
     rate: u64,
@@ -69,6 +71,7 @@ impl Broker {
             lost_power: false,
             is_replaced: false,
             dies_in: None,
+            has_failed: false,
             clock: Clock::new(),
             rate: random.between(950, 1050),
         }
@@ -207,7 +210,7 @@ impl World {
         let now = one.now(now_us);
         let Some(core) = one.core.as_mut() else { return Ok(()) };
         core.handle(now, input, &mut one.out);
-        if let Some(reason) = core.failure() {
+        if let Some(reason) = core.failure().filter(|_| !one.has_failed) {
             return violation(format!("broker {broker} stopped writing on its own: {reason}"));
         }
         let stalled = match core {
@@ -250,9 +253,14 @@ impl World {
         self.brokers[broker].lost_power |= kind == CrashKind::PowerLoss;
         if self.brokers[broker].leads() {
             self.master_ended(broker)?;
+            let written = self.brokers[broker].core.as_ref().map_or(0, |it| it.figures().written);
+            let mut slaves = self.brokers.iter().filter_map(|it| it.link.and(it.core.as_ref()));
+            let is_overtaken = slaves.any(|slave| slave.figures().flushed > written);
+            self.overtaken[usize::from(self.elections.is_some())] += u64::from(is_overtaken);
         }
         let one = &mut self.brokers[broker];
         one.core = None;
+        one.has_failed = false;
         one.out = Outbox::default();
         one.disk.crash(kind);
         (one.life, one.tick_us, one.turn, one.link) = (0, None, false, None);

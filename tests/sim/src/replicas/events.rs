@@ -34,6 +34,8 @@ pub(super) enum Happens {
     },
     /// It is told to stop.
     Stops,
+    /// An operator restarts a broker whose disk has failed.
+    Killed,
     /// It speaks with the controller, because it is time or because it has news.
     Speaks {
         is_beat: bool,

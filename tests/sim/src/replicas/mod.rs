@@ -36,7 +36,7 @@ mod rot;
 mod seam;
 mod trouble;
 
-use crate::disk::{Disk, Fill};
+use crate::disk::{CrashKind, Disk, Fill};
 use crate::random::Random;
 use crate::talk::Words;
 use crate::{Verdict, panic_text, violation};
@@ -77,6 +77,8 @@ pub struct Summary {
     pub seen: u64,
     /// Acknowledged by an `async_master`, or ASYNC, and gone with it.
     pub lost: u64,
+    /// Masters that ended while a slave had more than their disk: without a controller, and with one.
+    pub overtaken: [u64; 2],
     /// Units that rotted on one disk, and came back.
     pub rotten: u64,
     /// Those of them that a master repaired while it started.
@@ -97,6 +99,7 @@ impl std::ops::AddAssign for Summary {
         self.acknowledged += other.acknowledged;
         self.seen += other.seen;
         self.lost += other.lost;
+        self.overtaken = [0, 1].map(|at| self.overtaken[at] + other.overtaken[at]);
         self.rotten += other.rotten;
         self.repaired_at_start += other.repaired_at_start;
         self.delayed += other.delayed;
@@ -137,6 +140,7 @@ pub struct World {
     words: Words,
     judge: Judge,
     lost: u64,
+    overtaken: [u64; 2],
     planted: Planted,
     rot: Rot,
     delayed: Delayed,
@@ -218,6 +222,7 @@ impl World {
             words: Words::default(),
             judge: Judge::default(),
             lost: 0,
+            overtaken: [0; 2],
             planted: Planted::new(bug, random.fork()),
             rot: Rot::new(rots, log_id),
             delayed: Delayed::default(),
@@ -278,6 +283,7 @@ impl World {
             acknowledged,
             seen,
             lost,
+            overtaken: self.overtaken,
             rotten,
             repaired_at_start: self.rot.repaired_at_start,
             delayed: self.delayed.delivered(),
@@ -369,6 +375,7 @@ impl World {
                     self.replica_answers(broker, (of, position, bytes))
                 }
                 Happens::Stops => self.feed(broker, Input::Stop),
+                Happens::Killed => self.went_down(broker, CrashKind::Kill),
                 Happens::Speaks { is_beat } => self.speaks(broker, is_beat),
             },
         }

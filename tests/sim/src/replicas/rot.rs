@@ -151,6 +151,14 @@ impl World {
         self.rot.unit = Some((unit.start, unit.end - unit.start));
         self.rot.count += 1;
         self.judge.rots(unit);
+        // By chance, only one seed in hundreds has the other replicas offline for as long as readers wait.
+        if broker == self.master && self.planted.is(Bug::SkipsWhileOffline) {
+            let until_us = self.now_us + 3000 * self.plan.config.replication.repair_wait_ms;
+            for other in 0..self.brokers.len() {
+                self.cuts.extend([((broker, other), until_us), ((other, broker), until_us)]);
+            }
+            self.reads_all_again();
+        }
         if broker != self.master && self.rot.random.percent(70) && !self.fails_over_to(broker)? {
             self.rot.heir = Some(broker);
             self.later(self.master, 1, Happens::Stops);

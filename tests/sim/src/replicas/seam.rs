@@ -188,7 +188,10 @@ impl World {
             self.later(broker, self.plan.device_us, Happens::Done { op: number });
             return Ok(());
         }
-        let (op, read) = disk.finish(number);
+        if self.fails_write(broker, number)? {
+            return Ok(());
+        }
+        let (op, read) = self.brokers[broker].disk.finish(number);
         let block = |bytes: Option<Vec<u8>>| {
             Ok(Rc::new(SimBlock::holding(bytes.expect("reads bring bytes"))))
         };

@@ -4,7 +4,8 @@ use super::World;
 use super::events::{Event, Happens};
 use super::planted::Bug;
 use crate::Verdict;
-use crate::disk::Disk;
+use crate::disk::{Disk, Op};
+use ringmq_core::seam::Input;
 
 impl World {
     /// One fault, and the next one later.
@@ -79,6 +80,22 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Some masters that are to die fail a write first, which their slaves may have. Returns whether
+    /// this operation has failed.
+    pub(super) fn fails_write(&mut self, broker: usize, number: u64) -> Verdict<bool> {
+        let one = &mut self.brokers[broker];
+        let Op::Write { write, .. } = *one.disk.op(number) else { return Ok(false) };
+        if !one.leads() || one.dies_in.is_none() || !one.life.is_multiple_of(3) {
+            return Ok(false);
+        }
+        one.has_failed = true;
+        let (_, error) = one.disk.fail(number);
+        self.trace(|| format!("a write of broker {broker} fails"));
+        self.later(broker, 500_000, Happens::Killed);
+        self.feed(broker, Input::Written { write, result: Err(error) })?;
+        Ok(true)
     }
 
     /// A broker that is down starts again, perhaps in another role.
