@@ -416,12 +416,7 @@ impl BrokerHandle {
         let cpus = &machine.cpus;
         let pinned = match self.state.config.pin.as_deref() {
             Some(pin) => pin == "true",
-            // On a small machine, or with a part of a large one, the executors share the CPUs with
-            // their clients, and several brokers may run there. The scheduler distributes them
-            // better than pinning does.
-            None => {
-                machine.cpus_busy >= 4 && machine.cpus_busy == cpus.len() && executors < cpus.len()
-            }
+            None => machine.pins(executors),
         };
         let (opened, answers) = mpsc::channel();
         let mut listener = Some(listener);

@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 /// CPUs.
 const SHARD_BYTES: u64 = 256 << 20;
 
+/// With fewer CPUs, executors share them with clients, and the scheduler does better than pinning.
+const PINNED_CPUS_MIN: usize = 4;
+
 /// See the module.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Machine {
@@ -18,6 +21,8 @@ pub(crate) struct Machine {
     pub(crate) cpus_busy: usize,
     /// Bytes that the system has, or that the cgroup allows.
     pub(crate) memory: u64,
+    /// Other containers may see the same CPUs, and would pin their executors to the same ones.
+    is_container: bool,
 }
 
 impl Machine {
@@ -29,20 +34,44 @@ impl Machine {
         let system = (system.totalram as u64).saturating_mul(u64::from(system.mem_unit));
         let cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let allowed = memory_limit(&cgroup, Path::new("/sys/fs/cgroup")).unwrap_or(u64::MAX);
-        Machine { cpus_busy: busy.min(cpus.len()), cpus, memory: system.min(allowed) }
+        Machine {
+            cpus_busy: busy.min(cpus.len()),
+            cpus,
+            memory: system.min(allowed),
+            is_container: is_container(),
+        }
+    }
+
+    /// Whether this many executors each get a CPU of their own by default.
+    pub(crate) fn pins(&self, executors: usize) -> bool {
+        let owns_cpus = !self.is_container && self.cpus_busy == self.cpus.len();
+        owns_cpus && self.cpus_busy >= PINNED_CPUS_MIN && executors < self.cpus_busy
     }
 
     /// Returns the number of shards of a new data directory, and the reason for it.
     pub(crate) fn shards(&self) -> (u16, String) {
         let by_memory = usize::try_from(self.memory / SHARD_BYTES).unwrap_or(usize::MAX).max(1);
-        let shards = u16::try_from(by_memory.min(self.cpus_busy)).unwrap_or(u16::MAX);
-        let why = if by_memory < self.cpus_busy {
+        // Pinned executors poll, so the kernel and the broker's other threads need a spare CPU.
+        let has_spare = self.pins(self.cpus_busy - 1);
+        let by_cpus = self.cpus_busy - usize::from(has_spare);
+        let shards = u16::try_from(by_memory.min(by_cpus)).unwrap_or(u16::MAX);
+        let why = if by_memory < by_cpus {
             format!("one for each {} MiB of memory", SHARD_BYTES >> 20)
+        } else if has_spare {
+            "one for each CPU but one".to_owned()
         } else {
             "one for each CPU that may be used".to_owned()
         };
         (shards, why)
     }
+}
+
+fn is_container() -> bool {
+    // The root of a host's cgroups has no type, but that of a cgroup namespace has.
+    let files = ["/.dockerenv", "/run/.containerenv", "/sys/fs/cgroup/cgroup.type"];
+    let variables = ["KUBERNETES_SERVICE_HOST", "container"];
+    files.iter().any(|file| Path::new(file).exists())
+        || variables.iter().any(|name| std::env::var_os(name).is_some())
 }
 
 /// Returns the CPUs on which this process may run.
@@ -136,7 +165,7 @@ mod tests {
     use super::*;
 
     fn with(cpus_busy: usize, memory: u64) -> u16 {
-        Machine { cpus: (0..16).collect(), cpus_busy, memory }.shards().0
+        Machine { cpus: (0..16).collect(), cpus_busy, memory, is_container: true }.shards().0
     }
 
     #[test]
@@ -146,6 +175,22 @@ mod tests {
         assert_eq!(with(16, 512 << 20), 2);
         assert_eq!(with(2, 100 << 20), 1);
         assert!(Machine::look().shards().0 >= 1);
+    }
+
+    #[test]
+    fn executors_are_pinned_beside_a_spare_cpu_and_never_in_a_container() {
+        let chosen = |cpus: usize, cpus_busy, gib: u64, is_container| {
+            let cpus = (0..cpus).collect();
+            let machine = Machine { cpus, cpus_busy, memory: gib << 30, is_container };
+            let shards = machine.shards().0;
+            assert!(!machine.pins(cpus_busy));
+            (shards, machine.pins(shards.into()))
+        };
+        assert_eq!(chosen(3, 3, 64, false), (3, false));
+        assert_eq!(chosen(4, 4, 64, false), (3, true));
+        assert_eq!(chosen(64, 8, 64, false), (8, false));
+        assert_eq!(chosen(64, 64, 2, false), (8, true));
+        assert_eq!(chosen(64, 64, 2, true), (8, false));
     }
 
     #[test]

@@ -212,9 +212,6 @@ pub(crate) enum Kind {
 const PREEMPT: Duration = Duration::from_secs(2);
 /// Wakes an executor that went to sleep too early nevertheless. Ten wake-ups a second cost nothing.
 const PULSE: Duration = Duration::from_millis(100);
-/// glommio polls for this time before it sleeps: until the moment is over for which the ring's
-/// poller steps aside.
-const LINGER: Duration = Duration::from_micros(5);
 
 impl Kind {
     /// Returns its name in settings and metrics.
@@ -234,18 +231,18 @@ impl Kind {
         work: impl AsyncFnOnce(Runtime) -> T,
     ) -> anyhow::Result<T> {
         let threads = Rc::new(Threads::new(THREADS_MIN));
+        // glommio's own pinning reads the CPU topology, and panics on that of some virtual machines.
+        if let Some(cpu) = cpu {
+            pin(cpu);
+        }
         match self {
             Kind::IoUring { ring_memory } => {
-                let executor =
-                    LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
-                        .name("ringmq")
-                        .io_memory(ring_memory)
-                        .preempt_timer(PREEMPT)
-                        .spin_before_park(LINGER)
-                        .make()
-                        .map_err(|error| {
-                            choice::no_ring("cannot make an executor", &error.into())
-                        })?;
+                let executor = LocalExecutorBuilder::new(Placement::Unbound)
+                    .name("ringmq")
+                    .io_memory(ring_memory)
+                    .preempt_timer(PREEMPT)
+                    .make()
+                    .map_err(|error| choice::no_ring("cannot make an executor", &error.into()))?;
                 executor.run(async {
                     let beats = Rc::new(Cell::new(true));
                     let beating = Rc::clone(&beats);
@@ -261,9 +258,6 @@ impl Kind {
                 })
             }
             Kind::Portable => {
-                if let Some(cpu) = cpu {
-                    pin(cpu);
-                }
                 Ok(portable::run(busy_poll, work(Runtime { engine: Engine::Portable, threads }))?)
             }
         }
@@ -315,8 +309,10 @@ pub(crate) mod tests {
             assert_eq!(cpus().count(), 1);
             assert_eq!(runtime.blocking(cpus).await, all);
         };
-        let pinned = move || Kind::Portable.run(first, Duration::ZERO, test).unwrap();
-        std::thread::spawn(pinned).join().unwrap();
+        for kind in [Kind::Portable, Kind::IoUring { ring_memory: 64 << 10 }] {
+            let pinned = move || kind.run(first, Duration::ZERO, test).unwrap();
+            std::thread::spawn(pinned).join().unwrap();
+        }
     }
 
     impl Runtime {

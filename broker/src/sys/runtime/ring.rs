@@ -51,7 +51,7 @@ const ROUND: Duration = Duration::from_micros(500);
 /// before it goes to sleep. A timer of glommio that was not announced with [`Ring::expects`] may be
 /// late by this time.
 pub(crate) const ROUND_MAX: Duration = Duration::from_millis(10);
-/// Shorter than any pause that glommio could make of it, and long enough to be a timer.
+/// Long enough to be a timer, and over before glommio would park: it polls its rings once more first.
 const MOMENT: Duration = Duration::from_micros(1);
 /// Share of the executor's time for tasks that run behind the others, under load. The others have
 /// 1000.

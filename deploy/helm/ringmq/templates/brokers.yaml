@@ -38,6 +38,7 @@ spec:
             - { name: RINGMQ_BROKER, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             {{- $variables := include "ringmq.clientVariables" . | fromYaml }}
             {{- $_ := set $variables "RINGMQ_ADVERTISE" (printf "$(RINGMQ_BROKER).%s.%s:10911" $name (include "ringmq.domain" .)) }}
+            {{- $_ := set $variables "RINGMQ_PIN" "false" }}
             {{- include "ringmq.environment" (list $variables $brokers.environment) | trim | nindent 12 }}
           # A drain outlasts a restart, so postStart ends the one of preStop. While the file /data/no-hook-drain exists,
           # any drain is an operator's, and stays. Chart 0.1.0 drains its pods and leaves no such file.

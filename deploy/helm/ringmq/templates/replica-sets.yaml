@@ -48,6 +48,7 @@ spec:
             {{- $variables := include "ringmq.clientVariables" $ | fromYaml }}
             {{- $_ := set $variables "RINGMQ_BROKER" $set }}
             {{- $_ := set $variables "RINGMQ_ADVERTISE" (printf "$(POD_NAME).%s.%s:10911" $service (include "ringmq.domain" $)) }}
+            {{- $_ := set $variables "RINGMQ_PIN" "false" }}
             {{- include "ringmq.environment" (list $variables $brokers.environment) | trim | nindent 12 }}
           # Rolling updates and evictions must wait until the last replica is in sync, which /readyz does not tell.
           readinessProbe:
