@@ -8,7 +8,7 @@
 //! - at most [`UNSENT_BYTES_MAX`] wait to be sent;
 //! - after a failure nothing comes out any more, and nothing is sent but the reason.
 
-use bytes::BufMut;
+use bytes::{Buf, BufMut, BytesMut};
 use rustls::pki_types::CertificateDer;
 use rustls::{Connection, ServerConfig, ServerConnection};
 use std::cell::RefCell;
@@ -44,7 +44,7 @@ pub struct Session {
     inner: Connection,
     stage: Stage,
     /// Received bytes for which there was no room.
-    rest: Vec<u8>,
+    rest: BytesMut,
     /// Bytes for a client without TLS.
     plain: Vec<u8>,
     /// Number of bytes that were encrypted since everything was sent.
@@ -65,7 +65,7 @@ impl Session {
 
     fn at(mut inner: Connection, stage: Stage) -> Session {
         inner.set_buffer_limit(Some(UNSENT_BYTES_MAX));
-        let (rest, plain) = (Vec::new(), Vec::new());
+        let (rest, plain) = (BytesMut::new(), Vec::new());
         Session { inner, stage, rest, plain, encrypted: 0, has_ended: false }
     }
 
@@ -126,16 +126,27 @@ impl Session {
     }
 
     /// Decrypts these bytes, after those that were left. Stops when `into` is full.
-    fn decrypt(&mut self, received: &[u8], into: &mut impl BufMut) -> io::Result<usize> {
+    fn decrypt(&mut self, mut received: &[u8], into: &mut impl BufMut) -> io::Result<usize> {
         if self.rest.is_empty() {
-            return self.take(received, into);
+            let count = self.process(&mut received, into)?;
+            self.rest.extend_from_slice(received);
+            return Ok(count);
         }
         let mut all = std::mem::take(&mut self.rest);
         all.extend_from_slice(received);
-        self.take(&all, into)
+        let mut left = &all[..];
+        let count = self.process(&mut left, into)?;
+        // What is left stays where it is: short reads would copy it again for each.
+        if !left.is_empty() {
+            let taken = all.len() - left.len();
+            all.advance(taken);
+            self.rest = all;
+        }
+        Ok(count)
     }
 
-    fn take(&mut self, mut received: &[u8], into: &mut impl BufMut) -> io::Result<usize> {
+    /// Leaves in `received` what has to wait for space in `into`.
+    fn process(&mut self, received: &mut &[u8], into: &mut impl BufMut) -> io::Result<usize> {
         if let (Stage::New, Some(first)) = (self.stage, received.first()) {
             self.stage = if *first == HANDSHAKE { Stage::Tls } else { Stage::Plain };
         }
@@ -144,15 +155,19 @@ impl Session {
             Stage::Plain => {
                 let (now, later) = received.split_at(received.len().min(into.remaining_mut()));
                 into.put_slice(now);
-                self.rest.extend_from_slice(later);
+                *received = later;
                 return Ok(now.len());
             }
-            Stage::Failed => return Ok(0),
+            Stage::Failed => {
+                *received = &[];
+                return Ok(0);
+            }
         }
         let mut count = self.hand_out(into);
         while !received.is_empty() && (into.has_remaining_mut() || self.inner.is_handshaking()) {
-            if self.inner.read_tls(&mut received)? == 0 {
+            if self.inner.read_tls(received)? == 0 {
                 // The other side has said that nothing follows.
+                *received = &[];
                 return Ok(count);
             }
             match self.inner.process_new_packets() {
@@ -164,7 +179,6 @@ impl Session {
             }
             count += self.hand_out(into);
         }
-        self.rest.extend_from_slice(received);
         Ok(count)
     }
 

@@ -112,15 +112,14 @@ impl AsyncRead for Stream {
         let Stream { socket, session } = &mut *self;
         let Some(session) = session else { return Pin::new(socket).poll_read(context, buffer) };
         loop {
-            let mut into = buffer.initialize_unfilled();
-            let read = session.read(|into| socket.try_read(into), &mut into);
+            let read = session.read(|into| socket.try_read(into), &mut *buffer);
             // What the socket does not take goes with the next bytes that are written.
             let _ = session.send(&mut AtOnce(socket));
             match read {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     ready!(socket.poll_read_ready(context))?;
                 }
-                read => return Poll::Ready(read.map(|count| buffer.advance(count))),
+                read => return Poll::Ready(read.map(drop)),
             }
         }
     }
