@@ -15,6 +15,7 @@
 use crate::peer::QueueId;
 use crate::run;
 use crate::seam::Now;
+use crate::state::offset_maps::{DueSet, OffsetMap};
 use crate::state::ops::Op;
 use crate::state::passed::Passed;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,9 +62,9 @@ pub(crate) struct Flights {
     /// Position in the log of the last new message that was handed out. It only decides which queue
     /// is served first, and is not logged.
     reached: u64,
-    flights: BTreeMap<u64, Flight>,
+    flights: OffsetMap<Flight>,
     /// Messages that can be handed out, with the time from which they can.
-    due: BTreeSet<(i64, u64)>,
+    due: DueSet,
     /// Most times that the group is handed the same message; 0: not known.
     attempts_max: u16,
     /// Those of `due` that were handed out `attempts_max` times.
@@ -77,7 +78,7 @@ pub(crate) struct Flights {
 impl PartialEq for Flights {
     /// The lists follow from `flights`, and the log does not have the other fields.
     fn eq(&self, other: &Flights) -> bool {
-        self.next == other.next && self.flights == other.flights
+        self.next == other.next && self.after(None).eq(other.after(None))
     }
 }
 
@@ -96,7 +97,7 @@ impl Flights {
 
     /// Every message before this offset is done.
     pub(crate) fn done(&self) -> u64 {
-        self.flights.first_key_value().map_or(self.next, |(offset, _)| *offset)
+        self.after(None).next().map_or(self.next, |(offset, _)| offset)
     }
 
     /// Number of messages in flight, with those that are left for other filters.
@@ -118,20 +119,20 @@ impl Flights {
     /// grows with the messages in flight.
     pub(crate) fn back(&self, now_ms: i64) -> usize {
         match self.holds_back() {
-            true => self.flights.values().filter(|flight| flight.until_ms <= now_ms).count(),
+            true => self.flights.count(|flight| flight.until_ms <= now_ms),
             false => self.due.range(..=(now_ms, u64::MAX)).count(),
         }
     }
 
     /// When the next message can be handed out.
     pub(crate) fn earliest_ms(&self) -> Option<i64> {
-        self.due.first().map(|(until_ms, _)| *until_ms)
+        self.due.first().map(|(until_ms, _)| until_ms)
     }
 
     /// Messages whose time is over, sorted by its end.
     pub(crate) fn expired(&self, now_ms: i64) -> impl Iterator<Item = (u64, Flight)> + '_ {
         let expired = self.due.range(..=(now_ms, u64::MAX));
-        expired.filter_map(|(_, offset)| Some((*offset, *self.flights.get(offset)?)))
+        expired.filter_map(|(_, offset)| Some((offset, *self.flights.get(&offset)?)))
     }
 
     /// The same, but only those that this filter has not left yet.
@@ -163,7 +164,7 @@ impl Flights {
     fn set_attempts_max(&mut self, attempts_max: u16) {
         self.attempts_max = attempts_max;
         let is_spent = |offset: &u64| self.flights.get(offset).is_some_and(|f| self.is_spent(f));
-        self.spent = self.due.iter().filter(|(_, offset)| is_spent(offset)).copied().collect();
+        self.spent = self.due.range(..).filter(|(_, offset)| is_spent(offset)).collect();
     }
 
     fn is_spent(&self, flight: &Flight) -> bool {
@@ -200,7 +201,7 @@ impl Flights {
     /// Messages in flight after an offset, or all, sorted by offset.
     pub(crate) fn after(&self, last: Option<u64>) -> impl Iterator<Item = (u64, Flight)> + '_ {
         let from = last.map_or(0, |last| last.saturating_add(1));
-        self.flights.range(from..).map(|(offset, flight)| (*offset, *flight))
+        self.flights.iter_from(from)
     }
 
     /// Changes the state. The log has this op, or gets it in the same step.
@@ -217,7 +218,9 @@ impl Flights {
     }
 
     fn put(&mut self, offset: u64, flight: Flight) {
-        self.end(offset);
+        if offset < self.next {
+            self.end(offset);
+        }
         self.next = self.next.max(offset + 1);
         self.flights.insert(offset, flight);
         self.left += usize::from(flight.is_left());

@@ -17,6 +17,7 @@ pub(crate) mod functions;
 pub(crate) mod holdings;
 mod lacking;
 pub(crate) mod latest;
+mod offset_maps;
 pub(crate) mod offsets;
 pub(crate) mod ops;
 mod passed;

@@ -8,6 +8,7 @@
 //!   it is listed to be examined;
 //! - nothing of this is logged: after a restart, everything is examined again.
 
+use crate::state::offset_maps::{Due, DueSet};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::rc::Rc;
@@ -16,9 +17,6 @@ use std::rc::Rc;
 const FILTERS_MAX: usize = 16;
 /// Least place of a message that was handed out, and whose time is over.
 const TIMED: Due = (i64::MIN + 1, 0);
-
-/// The place of an available message: when its time ends, and its offset.
-pub(super) type Due = (i64, u64);
 
 /// The marks of one filter.
 #[derive(Debug, Clone)]
@@ -41,7 +39,7 @@ fn kind(due: Due) -> usize {
 
 impl Marks {
     /// Messages to be examined that are available at this time, sorted.
-    fn left<'a>(&'a self, due: &'a BTreeSet<Due>, now_ms: i64) -> impl Iterator<Item = Due> + 'a {
+    fn left<'a>(&'a self, due: &'a DueSet, now_ms: i64) -> impl Iterator<Item = Due> + 'a {
         let after = |kind: usize, first: Due| match self.to[kind] {
             Some(to) => Excluded(to),
             None => Included(first),
@@ -49,7 +47,7 @@ impl Marks {
         let fresh = due.range((after(0, (i64::MIN, 0)), Excluded(TIMED)));
         let end = Included((now_ms, u64::MAX));
         let timed = due.range((after(1, TIMED), end));
-        self.again.iter().chain(fresh).chain(timed).copied()
+        self.again.iter().copied().chain(fresh).chain(timed)
     }
 }
 
@@ -62,26 +60,26 @@ impl Passed {
     pub(super) fn to_examine<'a>(
         &'a self,
         filter: &Rc<str>,
-        due: &'a BTreeSet<Due>,
+        due: &'a DueSet,
         now_ms: i64,
     ) -> Box<dyn Iterator<Item = Due> + 'a> {
         match self.find(filter) {
             Some(marks) => Box::new(marks.left(due, now_ms)),
-            None => Box::new(due.range(..=(now_ms, u64::MAX)).copied()),
+            None => Box::new(due.range(..=(now_ms, u64::MAX))),
         }
     }
 
     /// When there will be a message that a filter has to examine.
-    pub(super) fn earliest_ms(&self, filter: &Rc<str>, due: &BTreeSet<Due>) -> Option<i64> {
+    pub(super) fn earliest_ms(&self, filter: &Rc<str>, due: &DueSet) -> Option<i64> {
         let earliest = match self.find(filter) {
             Some(marks) => marks.left(due, i64::MAX).next(),
-            None => due.first().copied(),
+            None => due.first(),
         };
         earliest.map(|(until_ms, _)| until_ms)
     }
 
     /// A filter does not want this available message.
-    pub(super) fn leaves(&mut self, filter: &Rc<str>, place: Due, due: &BTreeSet<Due>) {
+    pub(super) fn leaves(&mut self, filter: &Rc<str>, place: Due, due: &DueSet) {
         let at = self.0.iter().position(|marks| marks.filter == *filter);
         let mut marks = match at {
             Some(at) => self.0.remove(at),
