@@ -558,3 +558,16 @@ fn every_removal_is_counted_and_all_but_retention_logged() {
     let desk = desk.reopened();
     assert!(desk.discards.is_empty() && desk.shard.figures().discarded.of(Reason::Deleted) == 0);
 }
+
+#[test]
+fn expired_messages_do_not_return_with_a_longer_retention_and_a_restart() {
+    let retention = |retention_ms| TopicArgs { retention_ms, ..Default::default() };
+    let mut desk = open();
+    let topic = define(&mut desk, Opcode::CreateTopic, &retention(1_000));
+    send(&mut desk, topic, 0..15);
+    (0..3).for_each(|_| desk.advance(1_000));
+    let left = readable(&mut desk, topic, 0);
+    assert!(left.len() < 15 && has_first_segment(&desk));
+    define(&mut desk, Opcode::AlterTopic, &retention(RETENTION_MS));
+    assert_eq!(readable(&mut desk.reopened(), topic, 0), left);
+}

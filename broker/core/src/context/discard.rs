@@ -14,8 +14,10 @@ use crate::seam::{Action, Memory, Outbox};
 use crate::state::State;
 use crate::state::deleted::skips_trash;
 use crate::state::removals::Removal;
+use crate::state::snapshot::Slice;
 use crate::state::trash::PART_ROWS_MAX;
 use ringmq_schema::moves::Stage;
+use ringmq_schema::record::Kind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -52,11 +54,28 @@ impl<M: Memory> Context<M> {
         self.reader.as_ref().map(|caller| Arc::clone(&caller.user))
     }
 
-    /// Retention: the messages of a topic in this segment and before it have expired.
-    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32) {
+    /// Retention: the messages of a topic in this segment and before it have expired. The new
+    /// first offsets are logged, or a restart would bring back messages that groups have passed.
+    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32, out: &mut Outbox<M::Block>) {
+        let queues = &self.state.queues;
+        let slots = queues.slots_of(topic).iter();
+        let mut firsts: Vec<_> = slots.map(|slot| (*slot, queues.at(*slot).min)).collect();
         let discarded = &mut self.figures.discarded;
         self.state.expire_through(topic, segment, &mut discarded.permit(Reason::Retention));
         self.figures.expired_messages = discarded.of(Reason::Retention);
+        firsts.retain(|(slot, min)| self.state.queues.at(*slot).min > *min);
+        // The reserve of a full log is for the next snapshot, which has the first offsets too.
+        if firsts.is_empty() || self.check_writing().is_err() {
+            return;
+        }
+        for part in firsts.chunks(PART_ROWS_MAX) {
+            let mut slice = Slice::queues();
+            for (slot, _) in part {
+                slice.add_queue(&self.state.queues.at(*slot).state());
+            }
+            self.log.append_state(Kind::Snapshot, slice.payload(), false, self.now, out);
+        }
+        self.log.pump(self.now, out);
     }
 
     /// Purges queues of a topic, each before its offset in `ends`: for the tombstone with this

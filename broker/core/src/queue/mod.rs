@@ -272,6 +272,16 @@ impl Queue {
         self.last_store_ms = self.last_store_ms.max(state.last_store_ms);
     }
 
+    /// What a snapshot stores of the queue.
+    pub(crate) fn state(&self) -> QueueState {
+        QueueState {
+            id: self.id,
+            min: self.min,
+            next: self.next,
+            last_store_ms: self.last_store_ms,
+        }
+    }
+
     /// Adds what the index of the next segment has of this queue.
     pub(crate) fn add_stretch(&mut self, stretch: Stretch) {
         if self.stretches.is_empty() && self.chunks.is_empty() && self.next == 0 {

@@ -8,8 +8,7 @@
 //! Invariants:
 //! - a message younger than its topic's time is kept, whatever the wall clock shows: its age is the
 //!   time that passed while the shard was open, and for the time before a [`Clock`] judges;
-//! - the earliest readable offset moves for all queues of a topic at once, and never back while the
-//!   shard is open;
+//! - the earliest readable offset moves for all queues of a topic at once, and never back;
 //! - only the first segment of the log is deleted, and only below the second-newest snapshot that
 //!   units name: recovery always finds a whole one, even if the newest is damaged;
 //! - the copy of an incoming queue does not expire, unless the disk is short of space;
@@ -185,7 +184,7 @@ impl<M: Memory> Context<M> {
     }
 
     /// Gives up the segments in which a topic has only purged messages.
-    fn expire_purged(&mut self, topic: u32) {
+    fn expire_purged(&mut self, topic: u32, out: &mut Outbox<M::Block>) {
         let purged_at = *self.state.removals.purged_at.get_or_insert(self.log.appended());
         if purged_at > self.log.watermark() {
             return;
@@ -204,7 +203,7 @@ impl<M: Memory> Context<M> {
         while let Some(segment) = self.state.contents.first_of(topic)
             && segment < first_needed
         {
-            self.expire_through(topic, segment);
+            self.expire_through(topic, segment, out);
         }
     }
 
@@ -215,14 +214,20 @@ impl<M: Memory> Context<M> {
 }
 
 impl Retention {
-    fn expire_topic<M: Memory>(&mut self, cx: &mut Context<M>, topic: u32, day_ms: i64) {
+    fn expire_topic<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        topic: u32,
+        day_ms: i64,
+        out: &mut Outbox<M::Block>,
+    ) {
         let Some(keep) = cx.keep_of(topic, day_ms) else { return };
         if cx.keeps_latest(topic) {
             let keep = Keep { bytes: self.sizes.shard_limit(cx, topic, keep.bytes), ..keep };
-            return self.expire_latest(cx, topic, keep);
+            return self.expire_latest(cx, topic, keep, out);
         }
         if cx.state.removals.was_purged(topic) {
-            cx.expire_purged(topic);
+            cx.expire_purged(topic, out);
         }
         let keep = Keep { bytes: self.sizes.shard_limit(cx, topic, keep.bytes), ..keep };
         if !cx.may_expire(topic) {
@@ -239,13 +244,19 @@ impl Retention {
         let may_expire = |number| is_visible(number) && kept_from.is_none_or(|kept| number < kept);
         let expired = contents.expire(topic, keep, may_expire, present_ms);
         if let Some(last) = expired {
-            cx.expire_through(topic, last);
+            cx.expire_through(topic, last, out);
         }
     }
 
     /// Expires messages of a topic that keeps the newest of each key. Where such messages lie, they are
     /// appended again first, which `wants_renewal` asks for.
-    fn expire_latest<M: Memory>(&mut self, cx: &mut Context<M>, topic: u32, keep: Keep) {
+    fn expire_latest<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        topic: u32,
+        keep: Keep,
+        out: &mut Outbox<M::Block>,
+    ) {
         if cx.pauses_compaction(topic) || !cx.may_expire(topic) {
             return;
         }
@@ -267,7 +278,7 @@ impl Retention {
                 self.wants_renewal.get_or_insert(Task { topic, range });
                 return;
             }
-            cx.expire_through(topic, segment.number);
+            cx.expire_through(topic, segment.number, out);
         }
     }
 }
@@ -359,7 +370,7 @@ impl Upkeep {
         cx.figures.clock_ahead_ms = self.retention.clock.ahead_ms();
         cx.figures.clock_leapt_ms = self.retention.clock.leapt_ms();
         for topic in &topics {
-            self.retention.expire_topic(cx, *topic, day_ms);
+            self.retention.expire_topic(cx, *topic, day_ms, out);
         }
         self.retention.sizes.report(cx, out);
         self.retention.after = topics.last().copied().filter(|_| topics.len() == TOPICS_A_STEP);

@@ -9,7 +9,6 @@
 use crate::context::Context;
 use crate::context::waiting::Then;
 use crate::peer::{Change, QueueId};
-use crate::queue::QueueState;
 use crate::seam::{Memory, Outbox};
 use crate::state::ops::{Op, OpWriter};
 use crate::state::records::Began;
@@ -401,12 +400,7 @@ fn queue_slice<M: Memory>(cx: &Context<M>, first: u32) -> (Slice, Next) {
         }
         let queue = cx.state.queues.at(slot);
         if queue.next > 0 && cx.state.queues.is_there(slot) {
-            slice.add_queue(&QueueState {
-                id: queue.id,
-                min: queue.min,
-                next: queue.next,
-                last_store_ms: queue.last_store_ms,
-            });
+            slice.add_queue(&queue.state());
         }
     }
     let has_removals = cx.state.removals.after(None).next().is_some();

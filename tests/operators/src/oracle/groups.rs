@@ -4,7 +4,7 @@ use super::knowledge::Knowledge;
 use super::messages::Messages;
 use super::{Event, Rule, Violation, violation};
 use crate::driver::Observation;
-use crate::step::{Field, Group, MessageNumber, Object, Step, Topic};
+use crate::step::{Group, MessageNumber, Object, Step, Topic};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Numbers = BTreeSet<MessageNumber>;
@@ -68,14 +68,6 @@ impl Groups {
                     subscription.owed.extend(queued);
                 }
                 subscription.begun = subscription.begun.or(is_whole.then_some(event.index));
-            }
-            // With a longer retention, a restart brings back expired messages that groups have passed.
-            Step::Alter { ref fields, .. }
-                if matches!(fields[..], [(Field::Retention | Field::RetentionBytes, _)]) =>
-            {
-                for subscription in self.subscriptions.values_mut() {
-                    subscription.owed.retain(|it| !messages.sent[it].may_be_gone());
-                }
             }
             Step::DeleteOffsets { group, topic } => self.end(|it| it == (group, topic)),
             Step::Delete { object: Object::Topic(topic), .. } => self.end(|it| it.1 == topic),

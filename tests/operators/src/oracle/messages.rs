@@ -56,10 +56,6 @@ pub(super) struct Messages {
 }
 
 impl SentMessage {
-    pub(super) fn may_be_gone(&self) -> bool {
-        self.fate >= Fate::Unknown
-    }
-
     fn weaken(&mut self, fate: Fate) {
         self.fate = self.fate.max(fate);
     }
