@@ -172,6 +172,27 @@ impl TopicMoves {
         }
     }
 
+    /// What the sources must know of the copies here, if there are any.
+    pub(crate) fn incoming(&self) -> Option<TopicMoves> {
+        let copies = self.list.iter().filter(|it| it.stage == Stage::Incoming);
+        let list: Vec<_> = copies.map(|it| Arc::new(Move { id: 0, ..Move::clone(it) })).collect();
+        (!list.is_empty()).then(|| TopicMoves { list, ..TopicMoves::new(&self.broker) })
+    }
+
+    /// Cancels the moves of this broker's queues that only their target knows, as after a restore.
+    /// Returns whether there were any.
+    pub(crate) fn cancel_forgotten(&mut self, incoming: &[Arc<Move>]) -> bool {
+        let before = self.places.clone();
+        for copy in incoming {
+            let Place { generation, host, number } = self.places.place(&copy.name.0, copy.name.1);
+            let is_here = host == self.broker && self.hosted(number).as_ref() == Some(&copy.name);
+            if is_here && generation < copy.generation && self.at(number).is_none() {
+                self.cancel(&Move { number, ..Move::clone(copy) });
+            }
+        }
+        self.places != before
+    }
+
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut fbb = FlatBufferBuilder::new();
         let moves: Vec<_> = self.list.iter().map(|it| it.write(&mut fbb)).collect();

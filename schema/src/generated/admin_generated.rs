@@ -3812,6 +3812,7 @@ impl<'a> Definition<'a> {
   pub const VT_DELETED_FUNCTION: ::flatbuffers::VOffsetT = 30;
   pub const VT_GROUP_START: ::flatbuffers::VOffsetT = 32;
   pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 34;
+  pub const VT_INCOMING: ::flatbuffers::VOffsetT = 36;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3825,6 +3826,7 @@ impl<'a> Definition<'a> {
     let mut builder = DefinitionBuilder::new(_fbb);
     builder.add_changed(args.changed);
     builder.add_life(args.life);
+    if let Some(x) = args.incoming { builder.add_incoming(x); }
     if let Some(x) = args.entries { builder.add_entries(x); }
     if let Some(x) = args.group_start { builder.add_group_start(x); }
     if let Some(x) = args.deleted_function { builder.add_deleted_function(x); }
@@ -3967,6 +3969,14 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_ENTRIES, None)}
   }
+  /// `moves.TopicMoves`, without places and ids: the queues of the topic that are being copied to this broker.
+  #[inline]
+  pub fn incoming(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_INCOMING, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definition<'_> {
@@ -3991,6 +4001,7 @@ impl ::flatbuffers::Verifiable for Definition<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("deleted_function", Self::VT_DELETED_FUNCTION, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<GroupStart>>("group_start", Self::VT_GROUP_START, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("entries", Self::VT_ENTRIES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("incoming", Self::VT_INCOMING, false)?
      .finish();
     Ok(())
   }
@@ -4012,6 +4023,7 @@ pub struct DefinitionArgs<'a> {
     pub deleted_function: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub group_start: Option<::flatbuffers::WIPOffset<GroupStart<'a>>>,
     pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub incoming: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for DefinitionArgs<'a> {
   #[inline]
@@ -4033,6 +4045,7 @@ impl<'a> Default for DefinitionArgs<'a> {
       deleted_function: None,
       group_start: None,
       entries: None,
+      incoming: None,
     }
   }
 }
@@ -4107,6 +4120,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_ENTRIES, entries);
   }
   #[inline]
+  pub fn add_incoming(&mut self, incoming: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_INCOMING, incoming);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionBuilder {
@@ -4140,6 +4157,7 @@ impl ::core::fmt::Debug for Definition<'_> {
       ds.field("deleted_function", &self.deleted_function());
       ds.field("group_start", &self.group_start());
       ds.field("entries", &self.entries());
+      ds.field("incoming", &self.incoming());
       ds.finish()
   }
 }

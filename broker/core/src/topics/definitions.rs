@@ -11,6 +11,7 @@
 //!   it has no queues, and keeps the name taken while its brokers are offline;
 //! - the layout of a fixed topic is taken over whatever the stamps are, and sets the number of queues;
 //! - so are the places of its queues: of each, the highest generation counts;
+//! - a move that only its target knows is cancelled: the copy would hold back retention there;
 //! - a topic that was created again without knowledge of this one shortens no retention here, and
 //!   does not turn synchronous flush off;
 //! - of a function, the newest change counts, and a deletion is one.
@@ -24,6 +25,7 @@ use crate::seam::{Memory, Outbox};
 use crate::state::deleted::STAMP_BITS;
 use crate::state::records as state;
 use crate::state::registry::Group;
+use crate::topic_moves::{Move, TopicMoves};
 use crate::topics::admin::{read_topic, write_group, write_topic};
 use crate::topics::changes::Changes;
 use ringmq_access::user::check_name;
@@ -54,7 +56,7 @@ pub(crate) enum Taken {
     Changed,
     /// Nothing yet: it cannot be taken over now.
     Left,
-    /// Nothing: this broker lacks it, and is drained or at a limit.
+    /// Nothing yet, but the broker is caught up without it: it is drained or at a limit, for example.
     Declined,
 }
 
@@ -212,11 +214,15 @@ impl Changes {
         } else if let Some(name) = definition.deleted_group() {
             self.take_deletion(cx, true, name, origin, out)
         } else if let Some(topic) = definition.topic() {
+            let incoming = definition.incoming().and_then(|it| TopicMoves::from_bytes(it.bytes()));
+            let incoming = incoming.map(|it| it.list).unwrap_or_default();
             // Ignore a topic that this release would not create.
             match (read_topic(&topic), Places::read(topic.places())) {
                 (Ok(settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
                     Definition::checked(origin, settings, entries)
-                        .map_or(Taken::Nothing, |theirs| self.take_topic(cx, theirs, &places, out))
+                        .map_or(Taken::Nothing, |theirs| {
+                            self.take_topic(cx, theirs, &places, &incoming, out)
+                        })
                 }
                 _ => Taken::Nothing,
             }
@@ -241,6 +247,7 @@ impl Changes {
         cx: &mut Context<M>,
         mut theirs: Definition<TopicSettings>,
         places: &Places,
+        incoming: &[Arc<Move>],
         out: &mut Outbox<M::Block>,
     ) -> Taken {
         // An alter after the deletion counts at once: retention must not run without it.
@@ -274,9 +281,17 @@ impl Changes {
                     with_places(cx, id, ours.settings.fixed(layout, &cx.config.broker), places);
             }
         }
-        let merged = ours.merged(&theirs, &cx.config);
+        let mut merged = ours.merged(&theirs, &cx.config);
         if merged == present {
-            return Taken::Nothing;
+            let mut moves = merged.settings.moves_on(&cx.config.broker);
+            if !is_current || !moves.cancel_forgotten(incoming) {
+                return Taken::Nothing;
+            }
+            // Another broker may know that the queue was given away.
+            if !cx.may_expire(id) {
+                return Taken::Declined;
+            }
+            merged.settings = merged.settings.with_moves(moves);
         }
         Taken::of(self.define_topic(cx, id, merged, None, out))
     }
@@ -461,6 +476,8 @@ fn write(
     match change {
         Change::Topic { id, settings } => {
             args.topic = Some(write_topic(fbb, *id, *version, settings));
+            let incoming = settings.moves.as_ref().and_then(|moves| moves.incoming());
+            args.incoming = incoming.map(|moves| fbb.create_vector(&moves.to_bytes()));
         }
         Change::Group { id, name, settings } => {
             args.group = Some(write_group(fbb, &Group::new(record, *id, name, settings)));

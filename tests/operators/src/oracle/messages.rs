@@ -49,8 +49,6 @@ pub(super) struct Messages {
     bytes: BTreeMap<Topic, u64>,
     /// The topics whose moves may go on.
     moving: BTreeSet<Topic>,
-    /// Those whose moves a restored source may have forgotten. The copy holds back the target's retention.
-    abandoned: BTreeSet<Topic>,
     /// Those deleted with `--no-trash` by a clock that may be ahead, which covers later messages too.
     erased_ahead: BTreeSet<Topic>,
 }
@@ -144,7 +142,6 @@ impl Messages {
                 }
             }
             Step::Restore(broker) => {
-                self.abandoned.extend(&self.moving);
                 self.sent.values_mut().for_each(|message| message.restore(broker));
                 for topic in Topic::ALL {
                     self.mark_conflict(topic, knowledge);
@@ -278,7 +275,6 @@ impl Messages {
                     (Rule::Lost, "neither readable nor in the trash")
                 }
                 Fate::Removed if is_there => (Rule::Undeleted, "deleted messages"),
-                _ if self.abandoned.contains(&message.topic) => continue,
                 _ if is_there && message.is_sealed && definitions.must_expire(message.topic) => {
                     (Rule::Undeleted, "expired messages")
                 }
