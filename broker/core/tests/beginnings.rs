@@ -221,7 +221,7 @@ fn a_group_begins_once_and_queues_that_come_later_have_no_end() {
     // A topic that is created again is not new to the group.
     broker.call(0, Opcode::DeleteTopic, |fbb| {
         let name = Some(fbb.create_string("orders"));
-        DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false })
+        DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
     });
     broker = broker.restart();
     let again = broker.topic("orders", 2, Opcode::CreateTopic);

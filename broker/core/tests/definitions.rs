@@ -156,7 +156,7 @@ fn create_group(desk: &mut Desk, name: &str, max_attempts: Option<u16>) {
 fn delete_group(desk: &mut Desk, name: &str) {
     let answer = desk.call(Opcode::DeleteGroup, &[], |fbb| {
         let name = Some(fbb.create_string(name));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name })
+        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
     });
     assert_eq!(answer.status, Status::Ok);
 }

@@ -138,7 +138,7 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     a.advance(10_000);
     a.call(Opcode::DeleteGroup, &[], |fbb| {
         let name = Some(fbb.create_string("g"));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name })
+        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
     });
     group(&mut a, "g");
     tell(&mut b, &mut a);

@@ -315,7 +315,7 @@ fn a_group_is_deleted_with_what_waits_for_another_attempt_but_not_its_dead_lette
     world.retry_well(&world.args(2));
     let answer = world.desk.call(Opcode::DeleteGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
-        DeleteGroup::create(fbb, &DeleteGroupArgs { name })
+        DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
     });
     assert_eq!(answer.status, Status::Ok);
     assert_eq!(world.topic_id("%RETRY%billing"), None);
@@ -363,7 +363,10 @@ fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
     let delete = |desk: &mut Desk, topic: &str| {
         let answer = desk.call(Opcode::DeleteTopic, &[], |fbb| {
             let name = Some(fbb.create_string(topic));
-            admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name, no_trash: false })
+            admin::DeleteTopic::create(
+                fbb,
+                &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
+            )
         });
         answer.status
     };

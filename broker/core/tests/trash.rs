@@ -459,7 +459,7 @@ fn a_request_frees_the_trash_of_its_name() {
             tell(desk, &mut peer);
             peer.call(Opcode::DeleteTopic, &[], |fbb| {
                 let name = Some(fbb.create_string("t"));
-                DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: true })
+                DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: true, change: 0 })
             });
             tell(&mut peer, desk);
             assert_eq!(life(desk, "t"), None);
@@ -570,4 +570,29 @@ fn expired_messages_do_not_return_with_a_longer_retention_and_a_restart() {
     assert!(left.len() < 15 && has_first_segment(&desk));
     define(&mut desk, Opcode::AlterTopic, &retention(RETENTION_MS));
     assert_eq!(readable(&mut desk.reopened(), topic, 0), left);
+}
+
+#[test]
+fn a_deletion_covers_a_topic_that_was_created_separately_before_it() {
+    for (created_ms, is_covered) in [(0, true), (20, true), (40, false)] {
+        let mut peer = open();
+        peer.advance(10);
+        create(&mut peer);
+        peer.advance(20);
+        let change = (peer.now.wall_ms as u64) << 16;
+        peer.call(Opcode::DeleteTopic, &[], |fbb| {
+            let name = Some(fbb.create_string("t"));
+            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change })
+        });
+        let mut offline = open();
+        offline.advance(created_ms);
+        let topic = create(&mut offline);
+        send(&mut offline, topic, 0..1);
+        tell(&mut offline, &mut peer);
+        tell(&mut peer, &mut offline);
+        assert_eq!(trashed(&offline, Reason::Deleted), u64::from(is_covered));
+        for desk in [&mut peer, &mut offline] {
+            assert_eq!(life(desk, "t").is_none(), is_covered, "{created_ms}");
+        }
+    }
 }

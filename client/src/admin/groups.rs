@@ -261,9 +261,10 @@ impl Admin {
         let operation = "delete group";
         let found = self.group_on_brokers(operation, group).await?;
         let (opcode, name) = (Opcode::DeleteGroup, group);
+        let change = new_change();
         self.ask_all(Change { opcode, operation, name, spreads: true }, &names_of(&found), |fbb| {
             let name = Some(fbb.create_string(group));
-            wire::DeleteGroup::create(fbb, &wire::DeleteGroupArgs { name })
+            wire::DeleteGroup::create(fbb, &wire::DeleteGroupArgs { name, change })
         })
         .await?;
         Ok(())

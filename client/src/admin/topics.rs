@@ -232,9 +232,10 @@ impl Admin {
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
         let places: Vec<_> = route.masters().map(|m| &*m.broker).collect();
         let (opcode, name, spreads) = (Opcode::DeleteTopic, topic, true);
+        let change = new_change();
         self.ask_all(Change { opcode, operation, name, spreads }, &places, |fbb| {
             let name = Some(fbb.create_string(topic));
-            wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash })
+            wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash, change })
         })
         .await?;
         self.wait_visible(operation, topic, |route| route.brokers.is_empty()).await

@@ -66,7 +66,7 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
         let is_open = name == TRACE_TOPIC;
         let delete = table(|fbb| {
             let name = Some(fbb.create_string(name));
-            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false })
+            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
         });
         let describe = table(|fbb| {
             let name = Some(fbb.create_string(name));

@@ -1796,6 +1796,7 @@ impl<'a> ::flatbuffers::Follow<'a> for DeleteTopic<'a> {
 impl<'a> DeleteTopic<'a> {
   pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
   pub const VT_NO_TRASH: ::flatbuffers::VOffsetT = 6;
+  pub const VT_CHANGE: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1807,6 +1808,7 @@ impl<'a> DeleteTopic<'a> {
     args: &'args DeleteTopicArgs<'args>
   ) -> ::flatbuffers::WIPOffset<DeleteTopic<'bldr>> {
     let mut builder = DeleteTopicBuilder::new(_fbb);
+    builder.add_change(args.change);
     if let Some(x) = args.name { builder.add_name(x); }
     builder.add_no_trash(args.no_trash);
     builder.finish()
@@ -1828,6 +1830,14 @@ impl<'a> DeleteTopic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(DeleteTopic::VT_NO_TRASH, Some(false)).unwrap()}
   }
+  /// Stamp of the command. It also ends the lives that began earlier on other brokers.
+  #[inline]
+  pub fn change(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(DeleteTopic::VT_CHANGE, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for DeleteTopic<'_> {
@@ -1838,6 +1848,7 @@ impl ::flatbuffers::Verifiable for DeleteTopic<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
      .visit_field::<bool>("no_trash", Self::VT_NO_TRASH, false)?
+     .visit_field::<u64>("change", Self::VT_CHANGE, false)?
      .finish();
     Ok(())
   }
@@ -1845,6 +1856,7 @@ impl ::flatbuffers::Verifiable for DeleteTopic<'_> {
 pub struct DeleteTopicArgs<'a> {
     pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub no_trash: bool,
+    pub change: u64,
 }
 impl<'a> Default for DeleteTopicArgs<'a> {
   #[inline]
@@ -1852,6 +1864,7 @@ impl<'a> Default for DeleteTopicArgs<'a> {
     DeleteTopicArgs {
       name: None, // required field
       no_trash: false,
+      change: 0,
     }
   }
 }
@@ -1868,6 +1881,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DeleteTopicBuilder<'a, 'b, A>
   #[inline]
   pub fn add_no_trash(&mut self, no_trash: bool) {
     self.fbb_.push_slot::<bool>(DeleteTopic::VT_NO_TRASH, no_trash, false);
+  }
+  #[inline]
+  pub fn add_change(&mut self, change: u64) {
+    self.fbb_.push_slot::<u64>(DeleteTopic::VT_CHANGE, change, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DeleteTopicBuilder<'a, 'b, A> {
@@ -1890,6 +1907,7 @@ impl ::core::fmt::Debug for DeleteTopic<'_> {
     let mut ds = f.debug_struct("DeleteTopic");
       ds.field("name", &self.name());
       ds.field("no_trash", &self.no_trash());
+      ds.field("change", &self.change());
       ds.finish()
   }
 }
@@ -3129,6 +3147,7 @@ impl ::core::fmt::Debug for AlterGroup<'_> {
 pub enum DeleteGroupOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
+/// `change` as in `DeleteTopic`.
 pub struct DeleteGroup<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3143,6 +3162,7 @@ impl<'a> ::flatbuffers::Follow<'a> for DeleteGroup<'a> {
 
 impl<'a> DeleteGroup<'a> {
   pub const VT_NAME: ::flatbuffers::VOffsetT = 4;
+  pub const VT_CHANGE: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3154,6 +3174,7 @@ impl<'a> DeleteGroup<'a> {
     args: &'args DeleteGroupArgs<'args>
   ) -> ::flatbuffers::WIPOffset<DeleteGroup<'bldr>> {
     let mut builder = DeleteGroupBuilder::new(_fbb);
+    builder.add_change(args.change);
     if let Some(x) = args.name { builder.add_name(x); }
     builder.finish()
   }
@@ -3166,6 +3187,13 @@ impl<'a> DeleteGroup<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(DeleteGroup::VT_NAME, None).unwrap()}
   }
+  #[inline]
+  pub fn change(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(DeleteGroup::VT_CHANGE, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for DeleteGroup<'_> {
@@ -3175,18 +3203,21 @@ impl ::flatbuffers::Verifiable for DeleteGroup<'_> {
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("name", Self::VT_NAME, true)?
+     .visit_field::<u64>("change", Self::VT_CHANGE, false)?
      .finish();
     Ok(())
   }
 }
 pub struct DeleteGroupArgs<'a> {
     pub name: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub change: u64,
 }
 impl<'a> Default for DeleteGroupArgs<'a> {
   #[inline]
   fn default() -> Self {
     DeleteGroupArgs {
       name: None, // required field
+      change: 0,
     }
   }
 }
@@ -3199,6 +3230,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DeleteGroupBuilder<'a, 'b, A>
   #[inline]
   pub fn add_name(&mut self, name: ::flatbuffers::WIPOffset<&'b  str>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(DeleteGroup::VT_NAME, name);
+  }
+  #[inline]
+  pub fn add_change(&mut self, change: u64) {
+    self.fbb_.push_slot::<u64>(DeleteGroup::VT_CHANGE, change, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DeleteGroupBuilder<'a, 'b, A> {
@@ -3220,6 +3255,7 @@ impl ::core::fmt::Debug for DeleteGroup<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("DeleteGroup");
       ds.field("name", &self.name());
+      ds.field("change", &self.change());
       ds.finish()
   }
 }

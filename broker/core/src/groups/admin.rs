@@ -11,6 +11,7 @@ use crate::seam::{Memory, Outbox};
 use crate::state::registry::Group;
 use crate::topics::admin::write_group;
 use crate::topics::changes::Changes;
+use crate::topics::deletions::DeletionRequest;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
     self, AlterGroup, CreateGroup, DeleteGroup, DescribeGroup, DescribeGroupAnswer,
@@ -179,7 +180,9 @@ impl Changes {
         cx.check_unstaged(name)?;
         cx.check_unstaged(&retry_topic)?;
         let found = find_group(cx, name).map(drop);
-        self.delete(cx, true, name, false, asker, out);
+        let deletion =
+            DeletionRequest { is_group: true, name, no_trash: false, change: request.change() };
+        self.delete(cx, deletion, asker, out);
         found
     }
 }

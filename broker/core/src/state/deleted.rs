@@ -3,6 +3,8 @@
 //! Invariants:
 //! - a mark is for one *life* of a name: a topic or group created later under the same name is
 //!   another life and stays;
+//! - a *range mark* also covers all earlier lives, which offline brokers may have begun by themselves.
+//!   Older releases take it for the mark of a life that they do not have, and relay it;
 //! - each mark has the version of the change that it stands for, and no two have the same;
 //! - of several deletions of one life, the latest counts. The first mark stays too, because peers
 //!   must read it before any successor;
@@ -19,6 +21,19 @@ const MARKS_MAX: usize = 100_000;
 pub(crate) const STAMP_BITS: u32 = 16;
 /// These bits of a deletion's stamp ask for no trash. There, every release stores and relays them.
 const NO_TRASH: u64 = (1 << STAMP_BITS) - 1;
+
+/// These bits of a life make its mark a range mark.
+const RANGE: u64 = (1 << STAMP_BITS) - 1;
+
+/// The life for a range mark: the last one before the millisecond of a command's stamp.
+pub(crate) fn last_life_before(command: u64) -> u64 {
+    (command & !RANGE).saturating_sub(1)
+}
+
+/// Whether a mark ends a life. For a range, the clocks of the client and the broker must both say so.
+pub(crate) fn covers(mark: Origin, life: u64) -> bool {
+    life == mark.life || mark.life & RANGE == RANGE && life < mark.life.min(mark.changed)
+}
 
 /// The stamp of a deletion. It goes by the wall clock, as the store times of messages do.
 pub(crate) fn deletion_stamp(wall_ms: i64, no_trash: bool) -> u64 {
@@ -78,10 +93,17 @@ impl Marks {
 
     /// Whether this life of the name was deleted.
     pub(crate) fn has(&self, is_group: bool, name: &str, life: u64) -> bool {
-        self.stamp(is_group, name, life).is_some()
+        self.covering(is_group, name, life).is_some()
     }
 
-    /// The stamp of the latest deletion of this life.
+    /// The first mark that ends this life.
+    pub(crate) fn covering(&self, is_group: bool, name: &str, life: u64) -> Option<Origin> {
+        let later = (is_group, name.to_owned(), life)..=(is_group, name.to_owned(), u64::MAX);
+        let marks = self.lives.range(later).filter_map(|(_, (_, at))| self.by_version.get(at));
+        marks.map(|mark| mark.origin).find(|mark| covers(*mark, life))
+    }
+
+    /// The stamp of the latest mark that names this life.
     pub(crate) fn stamp(&self, is_group: bool, name: &str, life: u64) -> Option<u64> {
         let (_, latest) = self.lives.get(&(is_group, name.to_owned(), life))?;
         Some(self.by_version.get(latest)?.origin.changed)

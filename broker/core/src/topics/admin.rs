@@ -9,6 +9,7 @@ use crate::request::{Handled, Refuse, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::registry::{Group, Topic};
 use crate::topics::changes::Changes;
+use crate::topics::deletions::DeletionRequest;
 use crate::topics::fields::merged_fields;
 use ringmq_access::Resource;
 use ringmq_schema::admin::{
@@ -317,7 +318,13 @@ impl Changes {
         self.check_home_for_relief(cx)?;
         cx.check_unstaged(request.name())?;
         let found = find_topic(cx, request.name()).map(drop);
-        self.delete(cx, false, request.name(), request.no_trash(), asker, out);
+        let deletion = DeletionRequest {
+            is_group: false,
+            name: request.name(),
+            no_trash: request.no_trash(),
+            change: request.change(),
+        };
+        self.delete(cx, deletion, asker, out);
         found
     }
 

@@ -2,8 +2,8 @@
 //! there, and merges it.
 //!
 //! Rules:
-//! - a *life* of a name begins when a topic or group is created under it. A deletion ends one life,
-//!   not the name: a topic created again stays;
+//! - a *life* of a name begins when a topic or group is created under it. A deletion ends the lives
+//!   until then, not the name: a topic created again stays;
 //! - only a deletion deletes. That another broker lacks something means nothing;
 //! - settings and users merge per field (see `definition`). A value meant for one broker stays there,
 //!   and a later value for all brokers replaces it;
@@ -251,13 +251,13 @@ impl Changes {
         out: &mut Outbox<M::Block>,
     ) -> Taken {
         // An alter after the deletion counts at once: retention must not run without it.
-        while let Some(stamp) =
-            cx.state.registry.marks().stamp(false, &theirs.settings.name, theirs.origin.life)
+        while let Some(tombstone) =
+            cx.state.registry.marks().covering(false, &theirs.settings.name, theirs.origin.life)
         {
-            if !theirs.is_altered_after(stamp) {
+            if !theirs.is_altered_after(tombstone.changed) {
                 return Taken::Nothing;
             }
-            theirs = theirs.surviving_topic(stamp);
+            theirs = theirs.surviving_topic(tombstone);
         }
         let name = &theirs.settings.name;
         if cx.state.registry.is_staged(name) {

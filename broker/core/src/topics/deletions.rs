@@ -1,6 +1,6 @@
 //! Deletions of topics and groups on the home shard.
 //!
-//! A user's request deletes everything. A peer's tombstone names one life and the time of the
+//! A user's request deletes everything. A peer's tombstone names lives and the time of the
 //! command, and covers only what is older:
 //! 1. `Check`: every shard stops sends to the topic, and says whether it has newer data;
 //! 2. `TrashAll` or `TrashOlder`: every shard makes its trash entries durable;
@@ -18,12 +18,22 @@ use crate::format::Format;
 use crate::peer::{Change, Origin, PeerMessage, TopicSettings};
 use crate::request::ReplyTo;
 use crate::seam::{Memory, Outbox};
-use crate::state::deleted::{STAMP_BITS, deletion_stamp, skips_trash};
+use crate::state::deleted::{STAMP_BITS, covers, deletion_stamp, last_life_before, skips_trash};
 use crate::topics::changes::{CONFIRM_TIMEOUT_US, Changes};
 use crate::topics::definitions::Taken;
 use ringmq_schema::entries::Entry;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
+
+/// A user's request to delete a topic or group.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeletionRequest<'a> {
+    pub(crate) is_group: bool,
+    pub(crate) name: &'a str,
+    pub(crate) no_trash: bool,
+    /// The client's stamp, the same on all brokers; 0: it sends none.
+    pub(crate) change: u64,
+}
 
 /// The tombstones that the shards are applying, by number.
 #[derive(Debug, Default)]
@@ -36,7 +46,7 @@ pub(crate) struct PeerDeletions {
 struct PeerDeletion {
     /// The topic, or the group and then its retry topic.
     targets: Vec<DeletionTarget>,
-    stamp: u64,
+    tombstone: Origin,
     /// Shards that have not finished the current step.
     awaited: u16,
     has_newer: bool,
@@ -94,12 +104,11 @@ impl Changes {
     pub(crate) fn delete<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
-        is_group: bool,
-        name: &str,
-        no_trash: bool,
+        request: DeletionRequest<'_>,
         asker: ReplyTo,
         out: &mut Outbox<M::Block>,
     ) {
+        let DeletionRequest { is_group, name, no_trash, change } = request;
         let targets = cx.targets_of(is_group, name);
         let retries = is_group.then(|| (false, names::retry_topic(name)));
         for (at, (is_group, name)) in
@@ -109,7 +118,15 @@ impl Changes {
             let user = cx.requester();
             cx.tell_shards(&DeletionMessage::Requested { is_group, name, object, user }, out);
         }
-        self.remove(cx, &targets, deletion_stamp(cx.now.wall_ms, no_trash), Some(asker), out);
+        let stamp = deletion_stamp(cx.now.wall_ms, no_trash);
+        if change == 0 || targets.is_empty() {
+            return self.remove(cx, &targets, stamp, Some(asker), out);
+        }
+        self.remove(cx, &targets, stamp, None, out);
+        let life = last_life_before(cx.stamp(change, 0));
+        let range = Origin { life, changed: stamp, ..Origin::default() };
+        let name = name.to_owned();
+        self.change(cx, range, Change::DeletedElsewhere { is_group, name }, Some(asker), out);
     }
 
     fn remove<M: Memory>(
@@ -152,8 +169,9 @@ impl Changes {
             cx.tell_shards(&DeletionMessage::Erased { name: name.to_owned() }, out);
         }
         let targets = cx.targets_of(is_group, name);
-        if targets.first().is_some_and(|target| target.origin.life == origin.life) {
-            self.begin_deletion(cx, targets, origin.changed.max(known), out);
+        let tombstone = Origin { changed: origin.changed.max(known), ..origin };
+        if targets.first().is_some_and(|target| covers(tombstone, target.origin.life)) {
+            self.begin_deletion(cx, targets, tombstone, out);
         } else if origin.changed > known {
             let name = name.to_owned();
             self.change(cx, origin, Change::DeletedElsewhere { is_group, name }, None, out);
@@ -167,7 +185,7 @@ impl Changes {
         &mut self,
         cx: &mut Context<M>,
         targets: Vec<DeletionTarget>,
-        stamp: u64,
+        tombstone: Origin,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(home) = &mut self.home else { return };
@@ -177,10 +195,10 @@ impl Changes {
             cx.state.registry.marks_mut().in_progress.insert(target.name.clone());
         }
         let objects = targets.iter().map(|target| target.object).collect();
-        cx.tell_shards(&DeletionMessage::Check { number, objects, stamp }, out);
+        cx.tell_shards(&DeletionMessage::Check { number, objects, stamp: tombstone.changed }, out);
         let deletion = PeerDeletion {
             targets,
-            stamp,
+            tombstone,
             awaited: cx.config.shards,
             has_newer: false,
             survives: None,
@@ -234,13 +252,15 @@ impl Changes {
         out: &mut Outbox<M::Block>,
     ) {
         let ended = self.home.as_mut().and_then(|home| home.deletions.in_progress.remove(&number));
-        let Some(PeerDeletion { targets, stamp, awaited, survives, .. }) = ended else { return };
+        let Some(PeerDeletion { targets, tombstone, awaited, survives, .. }) = ended else {
+            return;
+        };
         for target in &targets {
             cx.state.registry.marks_mut().in_progress.remove(&target.name);
         }
         match survives.filter(|_| awaited == 0 && !cx.stopping && cx.check_relief().is_ok()) {
-            Some(false) => return self.remove(cx, &targets, stamp, None, out),
-            Some(true) => self.survive(cx, &targets[0], stamp, out),
+            Some(false) => return self.remove(cx, &targets, tombstone.changed, None, out),
+            Some(true) => self.survive(cx, &targets[0], tombstone, out),
             None => {}
         }
         cx.tell_shards(&DeletionMessage::Resume { number }, out);
@@ -250,22 +270,22 @@ impl Changes {
         &mut self,
         cx: &mut Context<M>,
         target: &DeletionTarget,
-        stamp: u64,
+        tombstone: Origin,
         out: &mut Outbox<M::Block>,
     ) {
         let name = target.name.clone();
-        let tombstone = Change::DeletedElsewhere { is_group: target.object.is_group(), name };
-        self.change(cx, Origin { changed: stamp, ..target.origin }, tombstone, None, out);
+        let mark = Change::DeletedElsewhere { is_group: target.object.is_group(), name };
+        self.change(cx, tombstone, mark, None, out);
         // If this is refused, the next exchange begins again.
         let registry = &cx.state.registry;
         _ = match target.object {
             ObjectId::Topic(id) => registry
                 .topic(id)
-                .map(|topic| topic.definition().surviving_topic(stamp))
+                .map(|topic| topic.definition().surviving_topic(tombstone))
                 .map(|next| self.define_topic(cx, id, next, None, out)),
             ObjectId::Group(id) => registry
                 .group(id)
-                .map(|group| group.definition().surviving(stamp))
+                .map(|group| group.definition().surviving(tombstone))
                 .map(|next| self.define_group(cx, id, &target.name, next, None, out)),
         };
     }
@@ -278,10 +298,10 @@ impl PeerDeletion {
         let (topic, is_altered) = match self.targets[0].object {
             ObjectId::Topic(id) => {
                 let topic = registry.topic(id)?;
-                (Some(&topic.settings), topic.definition().is_altered_after(self.stamp))
+                (Some(&topic.settings), topic.definition().is_altered_after(self.tombstone.changed))
             }
             ObjectId::Group(id) => {
-                (None, registry.group(id)?.definition().is_altered_after(self.stamp))
+                (None, registry.group(id)?.definition().is_altered_after(self.tombstone.changed))
             }
         };
         // Compaction rewrites old keys as new messages, and moved queues need the layout.
@@ -308,15 +328,15 @@ impl<S: Fields> Definition<S> {
     }
 
     /// The next life, whose settings from before the deletion yield to those of a successor.
-    fn surviving(self, stamp: u64) -> Definition<S> {
-        let covered = self.covered_by(stamp);
+    fn surviving(self, tombstone: Origin) -> Definition<S> {
+        let covered = self.covered_by(tombstone.changed);
         let mut entries = self.all_entries().demoted(covered);
         if self.entries.is_empty() {
             // A whole object does not say which fields a later alter named.
             entries = entries.iter().map(|it| Entry { is_strong: false, ..it.clone() }).collect();
         }
         let origin = Origin {
-            life: self.origin.life.wrapping_add(1),
+            life: tombstone.life.wrapping_add(1),
             changed: if self.origin.changed > covered { self.origin.changed } else { 0 },
             everywhere: false,
             ..self.origin
@@ -327,8 +347,8 @@ impl<S: Fields> Definition<S> {
 
 impl Definition<TopicSettings> {
     /// The same for a topic. Its layout names queues that the deletion has removed.
-    pub(super) fn surviving_topic(self, stamp: u64) -> Definition<TopicSettings> {
-        let mut next = self.surviving(stamp);
+    pub(super) fn surviving_topic(self, tombstone: Origin) -> Definition<TopicSettings> {
+        let mut next = self.surviving(tombstone);
         next.settings.layout = None;
         next.settings.write_queues = next.settings.write_queues.max(1);
         next.settings.read_queues = next.settings.read_queues.max(1);

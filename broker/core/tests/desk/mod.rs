@@ -613,7 +613,7 @@ impl Desk {
     pub fn delete_topic(&mut self, name: &str) {
         let answer = self.call(Opcode::DeleteTopic, &[], |fbb| {
             let name = Some(fbb.create_string(name));
-            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false })
+            DeleteTopic::create(fbb, &DeleteTopicArgs { name, no_trash: false, change: 0 })
         });
         assert_eq!(answer.status, Status::Ok);
     }

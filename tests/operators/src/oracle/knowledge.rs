@@ -19,8 +19,6 @@ pub(super) struct Knowledge {
     deletions: BTreeMap<Object, usize>,
     /// The steps that may have begun an incarnation of each topic or group that is not deleted.
     incarnations: BTreeMap<Object, Vec<usize>>,
-    /// The groups that each broker has created on first use. Gossip makes them one incarnation.
-    auto_created: BTreeSet<Object>,
     /// The brokers that the name servers remember.
     listed: Brokers,
     /// The brokers that each one waits for before it applies retention.
@@ -84,7 +82,6 @@ impl Knowledge {
                 (_, Object::User | Object::Function) => continue,
                 (Step::Delete { .. }, _) if event.is_certain => {
                     self.incarnations.remove(&object);
-                    self.auto_created.remove(&object);
                     continue;
                 }
                 (Step::Create { .. }, _) | (_, Object::Group(_)) => true,
@@ -93,9 +90,6 @@ impl Knowledge {
             // What outlives its deletion is another incarnation too.
             if creates && !self.are_known(object).any(|it| it) || self.is_stale(object) {
                 self.incarnations.entry(object).or_default().push(event.index);
-                if creates && !matches!(event.step, Step::Create { .. }) {
-                    self.auto_created.insert(object);
-                }
             }
         }
     }
@@ -104,19 +98,6 @@ impl Knowledge {
     fn are_known(&self, object: Object) -> impl Iterator<Item = bool> {
         let steps = self.incarnations.get(&object).into_iter().flatten();
         steps.map(|index| !self.informed[*index].is_disjoint(&self.topology.online))
-    }
-
-    /// Whether a step deletes a name under which offline brokers may have another incarnation. That
-    /// one stays.
-    pub(super) fn deletes_in_part(&self, step: &Step) -> bool {
-        let Step::Delete { object, .. } = step else { return false };
-        // Several become one only when their brokers have read each other.
-        let is_one = match self.incarnations.get(object).map_or(&[][..], Vec::as_slice) {
-            [] => true,
-            [only] => self.unaware_of(*only).is_empty() && !self.auto_created.contains(object),
-            _ => false,
-        };
-        !self.all_online() && !is_one
     }
 
     /// Whether a step creates a topic that all online brokers have, or deletes one that none has.

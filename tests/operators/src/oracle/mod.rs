@@ -74,9 +74,7 @@ impl Oracle {
             // The refusal of a repeated command must excuse no later loss.
             let is_void = outcome.status != Status::Done && knowledge.changes_nothing(step);
             let step = if is_void { &Step::Wait { ms: 0 } } else { step };
-            let is_certain = outcome.status == Status::Done
-                && !undone.contains(&index)
-                && !knowledge.deletes_in_part(step);
+            let is_certain = outcome.status == Status::Done && !undone.contains(&index);
             let event = Event { index, step, outcome, is_certain };
             knowledge.apply(&event);
             definitions.apply(&event, &knowledge);

@@ -328,7 +328,10 @@ impl Words {
     pub fn delete(&mut self, topic: usize, name: &str) -> Request {
         self.request(Opcode::DeleteTopic, 0, false, &[], Intent::Delete { topic }, |fbb| {
             let name = Some(fbb.create_string(name));
-            admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name, no_trash: false })
+            admin::DeleteTopic::create(
+                fbb,
+                &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
+            )
         })
     }
 

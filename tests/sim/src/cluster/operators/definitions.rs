@@ -49,13 +49,16 @@ impl World {
                 let masters = self.route(topic)?.masters;
                 self.ask_all(&masters, Opcode::DeleteTopic, Status::UnknownTopic, |fbb| {
                     let name = Some(fbb.create_string(&name));
-                    admin::DeleteTopic::create(fbb, &admin::DeleteTopicArgs { name, no_trash })
+                    admin::DeleteTopic::create(
+                        fbb,
+                        &admin::DeleteTopicArgs { name, no_trash, change },
+                    )
                 })
             }
             Object::Group(_) => {
                 self.ask_all(&masters, Opcode::DeleteGroup, Status::UnknownGroup, |fbb| {
                     let name = Some(fbb.create_string(&name));
-                    admin::DeleteGroup::create(fbb, &admin::DeleteGroupArgs { name })
+                    admin::DeleteGroup::create(fbb, &admin::DeleteGroupArgs { name, change })
                 })
             }
             Object::User => self.ask_all(&masters, Opcode::ChangeAccess, Status::NotFound, |fbb| {
