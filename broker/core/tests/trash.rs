@@ -596,3 +596,17 @@ fn a_deletion_covers_a_topic_that_was_created_separately_before_it() {
         }
     }
 }
+
+#[test]
+fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
+    let mut desk = open();
+    create(&mut desk);
+    let tombstone = Tombstone::now(&mut desk, "t");
+    define(&mut desk, Opcode::AlterTopic, &TopicArgs { retention_ms: 7, ..Default::default() });
+    move_elsewhere(&mut desk, tombstone.life);
+    tombstone.reach(&mut desk);
+    let found = definition(&mut desk.reopened(), "t", |it| {
+        (it.topic().unwrap().retention_ms(), it.topic().unwrap().places().is_some())
+    });
+    assert_eq!(found, Some((7, false)));
+}

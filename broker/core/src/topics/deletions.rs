@@ -25,6 +25,9 @@ use ringmq_schema::entries::Entry;
 use ringmq_schema::names;
 use std::collections::BTreeMap;
 
+/// More than the records of a deletion and of a plain topic take, without its entries.
+const TWO_CHANGES_BYTES: usize = 2048;
+
 /// A user's request to delete a topic or group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeletionRequest<'a> {
@@ -259,11 +262,38 @@ impl Changes {
             cx.state.registry.marks_mut().in_progress.remove(&target.name);
         }
         match survives.filter(|_| awaited == 0 && !cx.stopping && cx.check_relief().is_ok()) {
-            Some(false) => return self.remove(cx, &targets, tombstone.changed, None, out),
+            Some(false) => return self.remove_for_peer(cx, &targets, tombstone, out),
             Some(true) => self.survive(cx, &targets[0], tombstone, out),
             None => {}
         }
         cx.tell_shards(&DeletionMessage::Resume { number }, out);
+    }
+
+    /// A topic with moved queues goes whole, but later alters stay, in an empty topic. Not so in a
+    /// compacted one, which would compact the messages of a plain successor.
+    fn remove_for_peer<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        targets: &[DeletionTarget],
+        tombstone: Origin,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let topic = match targets[0].object {
+            ObjectId::Topic(id) => cx.state.registry.topic(id).map(|topic| topic.definition()),
+            ObjectId::Group(_) => None,
+        };
+        let next = topic
+            .filter(|it| !it.settings.latest_per_key && it.is_altered_after(tombstone.changed))
+            .map(|it| it.surviving_topic(tombstone));
+        let Some(next) = next else {
+            return self.remove(cx, targets, tombstone.changed, None, out);
+        };
+        // In one write, so that no crash leaves only the deletion.
+        cx.log.make_room(TWO_CHANGES_BYTES + next.entries.to_bytes().len(), cx.now, out);
+        self.remove(cx, targets, tombstone.changed, None, out);
+        let id = cx.state.registry.next_topic_id();
+        // The log has had these settings, so their format is allowed.
+        _ = self.define_topic(cx, id, next, None, out);
     }
 
     fn survive<M: Memory>(
@@ -350,6 +380,7 @@ impl Definition<TopicSettings> {
     pub(super) fn surviving_topic(self, tombstone: Origin) -> Definition<TopicSettings> {
         let mut next = self.surviving(tombstone);
         next.settings.layout = None;
+        next.settings.moves = None;
         next.settings.write_queues = next.settings.write_queues.max(1);
         next.settings.read_queues = next.settings.read_queues.max(1);
         next

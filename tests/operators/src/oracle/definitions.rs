@@ -114,7 +114,9 @@ impl Definition {
             }
             Step::Alter { fields, only_on, .. } => {
                 let may_go_whole = match object {
-                    Object::Topic(topic) => is_stale && knowledge.is_in_conflict(topic),
+                    Object::Topic(topic) => {
+                        is_stale && (topic == Topic::Compacted || knowledge.has_skew())
+                    }
                     _ => is_stale && !is_revivable,
                 };
                 for (field, value) in fields {
@@ -151,11 +153,6 @@ impl Definition {
                 // The layout has the numbers that the online brokers know.
                 if self.queues_named.is_some_and(|index| !knowledge.unaware_of(index).is_empty()) {
                     self.set(Field::Queues, 0, None, false);
-                }
-                // With moved queues, a deleted incarnation goes with its later alters.
-                if is_stale && matches!(object, Object::Topic(_)) {
-                    self.may_reset();
-                    self.may_revive();
                 }
             }
             _ => {}
