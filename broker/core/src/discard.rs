@@ -171,8 +171,8 @@ pub struct DiscardEvent {
 pub enum DeletionMessage {
     /// To all shards: a user deletes this name, so its trash is emptied.
     Requested { is_group: bool, name: String, object: Option<ObjectId>, user: Option<Arc<str>> },
-    /// To all shards: a peer's deletion of this topic wants no trash. Only conflicts stay there.
-    Erased { name: String },
+    /// To all shards: a peer's deletion of this topic wants no trash. Only what may be newer stays there.
+    Erased { name: String, stamp: u64 },
     /// To all shards: stop sends to these objects, and look for data newer than the stamp.
     Check { number: u64, objects: Vec<ObjectId>, stamp: u64 },
     /// To all shards: the objects will be deleted. Put their data into the trash.

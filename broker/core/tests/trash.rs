@@ -455,6 +455,7 @@ fn a_request_frees_the_trash_of_its_name() {
         |desk| {
             let topic = create(desk);
             send(desk, topic, 0..1);
+            desk.advance(60_000);
             let mut peer = Desk::open_at(config(), Files::default(), desk.now);
             tell(desk, &mut peer);
             peer.call(Opcode::DeleteTopic, &[], |fbb| {
@@ -609,4 +610,23 @@ fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
         (it.topic().unwrap().retention_ms(), it.topic().unwrap().places().is_some())
     });
     assert_eq!(found, Some((7, false)));
+}
+
+#[test]
+fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
+    for (survives, kept) in [(false, 0..4), (true, 2..4)] {
+        let mut desk = open();
+        let topic = create(&mut desk);
+        send(&mut desk, topic, 0..2);
+        desk.advance(2_000);
+        send(&mut desk, topic, 2..4);
+        desk.advance(59_000);
+        let mut tombstone = Tombstone::now(&mut desk, "t");
+        tombstone.changed |= 0xffff;
+        send(&mut desk, topic, 4..4 + u64::from(survives));
+        tombstone.reach(&mut desk);
+        (0..20).for_each(|_| desk.advance(0));
+        assert_eq!(trashed(&desk, Reason::Conflict), kept.end - kept.start);
+        assert_eq!(exported(&desk), Vec::from_iter(kept));
+    }
 }

@@ -221,7 +221,8 @@ impl Admin {
         self.send_deletion(topic, false).await
     }
 
-    /// Like [`Admin::delete_topic`], but offline brokers keep none of the deleted messages in their trash.
+    /// Like [`Admin::delete_topic`], but offline brokers keep none of the deleted messages in their trash,
+    /// unless some are less than a minute old: with clock skew, these may be newer than the deletion.
     pub async fn delete_topic_without_trash(&self, topic: &str) -> Result<()> {
         self.check_feature(DELETE, ringmq_schema::frame::FEATURE_METADATA).await?;
         self.send_deletion(topic, true).await

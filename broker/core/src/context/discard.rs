@@ -78,16 +78,16 @@ impl<M: Memory> Context<M> {
         self.log.pump(self.now, out);
     }
 
-    /// Purges queues of a topic, each before its offset in `ends`: for the tombstone with this
-    /// stamp, or else for the current request. Returns the end of the record.
+    /// Purges queues of a topic, each before its offset in `ends`: see [`Context::discard`] for
+    /// `event`. Returns the end of the record.
     pub(crate) fn purge(
         &mut self,
         topic: u32,
         ends: &BTreeMap<u32, u64>,
-        stamp: Option<u64>,
+        reason: Reason,
+        event: Option<u64>,
         out: &mut Outbox<M::Block>,
     ) -> u64 {
-        let reason = if stamp.is_some() { Reason::Deleted } else { Reason::Command };
         let mut what = self.state.nothing_of(ObjectId::Topic(topic), reason);
         let mut removals = Vec::new();
         for (&queue, &before) in ends {
@@ -98,8 +98,7 @@ impl<M: Memory> Context<M> {
             }
             removals.push(Removal::Purged { queue: id, before });
         }
-        let event = stamp.filter(|stamp| !skips_trash(*stamp));
-        let user = self.requester().filter(|_| stamp.is_none());
+        let user = self.requester().filter(|_| reason == Reason::Command);
         let (state, mut permit) = self.discard(what, event, user, out);
         removals.iter().for_each(|removal| state.remove(*removal, &mut permit));
         let records = removals.chunks(PART_ROWS_MAX);

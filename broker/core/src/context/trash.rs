@@ -114,11 +114,11 @@ impl<M: Memory> Context<M> {
     /// Frees the chosen entries for a user. Returns the number of their messages.
     pub(crate) fn empty_trash(
         &mut self,
-        is_chosen: impl Fn(&Discarded) -> bool,
+        is_chosen: impl Fn(&TrashEntry) -> bool,
         user: Option<&Arc<str>>,
         out: &mut Outbox<M::Block>,
     ) -> u64 {
-        let chosen = self.state.trash.after(None).filter(|entry| is_chosen(&entry.what));
+        let chosen = self.state.trash.after(None).filter(|entry| is_chosen(entry));
         let chosen: Vec<_> = chosen.map(|entry| (entry.key, entry.what.messages())).collect();
         for (key, _) in &chosen {
             self.free_entry(*key, "removed from the trash on request", user.cloned(), out);

@@ -1,6 +1,7 @@
 //! Finds the trash of a shard in its log, and the records that belong to it.
 
 use crate::discard::{ObjectId, Reason};
+use crate::state::deleted::skips_trash;
 use crate::state::records::{read_timer, read_transaction_end};
 use crate::state::snapshot::{self, Item};
 use crate::state::trash::{TrashEntry, TrashKey};
@@ -72,11 +73,11 @@ impl TrashScan {
         }
         let queue = entry.what.queues.iter().find(|it| it.queue == header.queue.get());
         let offset = header.offset.get();
+        // The queue accepted messages until the conflict was durable. A topic that survives a deletion
+        // without a trash still has its later ones.
+        let is_open = entry.what.reason == Reason::Conflict && !skips_trash(entry.key.event);
         queue.is_some_and(|queue| match Kind::from_code(header.prefix.kind) {
-            // The queue accepted messages until the conflict was durable.
-            Some(Kind::Message) if entry.what.reason == Reason::Conflict => {
-                offset >= queue.offsets.start
-            }
+            Some(Kind::Message) if is_open => offset >= queue.offsets.start,
             Some(Kind::Message) => queue.offsets.contains(&offset),
             Some(Kind::Timer | Kind::Half) if queue.pending > 0 => {
                 self.pending.get(&name_of(record)) == Some(&header.position.get())

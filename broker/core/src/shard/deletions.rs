@@ -5,27 +5,31 @@
 use crate::context::Context;
 use crate::context::discard::Deleter;
 use crate::context::waiting::Then;
-use crate::discard::{DeletionMessage, Discarded, ObjectId, Reason};
+use crate::discard::{DeletionMessage, ObjectId, Reason};
 use crate::lookup::{SearchPurpose, Time};
 use crate::peer::{PeerMessage, QueueId};
 use crate::seam::{Memory, Outbox};
 use crate::shard::Shard;
 use crate::state::State;
-use crate::state::deleted::ms_of;
+use crate::state::deleted::{erased_until_ms, ms_of, skips_trash};
+use crate::state::trash::TrashEntry;
 use ringmq_schema::placement::HOME_SHARD;
+use std::collections::BTreeMap;
 
 impl<M: Memory> Shard<M> {
     pub(super) fn take_deletion_step(&mut self, step: DeletionMessage, out: &mut Outbox<M::Block>) {
         let cx = &mut self.cx;
         match step {
             DeletionMessage::Requested { is_group, name, object, user } => {
-                let is_named = |it: &Discarded| it.name == name && it.object.is_group() == is_group;
-                cx.empty_trash(is_named, user.as_ref(), out);
+                cx.empty_trash(|it| it.is_of(is_group, &name), user.as_ref(), out);
                 cx.deleters.extend(object.map(|object| (object, Deleter::User(user))));
             }
-            DeletionMessage::Erased { name } => {
-                let is_named = |it: &Discarded| it.name == name && !it.object.is_group();
-                cx.empty_trash(|it| is_named(it) && it.reason != Reason::Conflict, None, out);
+            DeletionMessage::Erased { name, stamp } => {
+                let is_older = |it: &TrashEntry| match it.what.reason {
+                    Reason::Deleted => ms_of(it.key.event) <= erased_until_ms(stamp),
+                    reason => reason != Reason::Conflict,
+                };
+                cx.empty_trash(|it| it.is_of(false, &name) && is_older(it), None, out);
             }
             DeletionMessage::Check { number, objects, stamp } => {
                 let has_newer = objects.iter().any(|it| has_newer(&cx.state, *it, ms_of(stamp)));
@@ -36,6 +40,9 @@ impl<M: Memory> Shard<M> {
             DeletionMessage::TrashAll { number, reason } => {
                 let appended = cx.log.appended();
                 for (object, stamp) in cx.objects_of(number) {
+                    let is_doubtful =
+                        skips_trash(stamp) && has_newer(&cx.state, object, erased_until_ms(stamp));
+                    let reason = if is_doubtful { Reason::Conflict } else { reason };
                     cx.deleters.insert(object, Deleter::Peer { number, stamp, reason });
                     cx.trash_deleted(object, out);
                 }
@@ -45,7 +52,8 @@ impl<M: Memory> Shard<M> {
                 let [(ObjectId::Topic(topic), stamp)] = cx.objects_of(number)[..] else { return };
                 let queues = &cx.state.queues;
                 let ids = queues.slots_of(topic).iter().map(|slot| queues.at(*slot).id);
-                let times = ids.map(|id| Time::new(id, ms_of(stamp) + 1)).collect();
+                let limits = [erased_until_ms(stamp), ms_of(stamp)];
+                let times = ids.flat_map(|id| limits.map(|ms| Time::new(id, ms + 1))).collect();
                 self.lookups.search_ends(cx, SearchPurpose::Deletion(number), times, out);
             }
             DeletionMessage::Resume { number } => {
@@ -71,7 +79,8 @@ impl<M: Memory> Context<M> {
         found.collect()
     }
 
-    /// The search has found where the queues of a surviving topic ended when it was deleted.
+    /// The search has found where the queues of a surviving topic ended. Each has two ends: of what
+    /// may be erased, and of what is older than the deletion.
     pub(super) fn purge_older(
         &mut self,
         number: u64,
@@ -84,8 +93,15 @@ impl<M: Memory> Context<M> {
             if self.stopping || self.check_relief().is_err() {
                 return;
             }
-            let ends = ends.iter().filter(|(_, end)| *end > 0).map(|(id, end)| (id.queue, *end));
-            self.purge(topic, &ends.collect(), Some(stamp), out);
+            let [erasable, older] = [0, 1].map(|first| {
+                let chosen = ends.iter().skip(first).step_by(2).filter(|(_, end)| *end > 0);
+                BTreeMap::from_iter(chosen.map(|(id, end)| (id.queue, *end)))
+            });
+            if skips_trash(stamp) {
+                self.purge(topic, &erasable, Reason::Deleted, None, out);
+            }
+            let reason = if skips_trash(stamp) { Reason::Conflict } else { Reason::Deleted };
+            self.purge(topic, &older, reason, Some(stamp), out);
         }
         self.report_when_durable(number, appended, out);
     }

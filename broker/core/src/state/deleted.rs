@@ -22,6 +22,9 @@ pub(crate) const STAMP_BITS: u32 = 16;
 /// These bits of a deletion's stamp ask for no trash. There, every release stores and relays them.
 const NO_TRASH: u64 = (1 << STAMP_BITS) - 1;
 
+/// A message that seems this much older than a peer's deletion may be newer, so it is never erased.
+const CLOCK_SKEW_MS_MAX: i64 = 60_000;
+
 /// These bits of a life make its mark a range mark.
 const RANGE: u64 = (1 << STAMP_BITS) - 1;
 
@@ -42,6 +45,11 @@ pub(crate) fn deletion_stamp(wall_ms: i64, no_trash: bool) -> u64 {
 
 pub(crate) fn skips_trash(stamp: u64) -> bool {
     stamp & NO_TRASH == NO_TRASH
+}
+
+/// Up to which store time a deletion without a trash erases, ms since epoch.
+pub(crate) fn erased_until_ms(stamp: u64) -> i64 {
+    ms_of(stamp) - CLOCK_SKEW_MS_MAX
 }
 
 /// The time of a stamp, ms since epoch.

@@ -107,6 +107,10 @@ impl TrashKey {
 }
 
 impl TrashEntry {
+    pub(crate) fn is_of(&self, is_group: bool, name: &str) -> bool {
+        self.what.object.is_group() == is_group && self.what.name == name
+    }
+
     /// When it is freed, ms since epoch; `i64::MAX`: never.
     pub(crate) fn deadline_ms(&self, grace_ms: u64) -> i64 {
         self.at_ms.saturating_add_unsigned(self.keep_ms.max(grace_ms))

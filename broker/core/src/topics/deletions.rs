@@ -169,7 +169,10 @@ impl Changes {
         }
         let known = registry.marks().stamp(is_group, name, origin.life).unwrap_or(0);
         if origin.changed > known && skips_trash(origin.changed) && !is_group {
-            cx.tell_shards(&DeletionMessage::Erased { name: name.to_owned() }, out);
+            cx.tell_shards(
+                &DeletionMessage::Erased { name: name.to_owned(), stamp: origin.changed },
+                out,
+            );
         }
         let targets = cx.targets_of(is_group, name);
         let tombstone = Origin { changed: origin.changed.max(known), ..origin };

@@ -2,6 +2,7 @@
 //! and open transactions are not affected.
 
 use crate::context::Context;
+use crate::discard::Reason;
 use crate::format::Format;
 use crate::peer::QueueId;
 use crate::request::{Handled, ReplyTo, read, refuse};
@@ -41,7 +42,7 @@ pub(crate) fn purge_queue<M: Memory>(
         return Ok(());
     }
     // Also if nothing is left to purge: an earlier request may not be durable yet.
-    let end = cx.purge(id.topic, &[(id.queue, before)].into(), None, out);
+    let end = cx.purge(id.topic, &[(id.queue, before)].into(), Reason::Command, None, out);
     cx.answer_at(end, true, asker, |fbb| RemovedAnswer::create(fbb, &args));
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! Requests to list and empty the trash of a shard.
 
 use crate::context::Context;
-use crate::discard::Discarded;
 use crate::request::{Handled, ReplyTo, read};
 use crate::seam::{Memory, Outbox};
 use crate::state::registry::Topic;
@@ -59,8 +58,7 @@ pub(crate) fn empty_trash<M: Memory>(
 ) -> Handled {
     let request = read::<wire::EmptyTrash<'_>>(table)?;
     cx.check_writing()?;
-    let is_named =
-        |it: &Discarded| it.name == request.name() && it.object.is_group() == request.is_group();
+    let is_named = |it: &TrashEntry| it.is_of(request.is_group(), request.name());
     let messages = cx.empty_trash(is_named, cx.requester().as_ref(), out);
     let args = wire::RemovedAnswerArgs { messages };
     cx.answer_when_durable(asker, |fbb| wire::RemovedAnswer::create(fbb, &args));

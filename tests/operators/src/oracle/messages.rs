@@ -49,8 +49,6 @@ pub(super) struct Messages {
     bytes: BTreeMap<Topic, u64>,
     /// The topics whose moves may go on.
     moving: BTreeSet<Topic>,
-    /// Those deleted with `--no-trash` by a clock that may be ahead, which covers later messages too.
-    erased_ahead: BTreeSet<Topic>,
 }
 
 impl SentMessage {
@@ -94,7 +92,6 @@ impl Messages {
         match *event.step {
             Step::Send(ref batch) => self.send(batch, event, knowledge),
             Step::Delete { object: Object::Topic(topic), no_trash } => {
-                self.erased_ahead.extend((no_trash && knowledge.has_skew()).then_some(topic));
                 for message in self.of(topic) {
                     message.weaken(removed_if(event.is_certain && !knowledge.has_skew()));
                     message.backups.retain(|_| !no_trash);
@@ -151,8 +148,7 @@ impl Messages {
             Step::Retire { wait, .. } => self.move_queues(&Topic::ALL, wait, event, knowledge),
             _ => {}
         }
-        let erased = self.erased_ahead.clone();
-        self.lose_trash(|it| knowledge.topology.setup.full_disks || erased.contains(&it.topic));
+        self.lose_trash(|_| knowledge.topology.setup.full_disks);
         self.expire(knowledge, definitions);
     }
 
