@@ -140,8 +140,7 @@ impl ExchangeTask<'_> {
     }
 
     async fn store_names(&mut self) {
-        let names = self.shared.roster.peers().names();
-        if names == self.shared.roster.stored() {
+        if self.shared.roster.is_stored() {
             return;
         }
         let shared = Arc::clone(self.shared);

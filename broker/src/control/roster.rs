@@ -1,4 +1,4 @@
-//! The broker's [`Peers`], shared between threads, and the file with their names, one on each line.
+//! The broker's [`Peers`], shared between threads, and the files with their names, one on each line.
 //!
 //! Invariant: the lock of the peers is never held while the file is written.
 
@@ -8,10 +8,13 @@ use crate::directory::replace_file;
 use anyhow::Context;
 use ringmq_core::exchange::Peers;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+
+/// Extension of the file with [`Peers::removed`].
+const REMOVED: &str = "removed";
 
 /// Shares the broker's peers between threads, and stores their names.
 #[derive(Debug)]
@@ -21,6 +24,7 @@ pub(crate) struct Roster {
     /// Locked while it is written.
     file: Mutex<Option<PathBuf>>,
     stored: Mutex<BTreeSet<String>>,
+    stored_removed: Mutex<BTreeSet<String>>,
     /// A name server has begun or ceased to list the broker, so a command may not know of it.
     pub(super) doubted: Notify,
     /// The operator lets functions be called although a deploy may be missing.
@@ -34,6 +38,7 @@ impl Roster {
             peers: Mutex::default(),
             file: Mutex::default(),
             stored: Mutex::default(),
+            stored_removed: Mutex::default(),
             doubted: Notify::new(),
             calls_unconfirmed: AtomicBool::new(false),
         }
@@ -41,15 +46,13 @@ impl Roster {
 
     /// Reads the file. See [`Peers::new`] for `waits`.
     pub(super) fn open(&self, file: Option<PathBuf>, waits: bool) -> anyhow::Result<()> {
-        let text = match file.as_ref().map(|path| (path, std::fs::read_to_string(path))) {
-            None => String::new(),
-            Some((_, Err(error))) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            Some((path, read)) => {
-                read.with_context(|| format!("cannot read {}", path.display()))?
-            }
+        let (names, removed) = match &file {
+            Some(path) => (read_names(path)?, read_names(&path.with_extension(REMOVED))?),
+            None => Default::default(),
         };
-        let names = text.split_whitespace().map(str::to_owned).collect();
         *self.peers() = Peers::new(&names, waits, self.now_us());
+        self.peers().learn_removed(removed.difference(&names).map(String::as_str));
+        *lock(&self.stored_removed) = removed;
         *lock(&self.stored) = names;
         *lock(&self.file) = file;
         Ok(())
@@ -73,14 +76,31 @@ impl Roster {
         lock(&self.stored).clone()
     }
 
-    /// Writes the file if it is outdated. This blocks the thread.
+    pub(super) fn is_stored(&self) -> bool {
+        let (names, removed) = self.with(|peers, _| (peers.names(), peers.removed().clone()));
+        names == self.stored() && removed == *lock(&self.stored_removed)
+    }
+
+    /// Writes the files that are outdated. This blocks the thread.
     pub(crate) fn store(&self) -> anyhow::Result<()> {
         let file = lock(&self.file);
-        let names = self.peers().names();
-        if let Some(path) = file.as_ref().filter(|_| names != self.stored()) {
-            replace_file(path, &names.iter().flat_map(|name| [name, "\n"]).collect::<String>())?;
+        let (names, removed) = self.with(|peers, _| (peers.names(), peers.removed().clone()));
+        let files = [(REMOVED, removed, &self.stored_removed), ("", names, &self.stored)];
+        for (extension, names, stored) in files {
+            if let Some(path) = file.as_ref().filter(|_| names != *lock(stored)) {
+                let text: String = names.iter().flat_map(|name| [name, "\n"]).collect();
+                replace_file(&path.with_extension(extension), &text)?;
+            }
+            *lock(stored) = names;
         }
-        *lock(&self.stored) = names;
         Ok(())
     }
+}
+
+fn read_names(path: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let text = match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    Ok(text.split_whitespace().map(str::to_owned).collect())
 }

@@ -12,6 +12,7 @@ use crate::config::overrides::LIVE;
 use crate::control::{Scraper, wall_ms};
 use crate::disk::recovery::last_page;
 use crate::net::connection::Connection;
+use ringmq_core::exchange::{add_peer_response, is_peer_name};
 use ringmq_core::settings::SettingsChange;
 use ringmq_core::{ConnectionId, Format};
 use ringmq_schema::admin::{
@@ -39,8 +40,6 @@ pub(super) fn answers(opcode: Opcode) -> bool {
 
 /// A slave waits this long for a change that its master has just made.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(2);
-/// Name servers accept no longer name of a broker.
-const PEER_NAME_BYTES_MAX: usize = 260;
 
 /// What follows from a request.
 enum Outcome {
@@ -134,18 +133,14 @@ fn query(
 
 fn add_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<Outcome, String> {
     let name = read::<PeerName<'_>>(table)?.broker();
-    let is_valid = (1..=PEER_NAME_BYTES_MAX).contains(&name.len())
-        && !name.contains(|it: char| it.is_control() || it.is_whitespace());
-    if !is_valid || name == state.config.broker {
+    if !is_peer_name(name) || name == state.config.broker {
         return Err("this is not the name of another broker".to_owned());
     }
     if !state.control.roster.with(|peers, now_us| peers.add(name, now_us)) {
         return Err(format!("broker {} has too many peers", state.config.broker));
     }
     state.control.roster.store().map_err(|error| format!("{error:#}"))?;
-    let mut out = Vec::new();
-    FrameBuilder::new().done(&mut out, Opcode::AddPeer.code(), correlation);
-    Ok(Outcome::Answer(out))
+    Ok(Outcome::Answer(add_peer_response(&state.control.roster.peers(), correlation)))
 }
 
 fn forget_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<Outcome, String> {

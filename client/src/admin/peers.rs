@@ -1,6 +1,6 @@
 //! Removes a broker from the cluster, so that the other brokers no longer wait for it.
 //!
-//! Invariant: only a broker that is offline is forgotten. One that is online says itself that it is
+//! Invariant: a master forgets only a broker that is offline. One that is online says itself that it is
 //! retired, so each peer has read all its definitions when it drops the name.
 
 use super::Admin;
@@ -78,6 +78,15 @@ impl Admin {
                     return Err(Error::new(ErrorKind::Timeout, operation, text).on(broker));
                 }
                 sleep(POLL).await;
+            }
+        }
+        // Slaves read no other broker, and would wait for this one after a failover.
+        for slave in self.brokers().await? {
+            if slave.broker_id != 0 && slave.broker != broker {
+                match self.forget_peer(&slave, broker).await {
+                    Err(error) if error.kind() != ErrorKind::Unsupported => return Err(error),
+                    _ => {}
+                }
             }
         }
         Ok(())

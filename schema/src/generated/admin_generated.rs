@@ -5623,6 +5623,103 @@ impl ::core::fmt::Debug for PeerName<'_> {
       ds.finish()
   }
 }
+pub enum AddPeerAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// The brokers that were retired or forgotten.
+pub struct AddPeerAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for AddPeerAnswer<'a> {
+  type Inner = AddPeerAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> AddPeerAnswer<'a> {
+  pub const VT_REMOVED: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    AddPeerAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args AddPeerAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<AddPeerAnswer<'bldr>> {
+    let mut builder = AddPeerAnswerBuilder::new(_fbb);
+    if let Some(x) = args.removed { builder.add_removed(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn removed(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(AddPeerAnswer::VT_REMOVED, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for AddPeerAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("removed", Self::VT_REMOVED, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct AddPeerAnswerArgs<'a> {
+    pub removed: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+}
+impl<'a> Default for AddPeerAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    AddPeerAnswerArgs {
+      removed: None,
+    }
+  }
+}
+
+pub struct AddPeerAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AddPeerAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_removed(&mut self, removed: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<&'b  str>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(AddPeerAnswer::VT_REMOVED, removed);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AddPeerAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    AddPeerAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<AddPeerAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for AddPeerAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("AddPeerAnswer");
+      ds.field("removed", &self.removed());
+      ds.finish()
+  }
+}
 pub enum ForgetPeerAnswerOffset {}
 #[derive(Copy, Clone, PartialEq)]
 

@@ -93,10 +93,14 @@ impl Runner<'_> {
         for broker in self.topology.stopped.clone() {
             self.perform(Step::Start { broker, released: false })?;
         }
-        // A broker that was offline during a retirement waits for the retired one until it is told.
+        // Every disk that knew of a retirement may be lost, and the last release records none.
+        let has_released = Topology::new(self.setup).is_mixed()
+            || self.journal.iter().any(|it| matches!(it.0, Step::Start { released: true, .. }));
         for broker in self.topology.decommissioned.clone() {
             let mut later = self.journal.iter().skip_while(|it| it.0 != Step::Decommission(broker));
-            if later.any(|it| matches!(it.0, Step::Start { .. })) {
+            if has_released
+                || later.any(|it| matches!(it.0, Step::Restore(_) | Step::Salvage { .. }))
+            {
                 self.perform(Step::Forget(broker))?;
             }
         }

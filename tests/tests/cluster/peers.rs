@@ -120,6 +120,22 @@ fn nobody_waits_for_a_retired_broker() {
 }
 
 #[test]
+fn a_broker_that_was_offline_learns_of_a_retirement() {
+    let mut site = start(&["a", "b", "c"]);
+    eventually("it knows both", || file(&site, 2, "peers") == "a\nb\n");
+    site.kill(2);
+    site.restart_name_servers();
+    wait_for_brokers(&site);
+    ok(&site, "cluster retire b --yes");
+    site.kill(1);
+    site.kill(0);
+    site.restart_name_servers();
+    site.restart(0);
+    site.restart(2);
+    eventually("it waits only for a", || file(&site, 2, "peers") == "a\n");
+}
+
+#[test]
 fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     let mut site = start(&["a"]);
     site.stop(0);

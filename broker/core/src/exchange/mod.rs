@@ -11,14 +11,14 @@
 
 mod peers;
 
-pub use peers::{BrokerListing, Peers};
+pub use peers::{BrokerListing, Peers, is_peer_name};
 
 use crate::moves::Link;
 use peers::PeerRead;
 use ringmq_access::exchange::reason;
 use ringmq_schema::admin::{
-    Definitions, PeerName, PeerNameArgs, QueryDefinitions, QueryDefinitionsArgs,
-    TakeDefinitionsAnswer,
+    AddPeerAnswer, AddPeerAnswerArgs, Definitions, PeerName, PeerNameArgs, QueryDefinitions,
+    QueryDefinitionsArgs, TakeDefinitionsAnswer,
 };
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -40,6 +40,17 @@ const RETRY_US: u64 = 10_000_000;
 pub trait PeerLink: Link {
     /// Locks the peers. The lock is never held across a wait.
     fn peers(&self) -> impl DerefMut<Target = Peers>;
+}
+
+/// The frame that responds to `AddPeer`.
+pub fn add_peer_response(peers: &Peers, correlation: u64) -> Vec<u8> {
+    let mut frame = Vec::new();
+    FrameBuilder::new().answer(&mut frame, Opcode::AddPeer.code(), correlation, 0, |fbb| {
+        let names: Vec<_> = peers.removed().iter().map(|name| fbb.create_string(name)).collect();
+        let removed = Some(fbb.create_vector(&names));
+        AddPeerAnswer::create(fbb, &AddPeerAnswerArgs { removed })
+    });
+    frame
 }
 
 /// How far one run of a peer has been read.
@@ -188,13 +199,18 @@ impl<L: PeerLink> Exchange<L> {
     }
 
     /// Makes a peer store this broker's name, so that it waits for it even if it stops at once.
+    /// The response names the brokers that nobody need wait for.
     async fn introduce(&self, peer: &str) -> Result<(), String> {
         let mut request = Vec::new();
         FrameBuilder::new().request(&mut request, Opcode::AddPeer, ANY_SHARD, 1, &[], |fbb| {
             let broker = Some(fbb.create_string(&self.broker));
             PeerName::create(fbb, &PeerNameArgs { broker })
         });
-        self.call(peer, &request).await.map(drop)
+        let Some(table) = self.call(peer, &request).await? else { return Ok(()) };
+        let response =
+            frame::read_large_table::<AddPeerAnswer<'_>>(&table).map_err(|it| it.to_string())?;
+        self.link.peers().learn_removed(response.removed().into_iter().flatten());
+        Ok(())
     }
 
     /// Gives a table `Definitions` to the home shard until nothing changes any more.

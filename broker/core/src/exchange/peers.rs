@@ -7,9 +7,11 @@
 //! - a name server only extends a lease that is valid. After a start, a pause, a partition or the loss of
 //!   the last name server, the peers must be read again;
 //! - a restarted name server does not know who is offline. So a peer counts until it is retired or
-//!   forgotten, or has not been listed for [`UNLISTED_US_MAX`].
+//!   forgotten, or has not been listed for [`UNLISTED_US_MAX`];
+//! - brokers tell each other who was removed. That never counts for one that a name server lists.
 
 use crate::seam::CatchUp;
+use ringmq_schema::limits::BROKER_NAME_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Half of the time after which a name server drops a silent broker by default.
@@ -23,6 +25,12 @@ const PEERS_MAX: usize = 4096;
 
 /// The brokers that name servers list, each with the instance of its master if that is online.
 pub type BrokerListing = BTreeMap<String, Option<u64>>;
+
+/// Whether a broker can have this name. Names are stored one on each line.
+pub fn is_peer_name(name: &str) -> bool {
+    (1..=BROKER_NAME_BYTES_MAX).contains(&name.len())
+        && !name.contains(|it: char| it.is_control() || it.is_whitespace())
+}
 
 /// When it ends, µs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +79,8 @@ pub(super) struct PeerRead {
 #[derive(Debug, Default)]
 pub struct Peers {
     all: BTreeMap<String, Peer>,
+    /// The names that were retired or forgotten, for brokers that were offline then.
+    removed: BTreeSet<String>,
     /// False for a slave, and for a broker without name servers.
     waits: bool,
     is_starting: bool,
@@ -99,6 +109,20 @@ impl Peers {
     /// The names to store for the next start.
     pub fn names(&self) -> BTreeSet<String> {
         self.members().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The removed names, to store and to tell other brokers.
+    pub fn removed(&self) -> &BTreeSet<String> {
+        &self.removed
+    }
+
+    /// Takes [`Peers::removed`] of another broker, or of this one before its start.
+    pub fn learn_removed<'a>(&mut self, names: impl IntoIterator<Item = &'a str>) {
+        for name in names {
+            if self.all.get(name).is_none_or(|peer| peer.unlisted_since_us.is_some()) {
+                self.forget(name);
+            }
+        }
     }
 
     /// Takes the list of the name servers.
@@ -133,6 +157,7 @@ impl Peers {
         if self.all.get(name).is_none_or(|peer| peer.is_removed) {
             let peer = Peer { unlisted_since_us: Some(now_us), ..Peer::default() };
             self.all.insert(name.to_owned(), peer);
+            self.removed.remove(name);
             // It may have served commands while this broker was offline.
             self.own.definitions = Lease::default();
         }
@@ -140,6 +165,12 @@ impl Peers {
 
     /// An operator says that a broker will not return. Returns whether it was a peer.
     pub fn forget(&mut self, name: &str) -> bool {
+        if is_peer_name(name) && !self.removed.contains(name) {
+            if self.removed.len() == PEERS_MAX {
+                self.removed.pop_first();
+            }
+            self.removed.insert(name.to_owned());
+        }
         self.all.get_mut(name).is_some_and(|peer| !std::mem::replace(&mut peer.is_removed, true))
     }
 
@@ -225,7 +256,12 @@ impl Peers {
         if !read.lacks_definitions {
             peer.leases.definitions = peer.leases.definitions.max(lease);
         }
-        peer.is_removed = read.is_retired && !read.lacks_definitions;
+        if read.is_retired && !read.lacks_definitions {
+            self.forget(name);
+        } else {
+            peer.is_removed = false;
+            self.removed.remove(name);
+        }
     }
 
     /// Grants the lease for functions if those of all peers were read.
@@ -314,6 +350,18 @@ mod tests {
         assert_eq!(Vec::from_iter(peers.names()), ["c"]);
         peers.list(&listing(Some(1)), UNLISTED_US_MAX);
         assert_eq!(Vec::from_iter(peers.names()), ["b"]);
+    }
+
+    #[test]
+    fn removals_count_only_for_unlisted_peers_and_are_limited() {
+        let mut peers = with(&["b", "c"]);
+        peers.list(&BrokerListing::from([("b".to_owned(), None)]), 0);
+        peers.learn_removed(["b", "c", "d", "two words"]);
+        assert_eq!(peers.awaited(0), ["b"]);
+        peers.add("c", 0);
+        assert_eq!(Vec::from_iter(peers.removed().clone()), ["d"]);
+        (0..PEERS_MAX).for_each(|number| _ = peers.forget(&number.to_string()));
+        assert_eq!(peers.removed().len(), PEERS_MAX);
     }
 
     #[test]

@@ -18,7 +18,8 @@ pub(super) const LOCK: &str = "lock";
 /// Exists when every shard has had a log.
 const COMPLETE: &str = "complete";
 /// Small files that belong in a backup, if they exist.
-pub(super) const OPTIONAL_FILES: [&str; 3] = ["config-set.toml", "format-max", "peers"];
+pub(super) const OPTIONAL_FILES: [&str; 4] =
+    ["config-set.toml", "format-max", "peers", "peers.removed"];
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 

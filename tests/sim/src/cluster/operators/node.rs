@@ -10,13 +10,12 @@ use crate::disk::{CrashKind, Device, Disk, Fill};
 use crate::memory::{SimBlock, SimMemory};
 use crate::random::Random;
 use crate::world::recovery::Files;
-use ringmq_core::exchange::BrokerListing;
+use ringmq_core::exchange::{BrokerListing, add_peer_response};
 use ringmq_core::route::TopicChange;
 use ringmq_core::seam::{Action, Input, Outbox};
 use ringmq_core::{Shard, ShardConfig};
 use ringmq_operators::Broker;
 use ringmq_schema::admin::PeerName;
-use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame::{ANY_SHARD, read_table};
 use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,6 +32,7 @@ pub(super) struct DataDirectory {
     pub(super) disks: Vec<Disk>,
     config: ShardConfig,
     peers: BTreeSet<String>,
+    removed: BTreeSet<String>,
 }
 
 enum Event {
@@ -97,7 +97,12 @@ impl Node {
         let disks = (0..shards).map(|_| Disk::new(device, random.fork())).collect();
         Node {
             name: broker.to_string().into(),
-            directory: DataDirectory { disks, config, peers: BTreeSet::new() },
+            directory: DataDirectory {
+                disks,
+                config,
+                peers: BTreeSet::new(),
+                removed: BTreeSet::new(),
+            },
             backup: None,
             clock,
             random: random.fork(),
@@ -132,7 +137,9 @@ impl Node {
 
     fn start(&mut self) {
         self.started_us = self.clock.mono_us();
-        self.server = Some(Server::new(&self.name, &self.directory.peers, self.started_us));
+        let server = Server::new(&self.name, &self.directory.peers, self.started_us);
+        server.peers().learn_removed(self.directory.removed.iter().map(String::as_str));
+        self.server = Some(server);
         self.directory.config.rates = Arc::default();
         let mut opened = Vec::new();
         for (shard, disk) in (0..).zip(&mut self.directory.disks) {
@@ -171,6 +178,7 @@ impl Node {
     fn store_peers(&mut self) {
         if let Some(server) = &self.server {
             self.directory.peers = server.peers().names();
+            self.directory.removed.clone_from(server.peers().removed());
         }
     }
 
@@ -261,9 +269,7 @@ impl Node {
         if frame.header.opcode() == Some(Opcode::AddPeer) {
             let peer = read_table::<PeerName<'_>>(frame.table).expect("requests are valid");
             server.peers().add(peer.broker(), self.clock.mono_us());
-            let mut done = Vec::new();
-            FrameBuilder::new().done(&mut done, Opcode::AddPeer.code(), 1);
-            return response.set(Some(Ok(done)));
+            return response.set(Some(Ok(add_peer_response(&server.peers(), 1))));
         }
         self.last_connection += 1;
         self.waiting.insert(self.last_connection, response);
