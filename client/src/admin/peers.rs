@@ -4,19 +4,15 @@
 //! retired, so each peer has read all its definitions when it drops the name.
 
 use super::Admin;
+use super::settings::{BrokerReport, EXCHANGE_PER_BROKER};
 use super::types::BrokerStatus;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use futures_util::future::join_all;
 use ringmq_schema::admin as wire;
+use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
-
-const POLL: Duration = Duration::from_millis(200);
-/// A master reads one peer each second, and learns of a new master within five. So it drops a retired
-/// broker within this time for each broker of the cluster.
-const RETIREMENT_PER_BROKER: Duration = Duration::from_secs(5);
+use tokio::time::Instant;
 
 impl Admin {
     /// Makes the name servers and the online brokers forget a broker that is offline and will not return,
@@ -59,25 +55,23 @@ impl Admin {
     pub async fn finish_retirement(&self, broker: &str) -> Result<()> {
         let operation = "finish retirement";
         let masters = self.masters(operation).await?;
-        let Some(retired) = masters.iter().find(|master| master.broker == broker) else {
+        if !masters.iter().any(|master| master.broker == broker) {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(broker));
-        };
+        }
         // An older broker cannot say that it is retired. Its peers drop it when it unregisters.
-        if self.broker_report(retired).await?.is_finalized.is_none() {
+        if self.without_feature(FEATURE_METADATA).await?.contains(broker) {
             return Ok(());
         }
         let args = wire::DrainBrokerArgs { drained: true, retired: true };
         let request = Request::new(Opcode::DrainBroker, operation);
         self.ask(broker, request, |fbb| wire::DrainBroker::create(fbb, &args)).await?;
-        let deadline = Instant::now() + RETIREMENT_PER_BROKER * masters.len() as u32;
+        let deadline = Instant::now() + EXCHANGE_PER_BROKER * masters.len() as u32;
         for master in masters.iter().filter(|master| master.broker != broker) {
-            while self.broker_report(master).await?.peers.iter().any(|peer| peer == broker) {
-                if Instant::now() >= deadline {
-                    let text = format!("{} has not read its definitions yet", master.broker);
-                    return Err(Error::new(ErrorKind::Timeout, operation, text).on(broker));
-                }
-                sleep(POLL).await;
+            let has_dropped = |it: &BrokerReport| it.peers.iter().all(|peer| peer != broker);
+            if !self.await_report(master, deadline, has_dropped).await? {
+                let text = format!("{} has not read its definitions yet", master.broker);
+                return Err(Error::new(ErrorKind::Timeout, operation, text).on(broker));
             }
         }
         // Slaves read no other broker, and would wait for this one after a failover.

@@ -6,7 +6,14 @@ use crate::connection::Request;
 use crate::error::{Error, Result};
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::time::{Instant, sleep};
+
+/// How often a broker is asked whether a change has reached it.
+pub(super) const POLL: Duration = Duration::from_millis(100);
+/// A master reads one peer each second, and learns of a new master within five. So it has read all within
+/// this time for each broker of the cluster.
+pub(super) const EXCHANGE_PER_BROKER: Duration = Duration::from_secs(5);
 
 /// What a broker says of itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +88,22 @@ impl Admin {
             room_bytes: table.room_bytes(),
             name_servers: name_servers.map(|it| (it.name().to_owned(), it.features())).collect(),
         })
+    }
+
+    /// Returns whether a broker's report meets a condition before the deadline.
+    pub(super) async fn await_report(
+        &self,
+        broker: &BrokerStatus,
+        deadline: Instant,
+        is_done: impl Fn(&BrokerReport) -> bool + Send + Sync,
+    ) -> Result<bool> {
+        while !is_done(&self.broker_report(broker).await?) {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            sleep(POLL).await;
+        }
+        Ok(true)
     }
 
     /// Changes settings of a running broker: all of them, or none if one is refused. The broker

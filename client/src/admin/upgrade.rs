@@ -6,11 +6,9 @@ use super::Admin;
 use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::admin::{FinalizeFormat, FinalizeFormatArgs};
+use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::opcode::Opcode;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
-
-const POLL: Duration = Duration::from_millis(100);
+use tokio::time::Instant;
 
 impl Admin {
     /// Raises the data directories of upgraded brokers to the newest format, which the previous release
@@ -23,14 +21,10 @@ impl Admin {
             let text = "a replica is offline: start it, or forget it. Nothing was changed";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*replica.broker));
         }
+        self.check_feature(operation, FEATURE_METADATA).await?;
         let mut unfinalized = Vec::new();
         for replica in &online {
-            let Some(is_finalized) = self.broker_report(replica).await?.is_finalized else {
-                let text = "a replica runs a release before 0.4.0: upgrade it. Nothing was changed";
-                return Err(
-                    Error::new(ErrorKind::Unsupported, operation, text).on(&*replica.broker)
-                );
-            };
+            let is_finalized = self.broker_report(replica).await?.is_finalized == Some(true);
             unfinalized.extend((!is_finalized).then_some(replica));
         }
         for replica in unfinalized {
@@ -40,15 +34,10 @@ impl Admin {
             });
             response.await.map_err(|error| error.on(&*replica.broker))?;
             let deadline = Instant::now() + self.limit();
-            while self.broker_report(replica).await?.is_finalized != Some(true) {
-                if Instant::now() >= deadline {
-                    let text =
-                        format!("{} has not stored the new format: see its log", replica.address);
-                    return Err(
-                        Error::new(ErrorKind::Timeout, operation, text).on(&*replica.broker)
-                    );
-                }
-                sleep(POLL).await;
+            if !self.await_report(replica, deadline, |it| it.is_finalized == Some(true)).await? {
+                let text =
+                    format!("{} has not stored the new format: see its log", replica.address);
+                return Err(Error::new(ErrorKind::Timeout, operation, text).on(&*replica.broker));
             }
         }
         Ok(())
