@@ -1,10 +1,12 @@
 //! Users.
 
 use super::Admin;
+use super::settings::{EXCHANGE_PER_BROKER, POLL};
 use super::together::{Change, new_change};
 use crate::access::{AccessKey, Rule, Signer, User, UserSpec};
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_access::UserEdit;
 use ringmq_access::exchange::Credentials;
@@ -147,7 +149,7 @@ impl Admin {
                 Err(error) => is_refused(&error),
             }
         });
-        Ok(futures_util::future::join_all(asking).await.contains(&true))
+        Ok(join_all(asking).await.contains(&true))
     }
 
     /// Creates a user. Brokers that are offline get it when they return.
@@ -366,16 +368,33 @@ impl Admin {
         build: impl Fn(&mut Tables) -> WIPOffset<wire::ChangeAccess<'static>> + Sync,
     ) -> Result<()> {
         let brokers = self.masters(operation).await?;
-        let mut places: Vec<&str> = brokers.iter().map(|broker| &*broker.broker).collect();
+        let places: Vec<&str> = brokers.iter().map(|broker| &*broker.broker).collect();
         // A certificate may say who this is, or access control is off.
         let is_known = self.asker().pool.has_user()
             || self.users("").await.is_ok_and(|users| !users.is_empty());
-        if !is_known {
-            // This is the first user. As soon as one broker has told the others of it, they ask who
-            // this is.
-            places.truncate(1);
-        }
+        // The first user goes to one broker. As soon as that has told the others, they ask who this is.
+        let (asked, others) = places.split_at(if is_known { places.len() } else { 1 });
         let change = Change { opcode: Opcode::ChangeAccess, operation, name, spreads: true };
-        self.ask_all(change, &places, build).await.map(drop)
+        self.ask_all(change, asked, build).await?;
+        // Until then they would refuse the next command. The user exists whether or not this ends in time.
+        let spreading = join_all(others.iter().map(|broker| self.await_first_user(broker)));
+        let _ = tokio::time::timeout(EXCHANGE_PER_BROKER * places.len() as u32, spreading).await;
+        Ok(())
+    }
+
+    /// With access control, this ends with an error: a broker that has a user lists none to strangers.
+    async fn await_first_user(&self, broker: &str) -> Result<()> {
+        let operation = "list users";
+        loop {
+            let response = self.ask(broker, Request::new(Opcode::ListUsers, operation), |fbb| {
+                wire::ListUsers::create(fbb, &wire::ListUsersArgs::default())
+            });
+            let response = response.await?;
+            let users = response.read::<wire::ListUsersAnswer<'_>>(operation)?.users();
+            if users.is_some_and(|users| !users.is_empty()) {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL).await;
+        }
     }
 }

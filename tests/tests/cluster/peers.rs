@@ -1,6 +1,7 @@
 //! Whom a broker waits for and synchronizes with, and the end of an upgrade.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq::access::UserSpec;
 use ringmq::{Message, Queue};
 use ringmq_tests::cli::ringmq;
 use ringmq_tests::modules::module;
@@ -191,4 +192,13 @@ fn nothing_is_created_or_deleted_in_another_cluster() {
     });
     assert_eq!(file(&site, 0, "peers") + &file(&site, 1, "peers"), "");
     doctor_says(&site, "several_clusters", true);
+}
+
+#[test]
+fn a_second_user_can_be_created_right_after_the_first() {
+    start(&["a", "b", "c"]).run(async |client| {
+        let user = |name: &str| UserSpec::new(name).password("a long enough password");
+        client.admin().create_user(user("root").administrator(true)).await.unwrap();
+        client.admin().create_user(user("shop")).await.unwrap();
+    });
 }
