@@ -149,6 +149,8 @@ pub(crate) struct Opening {
     pub(crate) client: String,
     pub(crate) client_id: Arc<str>,
     pub(crate) limit: Duration,
+    /// The only cluster that the client uses.
+    pub(crate) cluster: Option<Arc<str>>,
     /// The broker that must answer. Another one would have other ids for its topics and groups, so
     /// it gets no request.
     pub(crate) expected: Option<Identity>,

@@ -100,6 +100,7 @@ pub(crate) struct Shared {
     /// What brokers are told of this client.
     pub(crate) registrations: Arc<Registrations>,
     client: String,
+    cluster: Option<Arc<str>>,
     limit: Duration,
     ping: PingInterval,
     tls: Option<Connector>,
@@ -129,6 +130,7 @@ impl Slot {
 impl Pool {
     pub(crate) fn new(
         client: String,
+        cluster: Option<Arc<str>>,
         limit: Duration,
         ping: PingInterval,
         (tls, credentials): (Option<Connector>, Option<Credentials>),
@@ -142,6 +144,7 @@ impl Pool {
             opened: watch::Sender::new(0),
             registrations: Registrations::new(&client),
             client,
+            cluster,
             limit,
             ping,
             tls,
@@ -487,6 +490,7 @@ impl Shared {
             client: self.client.clone(),
             client_id: Arc::clone(&self.registrations.id),
             limit: self.limit,
+            cluster: self.cluster.clone(),
             expected: None,
             pushes: None,
             ping: self.ping,

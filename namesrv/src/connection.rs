@@ -83,7 +83,13 @@ impl Connection {
         shared: Arc<Shared>,
     ) -> Connection {
         let due = Instant::now() + shared.config.handshake_timeout;
-        let peer = Peer { session, greeted: false, features: 0, visitor: Visitor::new(from.ip()) };
+        let peer = Peer {
+            session,
+            greeted: false,
+            features: 0,
+            cluster: None,
+            visitor: Visitor::new(from.ip()),
+        };
         let (input, out) = (BytesMut::new(), Vec::new());
         let (gateway, asked) = (None, JoinSet::new());
         Connection { stream, from, peer, waker, shared, input, out, due, gateway, asked }
@@ -253,7 +259,7 @@ impl Connection {
     fn push(&mut self) -> bool {
         let mut pushed = false;
         let mut state = self.shared.lock();
-        while self.out.len() < OUT_BYTES && state.service.push(self.peer.session, &mut self.out) {
+        while self.out.len() < OUT_BYTES && state.service.push(&self.peer, &mut self.out) {
             pushed = true;
         }
         pushed

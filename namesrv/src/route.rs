@@ -42,6 +42,14 @@ pub struct Broker {
     pub features: u64,
 }
 
+impl Broker {
+    /// Whether a client of this cluster sees it; `None`: of all. A replica set that has not registered
+    /// may be in any.
+    pub fn is_in(&self, cluster: Option<&str>) -> bool {
+        cluster.is_none_or(|name| self.cluster == name || self.cluster.is_empty())
+    }
+}
+
 /// A topic as one broker has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Topic {
@@ -91,6 +99,21 @@ pub struct TopicSnapshot {
 }
 
 impl TopicSnapshot {
+    /// The route for a client of this cluster.
+    pub fn within(mut self: Arc<Self>, cluster: Option<&str>) -> Arc<TopicSnapshot> {
+        if cluster.is_some() {
+            let route = Arc::make_mut(&mut self);
+            route.brokers.retain(|(broker, _)| broker.is_in(cluster));
+            route.away.retain(|(broker, _)| broker.is_in(cluster));
+        }
+        self
+    }
+
+    /// Whether no broker has the topic.
+    pub fn is_unknown(&self) -> bool {
+        self.brokers.is_empty() && self.away.is_empty()
+    }
+
     /// The layout, if the topic is fixed. One broker is enough to tell, because the others may not
     /// have heard of it yet. An offline broker counts only if no connected one has a layout: the
     /// topic may have been created anew without it.
@@ -354,17 +377,18 @@ impl RouteTable {
         let need_full = table.hash != hash;
         let broker = table.broker.clone();
         self.refresh(&changed, &broker);
-        self.forget_deleted(&deleted);
+        self.forget_deleted(&deleted, &broker.cluster);
         Ok(Outcome { changed, need_full })
     }
 
-    /// If a topic is deleted on the last connected broker that has it, it is deleted. Brokers that
-    /// are away delete it when they return.
-    fn forget_deleted(&mut self, deleted: &[Arc<str>]) {
+    /// If a topic is deleted on the last connected broker of a cluster that has it, it is deleted there.
+    /// Brokers that are away delete it when they return.
+    fn forget_deleted(&mut self, deleted: &[Arc<str>], cluster: &str) {
         for name in deleted {
-            let Some(route) = self.topics.get(name).filter(|route| route.brokers.is_empty()) else {
+            let route = self.route(name).within(Some(cluster));
+            if !route.brokers.is_empty() {
                 continue;
-            };
+            }
             for (broker, _) in route.away.clone() {
                 if let Some(away) = self.away.get_mut(&(broker.name.clone(), broker.id)) {
                     away.table.apply((name.clone(), None));

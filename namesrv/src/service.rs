@@ -124,6 +124,8 @@ pub struct Peer {
     pub greeted: bool,
     /// Features of its `Hello`.
     pub features: u64,
+    /// The only cluster that it wants to see.
+    pub cluster: Option<String>,
     /// Who is on the other side.
     pub visitor: Visitor,
 }
@@ -229,13 +231,13 @@ impl Service {
 
     /// Appends what the session is to be told, at most one frame. Returns false if there was
     /// nothing.
-    pub fn push(&mut self, session: Session, out: &mut Vec<u8>) -> bool {
-        let due = self.subscriptions.take_due(session, ROUTES_PER_PUSH);
+    pub fn push(&mut self, peer: &Peer, out: &mut Vec<u8>) -> bool {
+        let due = self.subscriptions.take_due(peer.session, ROUTES_PER_PUSH);
         if due.is_empty() {
             return false;
         }
         self.counters.pushed += due.len() as u64;
-        let routes: Vec<_> = due.iter().map(|topic| self.table.route(topic)).collect();
+        let routes: Vec<_> = due.iter().map(|topic| self.route(peer, topic)).collect();
         let (flags, shard) = (frame::FLAG_ONE_WAY, frame::ANY_SHARD);
         self.builder.request_head(out, Opcode::RouteChanged, flags, shard, 0, 0, |fbb| {
             wire::routes(fbb, &routes, false)
@@ -283,6 +285,10 @@ impl Service {
             topics: self.table.topic_count(),
             subscriptions: self.subscriptions.count(),
         }
+    }
+
+    fn route(&self, peer: &Peer, topic: &str) -> Arc<TopicSnapshot> {
+        self.table.route(topic).within(peer.cluster.as_deref())
     }
 
     fn wake(&mut self, changed: &[Arc<str>]) {
@@ -382,8 +388,8 @@ impl Service {
                 Ok(())
             }
             Opcode::QueryRoute => self.query_route(peer, frame, now, out),
-            Opcode::QueryCluster => self.query_cluster(frame, now, out),
-            Opcode::QueryTopics => self.query_topics(&peer.visitor, frame, out),
+            Opcode::QueryCluster => self.query_cluster(peer, frame, now, out),
+            Opcode::QueryTopics => self.query_topics(peer, frame, out),
             Opcode::ForgetBroker => self.forget_broker(frame, out),
             _ if are_for_controller(opcode) => {
                 let name = opcode.name();
@@ -412,6 +418,11 @@ impl Service {
             );
             return refused(Status::VersionMismatch, message);
         }
+        if let Some(cluster) = hello.cluster() {
+            wire::check_label("cluster", cluster)
+                .or_else(|why| refused(Status::BadRequest, why))?;
+        }
+        peer.cluster = hello.cluster().map(str::to_owned);
         (peer.greeted, peer.features) = (true, hello.features());
         let (code, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
         let (name, instance) = (&self.config.name, self.instance);
@@ -426,6 +437,7 @@ impl Service {
                     | FEATURE_FIXED_TOPICS
                     | FEATURE_MOVES
                     | checks,
+                cluster: hello.cluster().map(|name| fbb.create_string(name)),
                 broker,
                 instance,
                 max_frame_bytes,
@@ -562,7 +574,7 @@ impl Service {
         }
         let from = (&peer.visitor, frame.header);
         topics.retain(|topic| self.users.may(from, Action::Get, topic));
-        let routes: Vec<_> = topics.iter().map(|topic| self.table.route(topic)).collect();
+        let routes: Vec<_> = topics.iter().map(|topic| self.route(peer, topic)).collect();
         self.check_answer(routes.iter().map(|route| wire::route_bytes(route)).sum(), "topics")?;
         if query.subscribe() {
             let session = peer.session;
@@ -590,13 +602,14 @@ impl Service {
             names::group_of(topic).is_some()
                 && self.table.brokers().any(|(registered, _)| registered.broker.id == 0)
         };
-        let mut unknown = routes.iter().filter(|it| it.brokers.is_empty() && it.away.is_empty());
+        let mut unknown = routes.iter().filter(|it| it.is_unknown());
         unknown.any(|route| !is_of_group(&route.topic))
             && !self.unheard.masters(&self.table, self.controller.as_deref()).is_empty()
     }
 
     fn query_cluster(
         &mut self,
+        peer: &Peer,
         frame: &Frame<'_>,
         now: Now,
         out: &mut Vec<u8>,
@@ -614,9 +627,10 @@ impl Service {
             unheard.iter().map(|broker| Registered { broker, topics: 0, version: 0, lost: 0 });
         // They have been missing since this name server started.
         let away = away.chain(unheard.map(|registered| (registered, now.mono_ms)));
+        let is_shown = |(it, _): &(Registered<'_>, u64)| it.broker.is_in(peer.cluster.as_deref());
         self.builder.answer(out, code, correlation, 0, |fbb| {
-            let brokers = Some(wire::entries(fbb, connected));
-            let away = Some(wire::entries(fbb, away));
+            let brokers = Some(wire::entries(fbb, connected.filter(is_shown)));
+            let away = Some(wire::entries(fbb, away.filter(is_shown)));
             QueryClusterAnswer::create(fbb, &QueryClusterAnswerArgs { brokers, away })
         });
         Ok(())
@@ -654,7 +668,7 @@ impl Service {
 
     fn query_topics(
         &mut self,
-        visitor: &Visitor,
+        peer: &Peer,
         frame: &Frame<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), Refused> {
@@ -663,8 +677,10 @@ impl Service {
         let bytes = self.table.topics(prefix).map(|name| name.len() + 12).sum();
         self.check_answer(bytes, "topic names")?;
         let (code, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
-        let (users, from) = (&self.users, (visitor, frame.header));
+        let (users, from) = (&self.users, (&peer.visitor, frame.header));
         let topics = self.table.topics(prefix).filter(|topic| users.may(from, Action::List, topic));
+        let cluster = peer.cluster.as_deref();
+        let topics = topics.filter(|topic| !self.table.route(topic).within(cluster).is_unknown());
         self.builder.answer(out, code, correlation, 0, |fbb| {
             let names: Vec<_> = topics.map(|name| fbb.create_string(name)).collect();
             let topics = Some(fbb.create_vector(&names));

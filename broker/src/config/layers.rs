@@ -13,9 +13,15 @@ pub type Layers = settings::Layers<BrokerConfig>;
 impl Config for BrokerConfig {
     const KEYS: &'static [Key<BrokerConfig>] = KEYS;
     const PREFIX: &'static str = "RINGMQ_";
-    /// The last three are those of clients, and may be set in the shell that starts a broker.
-    const RESERVED: &'static [&'static str] =
-        &["RINGMQ_CONFIG", "RINGMQ_LOG", "RINGMQ_USER", "RINGMQ_PASSWORD", "RINGMQ_PASSWORD_FILE"];
+    /// The last four are those of clients, and may be set in the shell that starts a broker.
+    const RESERVED: &'static [&'static str] = &[
+        "RINGMQ_CONFIG",
+        "RINGMQ_LOG",
+        "RINGMQ_CLUSTER_NAME",
+        "RINGMQ_USER",
+        "RINGMQ_PASSWORD",
+        "RINGMQ_PASSWORD_FILE",
+    ];
     /// Clients read this variable for name servers, too.
     const ALIASES: &'static [(&'static str, &'static str)] = &[("NAMESRV_ADDR", "namesrv")];
 

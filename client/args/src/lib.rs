@@ -98,6 +98,9 @@ pub struct Global {
     /// The context from which `namesrv` was taken, for messages.
     #[arg(skip)]
     pub namesrv_context: Option<String>,
+    /// Use only the brokers of this cluster [env: RINGMQ_CLUSTER_NAME]
+    #[arg(long, global = true, value_name = "NAME")]
+    pub cluster_name: Option<String>,
     /// Use the address, user and TLS files of this context [env: RINGMQ_CONTEXT]
     #[arg(long, alias = "profile", global = true, value_name = "NAME")]
     pub context: Option<String>,

@@ -86,6 +86,9 @@ pub(crate) async fn reach(
         .name(concat!("ringmq-cli/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(global.timeout)
         .request_timeout(global.timeout);
+    if let Some(name) = &global.cluster_name {
+        builder = builder.cluster_name(name);
+    }
     if let Some((user, password)) = password::of_command(global)? {
         builder = builder.credentials(user, password);
     }

@@ -43,6 +43,9 @@ pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> 
         ));
     }
     let client = connect(global).await?;
+    if let DlqVerb::Resend(_) | DlqVerb::Retry(_) | DlqVerb::Rm(_) = verb {
+        client.admin().check_one_cluster().await?;
+    }
     let done = match verb {
         DlqVerb::Ls => ls(&client, global).await,
         DlqVerb::Show(args) => show(args, &client, global).await,

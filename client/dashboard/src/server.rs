@@ -46,6 +46,8 @@ use tokio::task::JoinSet;
 pub struct Config {
     /// Addresses of the cluster's name servers.
     pub namesrv: String,
+    /// The only cluster to show, if several share the name servers.
+    pub cluster_name: Option<String>,
     /// How connections to the cluster are encrypted, if they are.
     pub tls: Option<Tls>,
     /// The user whose view visitors get who have not signed in. Default: the one that the environment
@@ -109,6 +111,7 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             namesrv: "127.0.0.1:9876".to_owned(),
+            cluster_name: None,
             tls: None,
             login: None,
             listen: ([127, 0, 0, 1], 8082).into(),

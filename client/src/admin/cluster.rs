@@ -35,6 +35,24 @@ impl Admin {
         Ok(self.query_cluster().await?.1)
     }
 
+    /// Fails if several clusters share the name servers, and the client has not
+    /// [selected one](crate::ClientBuilder::cluster_name). Changes of topics, groups, users and functions
+    /// check this themselves. Call it before you change queues that you have found by a topic's name.
+    pub async fn check_one_cluster(&self) -> Result<()> {
+        let (online, offline) = self.query_cluster().await?;
+        let names = online.iter().chain(&offline).map(|broker| broker.cluster.as_str());
+        let names: BTreeSet<&str> = names.filter(|name| !name.is_empty()).collect();
+        if names.len() <= 1 {
+            return Ok(());
+        }
+        let text = format!(
+            "the clusters {} share the name servers: select one with --cluster-name or \
+             RINGMQ_CLUSTER_NAME",
+            Vec::from_iter(names).join(", ")
+        );
+        Err(Error::invalid("select cluster", text))
+    }
+
     /// Brokers that are connected to at least one name server, and brokers that are away from all.
     pub(super) fn query_cluster(
         &self,

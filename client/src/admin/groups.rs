@@ -300,6 +300,7 @@ impl Admin {
         topic: &str,
         to: ResetTo,
     ) -> Result<Vec<(Queue, u64)>> {
+        self.check_one_cluster().await?;
         self.reset_where(group, topic, to, |_, _| true).await
     }
 

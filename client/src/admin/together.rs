@@ -37,6 +37,7 @@ impl Admin {
         build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Vec<&'a str>> {
         let Change { opcode, operation, name, spreads } = change;
+        self.check_one_cluster().await.map_err(|error| error.during(operation).on(name))?;
         let asking =
             brokers.iter().map(|broker| self.ask(broker, Request::new(opcode, operation), &build));
         let answers = futures_util::future::join_all(asking).await;

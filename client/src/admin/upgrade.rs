@@ -16,6 +16,7 @@ impl Admin {
     pub async fn finalize_upgrade(&self) -> Result<()> {
         let operation = "finalize upgrade";
         self.masters(operation).await?;
+        self.check_one_cluster().await?;
         let (online, offline) = self.query_cluster().await?;
         if let Some(replica) = offline.first() {
             let text = "a replica is offline: start it, or forget it. Nothing was changed";

@@ -67,6 +67,7 @@ waiting! { Admin {
     fn fix_topic(self: &Self, topic: &str) -> Result<()>;
     fn grow_topic(self: &Self, topic: &str, factor: u32) -> Result<()>;
     fn delete_topic(self: &Self, topic: &str) -> Result<()>;
+    fn check_one_cluster(self: &Self) -> Result<()>;
     fn delete_topic_without_trash(self: &Self, topic: &str) -> Result<()>;
     fn trash(self: &Self, broker: &BrokerStatus, name: Option<&str>) -> Result<Trash>;
     fn empty_trash(self: &Self, entry: &TrashEntry) -> Result<u64>;

@@ -136,6 +136,7 @@ waiting! { Client {
 
 settings! { ClientBuilder {
     fn name(name: impl Into<String>);
+    fn cluster_name(name: impl Into<String>);
     fn credentials(user: impl Into<Arc<str>>, password: impl Into<Arc<str>>);
     fn connect_timeout(limit: Duration);
     fn request_timeout(limit: Duration);

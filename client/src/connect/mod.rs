@@ -27,6 +27,7 @@ use tokio::task::JoinSet;
 pub struct ClientBuilder {
     name_servers: String,
     name: String,
+    cluster_name: String,
     connect_timeout: Duration,
     request_timeout: Duration,
     ping_interval: Duration,
@@ -63,6 +64,7 @@ impl Client {
         ClientBuilder {
             name_servers: name_servers.into(),
             name: format!("ringmq/{}", env!("CARGO_PKG_VERSION")),
+            cluster_name: std::env::var("RINGMQ_CLUSTER_NAME").unwrap_or_default(),
             connect_timeout: Duration::from_secs(3),
             request_timeout: Duration::from_secs(5),
             ping_interval: PingInterval::DEFAULT,
@@ -79,6 +81,15 @@ impl ClientBuilder {
     /// Name of the application. Brokers show it where they list the members of a group.
     pub fn name(mut self, name: impl Into<String>) -> ClientBuilder {
         self.name = name.into();
+        self
+    }
+
+    /// Uses only the brokers with this `cluster` setting. If several clusters share the name servers,
+    /// [administration](crate::Admin::check_one_cluster) needs it. Name servers must be of 0.4.0 or later.
+    ///
+    /// Default: `RINGMQ_CLUSTER_NAME` in the environment, or all brokers.
+    pub fn cluster_name(mut self, name: impl Into<String>) -> ClientBuilder {
+        self.cluster_name = name.into();
         self
     }
 
@@ -179,7 +190,14 @@ impl ClientBuilder {
                 None => configured()?,
             };
             let secured = (tls, credentials);
-            let pool = Arc::new(Pool::new(self.name.clone(), self.connect_timeout, ping, secured));
+            let cluster = (!self.cluster_name.is_empty()).then(|| Arc::from(&*self.cluster_name));
+            let pool = Arc::new(Pool::new(
+                self.name.clone(),
+                cluster,
+                self.connect_timeout,
+                ping,
+                secured,
+            ));
             pool.close_with_runtime();
             let routes = Arc::new(Routes::new(servers, Arc::clone(&pool), self.request_timeout));
             let mut tasks = JoinSet::new();

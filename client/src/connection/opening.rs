@@ -116,6 +116,13 @@ impl Socket {
                 Error::new(ErrorKind::Unreachable, "connect", text).on(&*connection.address)
             );
         }
+        if let Some(cluster) = opening.cluster.as_ref().filter(|name| **name != server.cluster) {
+            let text =
+                format!("selecting the cluster {cluster} needs name servers of 0.4.0 or later");
+            return Err(
+                Error::new(ErrorKind::Unsupported, "connect", text).on(&*connection.address)
+            );
+        }
         if let Some(credentials) = &opening.credentials {
             connection.authenticate(credentials).await?;
         }
@@ -134,6 +141,7 @@ impl Socket {
                     shard: opening.shard,
                     client: Some(fbb.create_string(&opening.client)),
                     client_id: Some(fbb.create_string(&opening.client_id)),
+                    cluster: opening.cluster.as_ref().map(|name| fbb.create_string(name)),
                     ..HelloArgs::default()
                 };
                 Hello::create(fbb, &args)

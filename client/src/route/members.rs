@@ -117,7 +117,7 @@ mod tests {
     fn a_name_server_that_left_keeps_no_broker_connected() {
         let limit = Duration::from_secs(1);
         let ping = PingInterval::new(PingInterval::DEFAULT).unwrap();
-        let pool = Arc::new(Pool::new("test".to_owned(), limit, ping, (None, None)));
+        let pool = Arc::new(Pool::new("test".to_owned(), None, limit, ping, (None, None)));
         let routes = Routes::new(vec!["first:1".into()], pool, limit);
         let first = Arc::clone(&routes.servers()[0]);
         let second = routes.join("second:1".into());

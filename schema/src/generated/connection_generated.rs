@@ -32,6 +32,7 @@ impl<'a> Hello<'a> {
   pub const VT_MECHANISM: ::flatbuffers::VOffsetT = 14;
   pub const VT_PROOF: ::flatbuffers::VOffsetT = 16;
   pub const VT_CLIENT_ID: ::flatbuffers::VOffsetT = 18;
+  pub const VT_CLUSTER: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -44,6 +45,7 @@ impl<'a> Hello<'a> {
   ) -> ::flatbuffers::WIPOffset<Hello<'bldr>> {
     let mut builder = HelloBuilder::new(_fbb);
     builder.add_features(args.features);
+    if let Some(x) = args.cluster { builder.add_cluster(x); }
     if let Some(x) = args.client_id { builder.add_client_id(x); }
     if let Some(x) = args.proof { builder.add_proof(x); }
     if let Some(x) = args.mechanism { builder.add_mechanism(x); }
@@ -117,6 +119,14 @@ impl<'a> Hello<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Hello::VT_CLIENT_ID, None)}
   }
+  /// A name server shows only the brokers and topics of this cluster, and repeats it in its answer.
+  #[inline]
+  pub fn cluster(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(Hello::VT_CLUSTER, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Hello<'_> {
@@ -133,6 +143,7 @@ impl ::flatbuffers::Verifiable for Hello<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("mechanism", Self::VT_MECHANISM, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("proof", Self::VT_PROOF, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("client_id", Self::VT_CLIENT_ID, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("cluster", Self::VT_CLUSTER, false)?
      .finish();
     Ok(())
   }
@@ -146,6 +157,7 @@ pub struct HelloArgs<'a> {
     pub mechanism: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub proof: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub client_id: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub cluster: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for HelloArgs<'a> {
   #[inline]
@@ -159,6 +171,7 @@ impl<'a> Default for HelloArgs<'a> {
       mechanism: None,
       proof: None,
       client_id: None,
+      cluster: None,
     }
   }
 }
@@ -201,6 +214,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HelloBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Hello::VT_CLIENT_ID, client_id);
   }
   #[inline]
+  pub fn add_cluster(&mut self, cluster: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Hello::VT_CLUSTER, cluster);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HelloBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     HelloBuilder {
@@ -226,6 +243,7 @@ impl ::core::fmt::Debug for Hello<'_> {
       ds.field("mechanism", &self.mechanism());
       ds.field("proof", &self.proof());
       ds.field("client_id", &self.client_id());
+      ds.field("cluster", &self.cluster());
       ds.finish()
   }
 }

@@ -202,3 +202,35 @@ fn a_second_user_can_be_created_right_after_the_first() {
         client.admin().create_user(user("shop")).await.unwrap();
     });
 }
+
+#[test]
+fn commands_change_only_the_selected_cluster() {
+    let mut site = start(&["a"]);
+    ok(&site, "topic create orders --type fifo --queues 1");
+    ok(&site, "group create billing");
+    site.add_broker(site.broker_options("b", &["--shards=1", "--cluster=green"]));
+    wait_for_brokers(&site);
+    assert!(!ok(&site, "--cluster-name green topic ls").contains("orders"));
+    let sent = site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        send_all(&producer, [Message::new("orders", "kept").group("g")]).await;
+        bounds(&client, "orders").await
+    });
+    for line in [
+        "topic create orders --type fifo --queues 1",
+        "topic alter orders --retention 9d",
+        "group create billing",
+        "group reset billing --topic orders --to last --yes",
+        "topic purge orders --yes",
+        "cluster finalize --yes",
+        "group rm billing --yes",
+        "topic rm orders --yes",
+    ] {
+        let refused = ringmq(&site.namesrv(), line);
+        assert!(refused.code != Some(0) && refused.err.contains("--cluster-name"), "{refused:?}");
+        ok(&site, &format!("--cluster-name green {line}"));
+    }
+    assert!(!ok(&site, "topic describe orders").contains("9d"));
+    assert!(ok(&site, "--cluster-name default group ls").contains("billing"));
+    assert_eq!(site.run(async |client| bounds(&client, "orders").await), sent);
+}

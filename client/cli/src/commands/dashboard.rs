@@ -20,11 +20,13 @@ pub(super) fn run(args: &Dashboard, global: &Global) -> Result<(), Failure> {
     let files = files
         .into_iter()
         .filter_map(|(name, file)| Some((name, file.as_ref()?.display().to_string())));
-    let flags = named.into_iter().chain(files);
+    let cluster = global.cluster_name.clone().map(|name| ("cluster-name", name));
+    let flags = named.into_iter().chain(cluster).chain(files);
     let flags: String =
         flags.map(|(name, value)| format!(" --{name} {}", quoted(&value))).collect();
     let config = Config {
         namesrv,
+        cluster_name: global.cluster_name.clone(),
         tls: tls_of(global)?,
         listen: SocketAddr::new(args.listen, args.port),
         login: login(global)?,

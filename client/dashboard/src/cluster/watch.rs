@@ -218,6 +218,9 @@ pub(crate) async fn connect(config: &Config, login: Option<&Login>) -> ringmq::R
         .tls(config.tls.clone())
         .name(concat!("ringmq-dashboard/", env!("CARGO_PKG_VERSION")))
         .request_timeout(REQUEST_TIMEOUT);
+    if let Some(name) = &config.cluster_name {
+        builder = builder.cluster_name(name);
+    }
     if let Some(Login { name, password, .. }) = login {
         builder = builder.credentials(name.as_str(), password.as_str());
     }

@@ -41,11 +41,11 @@ fn clusters(health: &Health, found: &mut Vec<Finding>) {
     let names: BTreeSet<&str> = health.probes.iter().map(|it| &*it.status.cluster).collect();
     if names.len() > 1 {
         let text = format!(
-            "the clusters {} share name servers: `ringmq` changes all of them, but their brokers do \
-             not synchronize with each other",
+            "the clusters {} share name servers: clients that select none send to and consume \
+             from all of them",
             Vec::from_iter(names).join(", ")
         );
-        let advice = "give each cluster its own name servers";
+        let advice = "select one with --cluster-name or RINGMQ_CLUSTER_NAME";
         found.push(Finding::new(Kind::SeveralClusters, Note, "cluster", text, advice));
     }
 }

@@ -93,8 +93,6 @@ pub mod request {
     pub(crate) const DELETE_USER: i32 = 3003;
     pub(crate) const GET_USER: i32 = 3004;
     pub const LIST_USERS: i32 = 3005;
-    pub(crate) const CREATE_ACL: i32 = 3006;
-    pub(crate) const UPDATE_ACL: i32 = 3007;
     pub(crate) const DELETE_ACL: i32 = 3008;
     pub(crate) const GET_ACL: i32 = 3009;
     pub(crate) const LIST_ACLS: i32 = 3010;

@@ -1,8 +1,7 @@
 //! What RocketMQ's tools ask: `mqadmin`, the dashboard and the exporter.
 //!
 //! They send most requests to each broker in turn. A change goes to all brokers with the first of
-//! them, and the later ones find it done. A request does not say which cluster it is for, so changes are
-//! refused while the name servers know several.
+//! them, and the later ones find it done.
 
 mod brokers;
 mod connections;
@@ -16,12 +15,8 @@ mod users;
 
 use super::{Answered, Call, Refusal};
 use crate::codec::codes::{answer, request as code};
-use std::collections::BTreeSet;
 
 pub(super) async fn answer(call: &Call) -> Answered {
-    if is_for_one_cluster(call.header.code) {
-        check_one_cluster(call).await?;
-    }
     match call.header.code {
         code::CREATE_TOPIC => topics::create(call).await,
         code::CREATE_TOPICS => topics::create_all(call).await,
@@ -77,41 +72,6 @@ pub(super) async fn answer(call: &Call) -> Answered {
         | code::DELETE_TOPIC_IN_NAMESRV => Ok(Default::default()),
         other => Err(refusal(other)),
     }
-}
-
-/// Whether a request is a change that tools address to a cluster or a broker.
-fn is_for_one_cluster(code: i32) -> bool {
-    matches!(
-        code,
-        code::CREATE_TOPIC
-            | code::CREATE_TOPICS
-            | code::DELETE_TOPIC_IN_BROKER
-            | code::PUT_GROUP
-            | code::PUT_GROUPS
-            | code::DELETE_GROUP
-            | code::CREATE_USER
-            | code::UPDATE_USER
-            | code::DELETE_USER
-            | code::CREATE_ACL
-            | code::UPDATE_ACL
-            | code::DELETE_ACL
-    )
-}
-
-async fn check_one_cluster(call: &Call) -> Result<(), Refusal> {
-    let admin = &call.agent().admin;
-    let mut brokers = admin.brokers().await?;
-    brokers.extend(admin.brokers_away().await?);
-    let names = brokers.iter().map(|broker| broker.cluster.as_str());
-    let names: BTreeSet<&str> = names.filter(|name| !name.is_empty()).collect();
-    if names.len() <= 1 {
-        return Ok(());
-    }
-    Err(Refusal::invalid(format!(
-        "the clusters {} share name servers, and this would change all of them: use `ringmq`, or \
-         give each cluster its own name servers",
-        Vec::from_iter(names).join(", ")
-    )))
 }
 
 /// Refuses a request, and says what to use instead.
