@@ -5,6 +5,7 @@ use crate::definitions::tell;
 use crate::desk::{Desk, Files, numbers, run};
 use ringmq_core::discard::Reason;
 use ringmq_core::offline::{Check, Event, TrashScan, Walk};
+use ringmq_core::seam::CatchUp;
 use ringmq_core::{Format, Host, Input, SegmentFile, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -14,6 +15,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::latest::write_permission;
 use ringmq_schema::layout::Layout;
+use ringmq_schema::moves::{AcceptMove, AcceptMoveArgs, Move, MoveArgs};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::places::{Place, Places};
@@ -629,4 +631,37 @@ fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
         assert_eq!(trashed(&desk, Reason::Conflict), kept.end - kept.start);
         assert_eq!(exported(&desk), Vec::from_iter(kept));
     }
+}
+
+#[test]
+fn a_source_that_is_caught_up_cancels_a_move_that_only_its_target_knows() {
+    let mut source = open();
+    let mut target =
+        Desk::open(ShardConfig { broker: "b".to_owned(), ..config() }, Files::default());
+    let topic = create(&mut source);
+    send(&mut source, topic, 0..2);
+    let layout = Layout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
+    source.call(Opcode::AlterTopic, &[], |fbb| {
+        let name = Some(fbb.create_string("t"));
+        let layout = Some(fbb.create_vector(&layout));
+        let topic = Some(Topic::create(fbb, &TopicArgs { name, layout, ..Default::default() }));
+        AlterTopic::create(fbb, &AlterTopicArgs { topic })
+    });
+    tell(&mut source, &mut target);
+    let life = life(&mut target, "t").unwrap();
+    let response = target.call(Opcode::AcceptMove, &[], |fbb| {
+        let places = Places::default().with_own(&"a".into(), 1, topic).write(fbb);
+        let [topic, broker, peer] = ["t", "a", "b"].map(|name| Some(fbb.create_string(name)));
+        let args = MoveArgs { id: 7, broker, peer, generation: 1, ..Default::default() };
+        let entry = Some(Move::create(fbb, &args));
+        AcceptMove::create(fbb, &AcceptMoveArgs { topic, life, places, entry })
+    });
+    assert_eq!(response.status, Status::Ok);
+    for lease_us in [0, u64::MAX] {
+        source.handle(Input::CatchUp(CatchUp { lease_us, ..CatchUp::default() }));
+        tell(&mut target, &mut source);
+        tell(&mut source, &mut target);
+        assert_eq!(definition(&mut target, "t", |it| it.incoming().is_some()), Some(lease_us == 0));
+    }
+    assert_eq!(readable(&mut source, topic, 0), [0, 1]);
 }
