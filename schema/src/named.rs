@@ -73,8 +73,10 @@ pub mod group {
     pub const SHORTEST_INVISIBLE: u8 = 4;
     /// `max_consume_rate`.
     pub const CONSUME_RATE: u8 = 5;
+    /// `orderly`.
+    pub const ORDERLY: u8 = 6;
     /// All of these.
-    pub const ALL: super::FieldSet = super::FieldSet((1 << 6) - 1);
+    pub const ALL: super::FieldSet = super::FieldSet((1 << 7) - 1);
 }
 
 /// Fields of `access.User`.

@@ -31,7 +31,7 @@ impl Format {
     pub const MOVES: Format = Format(7);
     /// Also definitions that merge per field, the trash, and the terms of moves.
     pub const METADATA: Format = Format(8);
-    /// Also the staging ring, whose acknowledged messages an older broker would ignore.
+    /// Also orderly groups, and the staging ring, whose acknowledged messages an older broker would ignore.
     pub const STAGING: Format = Format(9);
     /// The newest that this version reads.
     pub const NEWEST: Format = Format::STAGING;

@@ -141,6 +141,8 @@ pub struct GroupSettings {
     pub shortest_invisible_ms: u32,
     /// Most messages a second that the broker delivers to it. 0: no limit.
     pub consume_rate: u32,
+    /// Its pops get the messages of a queue in order, also outside FIFO topics.
+    pub orderly: bool,
 }
 
 /// Pauses between the attempts of a message.
@@ -278,6 +280,7 @@ impl Change {
             }
             Change::Topic { settings, .. } if settings.moves.is_some() => Format::MOVES,
             Change::Topic { settings, .. } if settings.has_flow_control() => Format::FLOW_CONTROL,
+            Change::Group { settings, .. } if settings.orderly => Format::STAGING,
             Change::Group { settings, .. } if settings.consume_rate > 0 => Format::FLOW_CONTROL,
             Change::Topic { settings, .. } if settings.layout.is_some() => Format::OF_0_3,
             _ => Format::FIRST,

@@ -78,7 +78,7 @@ fn topic(settings: &TopicSettings) -> [(&'static str, String); 11] {
     ]
 }
 
-fn group(settings: &GroupSettings) -> [(&'static str, String); 5] {
+fn group(settings: &GroupSettings) -> [(&'static str, String); 6] {
     let backoff = match &settings.retry {
         RetryPauses::Default => "default".to_owned(),
         RetryPauses::List(delays) => delays.iter().copied().map(time).collect::<Vec<_>>().join(","),
@@ -91,6 +91,7 @@ fn group(settings: &GroupSettings) -> [(&'static str, String); 5] {
         ("consumption enabled", yes(settings.consume_enabled)),
         ("max attempts", settings.max_attempts.to_string()),
         ("backoff", backoff),
+        ("orderly", yes(settings.orderly)),
         ("shortest invisible time", time(settings.shortest_invisible_ms.into())),
         ("max consume rate", rate(settings.consume_rate)),
     ]

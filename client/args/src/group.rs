@@ -75,6 +75,10 @@ pub struct Change {
     /// After this many failed attempts, a message becomes a dead letter [default: 16]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub max_attempts: Option<u16>,
+    /// Whether simple consumers and RocketMQ's gRPC consumers get the messages of a queue one at a time
+    /// [default: off]
+    #[arg(long, value_enum)]
+    pub orderly: Option<Orderly>,
     /// Minimum invisible time for simple consumers, 1s to 12h [default: 10s]
     #[arg(long, value_parser = values::duration, value_name = "TIME")]
     pub shortest_invisible: Option<Duration>,
@@ -91,6 +95,15 @@ pub struct Change {
     /// Maximum backoff
     #[arg(long, value_parser = values::duration, requires = "retry_first")]
     pub retry_longest: Option<Duration>,
+}
+
+/// Whether a group consumes each queue in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Orderly {
+    /// All topics are consumed in order
+    On,
+    /// Only FIFO topics are consumed in order
+    Off,
 }
 
 /// Whether members of a group receive messages.

@@ -44,7 +44,7 @@ pub use context::ContextVerb;
 pub use dashboard::Dashboard;
 pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use function::{FunctionSource, FunctionTest, FunctionVerb, Language};
-pub use group::{Change, Consumption, GroupVerb, Pop, Reset};
+pub use group::{Change, Consumption, GroupVerb, Orderly, Pop, Reset};
 #[cfg(target_os = "linux")]
 pub use log::{Copy, Dump, LogTrash, LogVerb, MoveShard, SalvageShards, Truncated, TruncatedKind};
 pub use message::{Find, Get, MessageVerb, Print};

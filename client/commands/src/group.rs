@@ -9,7 +9,7 @@ use ringmq::{
 };
 use ringmq_args::values::Place;
 use ringmq_args::values::utc;
-use ringmq_args::{Change, Consumption, Global, GroupVerb, Reset};
+use ringmq_args::{Change, Consumption, Global, GroupVerb, Orderly, Reset};
 use ringmq_inspect::lists::{self, GroupFigures};
 use ringmq_inspect::text::quoted;
 use ringmq_terminal::confirm;
@@ -189,6 +189,9 @@ fn spec_of(args: &Change) -> GroupSpec {
     if let Some(rate) = args.max_consume_rate {
         spec = spec.max_consume_rate(rate);
     }
+    if let Some(orderly) = args.orderly {
+        spec = spec.orderly(orderly == Orderly::On);
+    }
     if let Some(attempts) = args.max_attempts {
         spec = spec.max_attempts(attempts);
     }
@@ -216,13 +219,16 @@ struct SettingsRow {
     retry_factor_percent: Option<u32>,
     retry_longest_ms: Option<u64>,
     max_consume_rate: Option<u32>,
+    orderly: bool,
 }
 
 const SETTINGS_COLUMNS: &[Column<SettingsRow>] = &[
     Column::text("GROUP", |row: &SettingsRow| row.group.clone()),
     Column::text("CONSUME", |row: &SettingsRow| {
         let state = if row.consume_enabled { "on" } else { "off" };
-        row.max_consume_rate.map_or_else(|| state.to_owned(), |rate| format!("{state}, {rate}/s"))
+        let order = if row.orderly { ", orderly" } else { "" };
+        let rate = row.max_consume_rate.map(|rate| format!(", {rate}/s")).unwrap_or_default();
+        format!("{state}{order}{rate}")
     }),
     Column::number("ATTEMPTS", |row: &SettingsRow| row.max_attempts.to_string()),
     Column::text("INVISIBLE", |row: &SettingsRow| {
@@ -247,6 +253,7 @@ async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Fai
         retry,
         shortest_invisible,
         max_consume_rate,
+        orderly,
         ..
     } = admin.describe_group(group).await?.settings;
     let mut row = SettingsRow {
@@ -259,6 +266,7 @@ async fn settings(group: &str, admin: &Admin, global: &Global) -> Result<(), Fai
         retry_factor_percent: None,
         retry_longest_ms: None,
         max_consume_rate,
+        orderly,
     };
     match retry {
         RetryPauses::List(pauses) => {

@@ -25,6 +25,9 @@ pub struct GroupSettings {
     /// Most messages a second that each broker delivers to the group. `None`: it has no limit, and a
     /// change keeps the limit that the group has. `Some(0)` removes it.
     pub max_consume_rate: Option<u32>,
+    /// Simple consumers get a message only when the one before it in its queue is acknowledged or a dead
+    /// letter. It has no effect on FIFO topics, which every group gets in the order of each message group.
+    pub orderly: bool,
 }
 
 impl Default for GroupSettings {
@@ -36,6 +39,7 @@ impl Default for GroupSettings {
             note: String::new(),
             shortest_invisible: Duration::from_millis(INVISIBLE_MS_MIN.into()),
             max_consume_rate: None,
+            orderly: false,
         }
     }
 }
@@ -138,6 +142,13 @@ impl GroupSpec {
         self
     }
 
+    /// Sets whether simple consumers get each queue [in order](GroupSettings::orderly). It needs brokers
+    /// of 0.4.0.
+    pub fn orderly(mut self, orderly: bool) -> GroupSpec {
+        self.naming(field::ORDERLY).orderly = orderly;
+        self
+    }
+
     /// The named settings with the present values of the others, for brokers before 0.4.0, which replace all.
     pub(super) fn completed(&self, present: GroupSettings) -> GroupSettings {
         let given = self.settings.clone().unwrap_or_default();
@@ -161,6 +172,7 @@ impl GroupSpec {
                 present.shortest_invisible,
             ),
             max_consume_rate: given.max_consume_rate,
+            orderly: named.choose(field::ORDERLY, given.orderly, present.orderly),
         }
     }
 
@@ -200,6 +212,7 @@ impl GroupSettings {
             note,
             shortest_invisible,
             max_consume_rate,
+            orderly: table.orderly().unwrap_or(false),
         }
     }
 
@@ -215,6 +228,7 @@ impl GroupSettings {
             shortest_invisible_ms: u32::try_from(self.shortest_invisible.as_millis())
                 .unwrap_or(u32::MAX),
             max_consume_rate: self.max_consume_rate,
+            orderly: named.has(field::ORDERLY).then_some(self.orderly),
             named: Some(named.0),
             change,
             ..Default::default()

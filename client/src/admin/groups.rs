@@ -215,6 +215,7 @@ impl Admin {
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
         let has_limit = settings.is_some_and(|settings| settings.max_consume_rate > Some(0));
         self.check_flow_control(operation, name, has_limit).await?;
+        self.check_orderly(operation, name, settings).await?;
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
         let opcode = Opcode::CreateGroup;
@@ -244,6 +245,7 @@ impl Admin {
         let found = self.group_on_brokers(operation, name).await?;
         let settings = spec.completed(found[0].settings.clone());
         self.check_flow_control(operation, name, settings.max_consume_rate > Some(0)).await?;
+        self.check_orderly(operation, name, spec.settings.as_ref()).await?;
         let opcode = Opcode::AlterGroup;
         let stamp = new_change();
         self.ask_all(Change { opcode, operation, name, spreads: true }, &names_of(&found), |fbb| {
@@ -253,6 +255,20 @@ impl Admin {
         })
         .await?;
         Ok(())
+    }
+
+    /// Fails if an older broker would ignore that a group is orderly.
+    async fn check_orderly(
+        &self,
+        operation: &'static str,
+        group: &str,
+        settings: Option<&GroupSettings>,
+    ) -> Result<()> {
+        if settings.is_none_or(|settings| !settings.orderly) {
+            return Ok(());
+        }
+        let checked = self.check_feature(operation, ringmq_schema::frame::FEATURE_METADATA);
+        checked.await.map_err(|error| error.on(group))
     }
 
     /// Deletes a group on every broker, with its offsets and the messages that wait for another

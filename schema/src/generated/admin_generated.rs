@@ -2518,6 +2518,7 @@ impl<'a> GroupSettings<'a> {
   pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 20;
   pub const VT_NAMED: ::flatbuffers::VOffsetT = 22;
   pub const VT_CHANGE: ::flatbuffers::VOffsetT = 24;
+  pub const VT_ORDERLY: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2539,6 +2540,7 @@ impl<'a> GroupSettings<'a> {
     if let Some(x) = args.retry_delays_ms { builder.add_retry_delays_ms(x); }
     if let Some(x) = args.named { builder.add_named(x); }
     builder.add_max_attempts(args.max_attempts);
+    if let Some(x) = args.orderly { builder.add_orderly(x); }
     builder.add_consume_enabled(args.consume_enabled);
     builder.finish()
   }
@@ -2630,6 +2632,15 @@ impl<'a> GroupSettings<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupSettings::VT_CHANGE, Some(0)).unwrap()}
   }
+  /// Its `Pop`s get one message of a queue at a time, except in FIFO topics, where they always get one of each
+  /// message group. Absent in a request: as it is.
+  #[inline]
+  pub fn orderly(&self) -> Option<bool> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupSettings::VT_ORDERLY, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupSettings<'_> {
@@ -2649,6 +2660,7 @@ impl ::flatbuffers::Verifiable for GroupSettings<'_> {
      .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
      .visit_field::<u16>("named", Self::VT_NAMED, false)?
      .visit_field::<u64>("change", Self::VT_CHANGE, false)?
+     .visit_field::<bool>("orderly", Self::VT_ORDERLY, false)?
      .finish();
     Ok(())
   }
@@ -2665,6 +2677,7 @@ pub struct GroupSettingsArgs<'a> {
     pub max_consume_rate: Option<u32>,
     pub named: Option<u16>,
     pub change: u64,
+    pub orderly: Option<bool>,
 }
 impl<'a> Default for GroupSettingsArgs<'a> {
   #[inline]
@@ -2681,6 +2694,7 @@ impl<'a> Default for GroupSettingsArgs<'a> {
       max_consume_rate: None,
       named: None,
       change: 0,
+      orderly: None,
     }
   }
 }
@@ -2735,6 +2749,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupSettingsBuilder<'a, 'b, 
     self.fbb_.push_slot::<u64>(GroupSettings::VT_CHANGE, change, 0);
   }
   #[inline]
+  pub fn add_orderly(&mut self, orderly: bool) {
+    self.fbb_.push_slot_always::<bool>(GroupSettings::VT_ORDERLY, orderly);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupSettingsBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupSettingsBuilder {
@@ -2763,6 +2781,7 @@ impl ::core::fmt::Debug for GroupSettings<'_> {
       ds.field("max_consume_rate", &self.max_consume_rate());
       ds.field("named", &self.named());
       ds.field("change", &self.change());
+      ds.field("orderly", &self.orderly());
       ds.finish()
   }
 }

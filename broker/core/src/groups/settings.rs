@@ -27,6 +27,7 @@ impl Default for GroupSettings {
             note: String::new(),
             shortest_invisible_ms: INVISIBLE_MS_MIN,
             consume_rate: 0,
+            orderly: false,
         }
     }
 }
@@ -79,6 +80,7 @@ impl GroupSettings {
             note,
             shortest_invisible_ms,
             consume_rate,
+            orderly: table.orderly().unwrap_or(false),
         })
     }
 
@@ -115,6 +117,7 @@ impl GroupSettings {
             max_attempts: self.max_attempts,
             shortest_invisible_ms: self.shortest_invisible_ms,
             max_consume_rate: Some(self.consume_rate).filter(|rate| *rate > 0),
+            orderly: self.orderly.then_some(true),
             ..Default::default()
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));
@@ -164,6 +167,7 @@ impl Fields for GroupSettings {
             (field::NOTE, self.note.clone().into_bytes()),
             (field::SHORTEST_INVISIBLE, self.shortest_invisible_ms.to_le_bytes().to_vec()),
             (field::CONSUME_RATE, self.consume_rate.to_le_bytes().to_vec()),
+            (field::ORDERLY, vec![self.orderly.into()]),
         ]
     }
 
@@ -184,6 +188,7 @@ impl Fields for GroupSettings {
                 self.shortest_invisible_ms = reader.u32().filter(|it| allowed.contains(it))?;
             }
             field::CONSUME_RATE => self.consume_rate = reader.u32()?,
+            field::ORDERLY => self.orderly = reader.u8()? != 0,
             _ => return None,
         }
         reader.0.is_empty().then_some(())
@@ -197,7 +202,9 @@ impl Fields for GroupSettings {
 /// The fields that a request names. An older client names all that it sends.
 pub(super) fn named_fields(table: Option<admin::GroupSettings<'_>>) -> FieldSet {
     let named = table.and_then(|table| table.named()).map_or(field::ALL, FieldSet);
-    named.with(field::CONSUME_RATE, table.is_some_and(|it| it.max_consume_rate().is_some()))
+    named
+        .with(field::CONSUME_RATE, table.is_some_and(|it| it.max_consume_rate().is_some()))
+        .with(field::ORDERLY, table.is_some_and(|it| it.orderly().is_some()))
 }
 
 fn check_pauses(retry: &RetryPauses, longest_ms_max: u64) -> Result<(), String> {

@@ -58,7 +58,10 @@ pub(crate) struct Taking<'a, B> {
     pub(crate) ops: &'a mut OpWriter,
     /// By [`crate::pop::Pops::now_ms`].
     pub(crate) now_ms: i64,
+    /// Each message has a lane, which has one message in flight at a time.
     pub(crate) is_fifo: bool,
+    /// That lane is the whole queue, and not the message group.
+    pub(super) is_queue_ordered: bool,
     nonce: u64,
     bytes: u64,
     is_full: bool,
@@ -107,6 +110,7 @@ impl<'a, B> Taking<'a, B> {
             ops,
             now_ms,
             is_fifo,
+            is_queue_ordered: false,
             nonce,
             bytes: 0,
             is_full: false,
@@ -162,6 +166,8 @@ impl<B: Block> Poppers<B> {
         }
         let mut taking = Taking::new(parked, ops, now_ms, nonce, is_fifo);
         let group = cx.state.registry.group(taking.parked.group);
+        taking.is_queue_ordered = !is_fifo && group.is_some_and(|group| group.settings.orderly);
+        taking.is_fifo |= taking.is_queue_ordered;
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
         is_limited |= group.is_some_and(|group| group.settings.consume_rate > 0);
         (taking.parked.resume_us, taking.parked.is_throttled) = (None, false);

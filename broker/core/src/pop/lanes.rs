@@ -1,9 +1,10 @@
 //! Lanes: messages that one consumer at a time gets, in order. They are the message groups of a FIFO
-//! topic, and in other topics the values of the property that a pop names in `binds_by`.
+//! topic. In other topics they are the queues for an orderly group, and otherwise the values of the
+//! property that a pop names in `binds_by`.
 //!
 //! Invariants:
 //! - the first message of a lane goes to its holder, or to anybody if it has none;
-//! - later ones go only to the holder, which has all before them, and never in a FIFO topic. So a
+//! - later ones go only to the holder, which has all before them, and only with `binds_by`. So a
 //!   consumer that settles many messages at once does not wait for itself.
 
 use crate::context::Context;
@@ -33,6 +34,9 @@ impl<B: Block> Taking<'_, B> {
     /// The hash of a message's lane; 0: it has none. Two lanes with the same hash are one.
     pub(super) fn lane_of(&self, slice: &Slice<B>) -> u64 {
         let hash = |name: &str| mix(fnv1a(name.as_bytes())).max(LANE_OF_QUEUE + 1);
+        if self.is_queue_ordered {
+            return LANE_OF_QUEUE;
+        }
         if self.is_fifo {
             let group = message_of(slice).and_then(|message| message.group());
             return group.filter(|group| !group.is_empty()).map_or(LANE_OF_QUEUE, hash);

@@ -74,6 +74,8 @@ const GROUP_WITH_TIME: u8 = 13;
 
 /// Tag of a group with a rate limit: as tag 13, with `u32 messages a second` after the id.
 const GROUP_WITH_RATE: u8 = 23;
+/// Tag of an orderly group: as tag 23.
+const ORDERLY_GROUP: u8 = 45;
 
 /// Tag of the settings of the replica set: `u32 0`, then what `state/settings.rs` writes.
 const SETTINGS: u8 = 20;
@@ -133,9 +135,10 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
         }
         Change::Group { id, name, settings } => {
             // Older releases read the first ones.
-            let has_rate = settings.consume_rate > 0;
+            let has_rate = settings.orderly || settings.consume_rate > 0;
             let has_time = has_rate || settings.shortest_invisible_ms != INVISIBLE_MS_MIN;
             let tag = match settings.note.is_empty() {
+                _ if settings.orderly => ORDERLY_GROUP,
                 _ if has_rate => GROUP_WITH_RATE,
                 _ if has_time => GROUP_WITH_TIME,
                 true => 5,
@@ -253,13 +256,15 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         // Older releases wrote groups without settings.
         3 => Change::Group { id, name: reader.name()?, settings: GroupSettings::default() },
         4 => Change::GroupDeleted { id },
-        5 | GROUP_WITH_NOTE | GROUP_WITH_TIME | GROUP_WITH_RATE => {
-            let consume_rate = if tag == GROUP_WITH_RATE { reader.u32()? } else { 0 };
-            let has_time = tag == GROUP_WITH_TIME || tag == GROUP_WITH_RATE;
+        5 | GROUP_WITH_NOTE | GROUP_WITH_TIME | GROUP_WITH_RATE | ORDERLY_GROUP => {
+            let has_rate = matches!(tag, GROUP_WITH_RATE | ORDERLY_GROUP);
+            let consume_rate = if has_rate { reader.u32()? } else { 0 };
+            let has_time = tag == GROUP_WITH_TIME || has_rate;
             let shortest_invisible_ms = if has_time { reader.u32()? } else { INVISIBLE_MS_MIN };
             let mut settings = read_group_settings(&mut reader)?;
             settings.shortest_invisible_ms = shortest_invisible_ms;
             settings.consume_rate = consume_rate;
+            settings.orderly = tag == ORDERLY_GROUP;
             if tag != 5 {
                 let bytes = reader.u32()?;
                 settings.note = String::from_utf8(reader.take(bytes as usize)?.to_vec()).ok()?;
@@ -666,6 +671,7 @@ mod tests {
                 note: note.to_owned(),
                 shortest_invisible_ms: INVISIBLE_MS_MIN / (1 + note.len() as u32 % 2),
                 consume_rate: if note == "rate" { 50 } else { 0 },
+                orderly: note == "orderly",
             },
         };
         let group = |retry| noted(retry, "");
@@ -697,6 +703,7 @@ mod tests {
             group(RetryPauses::Default),
             group(RetryPauses::List(vec![10, 20])),
             group(growing),
+            noted(RetryPauses::Default, "orderly"),
             noted(RetryPauses::List(vec![10]), "a note"),
             noted(RetryPauses::Default, "odd"),
             Change::GroupDeleted { id: 1 },

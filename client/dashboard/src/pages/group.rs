@@ -320,6 +320,9 @@ fn facts(
         _ => "10s to 2h".to_owned(),
     };
     facts.push(("Consuming", if settings.consume_enabled { "on" } else { "off" }.to_owned()));
+    if settings.orderly {
+        facts.push(("Orderly", "on".to_owned()));
+    }
     if let Some(rate) = settings.max_consume_rate {
         facts.push(("Rate limit", format!("{rate}/s on each broker")));
     }

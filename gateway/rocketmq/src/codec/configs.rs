@@ -25,13 +25,15 @@ pub fn message_type(name: &str) -> Result<MessageType, String> {
     })
 }
 
-/// A group. Other settings of RocketMQ have no meaning here.
+/// A group. `fields.toml` says what becomes of its other settings.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupConfig {
     pub group_name: String,
     #[serde(default)]
     consume_enable: Option<bool>,
+    #[serde(default)]
+    consume_message_orderly: Option<bool>,
     #[serde(default)]
     retry_max_times: Option<i32>,
     #[serde(default)]
@@ -61,6 +63,7 @@ impl GroupConfig {
     /// Settings of the group. What it does not name stays as it is.
     pub fn settings(&self, mut settings: GroupSettings) -> GroupSettings {
         settings.consume_enabled = self.consume_enable.unwrap_or(settings.consume_enabled);
+        settings.orderly = self.consume_message_orderly.unwrap_or(settings.orderly);
         settings.max_attempts = self.max_attempts().unwrap_or(settings.max_attempts);
         settings.retry = self.backoff().unwrap_or(settings.retry);
         settings
@@ -70,6 +73,7 @@ impl GroupConfig {
     pub fn spec(&self) -> GroupSpec {
         let spec = GroupSpec::new(&*self.group_name);
         let spec = self.consume_enable.into_iter().fold(spec, GroupSpec::consume_enabled);
+        let spec = self.consume_message_orderly.into_iter().fold(spec, GroupSpec::orderly);
         let spec = self.max_attempts().into_iter().fold(spec, GroupSpec::max_attempts);
         self.backoff().into_iter().fold(spec, GroupSpec::retry)
     }

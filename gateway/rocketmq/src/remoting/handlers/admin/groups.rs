@@ -74,7 +74,7 @@ fn written(name: &str, settings: &GroupSettings) -> Value {
         "consumeBroadcastEnable": true,
         "consumeEnable": settings.consume_enabled,
         "consumeFromMinEnable": true,
-        "consumeMessageOrderly": false,
+        "consumeMessageOrderly": settings.orderly,
         "groupName": name,
         "groupRetryPolicy": policy,
         "groupSysFlag": 0,
@@ -126,6 +126,7 @@ mod tests {
         for retry in pauses {
             let mut settings = GroupSettings::default();
             (settings.consume_enabled, settings.max_attempts, settings.retry) = (false, 5, retry);
+            settings.orderly = true;
             let wanted: GroupConfig = serde_json::from_value(written("g", &settings)).unwrap();
             assert_eq!(wanted.settings(GroupSettings::default()), settings);
         }
