@@ -16,7 +16,7 @@ use crate::reads::cut::is_record;
 use crate::reads::windows::Windows;
 use crate::request::{Refuse, refuse};
 use crate::seam::Block;
-use ringmq_filter::{Call, Error, Expression, KEYS, Properties, TAGS, evaluate};
+use ringmq_filter::{Call, Error, Expression, KEYS, MESSAGE_GROUP, Properties, TAGS, evaluate};
 use ringmq_function::FaultKind;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{ForwardsUOffset, Vector};
@@ -216,6 +216,7 @@ impl Properties for Seen<'_> {
         let found = match name {
             // An empty tag counts as none, as in the client.
             TAGS => self.message.tag().filter(|tag| !tag.is_empty()),
+            MESSAGE_GROUP => self.message.group().filter(|group| !group.is_empty()),
             KEYS => Some(self.keys()).filter(|keys| !keys.is_empty()),
             _ => self.properties.into_iter().flatten().find_map(|property| {
                 work += 1;

@@ -37,7 +37,8 @@
 //! - Names of properties are case-sensitive. They have letters, digits, `_`, `$` and `.`, and do
 //!   not begin with a digit. All other names need double quotes: `"order-id"`, with `""` for a
 //!   quote.
-//! - [`TAGS`] is the message's tag. Brokers also know [`KEYS`]: its keys, with a blank between.
+//! - [`TAGS`] is the message's tag. Brokers also know [`MESSAGE_GROUP`], and [`KEYS`]: its keys, with
+//!   a blank between.
 //! - Strings stand in single quotes, with `''` for a quote.
 //! - Numbers: `12`, `-3`, `2.5`, `.5`, `1e6`, `12L`.
 //! - Wherever a number can stand, it can be calculated: `+ - * /`, signs and parentheses, as in
@@ -136,6 +137,8 @@ pub const NUMBER_BYTES_MAX: usize = 512;
 pub const TAGS: &str = "TAGS";
 /// The name of the message's keys in expressions.
 pub const KEYS: &str = "RMQ_SYS_KEYS";
+/// The name of the message's message group in expressions.
+pub const MESSAGE_GROUP: &str = "RMQ_SYS_MESSAGE_GROUP";
 
 /// The properties and the tag of a message.
 pub trait Properties {

@@ -1,7 +1,7 @@
 //! Filters by tag, key and SQL92 expression. A message must match all that are given.
 
 use ringmq::{Filter, Record};
-use ringmq_filter::{Expression, KEYS, TAGS, evaluate};
+use ringmq_filter::{Expression, KEYS, MESSAGE_GROUP, TAGS, evaluate};
 
 /// The filters of a search. The default selects every message.
 #[derive(Debug, Default)]
@@ -65,8 +65,9 @@ impl Selection {
 fn is_true(sql: &Expression, record: &Record) -> bool {
     let keys = record.keys().join(" ");
     let mut properties = record.properties();
-    properties.retain(|(name, _)| ![TAGS, KEYS].contains(name));
+    properties.retain(|(name, _)| ![TAGS, KEYS, MESSAGE_GROUP].contains(name));
     properties.extend(record.tag().map(|tag| (TAGS, tag)));
+    properties.extend(record.group().map(|group| (MESSAGE_GROUP, group)));
     if !keys.is_empty() {
         properties.push((KEYS, &keys));
     }
