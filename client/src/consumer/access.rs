@@ -86,7 +86,7 @@ impl GroupAccess {
     }
 
     /// Sends a request to the place of a queue, with the group's number on that broker.
-    async fn at_queue<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn at_queue<T, F: Future<Output = Result<T>>>(
         &self,
         asker: &Asker,
         queue: &Queue,

@@ -3,13 +3,15 @@
 //! It is no member of its group. Brokers hold its locks, and tell it of resets, so it can move between
 //! gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
 
+use super::ConsumeFrom;
 use super::access::GroupAccess;
+use super::begin::Beginnings;
 use super::retry::{Content, Returning};
 use super::simple::ReceiptHandle;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::{Request, Tables};
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::message::Message;
 use crate::queues::{Pull, Pulled};
@@ -94,6 +96,27 @@ impl Foreign {
         Box::pin(async move {
             let route = self.access.client.inner.routes().get(&queue.topic).await.ok()?;
             route.life_of(queue)
+        })
+    }
+
+    /// Begins the group in a queue's topic, unless it has begun or committed there. Returns the queue's first
+    /// offset if all of its messages came later, as in a queue that was added since.
+    pub fn begin<'a>(&'a self, queue: &'a Queue) -> BoxFuture<'a, Result<Option<u64>>> {
+        Box::pin(async move {
+            let access = &self.access;
+            let asker = &access.client.admin().asker();
+            let beginnings = &Beginnings::new(&access.group, ConsumeFrom::Last, asker.clone());
+            let first = access.at_queue(asker, queue, |at, group| async move {
+                let route = access.client.inner.routes().get(&queue.topic).await?;
+                let master = route.master(&at.place.broker).ok_or_else(|| {
+                    Error::new(ErrorKind::Unreachable, "begin group", "the broker is offline")
+                })?;
+                let has_begun = beginnings.begin_at(master, &queue.topic, group).await?;
+                let standing = asker.standing(&at.place, group, at.ids()).await?;
+                let is_new = has_begun && standing.end_at_begin.unwrap_or(0) <= standing.min;
+                Ok(is_new.then_some(standing.min))
+            });
+            first.await.map_err(|error| error.on(queue.to_string()))
         })
     }
 

@@ -61,6 +61,9 @@ pub(crate) struct Way {
     pub(crate) consume_from: String,
 }
 
+/// The `consume_from` of a consumer that reads every queue from its first message.
+pub(crate) const FROM_FIRST: &str = "CONSUME_FROM_FIRST_OFFSET";
+
 impl Default for Way {
     fn default() -> Way {
         Way {

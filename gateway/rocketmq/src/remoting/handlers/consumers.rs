@@ -1,7 +1,9 @@
 //! How consumers of a group find each other, and share out its queues.
 
 use super::{Answered, Call, Refusal};
-use crate::clients::{BROADCASTING, Line, PULL_CONSUMER, REMOTING, Said, Subscriptions, Way};
+use crate::clients::{
+    BROADCASTING, FROM_FIRST, Line, PULL_CONSUMER, REMOTING, Said, Subscriptions, Way,
+};
 use crate::codec::codes::answer;
 use crate::filters::filter;
 use ringmq::Filter;
@@ -69,7 +71,7 @@ const STARTS: [&str; 6] = [
     "CONSUME_FROM_LAST_OFFSET_AND_FROM_MIN_WHEN_BOOT_FIRST",
     "CONSUME_FROM_MIN_OFFSET",
     "CONSUME_FROM_MAX_OFFSET",
-    "CONSUME_FROM_FIRST_OFFSET",
+    FROM_FIRST,
     "CONSUME_FROM_TIMESTAMP",
 ];
 

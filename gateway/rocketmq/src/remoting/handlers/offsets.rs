@@ -1,6 +1,7 @@
 //! Positions in queues, and those of groups.
 
 use super::{Answered, Call, Refusal};
+use crate::clients::FROM_FIRST;
 use crate::codec::codes::answer;
 use crate::codec::fields::Fields;
 use crate::commits::Consumer;
@@ -78,7 +79,7 @@ pub(super) async fn first_stored_at(call: &Call) -> Answered {
 
 /// The position of a group. If it has none, the client begins where its own settings say. But in a
 /// young queue it reads everything, as with RocketMQ: who starts a consumer for the first time
-/// after the first messages were sent gets them.
+/// after the first messages were sent gets them. So it does in a queue that is newer than the group.
 pub(super) async fn committed(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let queue = queue_of(call).await?;
@@ -99,7 +100,15 @@ pub(super) async fn committed(call: &Call) -> Answered {
     if fields.get("setZeroIfNotFound").is_some_and(|text| text == "false") {
         return none();
     }
-    if call.rocketmq.is_young(&queue).await? { offset(0) } else { none() }
+    let may_skip =
+        call.rocketmq.clients.way(name).is_some_and(|way| way.consume_from != FROM_FIRST);
+    // Also in a young queue: after a commit there, all other queues would count as new.
+    let first = if may_skip && !may_be_absent(&queue) {
+        call.consumer(name).foreign.begin(&queue).await
+    } else {
+        Ok(None)
+    };
+    if call.rocketmq.is_young(&queue).await? { offset(0) } else { first?.map_or_else(none, offset) }
 }
 
 /// The committed offset. If a member is about to give the queue back, this waits for it a moment: the
