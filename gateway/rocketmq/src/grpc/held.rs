@@ -19,7 +19,7 @@ use crate::RocketMq;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use ringmq::gateway::{Foreign, Holder};
-use ringmq::{Error, ErrorKind, Queue, ReceiptHandle};
+use ringmq::{Error, ErrorKind, Queue, ReceiptHandle, Received};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -40,6 +40,8 @@ type Newest = Arc<tokio::sync::Mutex<Option<ReceiptHandle>>>;
 struct Message {
     client: String,
     group: String,
+    /// Number of this delivery, from 1 on.
+    attempt: u32,
     since: Instant,
     /// Hidden from others until then.
     until: Instant,
@@ -52,6 +54,8 @@ struct All {
     messages: HashMap<String, Message>,
     /// When clients with messages last asked for something.
     seen: HashMap<String, Instant>,
+    /// The limit of attempts that each connected push consumer was told.
+    attempts_max: HashMap<String, u32>,
 }
 
 /// See the module.
@@ -76,14 +80,35 @@ impl Held {
         }
     }
 
-    /// A client got a message, which is hidden for this long.
-    pub(super) fn add(&self, client: &str, group: &str, handle: ReceiptHandle, hidden: Duration) {
+    pub(super) fn set_attempts_max(&self, client: &str, attempts: u32) {
+        let mut all = self.lock();
+        all.attempts_max.insert(client.to_owned(), attempts);
+        all.seen.insert(client.to_owned(), Instant::now());
+    }
+
+    /// Whether a push consumer holds this receipt, and the message will not be delivered again.
+    fn is_last_attempt(&self, text: &str) -> bool {
+        let all = self.lock();
+        all.messages
+            .get(text)
+            .is_some_and(|it| all.attempts_max.get(&it.client) == Some(&it.attempt))
+    }
+
+    /// A client got a message.
+    pub(super) fn add(
+        &self,
+        client: &str,
+        group: &str,
+        handle: ReceiptHandle,
+        received: &Received,
+    ) {
         let text = handle.to_string();
         let message = Message {
             client: client.to_owned(),
             group: group.to_owned(),
+            attempt: received.record().delivery_attempt(),
             since: Instant::now(),
-            until: Instant::now() + hidden,
+            until: Instant::now() + received.time_left(),
             newest: Arc::new(tokio::sync::Mutex::new(Some(handle))),
         };
         let mut all = self.lock();
@@ -139,7 +164,8 @@ impl Held {
     /// them.
     fn look(&self, rocketmq: &RocketMq) -> Vec<(String, Newest, Duration)> {
         let (mut due, config) = (Vec::new(), &rocketmq.config);
-        let All { messages, seen } = &mut *self.lock();
+        let All { messages, seen, attempts_max } = &mut *self.lock();
+        attempts_max.retain(|client, _| seen.contains_key(client) || rocketmq.clients.has(client));
         seen.retain(|_, at| at.elapsed() < GONE.min(config.client_expiry));
         messages.retain(|text, message| {
             if message.newest.try_lock().is_ok_and(|newest| newest.is_none()) {
@@ -240,6 +266,9 @@ pub(super) async fn hide(
     let group = name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
     let group = call.group(&group);
     let time = request.invisible_duration.map(|time| duration(&time)).unwrap_or_default();
+    // A backoff before the dead letter would only hold up the messages behind it.
+    let is_last = call.rocketmq.held.is_last_attempt(&request.receipt_handle);
+    let time = if is_last { Duration::ZERO } else { time };
     let hidden = async |handle: &ReceiptHandle| group.hide(handle, time).await;
     let handle = use_up(call, &request.receipt_handle, hidden).await?;
     Ok(ChangeInvisibleDurationResponse { status: Some(ok()), receipt_handle: handle.to_string() })

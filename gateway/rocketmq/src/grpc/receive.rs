@@ -146,7 +146,7 @@ async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending,
             });
         }
         if request.auto_renew {
-            rocketmq.held.add(call.client()?, &wanted.group, handle, one.time_left());
+            rocketmq.held.add(call.client()?, &wanted.group, handle, &one);
         }
         receipts.push(text);
         bytes += message.body.len();

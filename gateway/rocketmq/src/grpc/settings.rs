@@ -16,7 +16,6 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, poll_fn};
 use prost_types::Duration as Time;
 use ringmq::{ErrorKind, GroupSettings, Message, Record, RetryPauses};
-use ringmq_schema::admin::MessageType;
 use ringmq_schema::limits::{DELAY_LEVELS_MS, POP_RECORDS_MAX};
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,8 +151,7 @@ async fn heard(call: &Call, line: &Line, mut settings: Settings) -> Result<Setti
                 subscriptions.insert(topic, (filter, 0));
             }
             if is_push {
-                let topics: Vec<&String> = subscriptions.keys().collect();
-                complete(subscription, is_fifo(call, &topics).await?);
+                complete(subscription);
                 settings.backoff_policy = Some(pauses(call, &group).await?);
             }
         }
@@ -162,33 +160,18 @@ async fn heard(call: &Call, line: &Line, mut settings: Settings) -> Result<Setti
     let from = (&*call.language, format!("grpc {}", call.version));
     let heard = call.rocketmq.clients.heard((call.client()?, &call.sender), line, said, from);
     heard.map_err(|error| Refusal::new(Code::TooManyRequests, error))?;
+    if is_push && let Some(policy) = &settings.backoff_policy {
+        call.rocketmq.held.set_attempts_max(call.client()?, policy.max_attempts as u32);
+    }
     Ok(settings)
 }
 
-fn complete(subscription: &mut Subscription, is_fifo: bool) {
-    subscription.fifo = Some(is_fifo);
+fn complete(subscription: &mut Subscription) {
+    // Brokers keep the order: they hand out a message only when the one before it is done. A client in FIFO
+    // mode works through each response sequentially, so a failing message would stop unrelated ones.
+    subscription.fifo = Some(false);
     subscription.receive_batch_size = Some(POP_RECORDS_MAX as i32);
     subscription.long_polling_timeout = Some(time(POLL));
-}
-
-/// Whether the messages of a topic are consumed in the order of their groups.
-async fn is_fifo(call: &Call, topics: &[&String]) -> Result<bool, Refusal> {
-    for topic in topics {
-        let route = match call.agent().admin.route(topic).await {
-            Ok(route) => route,
-            // The client gets no message of such a topic.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => {
-                continue;
-            }
-            // Told that it is not FIFO, the client would process a message group in parallel.
-            Err(error) => return Err(error.into()),
-        };
-        let mut brokers = route.brokers.iter().chain(&route.away);
-        if brokers.any(|broker| broker.message_type == MessageType::Fifo.0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Pauses of a producer. Clients take no others than growing ones.
