@@ -7,6 +7,9 @@ use std::time::Duration;
 /// Attribute with the type of a topic's messages.
 pub const MESSAGE_TYPE: &str = "message.type";
 
+/// The error for anything about lite topics.
+pub(crate) const NO_LITE_TOPICS: &str = "RingMQ does not support lite topics";
+
 /// Reads the value of [`MESSAGE_TYPE`].
 pub fn message_type(name: &str) -> Result<MessageType, String> {
     Ok(match &*name.to_uppercase() {
@@ -16,6 +19,7 @@ pub fn message_type(name: &str) -> Result<MessageType, String> {
         "TRANSACTION" => MessageType::Transaction,
         "PRIORITY" => MessageType::Priority,
         "MIXED" | "UNSPECIFIED" => MessageType::Unspecified,
+        "LITE" => return Err(format!("{NO_LITE_TOPICS} (message type LITE)")),
         other => {
             return Err(format!(
                 "topics have no messages of type {other}; there are NORMAL, FIFO, DELAY, TRANSACTION, \

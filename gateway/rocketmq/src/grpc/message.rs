@@ -19,6 +19,9 @@ use std::fmt::Write;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// The type of a message for a lite topic.
+const LITE_MESSAGE: i32 = 5;
+
 /// A message as its producer sent it.
 #[derive(Debug)]
 pub(super) struct Sent {
@@ -54,7 +57,11 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
         return Err(Refusal::new(Code::IllegalTopic, text));
     }
     let system = message.system_properties.unwrap_or_default();
-    let kind = system.message_type();
+    let kind =
+        MessageType::try_from(system.message_type).map_err(|_| match system.message_type {
+            LITE_MESSAGE => Refusal::lite_topics(),
+            other => Refusal::new(Code::BadRequest, format!("the message type {other} is unknown")),
+        })?;
     let body = if system.body_encoding() == Encoding::Gzip {
         let unpacked = unpack_by_mark(&message.body);
         unpacked.map_err(|error| Refusal::new(Code::MessageCorrupted, error))?
@@ -114,7 +121,10 @@ pub(super) fn read(message: Message, peer: IpAddr) -> Result<Sent, Refusal> {
     }
     match (kind, system.delivery_timestamp) {
         (MessageType::Delay, None) => return Err(conflict("a delayed message has a time")),
-        (MessageType::Delay, Some(at)) => sent = sent.deliver_at(time(&at)),
+        // As in RocketMQ, the time counts with any type.
+        (_, Some(at)) if kind == MessageType::Delay || at.seconds > 0 => {
+            sent = sent.deliver_at(time(&at))
+        }
         _ => {}
     }
     match (kind, system.priority.map(u32::try_from)) {

@@ -3,6 +3,7 @@
 
 use super::wire::{Code, Status};
 use crate::codec::codes::answer;
+use crate::codec::configs::NO_LITE_TOPICS;
 use crate::codec::refusal::Refusal as Remark;
 use crate::receivers::NoReceiver;
 use ringmq::{Error, ErrorKind, SendStatus};
@@ -17,6 +18,10 @@ pub(super) struct Refusal {
 impl Refusal {
     pub(super) fn new(code: Code, text: impl Into<String>) -> Refusal {
         Refusal { code, text: text.into() }
+    }
+
+    pub(super) fn lite_topics() -> Refusal {
+        Refusal::new(Code::BadRequest, NO_LITE_TOPICS)
     }
 }
 

@@ -12,6 +12,7 @@ use crate::layout::{SHARDS_UNKNOWN, listed};
 use ringmq::BrokerRoute;
 use ringmq_access::Action;
 use ringmq_schema::admin::MessageType as Taken;
+use ringmq_schema::names::check_new_topic;
 use std::net::IpAddr;
 
 /// Permissions in a route.
@@ -27,7 +28,14 @@ pub(super) async fn of_topic(
     let endpoints = endpoints(call, request.endpoints);
     let topic = request.topic.unwrap_or_default();
     let mut message_queues = Vec::new();
-    for broker in masters(call, &topic).await? {
+    let masters = match masters(call, &topic).await {
+        Err(refusal) if refusal.code == Code::TopicNotFound => {
+            message_queues.push(before_creation(call, &topic, &endpoints).await?.ok_or(refusal)?);
+            Vec::new()
+        }
+        masters => masters?,
+    };
+    for broker in masters {
         for id in 0..broker.read_queues.max(broker.write_queues) {
             let may = |permission, queues| broker.permission & permission != 0 && id < queues;
             let permission = match (may(READ, broker.read_queues), may(WRITE, broker.write_queues))
@@ -41,6 +49,28 @@ pub(super) async fn of_topic(
         }
     }
     Ok(QueryRouteResponse { status: Some(ok()), message_queues })
+}
+
+/// The route of a topic that its first message would create. Clients send nothing without a route. Consumers
+/// ask for routes too, so the request itself must not create the topic.
+async fn before_creation(
+    call: &Call,
+    topic: &Resource,
+    endpoints: &Endpoints,
+) -> Result<Option<MessageQueue>, Refusal> {
+    let admin = &call.rocketmq.admin;
+    if check_new_topic(&name(Some(topic), Code::IllegalTopic)?).is_err()
+        || !admin.brokers_want_topics().await?
+    {
+        return Ok(None);
+    }
+    Ok(admin.brokers().await?.into_iter().next().map(|any| MessageQueue {
+        topic: Some(topic.clone()),
+        id: 0,
+        permission: Permission::ReadWrite.into(),
+        broker: Some(Broker { name: any.broker, id: 0, endpoints: Some(endpoints.clone()) }),
+        accept_message_types: accepted(Taken::Unspecified.0).iter().map(|&t| t.into()).collect(),
+    }))
 }
 
 /// What a push consumer asks for messages: each broker as a whole. Nobody shares out queues.

@@ -40,8 +40,8 @@ async fn store(call: &Call, request: SendMessageRequest) -> Result<SendMessageRe
         }
         (Some(last), false) => {
             sent.push(last);
-            if sent.iter().any(|one| one.kind != MessageType::Normal) {
-                let text = "only plain messages can be sent together";
+            if sent.iter().any(|one| !matches!(one.kind, MessageType::Normal | MessageType::Fifo)) {
+                let text = "only normal messages, or FIFO messages of one message group, can be sent together";
                 return Err(Refusal::new(Code::MessagePropertyConflictWithType, text));
             }
             let (ids, messages): (Vec<_>, Vec<_>) =

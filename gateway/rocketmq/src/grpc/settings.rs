@@ -34,6 +34,8 @@ const AGAIN: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_secs(5);
 /// How often a producer tries to send a message.
 const SENDS: i32 = 3;
+/// The client types of push and simple consumers for lite topics.
+const LITE_CONSUMERS: [i32; 2] = [5, 6];
 
 /// What the gateway says to a client.
 #[derive(Debug)]
@@ -121,6 +123,9 @@ async fn listen(call: Call, mut commands: Streaming<TelemetryCommand>, stream: A
 
 /// Notes what a client does. Returns its settings with what the gateway decides.
 async fn heard(call: &Call, line: &Line, mut settings: Settings) -> Result<Settings, Refusal> {
+    if settings.client_type.is_some_and(|number| LITE_CONSUMERS.contains(&number)) {
+        return Err(Refusal::lite_topics());
+    }
     let (mut said, is_push) = (Said::default(), settings.client_type() == ClientType::PushConsumer);
     match &mut settings.pub_sub {
         None => {
