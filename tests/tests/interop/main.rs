@@ -527,7 +527,7 @@ fn official_tools_show_and_change_the_cluster() {
     // What is refused, and what is deleted.
     tools.check(&format!("listUser -b {address}"), &["ringmq user"]);
     tools.check(&format!("updateBrokerConfig -b {address} -k a -v b"), &["`ringmq config`"]);
-    tools.check(&format!("deleteSubGroup -c {cluster} -g billing"), &["success"]);
+    tools.check(&format!("deleteSubGroup -c {cluster} -g billing -r true"), &["success"]);
     tools.check(&format!("deleteTopic -c {cluster} -t tools"), &["success"]);
     // Commands that show a message write its body here, whatever the home directory is. The first
     // one was only listed.

@@ -2,6 +2,7 @@
 
 use ringmq::{GroupSettings, GroupSpec, MessageType, RetryPauses};
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Attribute with the type of a topic's messages.
@@ -29,6 +30,27 @@ pub fn message_type(name: &str) -> Result<MessageType, String> {
     })
 }
 
+/// Checks an attribute of a topic, whose key may begin with `+` to set it, or with `-` to remove it.
+pub(crate) fn check_topic_attribute(key: &str, value: &str) -> Result<(), String> {
+    let flag = match (key.trim_start_matches('+'), value) {
+        _ if key.starts_with('-') => return Ok(()),
+        (MESSAGE_TYPE | "queue.type", _)
+        | ("cleanup.policy", "DELETE")
+        | ("reserve.time", "-1") => return Ok(()),
+        ("cleanup.policy", _) => "--latest-per-key",
+        ("reserve.time", _) => "--retention",
+        _ => return Err(unsupported_attribute(key)),
+    };
+    Err(format!("{}: use `ringmq topic create {flag}`", unsupported_attribute(key)))
+}
+
+fn unsupported_attribute(key: &str) -> String {
+    match key.trim_start_matches('+') {
+        key if key.starts_with("lite.") => format!("{NO_LITE_TOPICS} (attribute {key:.80})"),
+        key => format!("the attribute {key:.80} is not supported"),
+    }
+}
+
 /// A group. `fields.toml` says what becomes of its other settings.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -42,11 +64,16 @@ pub struct GroupConfig {
     retry_max_times: Option<i32>,
     #[serde(default)]
     group_retry_policy: Option<Policy>,
+    #[serde(default)]
+    retry_queue_nums: Option<i32>,
+    #[serde(default)]
+    attributes: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Policy {
+    r#type: Option<String>,
     customized_retry_policy: Option<Listed>,
     exponential_retry_policy: Option<Growing>,
 }
@@ -64,6 +91,17 @@ struct Growing {
 }
 
 impl GroupConfig {
+    /// Refuses settings that would change delivery in a way that RingMQ does not have.
+    pub fn check(&self) -> Result<(), String> {
+        if self.retry_queue_nums.is_some_and(|queues| queues <= 0) {
+            return Err(
+                "retryQueueNums is at least 1: for no retries, set retryMaxTimes to 0".into()
+            );
+        }
+        let mut added = self.attributes.iter().flatten().filter(|(key, _)| !key.starts_with('-'));
+        added.next().map_or(Ok(()), |(key, _)| Err(unsupported_attribute(key)))
+    }
+
     /// Settings of the group. What it does not name stays as it is.
     pub fn settings(&self, mut settings: GroupSettings) -> GroupSettings {
         settings.consume_enabled = self.consume_enable.unwrap_or(settings.consume_enabled);
@@ -91,13 +129,19 @@ impl GroupConfig {
     fn backoff(&self) -> Option<RetryPauses> {
         let ms = Duration::from_millis;
         let policy = self.group_retry_policy.as_ref()?;
-        if let Some(listed) = &policy.customized_retry_policy {
+        // RocketMQ keeps both policies, and the type chooses.
+        let is_chosen = |name: &str| policy.r#type.as_deref().is_none_or(|chosen| chosen == name);
+        if let Some(listed) = &policy.customized_retry_policy
+            && is_chosen("CUSTOMIZED")
+        {
             return Some(RetryPauses::List(listed.next.iter().copied().map(ms).collect()));
         }
-        policy.exponential_retry_policy.as_ref().map(|growing| RetryPauses::Growing {
-            first: ms(growing.initial),
-            factor_percent: growing.multiplier.saturating_mul(100),
-            longest: ms(growing.max),
-        })
+        policy.exponential_retry_policy.as_ref().filter(|_| is_chosen("EXPONENTIAL")).map(
+            |growing| RetryPauses::Growing {
+                first: ms(growing.initial),
+                factor_percent: growing.multiplier.saturating_mul(100),
+                longest: ms(growing.max),
+            },
+        )
     }
 }

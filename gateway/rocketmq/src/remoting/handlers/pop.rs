@@ -90,6 +90,12 @@ pub(super) async fn messages(call: &Call) -> Answered {
         invisible: Duration::from_millis(invisible_ms),
         from_first: fields.get("initMode") == Some(FROM_FIRST),
     };
+    if fields.is("order")
+        && !call.agent().admin.describe_group(&wanted.group).await?.settings.orderly
+    {
+        let text = "an orderly pop needs an orderly group: set consumeMessageOrderly";
+        return Err(Refusal::invalid(text));
+    }
     call.link.until_taken(rocketmq.config.answer_bytes_max).await;
     let consumer = rocketmq.receivers.get(rocketmq, call.agent(), &wanted).await?;
     let mut received = consumer.receive(most.clamp(1, POP_RECORDS_MAX), wait).await?;

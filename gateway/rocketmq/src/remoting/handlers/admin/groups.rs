@@ -4,12 +4,13 @@ use super::super::{Answered, Call, Refusal};
 use super::topics::data_version;
 use crate::codec::codes::answer;
 use crate::codec::configs::GroupConfig;
-use ringmq::{ErrorKind, GroupSettings, RetryPauses};
+use ringmq::{ErrorKind, GroupSettings, GroupSpec, RetryPauses};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
 async fn put_one(call: &Call, wanted: &GroupConfig) -> Result<(), Refusal> {
+    wanted.check().map_err(Refusal::invalid)?;
     let (admin, name) = (&call.agent().admin, &*wanted.group_name);
     match settings_of(call, name).await? {
         None => admin.create_group(wanted.spec()).await?,
@@ -46,7 +47,24 @@ pub(super) async fn put_all(call: &Call) -> Answered {
 }
 
 pub(super) async fn delete(call: &Call) -> Answered {
-    match call.agent().admin.delete_group(call.header.fields.text("groupName")?).await {
+    let fields = &call.header.fields;
+    let group = fields.text("groupName")?;
+    let admin = &call.agent().admin;
+    // The second name is that of 4.9. Older tools send neither, and could otherwise delete no group.
+    let keeps_offsets = ["cleanOffset", "removeOffset"]
+        .into_iter()
+        .any(|name| fields.get(name).is_some() && !fields.is(name));
+    let deleting = async {
+        if !keeps_offsets || !admin.positions(group, None).await?.iter().any(|it| it.has_consumed) {
+            return admin.delete_group(group).await;
+        }
+        // Offsets exist only with their group, so it stays as RocketMQ would create it again.
+        let GroupSettings { consume_enabled, max_attempts, retry, orderly, .. } =
+            GroupSettings::default();
+        let spec = GroupSpec::new(group).consume_enabled(consume_enabled).orderly(orderly);
+        admin.update_group(spec.max_attempts(max_attempts).retry(retry)).await
+    };
+    match deleting.await {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         deleted => deleted?,
     }

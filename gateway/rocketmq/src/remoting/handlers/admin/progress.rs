@@ -7,7 +7,7 @@ use crate::codec::codes::answer;
 use crate::codec::tables::by_queue;
 use crate::queue;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use ringmq::{ErrorKind, Queue, QueuePosition, ResetTo};
+use ringmq::{ErrorKind, Queue, QueuePosition, QueueStats, ResetTo};
 use ringmq_gateway_base::time::unix_ms;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,7 +64,12 @@ async fn last_consumed(call: &Call, progress: &QueuePosition) -> i64 {
 }
 
 /// The figures of some queues as tools read them, and the sum of what is not consumed.
-async fn stats(call: &Call, progress: &[QueuePosition], rate: f64) -> (String, u64) {
+async fn stats(
+    call: &Call,
+    progress: &[QueuePosition],
+    unread: &[QueueStats],
+    rate: f64,
+) -> (String, u64) {
     let rows = progress.iter().map(async |one| {
         let row = json!({
             "brokerOffset": one.max_offset,
@@ -75,7 +80,13 @@ async fn stats(call: &Call, progress: &[QueuePosition], rate: f64) -> (String, u
         (&one.queue, row)
     });
     let rows: Vec<_> = rows.collect();
-    let rows: Vec<(&Queue, Value)> = stream::iter(rows).buffered(LOOKS).collect().await;
+    let mut rows: Vec<(&Queue, Value)> = stream::iter(rows).buffered(LOOKS).collect().await;
+    rows.extend(unread.iter().map(|it| {
+        let row = json!({
+            "brokerOffset": it.max_offset, "consumerOffset": 0, "lastTimestamp": 0, "pullOffset": 0,
+        });
+        (&it.queue, row)
+    }));
     let behind = progress.iter().map(|one| one.max_offset.saturating_sub(one.next_offset)).sum();
     (format!("{{\"consumeTps\":{rate:.2},\"offsetTable\":{}}}", by_queue(rows)), behind)
 }
@@ -84,11 +95,30 @@ pub(super) async fn of_group(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (group, topic) =
         (fields.text("consumerGroup")?, fields.get("topic").filter(|topic| !topic.is_empty()));
-    let (progress, broker) = (look_with_moved(call, group, topic).await?, call.broker().await?);
+    let broker = call.broker().await?;
+    let listed = fields.get("topicList").unwrap_or_default().split(';');
+    let mut topics: BTreeSet<Option<&str>> = listed.filter(|it| !it.is_empty()).map(Some).collect();
+    if topics.is_empty() {
+        topics.insert(topic);
+    }
+    let mut progress = Vec::new();
+    let mut unread = Vec::new();
+    for topic in topics {
+        let found = look_with_moved(call, group, topic).await?;
+        // The group has never run here. Tools take an empty table for an error.
+        if let Some(topic) = topic.filter(|_| found.is_empty()) {
+            match call.agent().admin.topic_stats(topic).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                queues => unread.extend(queues?),
+            }
+        }
+        progress.extend(found);
+    }
+    unread.retain(|it| *it.queue.host() == broker);
     // Tools add up the rates.
     let hosted = Vec::from_iter(progress.iter().filter(|it| *it.queue.host() == broker).cloned());
     let rate = rates::consumed(call, (group, topic), &hosted).await?.tps;
-    Ok(stats(call, &progress, rate).await.0.into())
+    Ok(stats(call, &progress, &unread, rate).await.0.into())
 }
 
 /// All groups on the broker that is asked.
@@ -101,7 +131,7 @@ pub(super) async fn of_broker(call: &Call) -> Answered {
         }
         let mut tables = Vec::new();
         for progress in topics.values() {
-            let (table, more) = stats(call, progress, 0.0).await;
+            let (table, more) = stats(call, progress, &[], 0.0).await;
             tables.push(table);
             behind += more;
         }
@@ -224,7 +254,14 @@ pub(super) async fn copy(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let (from, to) = (fields.text("srcGroup")?, fields.text("destGroup")?);
     let topic = fields.get("topic").filter(|topic| !topic.is_empty());
-    for one in look_with_moved(call, from, topic).await?.iter().filter(|one| one.has_consumed) {
+    let mut source = look_with_moved(call, from, topic).await?;
+    source.retain(|one| one.has_consumed);
+    if let Some(first) = source.first()
+        && look_with_moved(call, to, Some(&first.queue.topic)).await?.is_empty()
+    {
+        call.agent().admin.create_group(to).await?;
+    }
+    for one in &source {
         let queues = std::slice::from_ref(&one.queue);
         move_group(call, to, queues, ResetTo::Offset(one.next_offset)).await?;
     }

@@ -2,9 +2,9 @@
 
 use super::super::{Answer, Answered, Call, Refusal};
 use crate::codec::codes::answer;
-use crate::codec::configs::{MESSAGE_TYPE, message_type};
+use crate::codec::configs::{MESSAGE_TYPE, check_topic_attribute, message_type};
 use ringmq::{ErrorKind, MessageType, Permission, TopicDescription, TopicSpec};
-use ringmq_schema::names::{RETRY_PREFIX, SYSTEM_PREFIX, retry_topic};
+use ringmq_schema::names::{RETRY_PREFIX, SYSTEM_PREFIX, group_of, retry_topic};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,9 @@ fn read_write() -> u8 {
 impl Wanted {
     /// The type of its messages, if one is named.
     fn message_type(&self) -> Result<Option<MessageType>, Refusal> {
+        if self.attributes.contains_key(&format!("-{MESSAGE_TYPE}")) {
+            return Ok(Some(MessageType::Unspecified));
+        }
         let added = format!("+{MESSAGE_TYPE}");
         let named = self.attributes.get(&added).or_else(|| self.attributes.get(MESSAGE_TYPE));
         named.map(|named| message_type(named).map_err(Refusal::invalid)).transpose()
@@ -42,6 +45,16 @@ impl Wanted {
         let (admin, name) = (&call.agent().admin, &*self.topic_name);
         let permission = permission(self.perm);
         let named = self.message_type()?;
+        for (key, value) in &self.attributes {
+            check_topic_attribute(key, value).map_err(Refusal::invalid)?;
+        }
+        if let Some(group) = group_of(name)
+            && matches!(permission, Permission::Read | Permission::ReadWrite)
+        {
+            // Scripts do this to make dead letters readable. They always are, and brokers create the topics of a
+            // group when it needs them.
+            return Ok(admin.create_group(group).await?);
+        }
         let spec = TopicSpec::new(name)
             .read_queues(self.read_queue_nums)
             .write_queues(self.write_queue_nums)
@@ -96,7 +109,8 @@ async fn described(call: &Call, topic: &str) -> Result<Vec<TopicDescription>, Re
 pub(super) async fn create(call: &Call) -> Answered {
     let fields = &call.header.fields;
     let attributes = fields.get("attributes").unwrap_or_default().split(',');
-    let attributes = attributes.filter_map(|one| one.split_once('='));
+    let attributes = attributes.filter(|one| !one.is_empty());
+    let attributes = attributes.map(|one| one.split_once('=').unwrap_or((one, "")));
     let wanted = Wanted {
         topic_name: fields.text("topic")?.to_owned(),
         read_queue_nums: fields.number("readQueueNums")?,
